@@ -60,7 +60,8 @@ impl Service for Broker {
             return;
         };
         let groups = self.subscriptions.entry(key(pattern).to_vec()).or_default();
-        let (name, member) = (name.concat(), (number, [b" ", id].concat()));
+        let name = name.concat();
+        let member = (number, [b" ", id].concat());
         match groups
             .iter_mut()
             .find(|group| !name.is_empty() && group.name == name)

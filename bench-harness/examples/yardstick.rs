@@ -96,7 +96,8 @@ fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
         reason = "some thousands"
     )]
     let count = (seconds / 2.0 * rate) as u32;
-    let (mut bare, mut generator) = (Vec::new(), Vec::new());
+    let mut bare = Vec::new();
+    let mut generator = Vec::new();
     for _ in 0..9 {
         bare.push(ping_pong(sink.address(), count, interval, 16)?);
         let latency = measure(&scenario, &sink)?.latency;

@@ -149,7 +149,8 @@ mod tests {
     #[test]
     fn a_link_stays_a_link() {
         let directory = tempdir().unwrap();
-        let (link, target) = (directory.path().join("link"), directory.path().join("file"));
+        let link = directory.path().join("link");
+        let target = directory.path().join("file");
         fs::write(&target, "an older one").unwrap();
         std::os::unix::fs::symlink(&target, &link).unwrap();
         let mut draft = Draft::open(&link).unwrap();

@@ -165,7 +165,8 @@ fn serve(mut stream: TcpStream, shared: &Shared) -> io::Result<()> {
     )?;
     let mut buffer = vec![0; 1 << 20];
     let mut kept = 0;
-    let (mut answers, mut deliveries) = (Vec::new(), Vec::new());
+    let mut answers = Vec::new();
+    let mut deliveries = Vec::new();
     loop {
         if kept == buffer.len() {
             buffer.resize(2 * kept, 0);

@@ -78,7 +78,8 @@ proptest! {
         }
         let mut whole = GroupTrack::default();
         shares.iter().for_each(|share| whole.add(share));
-        let (found, true_one) = (whole.verdict(u64::from(sent), true), naive(&arrivals, sent));
+        let found = whole.verdict(u64::from(sent), true);
+        let true_one = naive(&arrivals, sent);
         prop_assert_eq!(found.lost > 0 || found.duplicated > 0, true_one.lost > 0 || true_one.duplicated > 0);
         if true_one.lost == 0 || true_one.duplicated == 0 {
             prop_assert_eq!((found.lost, found.duplicated), (true_one.lost, true_one.duplicated));
@@ -91,7 +92,8 @@ proptest! {
         let mut open = OpenRequests::default();
         let mut waiting: std::collections::BTreeSet<u32> = (0..asked).collect();
         (0..asked).for_each(|_| open.ask());
-        let (mut again, mut never) = (0, 0);
+        let mut again = 0;
+        let mut never = 0;
         for sequence in answers {
             let is_first = waiting.remove(&sequence);
             prop_assert_eq!(open.answer(sequence), is_first);

@@ -214,7 +214,8 @@ mod tests {
 
     #[test]
     fn each_error_of_the_table_is_counted_under_its_own_name() {
-        let (mut names, mut expected) = (BTreeSet::new(), Vec::new());
+        let mut names = BTreeSet::new();
+        let mut expected = Vec::new();
         for error in errors::ALL {
             let published = of_publish(error, &StreamConfig::default());
             for request in ["STREAM.LIST", "STREAM.PURGE.S", "CONSUMER.CREATE.S.C"] {

@@ -284,7 +284,8 @@ mod tests {
     const PATTERN: &str = "(a|b|\\*)(\\.(a|b|\\*)){0,2}(\\.>)?|>";
 
     fn overlapping(patterns: &Patterns, pattern: &str) -> Result<Vec<u32>, ApiError> {
-        let (meter, mut found) = (Meter::default(), Vec::new());
+        let meter = Meter::default();
+        let mut found = Vec::new();
         patterns.any_overlapping(pattern.as_bytes(), Comparison::new(&meter), |owner| {
             found.push(owner);
             Ok(false)

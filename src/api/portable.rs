@@ -76,7 +76,9 @@ impl SourcePositions {
     /// Takes in a run of keys, each with its position and identity. `None` if it is cut.
     pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
         while !run.is_empty() {
-            let (key, position, identity) = (run.string()?, run.number()?, run.string()?);
+            let key = run.string()?;
+            let position = run.number()?;
+            let identity = run.string()?;
             self.0.insert(key.to_vec(), (position, identity.to_vec()));
         }
         Some(())

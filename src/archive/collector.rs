@@ -272,7 +272,8 @@ impl Collector<'_> {
         if has_ended {
             kept_from = manifests.len() - 1;
         }
-        let (stored, mut needed) = (&objects.segments, BTreeSet::new());
+        let stored = &objects.segments;
+        let mut needed = BTreeSet::new();
         for (index, (name, _)) in manifests.iter().enumerate() {
             let is_base = index >= kept_from && name.generation == base.generation;
             if is_base && name.kind != ManifestKind::End || pinned.contains(name) {

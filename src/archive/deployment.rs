@@ -72,7 +72,8 @@ impl Deployment {
     /// # Errors
     /// Also if the deployment has been written with another key.
     pub fn open(bucket: Arc<dyn Bucket>, id: u64, key: Option<&str>) -> Result<Deployment, Error> {
-        let (key, discarded) = (MasterKey::new(key, id), BTreeSet::new());
+        let key = MasterKey::new(key, id);
+        let discarded = BTreeSet::new();
         let mut own = Deployment {
             bucket,
             id,
@@ -81,7 +82,8 @@ impl Deployment {
             downloads: 1,
             cache: None,
         };
-        let (known, configured) = (own.names(KEYS, names::number)?, own.key.id());
+        let known = own.names(KEYS, names::number)?;
+        let configured = own.key.id();
         if !known.is_empty() && !known.contains(&configured) {
             return Err(Error::Unavailable(match (known.contains(&0), configured) {
                 (true, _) => "the archive is not encrypted, and a key is configured. A new key needs a new prefix",

@@ -375,7 +375,8 @@ impl Survey {
             if let Some(point) = reader.point(last, at)? {
                 own.reached = Some(Reached::of_point(&point));
                 own.losses = losses::find(reader, points, &point)?;
-                (own.account, own.name) = (point.inventory.account, point.inventory.stream);
+                own.account = point.inventory.account;
+                own.name = point.inventory.stream;
             }
             reader.faults = faults;
             // A stream that was excluded for a while gets points again.
@@ -395,7 +396,8 @@ impl Survey {
         {
             own.reached = Some(Reached::of_point(&point));
             own.losses = losses::find(reader, points, &point)?;
-            (own.account, own.name) = (point.inventory.account, point.inventory.stream);
+            own.account = point.inventory.account;
+            own.name = point.inventory.stream;
         }
         if let Some(reached) = &mut own.reached {
             let mut setbacks = self.setbacks(number);
@@ -640,7 +642,8 @@ fn first_readable<'a>(
     names: impl Iterator<Item = &'a CheckpointName>,
     faults: &mut BTreeSet<String>,
 ) -> Result<Option<Checkpoint>, Error> {
-    let (mut attempts, mut lost_base) = (0, None);
+    let mut attempts = 0;
+    let mut lost_base = None;
     for name in names {
         if lost_base == Some(name.base) || attempts == ATTEMPTS_MAX {
             continue;

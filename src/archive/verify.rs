@@ -31,7 +31,8 @@ pub fn verify(
             Ok(())
         })
     };
-    let (mut manifests, mut segments) = (Vec::new(), BTreeMap::new());
+    let mut manifests = Vec::new();
+    let mut segments = BTreeMap::new();
     for (stream, objects) in deployment.all_stream_objects()? {
         let own = objects.manifests.iter().map(|it| it.0);
         let own: Vec<_> = own
@@ -48,7 +49,8 @@ pub fn verify(
     let mut holes = Vec::new();
     let mut previous: Option<(ManifestName, BTreeSet<u64>)> = None;
     check(&paths, &mut |index, content| {
-        let (name, point) = (&manifests[index], Point::of_manifest(0, content));
+        let name = &manifests[index];
+        let point = Point::of_manifest(0, content);
         let losses = point.as_ref().map(|it| ids_in(name.stream, it));
         let losses = losses.unwrap_or_default();
         if let Some((earlier, earlier_losses)) = previous.replace((*name, losses.clone()))

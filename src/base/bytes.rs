@@ -73,7 +73,8 @@ mod tests {
     proptest! {
         #[test]
         fn is_equality(left in "[ab]{0,40}", right in "[ab]{0,40}") {
-            let (left, right) = (left.as_bytes(), right.as_bytes());
+            let left = left.as_bytes();
+            let right = right.as_bytes();
             prop_assert_eq!(same(left, right), left == right);
             prop_assert!(same(left, left));
         }

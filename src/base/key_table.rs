@@ -103,7 +103,8 @@ impl KeyTable {
         } else {
             return false;
         }
-        let (len, buckets) = (self.slots.len(), self.slots.num_buckets());
+        let len = self.slots.len();
+        let buckets = self.slots.num_buckets();
         if buckets > SMALL && len * 8 < buckets && self.before.is_none() {
             if buckets < AT_ONCE {
                 self.slots.shrink_to(len * 2, |slot| spread(slot.tag));
@@ -271,7 +272,8 @@ mod tests {
     #[test]
     fn each_change_moves_a_few_keys() {
         let mut table = KeyTable::new();
-        let (mut replaced, mut left) = (0, 0);
+        let mut replaced = 0;
+        let mut left = 0;
         let mut look = |table: &KeyTable, buckets: usize| {
             let now = table.before.as_ref().map_or(0, |before| before.slots.len());
             let has_begun = table.slots.num_buckets() != buckets;

@@ -122,7 +122,8 @@ impl<T> Slab<T> {
 
     /// Removes a value. Its key may be used again.
     pub fn remove(&mut self, key: u32) -> Option<T> {
-        let (index, place) = (key as usize / CHUNK, key as usize % CHUNK);
+        let index = key as usize / CHUNK;
+        let place = key as usize % CHUNK;
         let chunk = self.chunks.get_mut(index)?;
         let slot = chunk.slots.get_mut(place)?;
         if matches!(slot, SlabSlot::Vacant { .. }) {
@@ -176,7 +177,8 @@ impl<T> Slab<T> {
         let kept = self.chunks.len().saturating_sub(CHUNKS_DROPPED);
         let dropped: u32 = self.chunks.drain(kept..).map(|chunk| chunk.taken).sum();
         self.len -= dropped as usize;
-        (self.open, self.spare) = (Vec::new(), usize::MAX);
+        self.open = Vec::new();
+        self.spare = usize::MAX;
         self.chunks.is_empty()
     }
 

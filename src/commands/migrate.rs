@@ -121,7 +121,8 @@ fn migrate(
         trunkline_server::supervisor::check(&options)?;
     }
     // nats-server does not lock its store.
-    let (host, port) = (&options.host, options.port);
+    let host = &options.host;
+    let port = options.port;
     let is_in_use = |error: std::io::Error| error.kind() == ErrorKind::AddrInUse;
     if !transfer.is_dry_run && listener::open(host, port).is_err_and(is_in_use) {
         return Err(format!(

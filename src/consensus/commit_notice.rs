@@ -37,7 +37,8 @@ impl Group {
             self.commit_notice = CommitNotice::default();
             return Now::NEVER;
         }
-        let (last, committed) = (self.node.raft.raft_log.last_index(), self.committed());
+        let last = self.node.raft.raft_log.last_index();
+        let committed = self.committed();
         let notice = &mut self.commit_notice;
         if std::mem::replace(&mut notice.committed, committed) < committed {
             notice.committed_at = Some(now);
@@ -49,7 +50,8 @@ impl Group {
                 _ => None,
             });
             if let Some(named) = named.min().filter(|named| *named > notice.told) {
-                (notice.told, notice.due_at) = (named, None);
+                notice.told = named;
+                notice.due_at = None;
             }
         }
         if notice.told >= committed {
@@ -59,7 +61,8 @@ impl Group {
         if notice.is_busy && now < due_at {
             return due_at;
         }
-        (notice.told, notice.due_at) = (committed, None);
+        notice.told = committed;
+        notice.due_at = None;
         self.node.raft.bcast_append();
         self.advance(now);
         Now::NEVER

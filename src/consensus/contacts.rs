@@ -29,7 +29,8 @@ impl Contacts {
     #[inline]
     pub(super) fn note_frame(&mut self, member: u64, server: Peer, members: &Members, now: Now) {
         if let Some(known) = self.heard.iter_mut().find(|it| it.member == member) {
-            (known.server, known.heard_at) = (server, now);
+            known.server = server;
+            known.heard_at = now;
             return;
         }
         if self.heard.len() >= members.0.len() + STRANGERS_MAX {

@@ -66,7 +66,8 @@ impl slog::Drain for DebugLog {
     fn log(&self, record: &slog::Record<'_>, _: &slog::OwnedKVList) -> Result<(), slog::Never> {
         // The levels below have a line for each message.
         if record.level().is_at_least(slog::Level::Info) {
-            let (text, member) = (record.msg().to_string(), None);
+            let text = record.msg().to_string();
+            let member = None;
             let mut line = Line { text, member };
             // To write to a string cannot fail.
             let _ = record.kv().serialize(record, &mut line);

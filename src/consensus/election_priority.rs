@@ -53,7 +53,8 @@ impl Group {
         if is_candidate {
             self.note_vote(own);
         }
-        let (raft, election) = (&self.node.raft, self.election);
+        let raft = &self.node.raft;
+        let election = self.election;
         let can_be_won = || match is_candidate {
             true => {
                 let voters = || self.members().voters();
@@ -86,7 +87,9 @@ impl Group {
             return;
         }
         // A request or its answer may be lost. A voter answers the same way again.
-        let (own, term, (index, log_term)) = (self.identity().member, self.term(), self.last());
+        let own = self.identity().member;
+        let term = self.term();
+        let (index, log_term) = self.last();
         let (commit, commit_term) = self.node.raft.raft_log.commit_info();
         let request = |voter: Member| Message {
             msg_type: MessageType::MsgRequestVote,
@@ -106,7 +109,8 @@ impl Group {
 
     /// Looks at a request for a pre-vote. Returns whether the library gets it.
     pub(super) fn admit_pre_vote(&mut self, request: &Message, now: Now) -> bool {
-        let (raft, election) = (&self.node.raft, self.election);
+        let raft = &self.node.raft;
+        let election = self.election;
         if request.term <= raft.term {
             return true;
         }

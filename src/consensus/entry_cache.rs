@@ -276,7 +276,8 @@ impl EntryCache {
 
     /// Begins anew behind an entry.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
-        (self.base, self.members) = (base, members);
+        self.base = base;
+        self.members = members;
         (self.entries, self.starts, self.sums, self.bytes) = Default::default();
         self.digest = Digest {
             since: base.0,
@@ -300,15 +301,14 @@ impl EntryCache {
             behind: _,
         } = self;
         assert_eq!((starts.len(), sums.len()), (entries.len(), entries.len()));
-        let (mut before, mut bytes) = (*base, 0);
+        let mut before = *base;
+        let mut bytes = 0;
         for (entry, start) in entries.iter().zip(starts) {
             assert_eq!(entry.index, before.0 + 1, "entries leave no gap");
             assert!(entry.term >= before.1, "terms do not fall");
             assert_eq!(start.wrapping_sub(starts[0]), bytes);
-            (before, bytes) = (
-                (entry.index, entry.term),
-                bytes + ENTRY_BYTES + entry.data.len(),
-            );
+            before = (entry.index, entry.term);
+            bytes = bytes + ENTRY_BYTES + entry.data.len();
         }
         assert_eq!(*own_bytes, bytes);
         assert!(
@@ -333,7 +333,8 @@ impl Storage for EntryCache {
         if low <= self.base.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
-        let (max, mut bytes) = (max_size.into().unwrap_or(u64::MAX), 0);
+        let max = max_size.into().unwrap_or(u64::MAX);
+        let mut bytes = 0;
         let fits = |entry: &&Entry| {
             bytes += (ENTRY_BYTES + entry.data.len()) as u64;
             entry.index < high && (entry.index == low || bytes <= max)

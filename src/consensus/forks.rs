@@ -96,13 +96,15 @@ impl Group {
             message.index = self.node.raft.commit_to_current_term().into();
         }
         if let Some(digest) = self.digest_for(message) {
-            (message.commit_term, message.reject_hint) = (digest.since, digest.sum);
+            message.commit_term = digest.since;
+            message.reject_hint = digest.sum;
         }
     }
 
     /// The member's digest at the entry that a message names, if it has that entry.
     fn digest_for(&self, message: &Message) -> Option<Digest> {
-        let (cache, index) = (self.node.store(), named_index(message)?);
+        let cache = self.node.store();
+        let index = named_index(message)?;
         let has_it = message.log_term > 0 && cache.term(index).ok()? == message.log_term;
         cache.digest_at(index).filter(|_| has_it)
     }
@@ -194,12 +196,14 @@ impl Group {
         if self.contradicts((index, message.log_term)) || message.entries.iter().any(differs) {
             return true;
         }
-        let (since, sum) = (message.commit_term, message.reject_hint);
+        let since = message.commit_term;
+        let sum = message.reject_hint;
         match self.digest_for(message).filter(|_| since > 0) {
             Some(own) if own.since == since => return own.sum != sum,
             // After a snapshot or an upgrade, the member goes on from its leader's digest.
             Some(_) => {
-                let (identity, cache) = (self.identity(), self.node.mut_store());
+                let identity = self.identity();
+                let cache = self.node.mut_store();
                 cache.set_digest(index, Digest { since, sum });
                 if let Some(log) = &mut self.raft_log {
                     log.renew_head(identity, cache);
@@ -212,7 +216,8 @@ impl Group {
 
     /// Whether no log can have both this entry and the member's committed ones. Terms ascend.
     pub(super) fn contradicts(&self, (index, term): (u64, u64)) -> bool {
-        let (log, base) = (&self.node.raft.raft_log, self.node.store().base);
+        let log = &self.node.raft.raft_log;
+        let base = self.node.store().base;
         // The library gives 0 for an entry that it does not have.
         match log.term(index.min(log.committed)).unwrap_or(0) {
             0 => index < base.0 && term > base.1,

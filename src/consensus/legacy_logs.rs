@@ -46,7 +46,8 @@ fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
             return None;
         }
         cache.append(read_entries(rest, (before, 0))?);
-        (cache.hard.term, cache.hard.vote) = (term, vote);
+        cache.hard.term = term;
+        cache.hard.vote = vote;
         cache.hard.commit = commit.clamp(index, cache.last().0);
     }
     let identity = Identity {
@@ -66,7 +67,9 @@ pub fn write(member: &Member, log: &mut Log) -> bool {
 
 fn value_of(member: &Member) -> Option<Vec<u8>> {
     let Saved { identity, cache } = Saved::of(member)?;
-    let ((index, term), hard, mut value) = (cache.base, &cache.hard, Vec::new());
+    let (index, term) = cache.base;
+    let hard = &cache.hard;
+    let mut value = Vec::new();
     value.numbers(&[
         identity.cluster,
         identity.group,

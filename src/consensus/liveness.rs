@@ -175,7 +175,8 @@ mod tests {
     #[test]
     fn a_machine_is_unreachable_only_if_no_link_hears_it() {
         let all = Liveness::default();
-        let (one, other) = (all.of("a"), all.of("a"));
+        let one = all.of("a");
+        let other = all.of("a");
         let millis = |since| one.unreachable_for(at(since)).as_millis();
         one.note_bytes(at(1000));
         one.note_kernel(Duration::from_secs(2), false, at(3000));

@@ -142,17 +142,16 @@ impl Group {
     }
 
     fn next_members(&mut self, wanted: &[Peer], known_peers: &Peers, now: Now) -> Option<Members> {
-        let (own, members) = (self.identity().member, self.members().clone());
+        let own = self.identity().member;
+        let members = self.members().clone();
         let committed = self.committed();
         let goal = self.catch_up.goal(committed, now);
         let without =
             |id: u64| Members(members.0.iter().copied().filter(|it| it.id != id).collect());
         let may_go = |member: &Member| {
             let left = members.voters().filter(|voter| voter.id != member.id);
-            let (count, up) = (
-                left.clone().count(),
-                left.filter(|it| known_peers.is_up(it.peer)).count(),
-            );
+            let count = left.clone().count();
+            let up = left.filter(|it| known_peers.is_up(it.peer)).count();
             let is_safe = count >= voters_needed(wanted.len()) && up >= majority(count);
             member.id != own && (!member.is_voter || is_safe)
         };

@@ -167,7 +167,8 @@ impl Default for BudgetShare {
 
 impl BudgetShare {
     fn set(&mut self, which: Use, bytes: u64) {
-        let (place, told) = (which as usize, bytes.next_multiple_of(STEP));
+        let place = which as usize;
+        let told = bytes.next_multiple_of(STEP);
         self.held[place] = bytes;
         // A busy member that goes back and forth within one step writes nothing that is shared.
         let is_near = (told..=told + STEP).contains(&self.told[place]);
@@ -289,7 +290,8 @@ impl Group {
     #[inline]
     pub fn join_budget(&mut self, budget: &Arc<Budget>) {
         if self.share.budget.is_none() {
-            (self.share.budget, self.share.told) = (Some(Arc::clone(budget)), [0; USES]);
+            self.share.budget = Some(Arc::clone(budget));
+            self.share.told = [0; USES];
             self.share.settle();
         }
     }
@@ -331,7 +333,8 @@ impl Group {
 
     /// Whether the stream should write its files now, for which `waiting` bytes wait.
     pub fn wants_flush(&self, waiting: u64) -> bool {
-        let (share, limit) = (&self.share, self.share.limit());
+        let share = &self.share;
+        let limit = self.share.limit();
         let entries = share.held[Use::Shared as usize] + share.held[Use::Unstored as usize];
         // A member that quiesces does not look again when the budget fills.
         let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
@@ -375,7 +378,8 @@ impl Group {
     }
 
     fn takes_entries(&self, bytes: u64) -> bool {
-        let (share, cache) = (&self.share, self.node.store());
+        let share = &self.share;
+        let cache = self.node.store();
         let unstored = share.held[Use::Unstored as usize] + bytes;
         let has_memory = || match share.has_fault {
             // Its bytes may stay for long, and must leave room for the other streams.
@@ -410,9 +414,11 @@ impl Group {
 
     /// Counts what the member holds. Its files have the entries up to `stored`.
     pub(super) fn count(&mut self, stored: u64, beside: BytesOutsideCache, has_fault: bool) {
-        let (cache, log) = (self.node.store(), &self.node.raft.raft_log);
+        let cache = self.node.store();
+        let log = &self.node.raft.raft_log;
         let after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
-        let (all, needed) = (cache.bytes() as u64, after(stored));
+        let all = cache.bytes() as u64;
+        let needed = after(stored);
         let shared = match self.is_leader() {
             true => needed,
             false => after(log.committed).saturating_sub(after(log.persisted)),

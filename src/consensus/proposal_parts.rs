@@ -41,7 +41,8 @@ impl Proposal {
 
 /// The entries for some buffers, each of which begins with a spare byte.
 pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
-    let (mut entries, mut parts) = (Vec::with_capacity(1), parts.peekable());
+    let mut entries = Vec::with_capacity(1);
+    let mut parts = parts.peekable();
     let mut add = |mut data: Vec<u8>, is_last: bool| {
         data[0] = if is_last { LAST_PART } else { PART };
         entries.push(Entry {
@@ -78,7 +79,8 @@ mod tests {
         let mut entries = entries_of(parts.into_iter());
         for (index, entry) in (1..).zip(&mut entries) {
             assert!(entry.data.len() <= 1 + EntryParts::PART_BYTES);
-            (entry.index, entry.term) = (index, 1);
+            entry.index = index;
+            entry.term = 1;
         }
         let mut cache = EntryCache::default();
         cache.append(entries);

@@ -69,9 +69,11 @@ pub struct Saved {
 impl Saved {
     /// `None` if the member makes no sense.
     pub fn of(member: &wal::Member) -> Option<Saved> {
-        let (state, mut rest) = (&member.state, &member.state.head[..]);
+        let state = &member.state;
+        let mut rest = &member.state.head[..];
         let [cluster, group] = rest.numbers()?;
-        let (base, mut cache) = (state.base, EntryCache::default());
+        let base = state.base;
+        let mut cache = EntryCache::default();
         cache.reset(base, Members::read(&mut rest)?);
         // Without one, as from releases before 0.5, the digest begins at the base.
         if let Some([since @ ..NUMBER_MAX, sum]) = rest.numbers() {
@@ -96,7 +98,8 @@ impl Saved {
             entries.push(entry);
         }
         cache.append(entries);
-        (cache.hard.term, cache.hard.vote) = (state.term, state.vote);
+        cache.hard.term = state.term;
+        cache.hard.vote = state.vote;
         cache.suspicion = state.suspicion;
         cache.hard.commit = state.commit.clamp(base.0, cache.last().0);
         let identity = Identity {
@@ -224,7 +227,8 @@ impl RaftLog {
             self.set_base(identity, cache, stored);
         }
         if self.erased_at < erased_at && erased_at <= self.base.0 {
-            (self.erased_at, self.has_new_erasure) = (erased_at, true);
+            self.erased_at = erased_at;
+            self.has_new_erasure = true;
         }
     }
 
@@ -234,7 +238,8 @@ impl RaftLog {
     }
 
     fn set_base(&mut self, identity: Identity, cache: &EntryCache, index: u64) {
-        let ((term, members), mut head) = (cache.at(index), Vec::new());
+        let (term, members) = cache.at(index);
+        let mut head = Vec::new();
         head.numbers(&[identity.cluster, identity.group]);
         members.write(&mut head);
         let digest = cache.digest_at(index).expect("the base is in the window");
@@ -244,7 +249,8 @@ impl RaftLog {
         if self.head != head {
             self.head = head.into_boxed_slice().into();
         }
-        (self.base, self.has_new_base) = ((index, term), true);
+        self.base = (index, term);
+        self.has_new_base = true;
     }
 
     /// The number of the update that has all changes so far.
@@ -289,7 +295,8 @@ impl RaftLog {
             News::Durable { number, receipt } => {
                 assert!(number <= self.given, "a log gets news of its own updates");
                 self.durable = self.durable.max(number);
-                (self.receipt, self.has_fault) = (Some(receipt), false);
+                self.receipt = Some(receipt);
+                self.has_fault = false;
             }
             News::Written { number } => self.written = number,
             News::Fault(_) => self.has_fault = self.durable < self.given,
@@ -351,11 +358,13 @@ impl RaftLog {
                 },
             });
         }
-        (self.has_new_base, self.has_new_erasure) = (false, false);
+        self.has_new_base = false;
+        self.has_new_erasure = false;
     }
 
     fn number(&mut self, change: Change) -> Update {
-        (self.given, self.unwritten) = (self.given + 1, Unwritten::Nothing);
+        self.given = self.given + 1;
+        self.unwritten = Unwritten::Nothing;
         Update {
             stream: self.stream,
             number: self.given,

@@ -116,9 +116,11 @@ impl Group {
         mut raft_log: Option<RaftLog>,
         seed: u64,
     ) -> Group {
-        let (mut cache, first) = (EntryCache::default(), u64::from(!members.0.is_empty()));
+        let mut cache = EntryCache::default();
+        let first = u64::from(!members.0.is_empty());
         cache.reset((first, first), members);
-        (cache.hard.term, cache.hard.commit) = (first, first);
+        cache.hard.term = first;
+        cache.hard.commit = first;
         if let Some(raft_log) = &mut raft_log {
             raft_log.rewrite(identity, &cache);
         }
@@ -410,7 +412,8 @@ impl Group {
     fn step(&mut self, mut message: Message, now: Now) {
         self.admit(&mut message);
         let raft = &self.node.raft;
-        let (last, is_current) = (raft.raft_log.last_index(), message.term >= raft.term);
+        let last = raft.raft_log.last_index();
+        let is_current = message.term >= raft.term;
         let is_taken = match message.msg_type {
             // A leader names no index beyond what this member has acknowledged.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
@@ -448,10 +451,8 @@ impl Group {
         if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
             self.forget_leader(message.from, "it asks for votes");
         }
-        let (from, is_pre_vote) = (
-            message.from,
-            message.msg_type == MessageType::MsgRequestPreVote,
-        );
+        let from = message.from;
+        let is_pre_vote = message.msg_type == MessageType::MsgRequestPreVote;
         if message.msg_type == MessageType::MsgAppend && is_current {
             self.hear_wish_for_reports(message.term, message.reject);
         } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
@@ -575,7 +576,8 @@ impl Group {
     }
 
     fn take_ready(&mut self, now: Now) {
-        let (mut ready, is_early) = (self.node.ready(), self.wants_written());
+        let mut ready = self.node.ready();
+        let is_early = self.wants_written();
         let cache = self.node.mut_store();
         let is_restored = !ready.snapshot().is_empty();
         if is_restored {
@@ -653,8 +655,10 @@ impl Group {
     /// The files of the stream have the entries up to `stored`, the last erasure among them in
     /// `erased_at`. `is_lacked`: a member that is up needs some of them.
     pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
-        let (applied, is_quiescent) = (self.node.raft.raft_log.applied, self.is_quiescent());
-        let (cache, done) = (self.node.mut_store(), stored.min(applied));
+        let applied = self.node.raft.raft_log.applied;
+        let is_quiescent = self.is_quiescent();
+        let cache = self.node.mut_store();
+        let done = stored.min(applied);
         if let Some(log) = &mut self.raft_log {
             log.release(self.identity, cache, done, erased_at);
         }

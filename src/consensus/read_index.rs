@@ -84,10 +84,12 @@ impl Group {
         if self.next_round_at() > now {
             return None;
         }
-        let (term, leader) = (self.term(), self.node.raft.leader_id);
+        let term = self.term();
+        let leader = self.node.raft.leader_id;
         let own = self.rounds();
         own.begun += 1;
-        (own.asked, own.repeat_at) = ((term, leader), now.after(REPEAT_AFTER));
+        own.asked = (term, leader);
+        own.repeat_at = now.after(REPEAT_AFTER);
         let round = own.begun;
         self.hurry_flush();
         match self.is_leader() {
@@ -130,7 +132,8 @@ impl Group {
     }
 
     fn run_questions(&mut self, now: Now) {
-        let (term, is_leader) = (self.term(), self.is_leader());
+        let term = self.term();
+        let is_leader = self.is_leader();
         let own = self.rounds();
         // The library forgets its reads with the lead. Their members ask again.
         if !is_leader || own.read.1 != term {
@@ -168,7 +171,8 @@ impl Group {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
         }
-        let (question, me) = (ReadIndexRequest { member, round }, self.identity().member);
+        let question = ReadIndexRequest { member, round };
+        let me = self.identity().member;
         if term == self.term()
             && self.node.raft.commit_to_current_term()
             && self.committed() >= self.last_early_entry()
@@ -182,7 +186,8 @@ impl Group {
     }
 
     fn answer(&mut self, ReadIndexRequest { member, round }: ReadIndexRequest) {
-        let (index, term) = (self.committed(), self.term());
+        let index = self.committed();
+        let term = self.term();
         let answer = ReadIndex { round, index };
         match member == self.identity().member {
             true => self.note_answer(answer),
@@ -319,7 +324,8 @@ mod tests {
         let again = all[1].next_round_at();
         assert_eq!(all[1].ask_for_read_index(again), Some(lost + 1));
 
-        let (index, term) = (all[0].committed(), all[0].term());
+        let index = all[0].committed();
+        let term = all[0].term();
         all[1] = member(2, 3, 99);
         all[1].node.raft.become_follower(term, 1);
         let round = all[1].ask_for_read_index(NOW).expect("a round");

@@ -108,7 +108,8 @@ impl Group {
     /// A server has come or gone, or the wanted ones are others.
     pub fn look_around(&mut self, now: Now) {
         self.wake(now);
-        (self.timers.attempt, self.timers.stood_back_in) = (None, 0);
+        self.timers.attempt = None;
+        self.timers.stood_back_in = 0;
         self.node.ping();
     }
 
@@ -174,7 +175,8 @@ impl Group {
             self.patience.forget_silence();
             return self.seek_leader(known_peers, others, is_fit, now);
         }
-        (self.timers.attempt, self.timers.ever_had_leader) = (None, true);
+        self.timers.attempt = None;
+        self.timers.ever_had_leader = true;
         self.close_election();
         if self.is_suspect() {
             self.catch_up_as_suspect(now);
@@ -245,7 +247,8 @@ impl Group {
     }
 
     fn can_quiesce(&self, known_peers: &Peers) -> bool {
-        let (last, raft) = (self.last().0, &self.node.raft);
+        let last = self.last().0;
+        let raft = &self.node.raft;
         let mut up = self
             .members()
             .0

@@ -38,7 +38,8 @@ pub(super) const FILES: &[Route] = files! {
 
 /// The page on the monitoring port. Its login needs the WebSocket listener.
 pub(super) fn page(context: &MonitorContext) -> Reply {
-    let (options, info) = (&context.server_state.options, &context.server_state.info);
+    let options = &context.server_state.options;
+    let info = &context.server_state.info;
     let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
     // Without a host, the page takes its own.
     let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {

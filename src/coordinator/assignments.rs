@@ -160,7 +160,8 @@ impl LocalAssignments {
 impl Reconciler<'_> {
     /// Does one slice of the work.
     pub(super) fn run(&mut self, network: &mut dyn Network) {
-        let (now, me) = (self.context.time.now, self.context.known_peers.me);
+        let now = self.context.time.now;
+        let me = self.context.known_peers.me;
         let changed = std::mem::take(&mut self.catalog.changed);
         self.usage.handle_catalog_changes(&changed, self.catalog);
         if self.local.pending_at.take_if(|at| *at <= now).is_some() {
@@ -191,12 +192,12 @@ impl Reconciler<'_> {
 
     /// Does what the catalog says about one stream.
     fn reconcile(&mut self, number: u64, network: &mut dyn Network) {
-        let (local, context) = (&mut *self.local, &mut *self.context);
-        let (me, now) = (context.known_peers.me, context.time.now);
-        let (stream, hosted) = (
-            self.catalog.streams.get(&number).cloned(),
-            local.hosted.get_mut(&number),
-        );
+        let local = &mut *self.local;
+        let context = &mut *self.context;
+        let me = context.known_peers.me;
+        let now = context.time.now;
+        let stream = self.catalog.streams.get(&number).cloned();
+        let hosted = local.hosted.get_mut(&number);
         let was_unplaced = local.unplaced.remove(&number);
         debug_assert!(hosted.is_none() || !was_unplaced && !local.found.contains(number));
         let Some(stream) = stream.filter(|stream| stream.holders.contains(&me)) else {

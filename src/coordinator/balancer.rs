@@ -86,7 +86,8 @@ impl LeadBalancer {
         detector: &FailureDetector,
         context: &mut Context,
     ) {
-        let (now, own) = (context.time.now, usage.replicated_leads());
+        let now = context.time.now;
+        let own = usage.replicated_leads();
         let fresh = detector.all().filter(|(peer, beat, up_since)| {
             let is_fresh = up_since.is_some_and(|since| SPREAD_WHILE.contains(&now.since(since)));
             let is_able =

@@ -39,7 +39,8 @@ const SEGMENT_BYTES: usize = 4 << 20;
 
 impl CatalogReplica {
     pub(super) fn directory() -> Arc<StreamDirectory> {
-        let (account, stream) = (RAFT_ACCOUNT.to_owned(), CATALOG_NAME.to_owned());
+        let account = RAFT_ACCOUNT.to_owned();
+        let stream = CATALOG_NAME.to_owned();
         Arc::new(StreamDirectory {
             account,
             stream,
@@ -127,7 +128,8 @@ impl CatalogReplica {
 
     /// Applies what is committed, and sends copies. Returns whether the servers have changed.
     pub(super) fn apply(&mut self, context: &mut Context) -> bool {
-        let (CatalogReplica { catalog, replica }, now) = (self, context.time.now);
+        let CatalogReplica { catalog, replica } = self;
+        let now = context.time.now;
         replica.group.advance(now);
         let mut rest = replica.follow(catalog, now);
         rest = rest.or(replica.send_snapshots(catalog, &context.known_peers, now));
@@ -212,7 +214,8 @@ impl CatalogReplica {
         now: Now,
     ) {
         let CatalogReplica { catalog, replica } = self;
-        let (name, applied) = (GROUP_NAME.to_owned(), catalog.log.applied().index);
+        let name = GROUP_NAME.to_owned();
+        let applied = catalog.log.applied().index;
         report.cluster = self.describe(known_peers, now);
         report.leader_peer = replica
             .group

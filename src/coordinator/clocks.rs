@@ -182,7 +182,8 @@ mod tests {
     fn late_beats_are_no_skew() {
         let servers = &mut <[Clocks; 3]>::default();
         agreed(servers, &[NOON; 3]);
-        let (reading, late) = (servers[1].reading(Now::ZERO), Duration::from_secs(30));
+        let reading = servers[1].reading(Now::ZERO);
+        let late = Duration::from_secs(30);
         for peer in [1, 2] {
             servers[0].hear(Peer(peer), reading, Now::from_duration(late));
         }

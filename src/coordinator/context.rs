@@ -91,7 +91,8 @@ impl Context {
 
     /// Takes the room that a beat of another server reports.
     pub(super) fn handle_room(&mut self, peer: Peer, report: Option<RoomReport>) {
-        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        let capacity = &self.setup.server.capacity;
+        let now = self.time.now;
         if (self.rooms).handle_report((peer, report), capacity, &self.known_peers, now) {
             self.report_room_soon();
         }
@@ -99,7 +100,8 @@ impl Context {
 
     /// Works out the room of the servers that are up now.
     pub(super) fn review_rooms(&mut self) {
-        let (capacity, now) = (&self.setup.server.capacity, self.time.now);
+        let capacity = &self.setup.server.capacity;
+        let now = self.time.now;
         if self.rooms.review(capacity, &self.known_peers, now) {
             self.report_room_soon();
         }
@@ -144,7 +146,8 @@ impl Context {
 
     /// Publishes an advisory in the system account.
     pub(super) fn advise(&mut self, event: &ClusterEvent<'_>) {
-        let (id, time) = (self.names.name(), Time::since_epoch(self.time.wall));
+        let id = self.names.name();
+        let time = Time::since_epoch(self.time.wall);
         let origin = Origin {
             id: &id,
             time,

@@ -99,7 +99,8 @@ impl FailureDetector {
             ));
             return None;
         }
-        let (peer, now) = (Peer::named(&beat.name), context.time.now);
+        let peer = Peer::named(&beat.name);
+        let now = context.time.now;
         let known = self.heard.get(&peer);
         let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
         if peer == context.known_peers.me || is_twin {
@@ -151,7 +152,8 @@ impl FailureDetector {
 
     /// Finds out which servers are up. It runs with each beat of this server at least.
     pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
-        let (now, boot) = (context.time.now, context.boot);
+        let now = context.time.now;
+        let boot = context.boot;
         for one in self.heard.values_mut().filter(|one| one.is_heard) {
             one.is_heard = one.is_alive(&context.setup, self.resumed_at, now)
                 && network.has_receiver(&subjects::presence(one.beat.boot));

@@ -169,10 +169,8 @@ impl FoundStreams {
         context: &mut Context,
     ) -> Option<StatusUpdate> {
         let unclaimed = self.unclaimed.get(&number)?;
-        let (directory, me) = (
-            Arc::clone(&unclaimed.found.directory),
-            context.known_peers.me,
-        );
+        let directory = Arc::clone(&unclaimed.found.directory);
+        let me = context.known_peers.me;
         let meter = Meter::default();
         let is_declined = catalog
             .servers
@@ -191,7 +189,8 @@ impl FoundStreams {
         {
             self.left_out.remove(&number);
         }
-        let (account, last) = (&directory.account, unclaimed.last_sequence());
+        let account = &directory.account;
+        let last = unclaimed.last_sequence();
         let reason = match &unclaimed.entry {
             _ if unclaimed.has_been_in_cluster => Reason::Unplaced,
             None => Reason::Unreadable,
@@ -225,7 +224,8 @@ impl FoundStreams {
                 }
             }
         };
-        let (account, stream) = (account.clone(), directory.stream.clone());
+        let account = account.clone();
+        let stream = directory.stream.clone();
         self.leave_out(
             number,
             LeftOut {

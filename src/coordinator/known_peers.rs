@@ -18,7 +18,8 @@ pub(super) fn derive(
     detector: &FailureDetector,
     context: &Context,
 ) -> Peers {
-    let (me, setup) = (context.known_peers.me, &context.setup);
+    let me = context.known_peers.me;
+    let setup = &context.setup;
 
     let mut servers = BTreeMap::new();
     for (peer, record) in catalog.iter().flat_map(|catalog| &catalog.servers) {
@@ -77,7 +78,8 @@ pub(super) fn derive(
             }
         }
     }
-    let (cluster_name, system_account) = (setup.cluster_name.clone(), setup.system_account.clone());
+    let cluster_name = setup.cluster_name.clone();
+    let system_account = setup.system_account.clone();
     Peers {
         cluster,
         cluster_name,

@@ -330,7 +330,8 @@ impl Coordinator {
         }
         if beat.cluster == self.context.known_peers.cluster {
             self.context.handle_room(peer, beat.room.take());
-            let (catalog, figures) = (self.membership.catalog(), std::mem::take(&mut beat.figures));
+            let catalog = self.membership.catalog();
+            let figures = std::mem::take(&mut beat.figures);
             self.usage
                 .handle_figures(peer, figures, catalog, self.membership.has_been_current());
             let counts = std::mem::take(&mut beat.requests);
@@ -379,7 +380,8 @@ impl Coordinator {
 
     pub fn handle_host_message(&mut self, message: ToCoordinator, time: Moment) {
         self.set_time(time);
-        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        let context = &mut self.context;
+        let catalog = self.membership.catalog();
         context.has_work = true;
         let host = (message.account, message.shard);
         self.hosts.register(host, context);
@@ -488,7 +490,8 @@ impl Coordinator {
         }
         self.run_leader(network);
         let is_current = self.is_catalog_current();
-        let (context, catalog) = (&mut self.context, self.membership.catalog());
+        let context = &mut self.context;
+        let catalog = self.membership.catalog();
         self.usage.run(catalog, context);
         let domain = &context.setup.server.capacity.domain;
         if catalog.is_some_and(|it| !it.streams.is_empty()) {
@@ -527,7 +530,8 @@ impl Coordinator {
 
     /// Finds out which servers are up, and tells the other parts if that has changed.
     fn update_known_peers(&mut self, network: &mut dyn Network) {
-        let (context, membership) = (&mut self.context, &mut self.membership);
+        let context = &mut self.context;
+        let membership = &mut self.membership;
         self.detector.review(context, network);
         let counts = |peer| {
             let record = membership.catalog().and_then(|it| it.servers.get(&peer));

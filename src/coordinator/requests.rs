@@ -126,7 +126,8 @@ impl WaitingRequests {
 impl Forwarder<'_> {
     /// Returns the request if it must wait on.
     fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
-        let (asked, cluster) = (&waiting.asked, self.context.known_peers.cluster);
+        let asked = &waiting.asked;
+        let cluster = self.context.known_peers.cluster;
         let call = Call::of(asked.subject.as_bytes());
         let stream = call.filter(|call| is_for_stream(call) || asked.revision > 0);
         let subject = stream.map(|call| subjects::leader(cluster, &asked.account, call.stream));
@@ -225,7 +226,8 @@ impl Forwarder<'_> {
                 let Some(subject) = all.find(|subject| network.has_receiver(subject)) else {
                     return self.context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE);
                 };
-                (asked.is_for_any_replica, asked.hops) = (true, HOPS_MAX + 1);
+                asked.is_for_any_replica = true;
+                asked.hops = HOPS_MAX + 1;
                 self.context.outbox.publish(
                     subject,
                     messages::write(&ToReplica::Request(Box::new(asked))),

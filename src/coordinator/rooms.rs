@@ -110,10 +110,8 @@ impl RoomReports {
         };
         if let Some(report) = report.map(RoomReport::bounded) {
             let covered = [0, FILES].map(|kind| {
-                let (own, (bytes, digest)) = (
-                    &room.led[kind],
-                    find(&report.followed, known_peers.me, kind),
-                );
+                let own = &room.led[kind];
+                let (bytes, digest) = find(&report.followed, known_peers.me, kind);
                 match own.digest.load(Relaxed) == digest {
                     true => bytes - own.brought.load(Relaxed),
                     false => own.grown.load(Relaxed),
@@ -201,7 +199,8 @@ impl RoomReports {
 
     /// Compares what the followers here have with what their leaders have.
     fn count_owed(&mut self, kind: usize, capacity: &Capacity, known_peers: &Peers, now: Now) {
-        let (mut owed, mut do_agree) = (0, true);
+        let mut owed = 0;
+        let mut do_agree = true;
         for (peer, room) in capacity.rooms.all() {
             if let Some((report, _)) = self.heard.get(&peer).filter(|_| known_peers.is_up(peer)) {
                 let led = find(&report.led, known_peers.me, kind);
@@ -212,7 +211,8 @@ impl RoomReports {
         }
         let (known, agreed_at) = &mut self.owed[kind];
         if do_agree {
-            (*known, *agreed_at) = (owed, now);
+            *known = owed;
+            *agreed_at = now;
         } else if now.since(*agreed_at) >= DISAGREEMENT_MAX {
             *known = owed;
         } else {
@@ -379,7 +379,8 @@ mod tests {
     #[test]
     fn two_leaders_share_the_room_of_a_follower() {
         let mut servers = cluster([100, 100, 8]);
-        let (mut one, mut other) = (stream(&servers, 1, 0), stream(&servers, 2, 1));
+        let mut one = stream(&servers, 1, 0);
+        let mut other = stream(&servers, 2, 1);
         store(&servers, &mut one, [2, 0, 0]);
         store(&servers, &mut other, [0, 5, 0]);
         exchange(&mut servers);

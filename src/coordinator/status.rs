@@ -22,12 +22,14 @@ const WAITS_SHOWN_MAX: usize = 1000;
 
 impl Coordinator {
     pub(super) fn send_beat(&mut self) {
-        let (now, context) = (self.context.time.now, &mut self.context);
+        let now = self.context.time.now;
+        let context = &mut self.context;
         if !context.beat_timer.expire(now) {
             return;
         }
         let capacity = &context.setup.server.capacity;
-        let (progress, patience) = (capacity.disk.progress(), context.known_peers.patience());
+        let progress = capacity.disk.progress();
+        let patience = context.known_peers.patience();
         if let Some((level, text)) = context.disk.observe(progress, patience, now) {
             context.outbox.log(level, text);
         }
@@ -69,7 +71,8 @@ impl Coordinator {
             ..Beat::default()
         };
         if let Some(own) = self.membership.replica() {
-            let (group, applied) = (own.group(), own.catalog.log.applied().index);
+            let group = own.group();
+            let applied = own.catalog.log.applied().index;
             beat.log = own.position();
             beat.is_established = own.is_established();
             beat.lead = self.leader.as_ref().map(|_| (group.term(), applied));
@@ -157,8 +160,10 @@ impl Coordinator {
     }
 
     pub fn report(&self, now: Now) -> CatalogReport {
-        let (known_peers, leader) = (&*self.context.known_peers, self.leader.as_deref());
-        let (catalog, found) = (self.membership.catalog(), &self.assignments.found);
+        let known_peers = &*self.context.known_peers;
+        let leader = self.leader.as_deref();
+        let catalog = self.membership.catalog();
+        let found = &self.assignments.found;
         let forks = self
             .forks
             .iter()

@@ -120,8 +120,10 @@ mod tests {
 
     #[test]
     fn the_commands_of_an_account_wait_in_order_while_its_stream_moves() {
-        let (mut moves, mut outbox) = (StreamMoves::default(), Outbox::default());
-        let (here, there) = (ShardId(0), ShardId(1));
+        let mut moves = StreamMoves::default();
+        let mut outbox = Outbox::default();
+        let here = ShardId(0);
+        let there = ShardId(1);
         outbox.send_to_host((A, here), HostCommand::Abandon(1));
         moves.request((A, here), 2, there, &mut outbox);
         outbox.send_to_host((A, there), HostCommand::Remove(3, true));

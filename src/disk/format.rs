@@ -116,7 +116,8 @@ impl Format {
     /// # Errors
     /// If it is unknown, with a text for the operator.
     pub(super) fn parse(text: &str, store: &Path) -> Result<Format, String> {
-        let (store, head) = (store.display(), text.get(..HEAD_BYTES).unwrap_or(text));
+        let store = store.display();
+        let head = text.get(..HEAD_BYTES).unwrap_or(text);
         let head = head.trim_end_matches(['\n', '\0', ' ']);
         let number = (1..=NEWEST).find(|number| text_of(*number).trim_end() == head);
         if number.is_some() && has_line(text, "wal") {
@@ -285,7 +286,8 @@ mod tests {
 
     /// All texts that a crash may leave on the way to a format. The last one is the new text.
     fn texts_towards(format: Format, from: &str) -> Vec<String> {
-        let (mut text, mut all) = (from.as_bytes().to_vec(), vec![from.to_owned()]);
+        let mut text = from.as_bytes().to_vec();
+        let mut all = vec![from.to_owned()];
         for step in format.steps(from) {
             match step {
                 Step::Cut(length) => text.truncate(length),
@@ -336,7 +338,8 @@ mod tests {
     #[test]
     fn a_crash_at_any_byte_leaves_the_old_format_or_the_new_one() {
         for number in 3..=LAST_NUMBERED {
-            let (old, new) = (text_of(number), named(number));
+            let old = text_of(number);
+            let new = named(number);
             let text = change(&old, new);
             assert_eq!(change("", new), text);
             assert_eq!(change(&text, parse(&old).expect("a known number")), old);

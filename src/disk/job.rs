@@ -44,9 +44,11 @@ impl Disk {
         path: &Path,
         mut work: impl FnMut() -> io::Result<()>,
     ) -> io::Result<()> {
-        let (mut result, mut parts) = (work(), 1);
+        let mut result = work();
+        let mut parts = 1;
         while result.as_ref().is_err_and(is_lack_of_space) && self.reserve.release(parts) {
-            (result, parts) = (work(), parts.saturating_mul(2));
+            result = work();
+            parts = parts.saturating_mul(2);
         }
         result.inspect_err(|error| {
             self.figures.count_failure();
@@ -87,13 +89,15 @@ impl Job {
     /// Does the work, and notes what it says about the disk before any client hears of it. `done`
     /// gets the results, and before them those up to an early order.
     pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>, done: impl Fn(Vec<FileDone>)) {
-        let ((kind, bytes), begun) = (self.size(), Instant::now());
+        let (kind, bytes) = self.size();
+        let begun = Instant::now();
         let directory = Arc::clone(&self.orders[0].directory);
         let is_write =
             kind == Kind::CommitBatch || self.has(|work| matches!(work, Work::RemoveStream));
         let is_large = kind != Kind::CommitBatch || self.allocates();
         let report = |path: &Path, error| disk.report(path, &error);
-        let (figures, reserve) = (&disk.figures, Some(&disk.reserve));
+        let figures = &disk.figures;
+        let reserve = Some(&disk.reserve);
         let give = |results: Vec<(Ticket, FileResult)>| {
             let of_log = |(ticket, result)| FileDone {
                 session: self.session,
@@ -129,7 +133,9 @@ impl Job {
 
     /// What it is for, and the bytes that it reads or writes.
     pub(super) fn size(&self) -> (Kind, u64) {
-        let (mut written, mut read, mut is_synced) = (0, 0, false);
+        let mut written = 0;
+        let mut read = 0;
+        let mut is_synced = false;
         for order in &self.orders {
             match &order.work {
                 Work::Write { pieces, .. } => {

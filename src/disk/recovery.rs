@@ -107,7 +107,8 @@ pub fn recover_listed(
     seed: u64,
     logger: &Logger,
 ) -> Result<Vec<Recovered>, String> {
-    let (begun, shown) = (Instant::now(), store.path().display());
+    let begun = Instant::now();
+    let shown = store.path().display();
     for path in listed.deleted {
         let _ = remove_remains(&path);
         progress::advance();
@@ -153,7 +154,9 @@ pub fn recover_listed(
     let synced = File::open(store.path()).and_then(|root| Ok(rustix::fs::syncfs(root)?));
     synced.map_err(|error| format!("Could not write to the store directory {shown}: {error}"))?;
     progress::advance();
-    let (mut count, mut loading, mut unread) = (0, 0, 0);
+    let mut count = 0;
+    let mut loading = 0;
+    let mut unread = 0;
     for one in &recovered {
         match &one.restored {
             Restored::Unread(_, resting) if resting.loads_at_once.is_some() => loading += 1,

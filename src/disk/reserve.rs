@@ -247,7 +247,8 @@ impl Reserve {
             return;
         };
         let size = disk.f_blocks.saturating_mul(disk.f_frsize);
-        let (reserve, spare) = (reserve_bytes(size), spare_bytes(size));
+        let reserve = reserve_bytes(size);
+        let spare = spare_bytes(size);
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if state.is_named && free >= 2 * LOW_BYTES && state.file.is_some() {
             // A file without a name takes its place.
@@ -350,7 +351,8 @@ mod tests {
 
     #[test]
     fn a_reserve_without_blocks_is_filled_with_what_cannot_be_compressed() {
-        let (scratch, bytes) = (Scratch::new("reserve"), 1 << 18);
+        let scratch = Scratch::new("reserve");
+        let bytes = 1 << 18;
         fs::create_dir_all(scratch.path()).expect("a directory");
         let path = scratch.path().join("reserve");
         let file = File::create(&path).expect("a file");

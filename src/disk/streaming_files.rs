@@ -12,7 +12,8 @@ pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();
 /// Whether nats-streaming-server has its files in this directory.
 pub fn is_streaming_store(directory: &Path) -> bool {
     ["server.dat", "clients.dat"].iter().any(|name| {
-        let (file, mut start) = (regular_file::open(&directory.join(name)), [0; 4]);
+        let file = regular_file::open(&directory.join(name));
+        let mut start = [0; 4];
         let read = file.and_then(|mut file| file.read_exact(&mut start));
         read.is_ok() && start == VERSION
     })

@@ -154,7 +154,8 @@ impl Chain<'_> {
     }
 
     fn perform(&mut self, order: &FileOp) -> io::Result<Bytes> {
-        let (work, mut result) = (&order.work, self.attempt(order));
+        let work = &order.work;
+        let mut result = self.attempt(order);
         let is_optional = matches!(work, Work::WriteIndex { .. } | Work::Pack);
         let Some(reserve) = self.reserve.filter(|_| !is_optional) else {
             return result;
@@ -173,7 +174,9 @@ impl Chain<'_> {
     }
 
     fn attempt(&mut self, order: &FileOp) -> io::Result<Bytes> {
-        let (store, number, work) = (self.store, order.file, &order.work);
+        let store = self.store;
+        let number = order.file;
+        let work = &order.work;
         let _change = match (self.syncs, work) {
             (Syncs::Later(unsynced), Work::Write { .. } | Work::Truncate { .. }) => {
                 Some(unsynced.begin_change())
@@ -336,7 +339,8 @@ impl Chain<'_> {
 
     /// The file of an order that changes it.
     fn writable(&mut self, order: &FileOp) -> io::Result<&LogFile> {
-        let (store, number) = (self.store, order.file);
+        let store = self.store;
+        let number = order.file;
         let file = self.file(number, Access::Write)?;
         if order.is_append {
             file.check_open(store)?;

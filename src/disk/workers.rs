@@ -143,7 +143,8 @@ struct StopOnDrop {
 
 impl Drop for StopOnDrop {
     fn drop(&mut self) {
-        let (shared, disk) = (&self.shared, &self.shared.disk);
+        let shared = &self.shared;
+        let disk = &self.shared.disk;
         shared.queue.close();
         disk.reserve.close();
         // The server is about to end, and should leave all data durable in the segments.
@@ -291,7 +292,8 @@ impl Shared {
         while let Some(task) = self.queue.next(Jobs::take) {
             match task {
                 Task::Orders(job) => {
-                    let (shard, can_wait) = (job.shard, job.can_wait());
+                    let shard = job.shard;
+                    let can_wait = job.can_wait();
                     job.perform(&self.disk, self.syncs(), |it| done(shard, Done::Files(it)));
                     if can_wait {
                         // This thread looks for more work itself, so it needs to wake no other.
@@ -407,7 +409,8 @@ mod tests {
 
         fn submit(&mut self, orders: Vec<FileOp>) {
             for order in orders {
-                let (session, log) = (SESSION, LogId::Stream(StreamId(7)));
+                let session = SESSION;
+                let log = LogId::Stream(StreamId(7));
                 let work = FileWork {
                     session,
                     log,

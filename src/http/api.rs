@@ -201,7 +201,8 @@ fn route(head: &Parts) -> Result<Route, Failure> {
             only("GET")?;
             let [from, filter, timeout, prefix] =
                 arguments(head, ["from", "filter", "timeout", "inbox_prefix"])?;
-            let (stream, options) = (decoded(rest)?, options_of(timeout, prefix)?);
+            let stream = decoded(rest)?;
+            let options = options_of(timeout, prefix)?;
             Route::Replay(replay::reading(
                 head,
                 &stream,

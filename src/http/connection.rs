@@ -121,7 +121,8 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
     let mut pause = Duration::from_millis(1);
     loop {
         let len = stream.peek(&mut bytes).await?;
-        let (mut reader, mut unread) = (rustls::server::Acceptor::default(), &bytes[..len]);
+        let mut reader = rustls::server::Acceptor::default();
+        let mut unread = &bytes[..len];
         while !unread.is_empty() && reader.read_tls(&mut unread)? > 0 {}
         match reader.accept() {
             Ok(Some(hello)) => {
@@ -146,9 +147,11 @@ async fn talk(
     client: HttpClient,
     permit: &Rc<ConnectionPermit>,
 ) -> io::Result<()> {
-    let (client, own_permit) = (Rc::new(client), Rc::clone(permit));
+    let client = Rc::new(client);
+    let own_permit = Rc::clone(permit);
     let service = service_fn(move |request: Request<Incoming>| {
-        let (client, asking) = (Rc::clone(&client), own_permit.asks());
+        let client = Rc::clone(&client);
+        let asking = own_permit.asks();
         async move {
             let wants_no_body = is_http2 && request.method() == Method::HEAD;
             let has_expect = request.headers().contains_key(EXPECT);

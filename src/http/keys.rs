@@ -44,7 +44,8 @@ pub(super) async fn list(session: Session, reading: Reading) -> Result<Response,
 }
 
 async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure> {
-    let (mut keys, mut bytes) = (BTreeSet::new(), 0);
+    let mut keys = BTreeSet::new();
+    let mut bytes = 0;
     while reader.left > 0 {
         let Some((_, message)) = reader.next().await? else {
             // The counted messages have been removed since, or the consumer is lost.

@@ -225,8 +225,10 @@ impl HttpClient {
     /// Ends only when the client's certificate is revoked.
     fn until_revoked(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let own = self.secured.as_ref().and_then(|tls| tls.peer.first());
-        let (own, mut policies) = (own.cloned(), self.policies.clone());
-        let (server, address) = (Rc::clone(&self.server), self.address);
+        let own = own.cloned();
+        let mut policies = self.policies.clone();
+        let server = Rc::clone(&self.server);
+        let address = self.address;
         let index = usize::from(self.listener.0);
         let failures = self.failures.clone();
         async move {

@@ -72,7 +72,8 @@ impl HttpClient {
     /// Logs in and leaves again, unless this connection has lately done so with these credentials.
     pub(super) async fn check_login(&self, credentials: &HeaderValue) -> Result<(), Failure> {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
-        let (own, now) = (fingerprint(&headers), self.server.clock.now());
+        let own = fingerprint(&headers);
+        let now = self.server.clock.now();
         if self
             .last_login
             .get()
@@ -120,7 +121,8 @@ impl Pool {
     }
 
     fn take(&self, headers: &HeaderMap) -> Option<Session> {
-        let (mut idle, wanted) = (self.0.borrow_mut(), fingerprint(headers));
+        let mut idle = self.0.borrow_mut();
+        let wanted = fingerprint(headers);
         let place = idle.iter().rposition(|(own, _)| *own == wanted)?;
         Some(idle.remove(place).1)
     }
@@ -147,7 +149,8 @@ impl Challenges {
             );
         }
         let challenge = format!("Nkey nonce=\"{nonce}\"");
-        let (challenges, key) = (Rc::clone(self), (signer, nonce));
+        let challenges = Rc::clone(self);
+        let key = (signer, nonce);
         all.insert(key.clone(), session);
         tokio::task::spawn_local(async move {
             tokio::time::sleep(CHALLENGE_KEPT).await;

@@ -79,7 +79,8 @@ impl StreamReader {
                 self.begin_pull()?;
             }
             let Ok(heard) = timeout(2 * PULL_EXPIRES, self.session.hear()).await else {
-                (self.consumer, self.pull) = (None, None);
+                self.consumer = None;
+                self.pull = None;
                 return Ok(None);
             };
             let message = match heard? {
@@ -134,10 +135,12 @@ impl StreamReader {
             return None;
         }
         if numbers.consumer_sequence != self.delivered + 1 {
-            (self.consumer, self.pull) = (None, None);
+            self.consumer = None;
+            self.pull = None;
             return None;
         }
-        (self.delivered, self.left) = (numbers.consumer_sequence, numbers.pending);
+        self.delivered = numbers.consumer_sequence;
+        self.left = numbers.pending;
         self.begin_at(numbers.stream_sequence + 1);
         self.pull = self
             .pull
@@ -159,10 +162,8 @@ impl StreamReader {
     }
 
     fn begin_pull(&mut self) -> Result<(), Failure> {
-        let (stream, name) = (
-            &self.reading.stream,
-            self.consumer.as_deref().unwrap_or_default(),
-        );
+        let stream = &self.reading.stream;
+        let name = self.consumer.as_deref().unwrap_or_default();
         let subject = Word::literal(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"))?;
         // Any message fits, with its subjects.
         let bytes = PULL_BYTES + self.session.info.max_payload;
@@ -184,10 +185,8 @@ impl StreamReader {
             config,
             options,
         } = &self.reading;
-        let (mut subject, mut config) = (
-            format!("$JS.API.CONSUMER.CREATE.{stream}.{name}"),
-            config.clone(),
-        );
+        let mut subject = format!("$JS.API.CONSUMER.CREATE.{stream}.{name}");
+        let mut config = config.clone();
         config["name"] = json!(name);
         config["ack_policy"] = json!("none");
         config["mem_storage"] = json!(true);
@@ -218,7 +217,8 @@ impl StreamReader {
                     + 1,
             );
         }
-        (self.consumer, self.delivered) = (Some(name), 0);
+        self.consumer = Some(name);
+        self.delivered = 0;
         Ok(())
     }
 }

@@ -407,7 +407,8 @@ impl Share {
     /// the pool, but it cannot keep another account from its part.
     pub fn excess(&self) -> u64 {
         let pool = &self.pool;
-        let (max, used) = (pool.max.load(Relaxed), pool.used());
+        let max = pool.max.load(Relaxed);
+        let used = pool.used();
         let (for_all, equal_part) = self.parts();
         let unfair = self.account.bytes().saturating_sub(equal_part);
         let in_reserve = used.saturating_sub(for_all).min(unfair);
@@ -490,7 +491,8 @@ mod tests {
     fn the_hosts_of_an_account_have_one_part() {
         let capacity = Capacity::default();
         capacity.index.set_max(800);
-        let (spread, other) = (Holding::default(), Holding::default());
+        let spread = Holding::default();
+        let other = Holding::default();
         let [mut one, mut two] = [1, 2].map(|_| Share::new(&capacity.index, &spread));
         one.set_bytes(690);
         two.set_bytes(10);

@@ -203,7 +203,8 @@ fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
         false => "and lost",
     };
     for range in &report.lost {
-        let (first, last) = (range.start(), range.end());
+        let first = range.start();
+        let last = range.end();
         log(
             Level::Error,
             &format!("messages {first} to {last} are damaged {fate}"),

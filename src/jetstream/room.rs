@@ -317,10 +317,8 @@ impl Claim {
 
     /// For a leader with so many bytes: the servers of voters with no more room than its majority.
     pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
-        let (room, untold) = (
-            self.majority_room(bytes),
-            signed(bytes) - signed(self.bytes),
-        );
+        let room = self.majority_room(bytes);
+        let untold = signed(bytes) - signed(self.bytes);
         let is_tight = move |it: &&PeerRoom| it.room(self.kind, untold).store <= room.store;
         self.voters().flatten().filter(is_tight).map(PeerRoom::peer)
     }

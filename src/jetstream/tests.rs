@@ -169,7 +169,8 @@ fn play(text: &str) {
         let is_equal = answers.len() == step.answers.len()
             && pairs.all(|(answer, expected)| is_expected(answer, expected));
         if !is_equal {
-            let (line, expected) = (step.line, step.answers.join("\n         "));
+            let line = step.line;
+            let expected = step.answers.join("\n         ");
             let got = answers.join("\n         ");
             differences += &format!(
                 "\nline {line}: {} {}\nexpected {expected}\ngot      {got}\n",

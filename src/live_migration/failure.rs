@@ -72,7 +72,8 @@ impl Failure {
     }
 
     pub(crate) fn of_api(error: &ApiError) -> Failure {
-        let (code, text) = (error.err_code, &error.description);
+        let code = error.err_code;
+        let text = &error.description;
         Failure {
             is_passing: PASSING.iter().any(|it| it.err_code == code)
                 || PASSING_TEXTS.iter().any(|it| text.starts_with(it)),

@@ -82,13 +82,15 @@ impl Report {
     pub(crate) fn tell(&self, event: &str, text: impl AsRef<str>, mut fields: Value) {
         let mut text = text.as_ref().to_owned();
         if let Some(account) = &self.account {
-            (fields["account"], text) = (account.as_str().into(), format!("{account}: {text}"));
+            fields["account"] = account.as_str().into();
+            text = format!("{account}: {text}");
         }
         if self.output.has_bar.replace(false) {
             draw("");
         }
         if self.output.is_json {
-            (fields["event"], fields["text"]) = (event.into(), text.into());
+            fields["event"] = event.into();
+            fields["text"] = text.into();
             return (self.output.show)(&fields.to_string());
         }
         let visible = |one: char| match is_hidden(one) {
@@ -106,7 +108,8 @@ impl Report {
 
     /// Tells of a trouble that the command waits out. It is repeated twice a minute at most.
     pub(crate) fn warn(&self, trouble: impl ToString) {
-        let (mut shown, text) = (self.output.warnings.borrow_mut(), trouble.to_string());
+        let mut shown = self.output.warnings.borrow_mut();
+        let text = trouble.to_string();
         shown.retain(|_, at| at.elapsed() < WARNING_EVERY);
         shown
             .entry(format!("{:?}{text}", self.account))

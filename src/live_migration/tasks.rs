@@ -24,7 +24,8 @@ pub(crate) async fn persist_for<T>(
     patience: Duration,
     mut step: impl AsyncFnMut() -> Result<T>,
 ) -> Result<T> {
-    let (mut pause, mut failing_since) = (Duration::from_millis(5), None);
+    let mut pause = Duration::from_millis(5);
+    let mut failing_since = None;
     loop {
         match step().await {
             Err(failure)

@@ -69,14 +69,16 @@ mod tests {
     fn parts_have_whole_changes_and_only_a_lone_one_is_too_long() {
         let value = vec![7; 2 * EntryParts::PART_BYTES];
         let sizes = [10, 100_000, 100_000, 100_000, value.len(), 0, 5];
-        let (mut parts, mut whole) = (EntryParts::default(), Vec::new());
+        let mut parts = EntryParts::default();
+        let mut whole = Vec::new();
         for size in sizes {
             let change = Change::PutState(b"name", &value[..size]);
             parts.push(&change, || 1 << 20);
             change.write(&mut whole);
         }
         assert_eq!(parts.len(), whole.len());
-        let (mut joined, mut counts) = (Vec::new(), Vec::new());
+        let mut joined = Vec::new();
+        let mut counts = Vec::new();
         for part in parts.into_parts() {
             let mut rest = &part[1..];
             joined.extend_from_slice(rest);

@@ -248,7 +248,8 @@ impl Replication {
         if self.has_uncommitted()
             && let Some(lead) = &mut self.lead
         {
-            (lead.needs_commit, self.position) = (true, self.position + 1);
+            lead.needs_commit = true;
+            self.position = self.position + 1;
         }
     }
 
@@ -402,7 +403,8 @@ impl Replicator<'_> {
     pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
         let own = &mut *self.own;
         let lead = own.lead.as_mut().expect("it leads");
-        let (bytes, mut read) = (lead.open.len(), 0);
+        let bytes = lead.open.len();
+        let mut read = 0;
         let number = propose(std::mem::take(&mut lead.open));
         match bytes {
             0 => read = number,
@@ -470,7 +472,8 @@ impl Replicator<'_> {
             position,
             ..lead.committed
         });
-        (lead.committed.position, lead.committed.next) = (durable.0.min(position), next);
+        lead.committed.position = durable.0.min(position);
+        lead.committed.next = next;
     }
 
     /// Makes the changes so far a part of entry 1.
@@ -480,6 +483,7 @@ impl Replicator<'_> {
         lead.open = EntryParts::default();
         let first = &mut lead.closed[0];
         first.position = self.own.position;
-        (first.next, first.last_time) = (self.messages.next, self.messages.last_time);
+        first.next = self.messages.next;
+        first.last_time = self.messages.last_time;
     }
 }

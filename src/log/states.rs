@@ -58,7 +58,8 @@ impl StateValues {
     pub(crate) fn note(&mut self, record: &Record<'_>) {
         let replaced = match *record {
             Record::PutState { name, value } => {
-                let (value, changes) = (value.to_vec(), Vec::new());
+                let value = value.to_vec();
+                let changes = Vec::new();
                 let state = SavedState { value, changes };
                 self.values_bytes += memory_of(&state);
                 self.values.insert(name.into(), state)

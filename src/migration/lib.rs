@@ -116,7 +116,8 @@ impl Transfer {
     /// # Errors
     /// If a flag lacks its value.
     pub fn from_words(words: &[String]) -> Result<(Transfer, Vec<String>), String> {
-        let (mut transfer, mut others) = (Transfer::default(), Vec::new());
+        let mut transfer = Transfer::default();
+        let mut others = Vec::new();
         let mut words = words.iter();
         while let Some(word) = words.next() {
             match (word.as_str(), word.strip_prefix("--skip=")) {
@@ -191,7 +192,8 @@ impl Transfer {
     /// # Errors
     /// As [`Transfer::copy`].
     pub fn replace(&self, directory: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
-        let (root, brand) = (directory.join(STORE), self.brand());
+        let root = directory.join(STORE);
+        let brand = self.brand();
         let shown = root.display();
         if !self.is_export && !directory::is_store(&root) && is_streaming_store(directory) {
             return self.take_channels(directory, directory, say);
@@ -435,7 +437,8 @@ impl Transfer {
         to: &Path,
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        let (mut refused, mut bytes) = (0, 0);
+        let mut refused = 0;
+        let mut bytes = 0;
         Status::show_during(entries.len(), |status| {
             for entry in entries {
                 status.begin_stream(entry);
@@ -487,7 +490,8 @@ impl Transfer {
         let Some(mut reader) = self.open(source, entry, &mut findings)? else {
             return Ok((0, findings.lines(format!("{entry}: left out"))));
         };
-        let (account, stream) = (&entry.account, reader.stream());
+        let account = &entry.account;
+        let stream = reader.stream();
         if self.is_export && consistent_reads(&stream.config) == Some(true) {
             findings.notes.push(format!(
                 "WARNING: nats-server ignores {CONSISTENT_READS_KEY}. Its replicas and mirrors may \
@@ -556,7 +560,8 @@ impl Transfer {
         expected: (&PortableStream, Tally),
         status: &Status,
     ) -> Result<(), Failure> {
-        let (mut findings, mut tally) = (Findings::of_new_files(), Tally::default());
+        let mut findings = Findings::of_new_files();
+        let mut tally = Tally::default();
         let Some(mut reader) = self.open(target, entry, &mut findings)? else {
             return Err(Failure::Target("its new files are empty".to_owned()));
         };

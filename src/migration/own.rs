@@ -60,7 +60,8 @@ impl OwnStore {
         entry: &'a Entry,
         findings: &mut Findings,
     ) -> Result<Option<OwnReader<'a>>, Failure> {
-        let (path, replay) = (&entry.path, &self.replay);
+        let path = &entry.path;
+        let replay = &self.replay;
         let directory = self.directory.owner_of(path).and_then(|(_, own)| own);
         let directory = directory.expect("the store has listed or created it");
         let found = find_files(&self.directory, directory, path).map_err(failure(path))?;

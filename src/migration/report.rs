@@ -76,7 +76,8 @@ struct Position {
 impl Status {
     /// While `work` takes long, a line goes to standard error from time to time.
     pub(super) fn show_during<T>(streams: usize, work: impl FnOnce(&Status) -> T) -> T {
-        let (status, (running, end)) = (&Status::default(), mpsc::channel::<()>());
+        let status = &Status::default();
+        let (running, end) = mpsc::channel::<()>();
         thread::scope(|scope| {
             scope.spawn(move || {
                 while end.recv_timeout(STATUS_EVERY) == Err(RecvTimeoutError::Timeout) {
@@ -108,8 +109,10 @@ impl Status {
     }
 
     fn line(&self, streams: usize) -> String {
-        let (position, messages) = (self.position(), self.messages.load(Ordering::Relaxed));
-        let (begun, step) = (position.streams_begun, position.step);
+        let position = self.position();
+        let messages = self.messages.load(Ordering::Relaxed);
+        let begun = position.streams_begun;
+        let step = position.step;
         match &position.stream {
             Some(name) => format!("{name} ({begun} of {streams}): {step}, {messages} messages"),
             None => "Flushing the new store".to_owned(),

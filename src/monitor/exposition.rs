@@ -19,7 +19,8 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
     }
-    let (is_older, is_gzip) = (wants_older_text(headers), takes_gzip(headers));
+    let is_older = wants_older_text(headers);
+    let is_gzip = takes_gzip(headers);
     let convert = move |text: Vec<u8>| match is_older {
         true => older_text(&String::from_utf8_lossy(&text)).into_bytes(),
         false => text,
@@ -33,7 +34,8 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
             true => Box::new(compressed(rest.map(convert))),
             false => Box::new(rest.map(convert)),
         };
-        (reply.pieces, reply.is_gzip) = (Some(Pieces { held_bytes, rest }), is_gzip);
+        reply.pieces = Some(Pieces { held_bytes, rest });
+        reply.is_gzip = is_gzip;
         return reply;
     }
     reply.body = convert(reply.body);

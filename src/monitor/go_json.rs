@@ -15,7 +15,8 @@ pub fn pretty(value: &impl Serialize) -> Vec<u8> {
 /// Removes the white space between the parts of a JSON text.
 pub(super) fn compact(indented: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(indented.len());
-    let (mut in_text, mut is_escaped) = (false, false);
+    let mut in_text = false;
+    let mut is_escaped = false;
     for byte in indented {
         if in_text {
             in_text = is_escaped || *byte != b'"';
@@ -75,9 +76,13 @@ pub(super) fn rtt(span: Duration) -> String {
 /// An uptime in days, hours, minutes and seconds (nats-server `myUptime`).
 pub fn uptime(span: Duration) -> String {
     let seconds = span.as_secs();
-    let (minutes, hours, days) = (seconds / 60, seconds / 3600, seconds / 86_400);
+    let minutes = seconds / 60;
+    let hours = seconds / 3600;
+    let days = seconds / 86_400;
     let years = days / 365;
-    let (s, m, h) = (seconds % 60, minutes % 60, hours % 24);
+    let s = seconds % 60;
+    let m = minutes % 60;
+    let h = hours % 24;
     match (years, days, hours, minutes) {
         (0, 0, 0, 0) => format!("{s}s"),
         (0, 0, 0, _) => format!("{m}m{s}s"),

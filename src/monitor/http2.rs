@@ -36,7 +36,9 @@ pub(super) async fn talk(
     let asked = activity.clone();
     let permit = Rc::clone(permit);
     let answer = service_fn(move |request| {
-        let (site, activity, asking) = (Rc::clone(&site), asked.clone(), permit.asks());
+        let site = Rc::clone(&site);
+        let activity = asked.clone();
+        let asking = permit.asks();
         async move {
             let making = activity.making();
             let mut response = site.answer(&request).await;

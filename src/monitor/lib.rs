@@ -144,7 +144,8 @@ impl Port {
                 address,
             })),
             Err(error) => {
-                let (wanted, why) = (host_port(host, port), go_error(&error));
+                let wanted = host_port(host, port);
+                let why = go_error(&error);
                 failed(&format!(
                     "can't listen to the monitor port: listen tcp {wanted}: bind: {why}"
                 ))
@@ -163,7 +164,8 @@ impl Port {
                 failed("TLS cert and key required for HTTPS")
             }
             (Some(http), Some(https)) => {
-                let (http, https) = (asked_for(http), asked_for(https));
+                let http = asked_for(http);
+                let https = asked_for(https);
                 let why = format!("can't specify both HTTP ({http}) and HTTPs ({https}) ports");
                 failed(&why)
             }

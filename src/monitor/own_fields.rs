@@ -93,7 +93,8 @@ pub(super) fn for_client(
 fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(page.len());
     // The keys that lead to the present line, and the indentation of each.
-    let (mut keys, mut indents): (Vec<&[u8]>, Vec<usize>) = (Vec::new(), Vec::new());
+    let mut keys: Vec<&[u8]> = Vec::new();
+    let mut indents: Vec<usize> = Vec::new();
     let mut removed_at = None;
     for line in page.split(|byte| *byte == b'\n') {
         let text = line.trim_ascii_start();

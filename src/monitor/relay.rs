@@ -72,7 +72,8 @@ impl PageRequests {
         while let Ok(place) = Arc::clone(&places).acquire_owned().await
             && let Some((uri, visitor, mut asker)) = self.requests.recv().await
         {
-            let (routes, context) = (Rc::clone(&routes), context.current());
+            let routes = Rc::clone(&routes);
+            let context = context.current();
             let state = &context.server_state;
             let has_users = state.info.auth_required && state.options.no_auth_user.is_none();
             let is_closed = (has_users && visitor == Visitor::Unknown).then_some(self.needs_login);

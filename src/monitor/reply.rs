@@ -164,7 +164,8 @@ impl Outgoing {
     /// sent: slow readers of large pages must not make a health check fail.
     pub fn send(&self, reply: Reply) -> Response<Sending> {
         let owed = self.0.bytes.get();
-        let (size, max) = (reply.bytes(), self.0.bytes_max.get().unwrap_or(BYTES_MAX));
+        let size = reply.bytes();
+        let max = self.0.bytes_max.get().unwrap_or(BYTES_MAX);
         let bytes_are_spent = owed > 0 && owed + size > max && size > SMALL_BYTES_MAX;
         let pages_are_spent = size > QUICK_BYTES_MAX && self.0.slow_pages.get() >= SLOW_PAGES_MAX;
         if bytes_are_spent || pages_are_spent {

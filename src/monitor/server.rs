@@ -135,7 +135,8 @@ async fn serve(
         match accepted {
             Ok((stream, _)) => {
                 let tls = tls.as_ref().map(|tls| Arc::clone(&tls.borrow()));
-                let (site, tls) = (Rc::clone(&site), tls.map(TlsAcceptor::from));
+                let site = Rc::clone(&site);
+                let tls = tls.map(TlsAcceptor::from);
                 tokio::task::spawn_local(async move {
                     let dismissed = permit.dismissed();
                     or(welcome(stream, tls, site, &permit), dismissed).await;
@@ -213,7 +214,8 @@ async fn talk(
     let (reader, writer) = tokio::io::split(stream);
     let stream = tokio::io::join(Escaped::new(reader), writer);
     let answer = service_fn(|request: Request<Incoming>| {
-        let (site, asking) = (Rc::clone(&site), permit.asks());
+        let site = Rc::clone(&site);
+        let asking = permit.asks();
         async move {
             let mut response = site.answer(&request).await;
             response.body_mut().asked_by(asking);

@@ -89,7 +89,8 @@ impl Totals {
         self.stale.add(tally.stale, tally.stale_links);
         self.pauses += tally.pauses;
         self.in_lame_duck |= counts.in_lame_duck;
-        let (index, usage) = (&mut self.index, &snapshot.usage);
+        let index = &mut self.index;
+        let usage = &snapshot.usage;
         index.subscriptions += subscriptions;
         index.cached += snapshot.cached_subjects as u64;
         index.named += usage.named as u64;

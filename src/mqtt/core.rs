@@ -158,10 +158,8 @@ impl Core {
     }
 
     pub(crate) fn send_to_sibling(&mut self, index: u8, message: &Sibling<'_>, io: &Io<'_>) {
-        let (from, part_bytes) = (
-            self.partition.index.into(),
-            io.payload_max.min(SIBLING_PART_BYTES_MAX),
-        );
+        let from = self.partition.index.into();
+        let part_bytes = io.payload_max.min(SIBLING_PART_BYTES_MAX);
         self.output.send_parts(
             (from, &siblings_subject(index)),
             &packed(message),

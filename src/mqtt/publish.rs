@@ -61,7 +61,8 @@ pub(crate) fn inject(
     is_unheard: bool,
     io: &mut Io<'_>,
 ) {
-    let (reply, envelope) = (as_reply(reply), Envelope::read(content.headers));
+    let reply = as_reply(reply);
+    let envelope = Envelope::read(content.headers);
     let marked = (envelope.qos > 0 || envelope.is_retained)
         .then(|| envelope::stored_by(content.headers, core.partition.id, content.subject))
         .map(|block| match headers::has(&block, GROUPS) {
@@ -70,7 +71,8 @@ pub(crate) fn inject(
             false => block,
         });
     let headers = marked.as_deref().unwrap_or(content.headers);
-    let (stored, next) = (Content { headers, ..content }, io.log.next_sequence());
+    let stored = Content { headers, ..content };
+    let next = io.log.next_sequence();
     let refusal = if marked.is_some() && !fits(headers, content.payload, io) {
         core.output
             .warn("cannot store a message that its headers take beyond max_payload".to_owned());
@@ -96,7 +98,8 @@ pub(crate) fn inject(
         return;
     }
     if envelope.is_retained || io.log.next_sequence() > next {
-        let (stream, last) = (stream_of(core.partition.index), io.log.state().last);
+        let stream = stream_of(core.partition.index);
+        let last = io.log.state().last;
         let answer = format!(r#"{{"stream":"{stream}","seq":{last}}}"#);
         core.output.publish(reply, b"", answer.as_bytes());
     } else if is_unheard {

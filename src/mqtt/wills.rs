@@ -81,7 +81,8 @@ struct UndecidedWills {
 
 /// The headers of a will that a server publishes without its session store.
 pub fn headers_of_local_will(will: Content<'_>, wall: u64) -> Vec<u8> {
-    let (block, envelope) = (stamped_headers(will, wall), Envelope::read(will.headers));
+    let block = stamped_headers(will, wall);
+    let envelope = Envelope::read(will.headers);
     match envelope.qos > 0 || envelope.is_retained {
         true => envelope::stored_by(&block, ELSEWHERE, will.subject),
         false => block.into_owned(),
@@ -108,7 +109,8 @@ impl Wills {
 
     pub(crate) fn publish_will(&mut self, core: &mut Core, content: Content<'_>, io: &mut Io<'_>) {
         let headers = &*stamped_headers(content, io.time.wall);
-        let (will, next) = (Content { headers, ..content }, io.log.next_sequence());
+        let will = Content { headers, ..content };
+        let next = io.log.next_sequence();
         inject(core, b"", will, false, io);
         if io.log.next_sequence() == next {
             self.retain_refused_will(core, will, io);
@@ -201,7 +203,8 @@ impl Wills {
         let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
         let is_local = session.terms.expiry_seconds == 0
             && agent.is_none_or(|agent| agent.may_be_cut_off(io.time.now));
-        let (token, will) = (session.token, session.will.take_if(|_| is_local));
+        let token = session.token;
+        let will = session.will.take_if(|_| is_local);
         if let Some(will) = will {
             self.settled.insert(token, io.time.wall);
             let wills = &mut self.undecided;

@@ -171,11 +171,9 @@ mod tests {
     #[test]
     fn the_longest_idle_connection_closes_for_a_new_one() {
         let connection_permits = ConnectionPermits::new(3);
-        let (first, second, third) = (
-            taken(&connection_permits),
-            taken(&connection_permits),
-            taken(&connection_permits),
-        );
+        let first = taken(&connection_permits);
+        let second = taken(&connection_permits);
+        let third = taken(&connection_permits);
         // The first one is idle again, but for a shorter time than the second.
         drop(first.asks());
         {
@@ -193,8 +191,11 @@ mod tests {
     #[test]
     fn a_connection_keeps_its_permit_during_an_answer() {
         let connection_permits = ConnectionPermits::new(2);
-        let (one, other) = (taken(&connection_permits), taken(&connection_permits));
-        let (asking, again, others) = (one.asks(), one.asks(), other.asks());
+        let one = taken(&connection_permits);
+        let other = taken(&connection_permits);
+        let asking = one.asks();
+        let again = one.asks();
+        let others = other.asks();
         let mut late = pin!(connection_permits.take());
         assert!(poll(late.as_mut()).is_none());
         drop(asking);

@@ -42,7 +42,8 @@ impl<Guard> HttpBody<Guard> {
 
     /// For the response to `HEAD`. hyper leaves its body out in HTTP/1, but not in HTTP/2.
     pub fn leave_out(&mut self) {
-        (self.left, self.more) = (Bytes::new(), None);
+        self.left = Bytes::new();
+        self.more = None;
     }
 
     pub fn is_stream(&self) -> bool {

@@ -28,8 +28,11 @@ fn about_owner(path: &Path) -> Option<String> {
     let (obstacle, metadata) = path
         .ancestors()
         .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
-    let (user, group) = (geteuid().as_raw(), getegid().as_raw());
-    let (shown, owner, mode) = (obstacle.display(), metadata.uid(), metadata.mode() & 0o7777);
+    let user = geteuid().as_raw();
+    let group = getegid().as_raw();
+    let shown = obstacle.display();
+    let owner = metadata.uid();
+    let mode = metadata.mode() & 0o7777;
     if owner == user {
         return Some(format!(
             ". {shown} belongs to the server's user {user} and has mode {mode:04o}: check this \

@@ -43,7 +43,8 @@ mod tests {
             let refused = open(path).unwrap_err();
             assert_eq!(refused.to_string(), "it is not a regular file");
         }
-        let (file, link) = (folder.join("file"), folder.join("link"));
+        let file = folder.join("file");
+        let link = folder.join("link");
         std::fs::write(&file, "content").unwrap();
         std::os::unix::fs::symlink(&file, &link).unwrap();
         let mut text = String::new();

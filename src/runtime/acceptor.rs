@@ -125,7 +125,8 @@ impl Acceptor {
             peers,
             routes_a_peer,
         } = listening_sockets;
-        let (limit, shards) = (descriptors_max(), bells.shards() as u64);
+        let limit = descriptors_max();
+        let shards = bells.shards() as u64;
         // With JetStream, each shard has a replica link to each peer, and accepts one from it.
         let for_streams = store.map_or(0, |it| it.descriptors(shards) + 2 * peers * shards);
         let own = (limit / 16).min(DESCRIPTORS_RESERVED);

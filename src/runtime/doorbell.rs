@@ -252,7 +252,8 @@ mod tests {
     #[test]
     fn only_an_unused_shard_sleeps_through_an_unhurried_push() {
         let (bells, _mailboxes) = Doorbells::new(1).expect("an eventfd");
-        let (shard, it) = (ShardId(0), ShardSet::from_bits(1));
+        let shard = ShardId(0);
+        let it = ShardSet::from_bits(1);
         for (is_unused, unhurried, sleeps_on) in [
             (true, it, true),
             (true, ShardSet::EMPTY, false),

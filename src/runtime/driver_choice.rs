@@ -54,7 +54,8 @@ impl DriverChoice {
         // A filter may kill the process for the question alone.
         let obstacle = (wanted != Io::Epoll).then(probe::obstacle).flatten();
         if let Some(obstacle) = obstacle {
-            let (what, found) = (obstacle.what, obstacle.found);
+            let what = obstacle.what;
+            let found = obstacle.found;
             let remedy = obstacle.remedy.unwrap_or_default();
             match wanted {
                 Io::Auto => choice.fall_back(&format!("{what}: {found}"), &remedy),

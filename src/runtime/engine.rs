@@ -56,7 +56,8 @@ pub(super) fn gets_ring_later(shard: ShardId, wanted: Io) -> bool {
 
 impl Engine {
     pub(super) fn on_epoll() -> io::Result<Engine> {
-        let (executor, driver) = (None, Driver::on_epoll()?);
+        let executor = None;
+        let driver = Driver::on_epoll()?;
         Ok(Engine { executor, driver })
     }
 

@@ -462,7 +462,8 @@ mod tests {
             linger: Duration::from_micros(50),
             ..POLICY
         });
-        let (mut elapsed, mut lingered) = (Duration::ZERO, Duration::ZERO);
+        let mut elapsed = Duration::ZERO;
+        let mut lingered = Duration::ZERO;
         while elapsed < LOOK_EVERY * 100 {
             let heaps = u64::try_from(elapsed.as_nanos() / every.as_nanos()).unwrap();
             let said = linger(&mut idle, elapsed, activity(heap * heaps, heaps, 0));

@@ -68,7 +68,8 @@ mod tests {
     /// Neither crate depends on the other, so each has a list.
     #[test]
     fn shards_and_disk_know_the_same_services() {
-        let (shards, disk) = (trunkline_shards::SERVICES, trunkline_disk::SERVICES);
+        let shards = trunkline_shards::SERVICES;
+        let disk = trunkline_disk::SERVICES;
         assert_eq!(format!("{shards:?}"), format!("{disk:?}"));
     }
 }

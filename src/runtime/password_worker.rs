@@ -93,7 +93,8 @@ impl PasswordWorkers {
             queue: Arc::new(StopOnDrop(Arc::clone(&queue))),
         };
         for index in 0..count.max(1) {
-            let (bells, queue) = (bells.clone(), Arc::clone(&queue));
+            let bells = bells.clone();
+            let queue = Arc::clone(&queue);
             thread::Builder::new()
                 .name(format!("passwords-{index}"))
                 .spawn(move || {

@@ -37,7 +37,8 @@ pub struct Diagnosis {
 /// is good.
 pub fn examine(shards: Option<u8>, memory_limit: Option<u64>, pin: Pin, wanted: Io) -> Diagnosis {
     let (shards, why_fewer) = cores::shard_count(shards, memory_limit);
-    let (mut findings, mut rings) = (Vec::new(), 0);
+    let mut findings = Vec::new();
+    let mut rings = 0;
     if wanted != Io::Epoll {
         locked_memory::prepare(shards);
         findings = look();

@@ -48,7 +48,8 @@ pub(super) fn of(socket: BorrowedFd<'_>) -> Option<SendQueue> {
 
 fn read(info: &[u8]) -> Option<SendQueue> {
     let number = |at: usize| Some(u32::from_ne_bytes(*info.get(at..)?.first_chunk()?));
-    let (retransmits, probes) = (*info.get(RETRANSMITS_AT)?, *info.get(PROBES_AT)?);
+    let retransmits = *info.get(RETRANSMITS_AT)?;
+    let probes = *info.get(PROBES_AT)?;
     let is_unanswered = match number(WINDOW_AT) {
         // A receiver without room drops what is repeated, and answers ever more seldom.
         Some(0) => probes >= PROBES_OF_CLOSED_WINDOW_MIN,

@@ -409,7 +409,8 @@ mod tests {
             (staged(100, None), 0),
         ] {
             for step in [1, 7, 333, load.len() - 1, load.len()] {
-                let (mut sent, mut of_batch) = (0, 0);
+                let mut sent = 0;
+                let mut of_batch = 0;
                 loop {
                     let taken = step.min(load.len() - sent);
                     let progress = load.progress(sent, taken);

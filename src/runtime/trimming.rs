@@ -79,7 +79,8 @@ impl Growth {
         self.has_grown = entries - self.entries >= GROWTH_MIN.max(self.entries / GROWTH_PART);
         let is_due = self.has_grown && now >= self.next_at;
         if is_due {
-            (self.entries, self.has_grown) = (entries, false);
+            self.entries = entries;
+            self.has_grown = false;
             self.next_at = now.after(GROWTH_EVERY);
         }
         is_due
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn a_shard_trims_when_its_tables_have_grown_but_not_at_each_step() {
-        let (mut growth, now) = (Growth::default(), Now::ZERO);
+        let mut growth = Growth::default();
+        let now = Now::ZERO;
         assert!(!growth.falls_asleep(now, GROWTH_MIN - 1));
         assert!(growth.falls_asleep(now, 100_000));
         assert!(!growth.falls_asleep(now, 101_000));
@@ -125,7 +127,9 @@ mod tests {
 
     #[test]
     fn a_shard_trims_once_when_it_becomes_quiet_and_seldom_while_it_is_busy() {
-        let (mut trimming, mut now, mut trims) = (Trimming::default(), Now::ZERO, 0);
+        let mut trimming = Trimming::default();
+        let mut now = Now::ZERO;
+        let mut trims = 0;
         for _ in 0..250 {
             trims += u32::from(trimming.falls_asleep(now, true));
             trimming.has_slept(QUIET / 10);

@@ -183,7 +183,8 @@ impl Adapter {
     /// The number of a channel, which may not have its stream yet.
     pub(super) fn channel_for(&mut self, name: &str) -> u64 {
         self.channels.find(name).unwrap_or_else(|| {
-            let (number, stream) = (self.new_number(), stream_name(name));
+            let number = self.new_number();
+            let stream = stream_name(name);
             let channel = Channel {
                 name: name.to_owned(),
                 stream: stream.clone(),
@@ -290,10 +291,8 @@ impl Adapter {
             None => config.name == CLIENTS_STREAM,
         };
         if has_limits && apply_limits(&mut config, &self.options) {
-            let (call, body) = (
-                format!("STREAM.UPDATE.{}", config.name),
-                json::write(&config),
-            );
+            let call = format!("STREAM.UPDATE.{}", config.name);
+            let body = json::write(&config);
             self.call(&call, body, Purpose::Update(config.name));
         }
     }
@@ -319,7 +318,8 @@ impl Adapter {
                 own.by_stream.retain(|_, channel| *channel != number);
                 own.get_mut(number).stream.clone_from(&config.name);
             } else {
-                let (name, stream) = (&own.get(number).name, &config.name);
+                let name = &own.get(number).name;
+                let stream = &config.name;
                 let text = format!("ignores {stream:?}: the channel {name:?} is {earlier:?}");
                 self.warn(text);
                 return false;
@@ -330,7 +330,8 @@ impl Adapter {
         own.touch(number);
         let channel = own.get_mut(number);
         channel.subject = subject_of(config);
-        let (was_open, groups) = (channel.is_open(), &channel.groups);
+        let was_open = channel.is_open();
+        let groups = &channel.groups;
         if !was_open {
             groups.iter().for_each(|group| self.groups.touch(*group));
         }
@@ -365,7 +366,8 @@ impl Adapter {
         if is_stuck {
             self.wake(Timer::Channel(number), TICK);
         }
-        let (channel, now) = (self.channels.get(number), self.time.now);
+        let channel = self.channels.get(number);
+        let now = self.time.now;
         match channel.state {
             _ if channel.call.is_some() => {}
             State::Missing(since) => self.create_channel(number, now.since(since)),
@@ -422,8 +424,10 @@ impl Adapter {
     }
 
     fn admit_channel(&mut self, number: u64) -> Result<(), String> {
-        let (own, max) = (&mut self.channels, self.options.max_channels);
-        let (name, (folded, _)) = (&own.get(number).name, own.place_of(number));
+        let own = &mut self.channels;
+        let max = self.options.max_channels;
+        let name = &own.get(number).name;
+        let (folded, _) = own.place_of(number);
         let next = own.admitted.range((folded.clone(), 0)..).next();
         if let Some((_, other)) = next.filter(|(other, _)| *other == folded) {
             // Programs compare this text, with its spelling.
@@ -483,7 +487,8 @@ impl Adapter {
     }
 
     fn take_stream(&mut self, number: u64, call: ChannelCall, outcome: Outcome<'_>) {
-        let (now, place) = (self.time.now, self.channels.place_of(number));
+        let now = self.time.now;
+        let place = self.channels.place_of(number);
         let channel = self.channels.get_mut(number);
         let failure = match calls::read::<StreamInfo>(outcome) {
             Ok(info) if channel_of(&info.config) == Some(&channel.name) => {
@@ -495,7 +500,8 @@ impl Adapter {
                 text: format!("stream {:?} exists, and is no channel", channel.stream),
             },
             Err(failure) if failure.may_pass() => {
-                (channel.state, channel.ask_at) = (State::Unknown, now.after(ASK_AGAIN));
+                channel.state = State::Unknown;
+                channel.ask_at = now.after(ASK_AGAIN);
                 let is_unused =
                     channel.groups.is_empty() && !self.channels.admitted.contains(&place);
                 self.refuse_waiting(number, &failure.text);
@@ -505,7 +511,8 @@ impl Adapter {
                 return;
             }
             Err(failure) if failure.code == NAME_IN_USE => {
-                (channel.state, channel.ask_at) = (State::Unknown, now);
+                channel.state = State::Unknown;
+                channel.ask_at = now;
                 return;
             }
             Err(failure) => failure,

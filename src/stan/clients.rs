@@ -91,7 +91,8 @@ impl Adapter {
     }
 
     fn admit(&mut self, request: ConnectRequest, reply: Vec<u8>, io: &mut Io<'_>) {
-        let (id, connection) = (&request.client_id, &request.connection_id);
+        let id = &request.client_id;
+        let connection = &request.connection_id;
         let holder = self.clients.by_id.get(id).copied();
         let is_in_id = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
         let is_foreign = |client: &Sequence| holder != Some(*client);
@@ -146,7 +147,8 @@ impl Adapter {
             answer.ping_interval = request.ping_interval;
             answer.ping_max_out = request.ping_max_out;
         }
-        let (id, inbox) = (request.client_id, request.heartbeat_inbox);
+        let id = request.client_id;
+        let inbox = request.heartbeat_inbox;
         let client = records::add_client(&id, &inbox, &request.connection_id, io);
         self.add_client(client, id, inbox, request.connection_id);
         self.wake(Timer::Client(client), self.options.heartbeat_interval);

@@ -72,7 +72,8 @@ impl Flow {
     }
 
     pub(super) fn look_at_once(&mut self) {
-        (self.look_at, self.look_after) = (Now::ZERO, Duration::ZERO);
+        self.look_at = Now::ZERO;
+        self.look_after = Duration::ZERO;
     }
 }
 
@@ -80,8 +81,10 @@ impl Adapter {
     /// Sends what a group has for its consumer and for its members, and plans its next look.
     pub(super) fn serve_flow(&mut self, number: u64, io: &mut Io<'_>) {
         self.send_acks(number);
-        let (group, now) = (self.groups.get_mut(number), self.time.now);
-        let (flow, windows) = (&mut group.flow, &mut group.windows);
+        let group = self.groups.get_mut(number);
+        let now = self.time.now;
+        let flow = &mut group.flow;
+        let windows = &mut group.windows;
         if windows.has_absent() && flow.look_at <= now {
             windows.look_for_absent(|inbox| io.clients.exists(inbox));
             flow.look_after = (2 * flow.look_after).clamp(LOOK_SOON, LOOK_LATE);
@@ -110,8 +113,10 @@ impl Adapter {
     }
 
     fn pull(&mut self, number: u64, io: &mut Io<'_>) {
-        let (group, now) = (self.groups.get_mut(number), self.time.now);
-        let (flow, spare) = (&mut group.flow, group.windows.spare());
+        let group = self.groups.get_mut(number);
+        let now = self.time.now;
+        let flow = &mut group.flow;
+        let spare = group.windows.spare();
         let is_ready = spare > 0 && flow.pull.is_none() && !flow.rests(now) && !group.is_in_doubt;
         let Some(config) = group.config.as_ref().filter(|_| is_ready) else {
             return;
@@ -257,7 +262,8 @@ impl Adapter {
                     "409 Server",
                 ];
                 if !usual.iter().any(|it| status.starts_with(it)) {
-                    let (name, channel) = (&group.consumer, self.channels.get(group.channel));
+                    let name = &group.consumer;
+                    let channel = self.channels.get(group.channel);
                     let stream = &channel.stream;
                     let text = format!("cannot pull from {name:?} of {stream:?}: {status:?}");
                     self.warn(text);
@@ -288,7 +294,8 @@ impl Adapter {
     pub(super) fn send_acks(&mut self, number: u64) {
         let flow = &mut self.groups.get_mut(number).flow;
         if !flow.acks.is_empty() {
-            let (acks, highest) = (std::mem::take(&mut flow.acks), flow.highest);
+            let acks = std::mem::take(&mut flow.acks);
+            let highest = flow.highest;
             flow.highest = (0, 0);
             self.send_to_consumer(number, highest, Bulk::Done, &acks);
         }
@@ -311,7 +318,8 @@ impl Adapter {
 
     /// For the message with this sequence and time.
     pub(super) fn ack_subject(&self, number: u64, (sequence, time): (Sequence, u64)) -> Vec<u8> {
-        let (group, mut subject) = (self.groups.get(number), Vec::with_capacity(128));
+        let group = self.groups.get(number);
+        let mut subject = Vec::with_capacity(128);
         let numbers = DeliveryNumbers {
             deliveries: 1,
             stream_sequence: sequence,

@@ -64,11 +64,13 @@ impl Founder for StreamFounder {
         clients: &mut dyn Interest,
     ) -> Option<FounderEffect> {
         if clients.has_receiver(presence(server.site).as_bytes(), b"") {
-            (self.missed_since, self.ask_at) = (Now::NEVER, now);
+            self.missed_since = Now::NEVER;
+            self.ask_at = now;
             self.look_at = now.after(LOOK_WHILE_SERVED);
             return (!std::mem::replace(&mut self.is_served, true)).then_some(READY);
         }
-        (self.missed_since, self.is_served) = (self.missed_since.min(now), false);
+        self.missed_since = self.missed_since.min(now);
+        self.is_served = false;
         self.look_at = now.after((now.since(self.missed_since) / 4).clamp(LOOK_SOON, LOOK_LATE));
         let options = server.streaming.as_ref().filter(|_| self.ask_at <= now)?;
         self.ask_at = now.after(ASK_EVERY);

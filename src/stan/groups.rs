@@ -246,7 +246,8 @@ impl Adapter {
         restored: Option<String>,
     ) -> u64 {
         self.groups.find(channel, of).unwrap_or_else(|| {
-            let (number, key) = (self.new_number(), of.key());
+            let number = self.new_number();
+            let key = of.key();
             let is_in_doubt = restored.is_some();
             let named = restored.or_else(|| of.identity().consumer_name());
             let group = Group {
@@ -353,7 +354,8 @@ impl Adapter {
     fn ask_consumer(&mut self, number: u64, what: GroupCall, body: Vec<u8>) {
         let group = self.groups.get_mut(number);
         group.is_asking = true;
-        let (stream, name) = (&self.channels.get(group.channel).stream, &group.consumer);
+        let stream = &self.channels.get(group.channel).stream;
+        let name = &group.consumer;
         let purpose = Purpose::Group(number, what);
         let call = match what {
             GroupCall::Verify | GroupCall::Find => format!("CONSUMER.INFO.{stream}.{name}"),
@@ -387,7 +389,8 @@ impl Adapter {
         match call {
             GroupCall::AwaitAcks => self.end_step(number, Ok(()), io),
             GroupCall::Delete => {
-                (group.config, group.may_have_consumer) = (None, code.is_some() && !is_gone);
+                group.config = None;
+                group.may_have_consumer = code.is_some() && !is_gone;
                 self.end_step(number, if is_gone { Ok(()) } else { of.map(drop) }, io);
             }
             _ if code == Some(STREAM_NOT_FOUND) => self.channels.doubt(group.channel),
@@ -488,12 +491,15 @@ impl Adapter {
     /// closed: their next ping tells them.
     pub(super) fn lose_consumer(&mut self, number: u64) {
         let group = self.groups.get_mut(number);
-        (group.config, group.may_have_consumer, group.is_in_doubt) = (None, false, false);
+        group.config = None;
+        group.may_have_consumer = false;
+        group.is_in_doubt = false;
         let members = group.windows.members().iter();
         let members = members.filter(|(_, member)| member.record.is_some());
         let members: Vec<_> = members.map(|(id, member)| (*id, member.client)).collect();
         if !members.is_empty() {
-            let (name, channel) = (&group.consumer, &self.channels.get(group.channel).name);
+            let name = &group.consumer;
+            let channel = &self.channels.get(group.channel).name;
             self.effects
                 .push_back(trunkline_jetstream::stream::StreamEffect::Warn(format!(
                     "closes the clients of consumer {name:?} of channel {channel:?}, as it is gone"

@@ -35,14 +35,16 @@ impl Lease {
     #[inline]
     pub(super) fn review(&mut self, log: &mut ServiceLog<'_>, now: Now, waiting: usize) {
         if !log.is_replicated() {
-            (self.until, self.question) = (Now::NEVER, None);
+            self.until = Now::NEVER;
+            self.question = None;
             return;
         }
         if self.until == Now::NEVER {
             self.until = Now::ZERO;
         }
         if let Some(answered) = self.question.take_if(|it| it.position <= log.durable()) {
-            (self.until, self.confirmed) = (answered.asked_at.after(TERM), answered.effects);
+            self.until = answered.asked_at.after(TERM);
+            self.confirmed = answered.effects;
         }
         if waiting > 0 && self.question.is_none() && self.until <= now.after(TERM / 2) {
             log.confirm_lead();

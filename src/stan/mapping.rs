@@ -107,7 +107,8 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
     }
     if let Some(limits) = limits {
         let limit = |max: u64| i64::try_from(max).ok().filter(|it| *it > 0).unwrap_or(-1);
-        (config.max_msgs, config.max_bytes) = (limit(limits.max_msgs), limit(limits.max_bytes));
+        config.max_msgs = limit(limits.max_msgs);
+        config.max_bytes = limit(limits.max_bytes);
         // The stream would acknowledge a larger message, and remove it with all others.
         let overhead = MESSAGE_OVERHEAD + config.subjects.first().map_or(0, String::len);
         let size = limits.max_bytes.saturating_sub(overhead as u64).max(1);
@@ -129,7 +130,8 @@ pub(super) fn apply_limits(config: &mut StreamConfig, options: &Streaming) -> bo
 impl Identity<'_> {
     /// The name of its consumer. `None` unless it is durable.
     pub fn consumer_name(&self) -> Option<String> {
-        let (client, durable) = (escaped(self.client), escaped(self.durable));
+        let client = escaped(self.client);
+        let durable = escaped(self.durable);
         (!durable.is_empty()).then(|| match self.group {
             "" => shortened(format!("d~{client}~{durable}")),
             group => shortened(format!("q~{durable}~{}", escaped(group))),

@@ -188,7 +188,8 @@ impl Adapter {
             self.refuse_unsent(number, Now::from_duration(before), error);
             return true;
         }
-        let (slice, subject) = (io.log.slice(), self.channels.get(number).subject.0.clone());
+        let slice = io.log.slice();
+        let subject = self.channels.get(number).subject.0.clone();
         while !io.log.meter.has_reached(slice)
             && let Some(unsent) = self.channels.get_mut(number).unsent.pop_front()
         {

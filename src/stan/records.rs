@@ -136,7 +136,8 @@ impl Adapter {
 
     /// Removes one slice of the records that have ended, and carries out what is durable.
     pub(super) fn confirm_some(&mut self, io: &mut Io<'_>) -> Rest {
-        let (own, slice) = (&mut self.records, io.log.slice());
+        let own = &mut self.records;
+        let slice = io.log.slice();
         own.is_reading = false;
         while !io.log.meter.has_reached(slice)
             && let Some(&record) = own.removals.front()

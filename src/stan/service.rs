@@ -62,7 +62,8 @@ impl StanService {
         act: impl FnOnce(&mut Adapter, &mut Io<'_>) -> T,
     ) -> Option<T> {
         let adapter = self.adapter.as_mut()?;
-        let (allowance, before) = (context.allowance, adapter.bytes());
+        let allowance = context.allowance;
+        let before = adapter.bytes();
         let mut io = Io {
             log: context.log,
             clients: context.clients,

@@ -200,7 +200,8 @@ fn numbered(prefix: &str, kind: u8, number: u64) -> String {
 
 fn read_numbered(prefix: &str, subject: &[u8]) -> Option<(u8, u64)> {
     let (kind, digits) = subject.strip_prefix(prefix.as_bytes())?.split_first()?;
-    let (digits, mut number) = (<&[u8; 16]>::try_from(digits).ok()?, [0; 8]);
+    let digits = <&[u8; 16]>::try_from(digits).ok()?;
+    let mut number = [0; 8];
     HEXLOWER.decode_mut(digits, &mut number).ok()?;
     Some((*kind, u64::from_be_bytes(number)))
 }

@@ -197,7 +197,8 @@ impl Adapter {
         at: Sequence,
         record: SubscriptionRecord,
     ) -> Option<()> {
-        let (id, terms) = (record.member, record.terms);
+        let id = record.member;
+        let terms = record.terms;
         if !self.clients.all.contains_key(&record.client) {
             // The server has stopped while its client was leaving.
             self.records.remove(at);
@@ -293,7 +294,8 @@ impl Adapter {
         (member.record.into_iter()).for_each(|record| self.records.remove(record));
         let group = self.groups.get_mut(number);
         self.channels.get_mut(group.channel).members -= 1;
-        let (is_last, looked_at) = (group.windows.members().is_empty(), group.windows.len());
+        let is_last = group.windows.members().is_empty();
+        let looked_at = group.windows.len();
         let is_durable = !member.terms.durable.is_empty();
         let deletes = is_last && (is_for_good || !is_durable);
         match (is_durable, deletes) {
@@ -313,7 +315,8 @@ impl Adapter {
     }
 
     fn begin_close_reply(&mut self, to: Vec<u8>, left: usize) -> u64 {
-        let (number, payload) = (self.new_number(), Vec::new());
+        let number = self.new_number();
+        let payload = Vec::new();
         let close_reply = CloseReply { to, left, payload };
         self.departures.close_replies.insert(number, close_reply);
         number

@@ -70,7 +70,8 @@ struct World {
 
 fn server(has_streaming: bool) -> Arc<Server> {
     let mut options = Streaming::default();
-    (options.max_channels, options.limits.max_subscriptions) = (3, 8);
+    options.max_channels = 3;
+    options.limits.max_subscriptions = 8;
     let mut brief = options.limits;
     brief.max_inactivity = Duration::from_secs(3);
     options.channels.push(("b".into(), brief));
@@ -334,10 +335,8 @@ impl World {
     fn step(&mut self) {
         let id = ["one", "two", "three"][below(&mut self.rng, 3)];
         let channel = ["a", "a", "a", "b", "b", "B", "c", "d"][below(&mut self.rng, 8)];
-        let (step, kind) = (
-            below(&mut self.rng, 100),
-            KINDS[below(&mut self.rng, KINDS.len())],
-        );
+        let step = below(&mut self.rng, 100);
+        let kind = KINDS[below(&mut self.rng, KINDS.len())];
         match step {
             0..10 => self.connect(id),
             10..13 => self.close(id),
@@ -363,7 +362,8 @@ impl World {
 }
 
 fn simulate(seed: u64) {
-    let (mut world, second) = (World::new(seed), Duration::from_secs(1));
+    let mut world = World::new(seed);
+    let second = Duration::from_secs(1);
     world.pass(second);
     world.connect("one");
     world.subscribe("one", "a", KINDS[4]);
@@ -371,7 +371,8 @@ fn simulate(seed: u64) {
     world.loss = [0, 0, 30, 5][below(&mut world.rng, 4)];
     (0..300).for_each(|_| world.step());
 
-    (world.loss, world.network.absent) = (0, None);
+    world.loss = 0;
+    world.network.absent = None;
     world.pass(15 * second);
     for id in ["one", "two", "three"] {
         world.close(id);

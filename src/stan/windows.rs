@@ -140,7 +140,9 @@ impl Windows {
     #[inline]
     pub(super) fn change(&mut self, id: u64, change: impl FnOnce(&mut Member)) {
         let member = self.members.get_mut(&id).expect("it is a member");
-        let (rank, room, presence) = (member.rank(id), member.room(), member.presence);
+        let rank = member.rank(id);
+        let room = member.room();
+        let presence = member.presence;
         change(member);
         if let Some(rank) = rank {
             self.ready.remove(&rank);
@@ -245,7 +247,8 @@ impl Windows {
                 member.pending += 1;
                 member.pending_bytes += delivery.len();
                 member.last_sent = member.last_sent.max(sequence);
-                (member.turn, member.seen_at) = (turn, now);
+                member.turn = turn;
+                member.seen_at = now;
             });
             return Some((&self.members[&id], delivery));
         }

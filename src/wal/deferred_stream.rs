@@ -210,7 +210,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
     /// Writes the waiting bytes to the WAL again.
     pub(crate) fn write_again(&mut self, view: &WalView) {
         if self.next_floor.is_none_or(|floor| floor < view.retiring) {
-            (self.tail.logged, self.next_floor) = (0, Some(view.next));
+            self.tail.logged = 0;
+            self.next_floor = Some(view.next);
         }
     }
 
@@ -227,7 +228,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
         self.tail.add(pieces);
         if before == 0 {
-            (self.floor, self.next_floor) = (view.next, None);
+            self.floor = view.next;
+            self.next_floor = None;
         }
         self.open = Some(OpenCommit {
             owner,
@@ -352,7 +354,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         if self.settling.is_some() || self.is_being_removed {
             return;
         }
-        (self.settling, self.settle_at) = (Some((self.tail.waiting(), view.next)), Now::NEVER);
+        self.settling = Some((self.tail.waiting(), view.next));
+        self.settle_at = Now::NEVER;
         let chore = Chore::Append {
             directory: Arc::clone(&self.directory),
             file: self.tail.file,
@@ -462,7 +465,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
             }
             Watched::EarlyWrite { .. } => {}
             Watched::Removal => {
-                (self.is_being_removed, self.is_removed) = (false, result.is_ok());
+                self.is_being_removed = false;
+                self.is_removed = result.is_ok();
                 if self.is_removed {
                     self.tail.cut(0);
                     (self.error, self.has_void_records) = (None, self.recorded.is_some());
@@ -475,7 +479,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
     pub(crate) fn step(&mut self, view: &WalView, effects: &mut Effects<'_, O>) {
         let is_forgotten = matches!(self.forget, Forget::In(batch) if batch <= view.durable);
         if is_forgotten || self.recorded.is_some_and(|(.., batch)| batch < view.oldest) {
-            (self.recorded, self.has_void_records) = (None, false);
+            self.recorded = None;
+            self.has_void_records = false;
             self.forget = Forget::No;
         }
         self.close_commit_batch(view, effects.outputs);

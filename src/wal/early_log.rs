@@ -170,16 +170,15 @@ impl EarlyLog {
         }
         let number = self.last() + 1;
         if self.open.is_none() {
-            let (half, needed) = (
-                self.file.half_bytes(),
-                EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes,
-            );
+            let half = self.file.half_bytes();
+            let needed = EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes;
             // It changes early if it can, so that the rest of the turn finds room.
             let left = self.half_end - self.offset;
             let is_due = left < needed || half - left > (half / 2).min(USUAL_HALF_BYTES / 2);
             if is_due && self.other_half_last <= self.flushed {
                 self.offset = self.half_end % (2 * half);
-                (self.half_end, self.other_half_last) = (self.offset + half, number - 1);
+                self.half_end = self.offset + half;
+                self.other_half_last = number - 1;
             }
             let room = Some(self.half_end - self.offset).filter(|room| *room >= needed)?;
             let room = room.min(BATCH_BYTES_MAX.max(needed));
@@ -229,7 +228,8 @@ impl EarlyLog {
         self.unflushed.push_back(now);
         let (buffer, start) =
             batch.finish_unpadded(early_id(settings.id), head, settings.cipher.as_deref());
-        let (file, offset) = (self.file, self.offset as u64);
+        let file = self.file;
+        let offset = self.offset as u64;
         self.offset += buffer.len() - start;
         assert!(
             self.offset <= self.half_end,
@@ -281,7 +281,8 @@ impl EarlyLog {
         outputs: &mut OutputQueue<O>,
     ) {
         if self.sweep_at <= now {
-            let (before, flushed) = (self.marks.len(), self.flushed);
+            let before = self.marks.len();
+            let flushed = self.flushed;
             self.marks.retain(|stream, it| {
                 let is_needed = it.last_batch > flushed || streams.contains(*stream);
                 std::mem::take(&mut it.is_used) || is_needed
@@ -311,7 +312,8 @@ impl EarlyLog {
     }
 
     fn next_creation(&mut self) -> Option<(EarlyChore, Chore)> {
-        let (file, version) = (self.file, self.version);
+        let file = self.file;
+        let version = self.version;
         if self.marks.is_empty() || version == self.durable_version {
             return None;
         }
@@ -330,7 +332,8 @@ impl EarlyLog {
             page_cache: self.page_cache,
             streams: self.marks.keys().copied().collect(),
         };
-        let (file, bytes) = (file.of_marks(), marks.to_bytes());
+        let file = file.of_marks();
+        let bytes = marks.to_bytes();
         Some((EarlyChore::PutMarks { version }, Chore::Put { file, bytes }))
     }
 
@@ -343,7 +346,8 @@ impl EarlyLog {
         if self.has_unflushed() || self.is_writing() {
             return None;
         }
-        (self.marks, self.sweep_at) = (BTreeMap::new(), Now::NEVER);
+        self.marks = BTreeMap::new();
+        self.sweep_at = Now::NEVER;
         (self.buffer, self.unflushed) = Default::default();
         (self.offset, self.half_end) = (0, self.file.half_bytes());
         self.is_closing = self.files != Files::None;

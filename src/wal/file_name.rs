@@ -80,7 +80,10 @@ impl FileName {
 
 impl fmt::Display for FileName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (run, wal, slot, kib) = (self.run, self.wal, self.slot, self.kib);
+        let run = self.run;
+        let wal = self.wal;
+        let slot = self.slot;
+        let kib = self.kib;
         write!(f, "{run}-{wal:016x}-{slot}-{kib}")
     }
 }

@@ -230,7 +230,8 @@ impl FileRing {
     fn rotate_to(&mut self, spare: usize, number: u64, now: Now) {
         let mut file = self.spares.swap_remove(spare);
         assert!(!file.is_busy, "a file that is being zeroed takes no batch");
-        (file.first, file.end) = (number, 0);
+        file.first = number;
+        file.end = 0;
         self.used.push_back(file);
         self.head_since = now;
         self.own_rotations += 1;
@@ -249,7 +250,8 @@ impl FileRing {
 
     /// Lets the batch with this number begin a new file, if that is due and possible.
     pub(crate) fn rotate(&mut self, number: u64, live: u64, now: Now) {
-        let (needed, head) = (self.needed(), self.used.back());
+        let needed = self.needed();
+        let head = self.used.back();
         let is_filled = head.is_none_or(|head| head.room() + BLOCK_BYTES < needed);
         let is_tainted = head.is_some_and(|head| head.is_tainted);
         let is_oversize = head.is_some_and(|head| self.is_oversize(head, live));
@@ -335,7 +337,8 @@ impl FileRing {
 
     /// The batch before which all should be retired now, and whether that must not wait for owners.
     pub(crate) fn to_retire(&self, demand: Demand) -> Option<(u64, bool)> {
-        let (head, before_head) = (self.used.back()?, self.used.len() - 1);
+        let head = self.used.back()?;
+        let before_head = self.used.len() - 1;
         let last = |is_due: &dyn Fn(&File) -> bool| {
             let place = self.used.iter().take(before_head).rposition(is_due)?;
             Some(self.used[place + 1].first)
@@ -397,7 +400,8 @@ impl FileRing {
             && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
         {
             file.is_busy = true;
-            let (file, bytes) = (file.name, file.written);
+            let bytes = file.written;
+            let file = file.name;
             outputs.chore(Purpose::Zero(file), Chore::Zero { file, bytes });
         }
         let named = self.announced | self.announcing;
@@ -546,7 +550,8 @@ impl FileRing {
         let mut file = self.spares.remove(place.expect("a busy spare stays"));
         file.is_busy = false;
         if is_done {
-            (file.written, file.is_tainted) = (0, false);
+            file.written = 0;
+            file.is_tainted = false;
             self.spares.push(file);
         } else {
             self.leaving.push(file);
@@ -556,7 +561,8 @@ impl FileRing {
     pub(crate) fn removed(&mut self, name: FileName, is_done: bool, now: Now) {
         self.leaving.retain_mut(|file| {
             if file.name == name {
-                (file.is_busy, file.retry_at) = (false, now.after(RETRY_AFTER));
+                file.is_busy = false;
+                file.retry_at = now.after(RETRY_AFTER);
             }
             file.name != name || !is_done
         });

@@ -465,7 +465,8 @@ impl<'a> Record<'a> {
             }
             STATE | SUSPECT_STATE => {
                 let [stamp, member, term, vote, commit] = rest.numbers()?;
-                let (base, last) = (rest.numbers::<2>()?.into(), rest.numbers::<2>()?.into());
+                let base = rest.numbers::<2>()?.into();
+                let last = rest.numbers::<2>()?.into();
                 let head = Bytes::copy_from_slice(rest.string()?);
                 let state = State {
                     member,

@@ -60,7 +60,9 @@ impl MemberLog {
     pub(crate) fn replace(&mut self, member: Option<Member>) {
         self.is_ended = member.is_none();
         let Member { state, entries } = member.unwrap_or_default();
-        (self.entries, self.bytes, self.written) = (VecDeque::new(), 0, 0);
+        self.entries = VecDeque::new();
+        self.bytes = 0;
+        self.written = 0;
         self.state = state;
         self.extend(entries);
     }
@@ -95,7 +97,8 @@ impl MemberLog {
     }
 
     pub(crate) fn append(&mut self, state: State, after: u64, entries: Vec<Entry>) {
-        let (base, last) = (self.state.base.0, self.before(self.entries.len()).0);
+        let base = self.state.base.0;
+        let last = self.before(self.entries.len()).0;
         assert!(!self.is_ended && state.member == self.state.member);
         assert!((base..=last).contains(&after), "entries leave no gap");
         for _ in after..last {
@@ -105,7 +108,9 @@ impl MemberLog {
         self.written = self.written.min(self.entries.len());
         self.extend(entries);
         let own = &mut self.state;
-        (own.term, own.vote, own.commit) = (state.term, state.vote, state.commit);
+        own.term = state.term;
+        own.vote = state.vote;
+        own.commit = state.commit;
         own.suspicion = state.suspicion;
         self.move_base(state.base.0, state.head);
     }
@@ -120,7 +125,8 @@ impl MemberLog {
             count <= self.entries.len(),
             "the base is not behind the end"
         );
-        (self.state.base, self.state.head) = (self.before(count), head);
+        self.state.base = self.before(count);
+        self.state.head = head;
         for gone in self.entries.drain(..count) {
             self.bytes -= gone.entry.data.len() as u64;
         }
@@ -183,14 +189,17 @@ impl MemberLog {
         count: usize,
         batch: &mut Batch,
     ) -> (usize, u64) {
-        let (mut taken, mut bytes) = (0, 0);
+        let mut taken = 0;
+        let mut bytes = 0;
         for held in self.entries.range_mut(from..from + count) {
             let own = ENTRY_BYTES_MAX + held.entry.data.len();
             if RECORD_BYTES_MAX + bytes + own > batch.room() {
                 batch.unfit = batch.unfit.max(RECORD_BYTES_MAX + own);
                 break;
             }
-            (taken, bytes, held.batch) = (taken + 1, bytes + own, batch.number);
+            taken = taken + 1;
+            bytes = bytes + own;
+            held.batch = batch.number;
         }
         if taken > 0 {
             let entries = self.entries.range(from..from + taken);

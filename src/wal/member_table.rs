@@ -101,7 +101,8 @@ impl<O: Copy> MemberSlot<O> {
 
     fn leave_before(&mut self, stream: u64, batch: u64, urgent: &mut VecDeque<u64>) {
         self.log.leave_before(batch);
-        (self.asked_before, self.is_queued) = (0, true);
+        self.asked_before = 0;
+        self.is_queued = true;
         urgent.push_back(stream);
     }
 
@@ -197,7 +198,8 @@ impl<O: Copy> MemberTable<O> {
         now: Now,
         outputs: &mut OutputQueue<O>,
     ) {
-        let (stream, live_bytes) = (update.stream, &mut self.live_bytes);
+        let stream = update.stream;
+        let live_bytes = &mut self.live_bytes;
         let is_lazy = matches!(update.change, Change::Stored { .. });
         let slot = match &update.change {
             Change::Whole { .. } | Change::End { .. } => {
@@ -213,7 +215,9 @@ impl<O: Copy> MemberTable<O> {
             },
         };
         self.live_bytes -= slot.log.live_bytes();
-        let (mut receipt, mut erase_after, mut early_batch) = (None, None, None);
+        let mut receipt = None;
+        let mut erase_after = None;
+        let mut early_batch = None;
         match update.change {
             Change::Whole { member, earlier } => {
                 // The entries that it replaces may be those of an erased message.
@@ -262,7 +266,8 @@ impl<O: Copy> MemberTable<O> {
         }
         let earlier = receipt.map_or(0, |receipt| receipt.stamp);
         self.clock = (self.clock.max(earlier) + 1).max(now.nanos());
-        (slot.log.stamp, slot.number) = (self.clock, Some(update.number));
+        slot.log.stamp = self.clock;
+        slot.number = Some(update.number);
         slot.early_update = early_batch.map(|_| update.number);
         slot.first_early_only = slot.first_early_only.or(early_batch);
         if early_batch.is_none() {
@@ -306,7 +311,8 @@ impl<O: Copy> MemberTable<O> {
             self.live_bytes -= slot.log.live_bytes();
             slot.log.replace(None);
             self.live_bytes += slot.log.live_bytes();
-            (slot.log.stamp, slot.owner) = (note.stamp - 1, None);
+            slot.log.stamp = note.stamp - 1;
+            slot.owner = None;
             if std::mem::take(&mut slot.has_had_entries) {
                 self.erase_at = self.erase_at.min(now.after(ERASE_STREAM_AFTER));
             }
@@ -354,7 +360,9 @@ impl<O: Copy> MemberTable<O> {
                 queue.push_back(stream);
                 continue;
             }
-            (slot.is_queued, slot.is_stale, slot.first_early_only) = (false, false, None);
+            slot.is_queued = false;
+            slot.is_stale = false;
+            slot.first_early_only = None;
             self.sent.push(StateInFlight {
                 stream,
                 stamp: slot.log.stamp,
@@ -373,7 +381,8 @@ impl<O: Copy> MemberTable<O> {
             slot.early_update
                 .take_if(|number| Some(*number) == sent.number);
             if let Some(number) = sent.number {
-                let (shard, stamp) = (self.shard, sent.stamp);
+                let shard = self.shard;
+                let stamp = sent.stamp;
                 let receipt = Receipt { shard, stamp };
                 slot.knows_fault = false;
                 slot.tell(sent.stream, News::Durable { number, receipt }, outputs);
@@ -415,7 +424,8 @@ impl<O: Copy> MemberTable<O> {
         is_urgent: bool,
         outputs: &mut OutputQueue<O>,
     ) -> (Vec<u64>, usize) {
-        let (mut blocking, mut with_entries) = (Vec::new(), 0);
+        let mut blocking = Vec::new();
+        let mut with_entries = 0;
         for (&stream, slot) in self.all.iter_mut().filter(|it| it.1.log.floor < batch) {
             blocking.push(stream);
             let has_entries = slot.log.has_entries_before(batch);

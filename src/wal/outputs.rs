@@ -119,7 +119,9 @@ impl Write {
 
 impl std::fmt::Debug for Write {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (bytes, offset, file) = (self.bytes().len(), self.offset, self.file);
+        let bytes = self.bytes().len();
+        let offset = self.offset;
+        let file = self.file;
         write!(f, "Write({bytes} bytes at {offset} of {file})")
     }
 }

@@ -90,7 +90,9 @@ impl StreamWriteBuffer {
                 self.label.string(name.as_bytes());
             }
         }
-        (self.file, self.offset, self.identity) = (end.file, end.offset, identity);
+        self.file = end.file;
+        self.offset = end.offset;
+        self.identity = identity;
         self.data.clear();
         self.data.extend(end.before);
         self.is_open = true;
@@ -117,7 +119,8 @@ impl StreamWriteBuffer {
     /// Keeps only so many waiting bytes.
     pub(crate) fn cut(&mut self, bytes: usize) {
         self.data.truncate(BEFORE + bytes);
-        (self.logged, self.is_open) = (self.logged.min(bytes), false);
+        self.logged = self.logged.min(bytes);
+        self.is_open = false;
     }
 
     /// Adds as many as fit of the bytes that no batch has, and returns whether those were any.

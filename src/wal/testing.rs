@@ -155,7 +155,8 @@ impl Disk {
     fn apply(&mut self, job: &Job, mut happens: impl FnMut() -> bool) -> Result<(), FileError> {
         match job {
             Job::Write(write) => {
-                let (bytes, offset) = (write.bytes(), write.offset);
+                let bytes = write.bytes();
+                let offset = write.offset;
                 let numbers = [bytes.as_ptr().addr(), bytes.len(), narrow(offset)];
                 assert!(
                     write.file.is_early_log()

@@ -165,8 +165,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
             .busy_count
             .is_some_and(|busy| self.small_batches.count >= busy || deferral == Deferral::Written)
         {
-            (self.small_batches, self.busy_until) =
-                (RateWindow::starting_at(now), now.after(BUSY_WITHIN));
+            self.small_batches = RateWindow::starting_at(now);
+            self.busy_until = now.after(BUSY_WITHIN);
         }
     }
 
@@ -179,7 +179,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         view: &WalView,
         outputs: &mut OutputQueue<O>,
     ) -> bool {
-        let (stream, is_linked) = (order.directory.number, order.is_linked);
+        let stream = order.directory.number;
+        let is_linked = order.is_linked;
         self.chain.push(order);
         if is_linked {
             return false;
@@ -242,7 +243,9 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let Some(own) = self.streams.get_mut(&stream) else {
             return false;
         };
-        let (bytes, timer, was_waiting) = (own.tail.waiting(), own.settle_at, own.is_waiting());
+        let bytes = own.tail.waiting();
+        let timer = own.settle_at;
+        let was_waiting = own.is_waiting();
         change(own);
         let mut effects = Effects {
             outputs,

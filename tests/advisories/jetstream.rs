@@ -324,7 +324,8 @@ fn request(client: &mut RawClient, subject: &str, body: &str) -> String {
     static REQUESTS: AtomicU32 = AtomicU32::new(0);
     // The subscription ends with the answer, so it cannot get that of another client. nats-server
     // may free its id only after it has sent the answer.
-    let (sid, length) = (REQUESTS.fetch_add(1, Ordering::Relaxed), body.len());
+    let sid = REQUESTS.fetch_add(1, Ordering::Relaxed);
+    let length = body.len();
     let text = format!("SUB in {sid}\r\nUNSUB {sid} 1\r\nPUB {subject} in {length}\r\n{body}\r\n");
     client.send(text.as_bytes()).expect("the server reads");
     let answer = client.message().expect("an answer");

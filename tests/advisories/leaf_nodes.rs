@@ -139,7 +139,8 @@ fn advisory_2026_22() {
 fn weights_fixed_in_2_15_2() {
     let far = Dialled::open();
     let node = Node::start(Trunkline(2), "near", &(far.gateway_block() + LEAF_PORT));
-    let (mut gateway, before) = (far.accept_gateway(), node.server().resident_kib());
+    let mut gateway = far.accept_gateway();
+    let before = node.server().resident_kib();
     gateway.tell("RS+ $G work q 2000000000\r\n");
     let mut leafs = ["a", "b", "c"].map(|name| leaf(&node, name, ""));
     for peer in &mut leafs {

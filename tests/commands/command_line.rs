@@ -344,7 +344,8 @@ fn unwritable_files_prevent_the_start() {
 
 /// The contents of the pid file and the ports file during and after a run. The port is replaced.
 fn process_files(program: &Path, directory: &Directory) -> (bool, String, bool, bool) {
-    let (pid_file, ports_directory) = (directory.path("pid"), directory.path(""));
+    let pid_file = directory.path("pid");
+    let ports_directory = directory.path("");
     let mut server = Server::start(
         program,
         &["-P", &pid_file, "--ports_file_dir", &ports_directory],
@@ -412,7 +413,8 @@ fn log_lines_without_time_are_those_of_nats_server() {
 #[test]
 fn a_moved_log_file_is_reopened_on_a_signal() {
     let directory = Directory::new("reopen");
-    let (log, aside) = (directory.path("log"), directory.path("aside"));
+    let log = directory.path("log");
+    let aside = directory.path("aside");
     let server = Server::start(BROKER, &["-l", &log]);
     wait_until("ready", || {
         fs::read_to_string(&log).is_ok_and(|text| text.contains("Server is ready"))

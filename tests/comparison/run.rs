@@ -223,7 +223,8 @@ impl<'a> Pair<'a> {
         let seen = self.sides.each_mut().map(Side::observe);
         let has_changed = seen != self.seen;
         if has_changed {
-            (self.seen, self.changed) = (seen, Instant::now());
+            self.seen = seen;
+            self.changed = Instant::now();
         }
         has_changed
     }
@@ -242,7 +243,8 @@ impl<'a> Pair<'a> {
     fn settle(&mut self, index: usize, step: &Step, patience: Duration) -> Ending {
         self.look();
         self.changed = Instant::now();
-        let (mut unchanged_looks, mut pause) = (0, self.pace.pause);
+        let mut unchanged_looks = 0;
+        let mut pause = self.pace.pause;
         let mut lasting: Option<(Instant, Vec<String>)> = None;
         loop {
             thread::sleep(pause);
@@ -271,7 +273,8 @@ impl<'a> Pair<'a> {
     /// The names of the values that differ without intent, and whether the states have parted.
     fn compare(&self, index: usize, step: &Step) -> (Vec<String>, bool) {
         let [ours, theirs] = &self.seen;
-        let (mut names, mut is_parted) = (Vec::new(), false);
+        let mut names = Vec::new();
+        let mut is_parted = false;
         for name in ours.differing(theirs) {
             let case = Case {
                 steps: &self.script.steps[..=index],

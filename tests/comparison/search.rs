@@ -34,7 +34,8 @@ fn run_in_time(script: &Script, mut pace: Pace) -> Run {
 
 pub(crate) fn judge(script: &Script) -> Verdict {
     let mut found: Option<Difference> = None;
-    let (mut is_steady, mut transcript) = (true, String::new());
+    let mut is_steady = true;
+    let mut transcript = String::new();
     for pace in [Pace::QUICK, Pace::CAREFUL, Pace::SLOW] {
         let run = run_in_time(script, pace);
         match run.ending {
@@ -45,7 +46,8 @@ pub(crate) fn judge(script: &Script) -> Verdict {
             }
             Ending::Differed(difference) => {
                 is_steady &= !run.is_late && found.is_none_or(|found| found == difference);
-                (found, transcript) = (Some(difference), run.transcript);
+                found = Some(difference);
+                transcript = run.transcript;
             }
         }
     }
@@ -158,7 +160,8 @@ pub(crate) fn search(scripts: impl Iterator<Item = (String, Script)> + Send) -> 
     let has_clusters = scripts
         .peek()
         .is_some_and(|(_, it)| it.replicas().is_some());
-    let (scripts, report) = (Mutex::new(scripts), Mutex::new(Report::default()));
+    let scripts = Mutex::new(scripts);
+    let report = Mutex::new(Report::default());
     let next = || scripts.lock().expect("the scripts are valid").next();
     let lock = || report.lock().expect("no job has failed");
     let job = || {
@@ -172,7 +175,8 @@ pub(crate) fn search(scripts: impl Iterator<Item = (String, Script)> + Send) -> 
             let restarts = compared
                 .iter()
                 .filter(|it| ["restart", "kill"].contains(&it.verb()));
-            let (steps, restarts) = (compared.len(), restarts.count());
+            let steps = compared.len();
+            let restarts = restarts.count();
             lock().steps += steps;
             lock().restarts += restarts;
             if has_clusters {

@@ -196,7 +196,8 @@ impl Side {
     }
 
     fn request(&mut self, request: &str, body: &str) {
-        let (subject, reply) = (format!("{}.{request}", self.api), self.answer_subject());
+        let subject = format!("{}.{request}", self.api);
+        let reply = self.answer_subject();
         self.client.send(&subject, &reply, &[], body.as_bytes());
     }
 
@@ -217,9 +218,11 @@ impl Side {
     fn batch(&mut self, subjects: &[&str], last_headers: &Fields) {
         let increment = last_headers.get("Nats-Incr");
         for (subject, place) in subjects.iter().zip(1..) {
-            let (mut headers, mut reply) = (Fields::new(), String::new());
+            let mut headers = Fields::new();
+            let mut reply = String::new();
             if place == subjects.len() {
-                (headers, reply) = (last_headers.clone(), self.answer_subject());
+                headers = last_headers.clone();
+                reply = self.answer_subject();
                 headers.insert("Nats-Batch-Commit".into(), 1.into());
             }
             headers.insert("Nats-Batch-Id".into(), self.step.0.into());
@@ -336,7 +339,8 @@ impl Side {
     }
 
     pub(crate) fn observe(&mut self) -> Observation {
-        let (mut missing, began) = (vec!["state.stream", "state.consumers"], Instant::now());
+        let mut missing = vec!["state.stream", "state.consumers"];
+        let began = Instant::now();
         while !missing.is_empty() {
             // A list waits 4 s for a consumer without a leader.
             let Some(message) = self.client.next_within(Duration::from_secs(5)) else {

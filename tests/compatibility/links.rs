@@ -119,7 +119,8 @@ fn each_hop_of_a_trace_has_its_own_name() {
         settle(other, &pair[0]);
     }
     tracer.send("s", "", &["Nats-Trace-Dest: trace"], b"");
-    let (mut sent, mut received) = (BTreeSet::new(), BTreeSet::new());
+    let mut sent = BTreeSet::new();
+    let mut received = BTreeSet::new();
     for _ in 0..=others.len() {
         let event = tracer.next().json();
         let steps = event["events"].as_array().expect("steps").iter();

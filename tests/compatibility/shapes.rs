@@ -131,7 +131,8 @@ impl Logins {
             account.public_key(),
             of(&account, tiered),
         );
-        let (key, mut claims) = (KeyPair::new_user(), free());
+        let key = KeyPair::new_user();
+        let mut claims = free();
         claims["bearer_token"] = json!(true);
         let of_user = |account| token(account, &key, "user", claims.clone(), json!({}));
         let folder = Folder::create().expect("a folder");
@@ -258,7 +259,8 @@ fn end_streams(said: &mut Said, client: &mut ApiClient) {
 }
 
 fn hear(brand: Brand, logins: &Logins, size: usize) -> Said {
-    let (nodes, mut said) = (start(brand, logins, size), Said::default());
+    let nodes = start(brand, logins, size);
+    let mut said = Said::default();
     let mut raw = RawClient::connect(nodes[0].server().address()).expect("a connection");
     let info = serde_json::from_slice(&raw.line().expect("INFO")[5..]).expect("JSON");
     said.add("greeting", &info);

@@ -153,7 +153,8 @@ impl Actors {
             block += &format!("{name}: {value}\r\n");
         }
         block += "\r\n";
-        let (lengths, reply) = ((block.len(), block.len() + 1), step.reply);
+        let lengths = (block.len(), block.len() + 1);
+        let reply = step.reply;
         let line = format!(
             "HPUB {} {reply} {} {}\r\n{block}x\r\n",
             step.subject, lengths.0, lengths.1

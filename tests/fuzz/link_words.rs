@@ -149,7 +149,8 @@ impl Server {
             payload: usize::MAX / 2,
             takes_uniform_batches: false,
         };
-        let (sent, mut subjects) = (self.sent_to(id), Vec::new());
+        let sent = self.sent_to(id);
+        let mut subjects = Vec::new();
         let mut rest = &sent[..];
         while !rest.is_empty() {
             let Ok(RouteStep::Op(op, len)) = parse_as(rest, &limits, is_leaf) else {

@@ -44,7 +44,8 @@ pub fn read_records(bytes: &[u8]) {
 }
 
 pub fn follow(bytes: &[u8]) {
-    let (mut pair, mut input) = (Pair::new(Log::in_memory(1, 1)), Unstructured::new(bytes));
+    let mut pair = Pair::new(Log::in_memory(1, 1));
+    let mut input = Unstructured::new(bytes);
     while !input.is_empty() && pair.operate(&mut input).is_ok() {}
     pair.flush();
     assert!(pair.log.states().values().all(is_readable));

@@ -264,7 +264,8 @@ impl<'a> Value<'a> {
             Text(words) => format!("\"{}\"", self.among(words)),
             Texts(words) => list(Text(words)),
             Pair(first, second, kind) => {
-                let (one, other) = (self.json(*kind), self.second().json(*kind));
+                let one = self.json(*kind);
+                let other = self.second().json(*kind);
                 format!(r#"{{"{first}":{one},"{second}":{other}}}"#)
             }
         }
@@ -278,7 +279,8 @@ fn pick<T>(all: &[T], place: u8) -> &T {
 /// The subject and the body of a request. `names` chooses the stream and the consumer.
 pub(crate) fn request(call: u8, names: u8, fields: &[Field<'_>]) -> (String, String) {
     let (subject, body, known) = pick(CALLS, call);
-    let (stream, consumer) = (*pick(&["S", "T"], names), *pick(&["a", "b"], names / 2));
+    let stream = *pick(&["S", "T"], names);
+    let consumer = *pick(&["a", "b"], names / 2);
     let [subject, body] = [subject, body].map(|text| {
         let text = text.replace('%', stream).replace('#', consumer);
         text.replace('@', &stream.to_lowercase())
@@ -311,7 +313,8 @@ pub(crate) fn headers(fields: &[Field<'_>]) -> String {
 
 /// The reply subject of a message of a fast batch.
 pub(crate) fn fast_reply([batch, flow, gap, number, operation]: [u8; 5]) -> String {
-    let (batch, gap) = (pick(&["a", "b"], batch), pick(&["ok", "fail"], gap));
+    let batch = pick(&["a", "b"], batch);
+    let gap = pick(&["ok", "fail"], gap);
     let [flow, number] = [flow, number].map(|place| pick(NUMBERS, place));
     format!("in.{batch}.{flow}.{gap}.{number}.{}.$FI", operation % 6)
 }

@@ -6,7 +6,8 @@ const DEPTH: usize = 2000;
 
 #[test]
 fn deep_subjects() {
-    let (literal, wild) = ("a.".repeat(DEPTH), "*.".repeat(DEPTH));
+    let literal = "a.".repeat(DEPTH);
+    let wild = "*.".repeat(DEPTH);
     let attack = Attack::named("subjects and wildcards of 2,000 tokens");
     attack.run(|target| {
         let mut round = 0;

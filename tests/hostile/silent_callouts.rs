@@ -6,10 +6,8 @@ use nkeys::{KeyPair, XKey};
 
 #[test]
 fn silent_callouts() {
-    let (issuer, xkey) = (
-        KeyPair::new_account().public_key(),
-        XKey::new().public_key(),
-    );
+    let issuer = KeyPair::new_account().public_key();
+    let xkey = XKey::new().public_key();
     let config = format!(
         "no_auth_user: quiet\nauthorization {{ users: [ {{ user: quiet, password: p }} ], \
          auth_callout {{ issuer: {issuer}, xkey: {xkey}, auth_users: [quiet] }} }}"

@@ -69,7 +69,8 @@ fn tokens_of_many_accounts() {
 
 #[test]
 fn templates_with_many_results() {
-    let (operator, role) = (Operator::new(), KeyPair::new_account());
+    let operator = Operator::new();
+    let role = KeyPair::new_account();
     let rules = json!({"allow": ["{{tag(a)}}.{{tag(b)}}"], "deny": ["x.{{tag(a)}}.{{tag(b)}}"]});
     let template = json!({"bearer_token": true, "subs": -1, "pub": rules, "sub": rules});
     let scope = json!({"kind": "user_scope", "key": role.public_key(), "template": template});

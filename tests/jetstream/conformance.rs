@@ -44,7 +44,8 @@ fn play(text: &str, launch: Launch) -> Vec<String> {
     let is_trunkline = launch.is_trunkline();
     let store = Folder::create().expect("a folder");
     let limits = "max_file_store: 1TB, max_memory_store: 1TB";
-    let (own, others) = (rows(text, "j"), rows(text, "c"));
+    let own = rows(text, "j");
+    let others = rows(text, "c");
     let config = format!(
         "jetstream {{ store_dir: {:?}, {limits}\n{own} }}\n{others}",
         store.path()
@@ -55,7 +56,8 @@ fn play(text: &str, launch: Launch) -> Vec<String> {
     let server = server.unwrap_or_else(|error| panic!("{error}"));
     let mut clients = BTreeMap::new();
     let mut user = "";
-    let (steps, mut last) = (steps(text), String::new());
+    let steps = steps(text);
+    let mut last = String::new();
     let mut steps = steps.iter().peekable();
     let mut differences = Vec::new();
     for (line, number) in text.lines().zip(1..) {
@@ -126,7 +128,8 @@ fn take(step: &Step, (user, client): (&str, &mut RawClient), last: &mut String) 
             None => format!("{reply} "),
         },
     };
-    let (headers, payload) = (&step.headers, &step.payload);
+    let headers = &step.headers;
+    let payload = &step.payload;
     let subject = match &*step.subject {
         "$LAST" => last.clone(),
         subject => subject.to_owned(),
@@ -163,7 +166,8 @@ fn take(step: &Step, (user, client): (&str, &mut RawClient), last: &mut String) 
             }
             Err(error) => error.to_string(),
         };
-        let (line, payload) = (step.line, &step.payload);
+        let line = step.line;
+        let payload = &step.payload;
         (!is_expected(&got, expected))
             .then(|| format!(":{line}: {subject} {payload}\nexpected {expected}\ngot      {got}\n"))
     })

@@ -43,7 +43,8 @@ pub(crate) struct Step {
 
 pub(crate) fn steps(text: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    let (mut headers, mut reply) = (String::new(), String::new());
+    let mut headers = String::new();
+    let mut reply = String::new();
     let mut wait = Duration::ZERO;
     for (line, number) in text.lines().zip(1..) {
         let (kind, rest) = line.split_once(' ').unwrap_or((line, ""));

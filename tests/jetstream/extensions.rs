@@ -21,12 +21,14 @@ fn start(fields: Value) -> (Node, ApiClient) {
 }
 
 fn stream(mut fields: Value) -> String {
-    (fields["name"], fields["subjects"]) = (json!("S"), json!(["s.>"]));
+    fields["name"] = json!("S");
+    fields["subjects"] = json!(["s.>"]);
     fields.to_string()
 }
 
 fn define(client: &mut ApiClient, action: &str, mut config: Value) -> Value {
-    (config["durable_name"], config["ack_policy"]) = (json!("C"), json!("explicit"));
+    config["durable_name"] = json!("C");
+    config["ack_policy"] = json!("explicit");
     let request = json!({"stream_name": "S", "config": config, "action": action});
     client.api("CONSUMER.CREATE.S.C", &request.to_string())
 }

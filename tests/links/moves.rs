@@ -108,7 +108,8 @@ impl Flow {
             self.publisher.raw.publish(&self.subject, &body_of(*number));
             thread::sleep(GAP);
         }
-        let (mut plain, mut of_group) = (Vec::new(), Vec::new());
+        let mut plain = Vec::new();
+        let mut of_group = Vec::new();
         for _ in 0..2 * BATCH {
             let message = self.subscriber.next();
             let text = String::from_utf8_lossy(&message.body);

@@ -205,7 +205,8 @@ impl Drop for Node {
 pub(crate) fn each<T: Copy + Debug + Send>(cases: &[T], test: impl Fn(T) + Sync) {
     thread::scope(|scope| {
         for &case in cases {
-            let (test, thread) = (&test, thread::Builder::new().name(format!("{case:?}")));
+            let test = &test;
+            let thread = thread::Builder::new().name(format!("{case:?}"));
             let spawned = thread.spawn_scoped(scope, move || test(case));
             spawned.expect("a thread");
         }
@@ -356,13 +357,15 @@ pub(crate) fn check_all_reach_all(nodes: &[&Node]) {
         clients[from].send(&subject, "", &["Color: red"], b"small");
         clients[from].send(&subject, "", &[], &large);
         for client in &mut clients {
-            let (first, second) = (client.next(), client.next());
+            let first = client.next();
+            let second = client.next();
             assert_eq!([&first.subject, &second.subject], [&subject; 2]);
             assert_eq!(first.body, b"NATS/1.0\r\nColor: red\r\n\r\nsmall");
             assert!(second.body == large);
         }
         for (to, other) in nodes.iter().enumerate() {
-            let (asked, reply) = (format!("ask.{}", other.name), format!("ask.{}", node.name));
+            let asked = format!("ask.{}", other.name);
+            let reply = format!("ask.{}", node.name);
             clients[from].send(&asked, &reply, &[], b"?");
             let request = clients[to].next();
             assert_eq!((&request.reply, &request.body[..]), (&reply, &b"?"[..]));
@@ -375,7 +378,8 @@ pub(crate) fn check_all_reach_all(nodes: &[&Node]) {
 /// Publishes to `work`, whose members also have `last`. Returns how many messages each one gets.
 #[track_caller]
 pub(crate) fn shares(from: &Node, members: &mut [ApiClient]) -> Vec<usize> {
-    let (mut publisher, mut counts) = (from.client(), vec![0; members.len()]);
+    let mut publisher = from.client();
+    let mut counts = vec![0; members.len()];
     (0..WORK).for_each(|_| publisher.raw.publish("work", b""));
     // In a cluster of leaf nodes, they may take other ways than the last message.
     wait_until(LONG, || {

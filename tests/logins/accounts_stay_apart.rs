@@ -83,7 +83,8 @@ fn requests_are_answered_across_accounts(shards: u32) {
     }
     for round in 0..ROUNDS {
         for (index, requester) in requesters.iter_mut().enumerate() {
-            let (subject, body) = (format!("shop.{index}"), format!("{index}/{round}"));
+            let subject = format!("shop.{index}");
+            let body = format!("{index}/{round}");
             let line = format!(
                 "PUB {subject} in.{index}.{round} {}\r\n{body}\r\n",
                 body.len()

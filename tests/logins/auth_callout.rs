@@ -178,7 +178,8 @@ fn wrong_responses_let_no_client_in(launch: Launch) {
         let event = String::from_utf8_lossy(&event).to_lowercase();
         assert!(event.contains(reason), "{reason}: {event}");
     };
-    let (stranger, other) = (KeyPair::new_account(), KeyPair::new_user().public_key());
+    let stranger = KeyPair::new_account();
+    let other = KeyPair::new_user().public_key();
     check("no reason supplied", &|_| String::new());
     check("expected 3 chunks", &|_| "junk".to_owned());
     check("returned an error: no way", &|it| {

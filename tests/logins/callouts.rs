@@ -160,7 +160,8 @@ fn only_a_clear_response_of_the_issuer_counts(launch: Launch) {
         (true, json!({"error": {"code": 403}}), false),
         (true, json!({"issuer_account": "nonsense"}), false),
     ] {
-        let (client, case) = (ann(&server), format!("{is_own} {nats}"));
+        let client = ann(&server);
+        let case = format!("{is_own} {nats}");
         service.read();
         nats["jwt"] = json!(service.user(json!({}), json!({})));
         service.send(service.response(if is_own { &service.issuer } else { &stranger }, nats));
@@ -201,7 +202,9 @@ fn an_encrypted_response_needs_no_known_signer(launch: Launch) {
 }
 
 fn a_response_for_a_foreign_account_is_refused(launch: Launch) {
-    let (realm, signer, stranger) = (Realm::new(), KeyPair::new_account(), KeyPair::new_account());
+    let realm = Realm::new();
+    let signer = KeyPair::new_account();
+    let stranger = KeyPair::new_account();
     let (server, mut service, _) = start_with_operator(launch, &realm, &signer);
     let own = service.issuer.public_key();
     for (signer, account, expected) in [
@@ -346,7 +349,8 @@ fn a_sentinel_must_still_hold_when_the_service_answers(launch: Launch) {
 #[test]
 fn a_user_that_has_ended_before_it_is_let_in_does_nothing() {
     let realm = Realm::new();
-    let (account, user) = (realm.account(json!({})), KeyPair::new_user());
+    let account = realm.account(json!({}));
+    let user = KeyPair::new_user();
     let server = realm.start(Launch::trunkline(1));
     let jwt = token(&account, &user, "user", free(), json!({"exp": -5}));
     let mut client = knock(&server, json!({ "jwt": jwt }), Some(&user));
@@ -354,7 +358,8 @@ fn a_user_that_has_ended_before_it_is_let_in_does_nothing() {
 }
 
 fn a_sentinel_without_subscriptions_is_refused(launch: Launch) {
-    let (realm, user) = (Realm::new(), KeyPair::new_user());
+    let realm = Realm::new();
+    let user = KeyPair::new_user();
     let (server, service, _) = start_with_operator(launch, &realm, &KeyPair::new_account());
     let mut rights = free();
     rights["subs"] = json!(0);

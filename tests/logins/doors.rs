@@ -116,7 +116,8 @@ impl<'a> House<'a> {
     ) -> House<'a> {
         let folder = Folder::create().expect("a folder");
         let block = |more: &str| certificates.block(&format!("timeout: 60\n{more}"));
-        let (mut doors, mut http2) = (vec![Door::Plain, Door::Tls, Door::Websocket], "");
+        let mut doors = vec![Door::Plain, Door::Tls, Door::Websocket];
+        let mut http2 = "";
         let mut config = format!("{config}\nallow_non_tls: true\n{}\n", block(tls.client));
         if launch.is_trunkline() {
             http2 = "http2: true";
@@ -215,7 +216,8 @@ impl<'a> House<'a> {
         if let Some(signer) = visitor.signer {
             connect["sig"] = json!(signature(signer, info["nonce"].as_str().expect("a nonce")));
         }
-        let (size, payload) = (visitor.bytes, "x".repeat(visitor.bytes));
+        let size = visitor.bytes;
+        let payload = "x".repeat(visitor.bytes);
         let mut answer = String::new();
         for text in [
             format!("CONNECT {connect}"),
@@ -238,7 +240,8 @@ impl<'a> House<'a> {
     /// Returns the whole response.
     fn ask_gateway(&self, visitor: &Visitor<'_>, tls: &Arc<ClientConfig>) -> io::Result<String> {
         let post = |authorization: &str| -> io::Result<String> {
-            let (size, payload) = (visitor.bytes, "x".repeat(visitor.bytes));
+            let size = visitor.bytes;
+            let payload = "x".repeat(visitor.bytes);
             let mut stream = secured(tcp(self.server.gateway())?, tls);
             let request = format!(
                 "POST /v1/publish/{SUBJECT} HTTP/1.0\r\nHost: localhost\r\n\
@@ -253,7 +256,8 @@ impl<'a> House<'a> {
             }
         };
         let says = |field: &str| visitor.says[field].as_str().unwrap_or_default();
-        let (nkey, jwt) = (says("nkey"), says("jwt"));
+        let nkey = says("nkey");
+        let jwt = says("jwt");
         if let Some(signer) = visitor.signer {
             let challenge = post("Nkey")?;
             let (_, nonce) = challenge.split_once("nonce=\"").expect("a challenge");

@@ -94,7 +94,8 @@ fn a_user_of_certificates_needs_one_on_every_listener(launch: Launch) {
 
 fn passwords_tokens_and_nkeys_count_on_every_listener(launch: Launch) {
     let certificates = Certificates::create();
-    let (key, stranger) = (KeyPair::new_user(), KeyPair::new_user());
+    let key = KeyPair::new_user();
+    let stranger = KeyPair::new_user();
     let hash = bcrypt::hash("p", 4).expect("a hash");
     let by_token = |token: &str| Visitor::saying(json!({"auth_token": token}));
     let by_key = |signer| Visitor::signing(json!({"nkey": key.public_key()}), signer);
@@ -175,7 +176,8 @@ fn rules_of_configured_users_hold_on_every_listener(launch: Launch) {
 }
 
 fn rules_of_tokens_hold_on_every_listener(launch: Launch) {
-    let (certificates, realm) = (Certificates::create(), Realm::new());
+    let certificates = Certificates::create();
+    let realm = Realm::new();
     let [user, revoked] = [(); 2].map(|()| KeyPair::new_user());
     let account = realm.account(json!({"revocations": {revoked.public_key(): FOR_EVER}}));
     let house = house(&launch, &certificates, &realm.config());
@@ -224,7 +226,8 @@ fn rules_of_tokens_hold_on_every_listener(launch: Launch) {
 }
 
 fn a_callout_decides_on_every_listener(launch: Launch) {
-    let (certificates, issuer) = (Certificates::create(), KeyPair::new_account());
+    let certificates = Certificates::create();
+    let issuer = KeyPair::new_account();
     let house = house(&launch, &certificates, &callout_config(&issuer, ""));
     let mut service = Service::of_config(&house.server, issuer);
     let requests = 2 * house.doors.len();
@@ -243,7 +246,8 @@ fn a_callout_decides_on_every_listener(launch: Launch) {
 }
 
 fn operators_count_beside_a_token_of_the_websocket_port(launch: Launch) {
-    let (realm, user) = (Realm::new(), KeyPair::new_user());
+    let realm = Realm::new();
+    let user = KeyPair::new_user();
     let block = r#"websocket { listen: "127.0.0.1:-1", no_tls: true, authorization { token: t, timeout: 60 } }"#;
     let mut bearer = free();
     bearer["bearer_token"] = json!(true);
@@ -283,7 +287,9 @@ fn a_client_without_connect_passes_the_same_checks(launch: Launch) {
 
 #[test]
 fn grants_in_tags_hold_on_every_listener() {
-    let (certificates, realm, user) = (Certificates::create(), Realm::new(), KeyPair::new_user());
+    let certificates = Certificates::create();
+    let realm = Realm::new();
+    let user = KeyPair::new_user();
     let to_key = json!([{"subject": format!("$KV.b.{SUBJECT}")}]);
     let account = realm.account(json!({"mappings": {SUBJECT: to_key}}));
     let house = house(&Launch::trunkline(2), &certificates, &realm.config());
@@ -305,7 +311,8 @@ fn grants_in_tags_hold_on_every_listener() {
 
 #[test]
 fn pinned_certificates_and_the_limit_of_connections_hold_on_every_listener() {
-    let (certificates, launch) = (Certificates::create(), Launch::trunkline(2));
+    let certificates = Certificates::create();
+    let launch = Launch::trunkline(2);
     certificates.issue_client("eve", "eve@example.com");
     let pins = format!("verify: true, pinned_certs: [{:?}]", "ab".repeat(32));
     let pinning = House::start(&launch, &certificates, TlsOptions::all(&pins), "");

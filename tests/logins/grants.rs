@@ -259,7 +259,8 @@ fn the_first_grants_can_come_with_a_reload() {
 #[test]
 fn messages_keep_their_order_while_jetstream_is_asked() {
     let node = Node::start(Trunkline(2), "one", &config("ORDERS: consume"));
-    let (mut admin, mut shop) = (fill(&node, 1), node.client_of("shop"));
+    let mut admin = fill(&node, 1);
+    let mut shop = node.client_of("shop");
     let large = "x".repeat(200_000);
     let mut bytes = format!("pub  orders.0 {}\r\n{large}\r\n", large.len());
     for number in 1..500 {
@@ -286,7 +287,8 @@ fn a_publish_outlasts_a_pause_of_the_server_that_has_its_stream() {
     let leaf = Node::start(Trunkline(2), "leaf", &config);
     let mut admin = fill(&hub, 1);
     settle_as("admin", &leaf, &hub);
-    let (mut shop, mut asker) = (leaf.client_of("shop"), leaf.client_of("shop"));
+    let mut shop = leaf.client_of("shop");
+    let mut asker = leaf.client_of("shop");
 
     hub.server().signal("STOP").expect("it runs");
     shop.send("orders.first", "", &[], b"");

@@ -19,7 +19,8 @@ fn a_revocation_ends_a_waiting_pull() {
     let server = storing.server();
     let jwt = |user: &KeyPair, name: &str, tags: &[&str]| {
         let mut nats = free();
-        (nats["bearer_token"], nats["tags"]) = (json!(true), json!(tags));
+        nats["bearer_token"] = json!(true);
+        nats["tags"] = json!(tags);
         token(&account, user, "user", nats, json!({"name": name}))
     };
     let join = |jwt: &str| {
@@ -31,10 +32,8 @@ fn a_revocation_ends_a_waiting_pull() {
     admin.add_stream("ORDERS", r#""subjects":["orders.>"]"#);
     admin.add_stream("PAY", r#""subjects":["pay.>"]"#);
 
-    let (key, tags) = (
-        KeyPair::new_user(),
-        ["trunkline.grant:stream:orders:consume"],
-    );
+    let key = KeyPair::new_user();
+    let tags = ["trunkline.grant:stream:orders:consume"];
     let revoked = jwt(&key, "worker", &tags);
     let mut worker = join(&revoked);
     // Another key with the same name has the same consumers.

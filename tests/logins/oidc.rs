@@ -142,7 +142,8 @@ pub(super) fn knock(node: &Node, token: &str) -> (RawClient, String) {
 
 #[test]
 fn tokens_count_on_every_listener() {
-    let (key, certificates) = (Key::new("1"), Certificates::create());
+    let key = Key::new("1");
+    let certificates = Certificates::create();
     let Provider { issuer, .. } = Provider::start(Some(key.set()));
     let rule = "{ claims { groups: guests }, account: A, permissions { streams { S: read } } }";
     let config = config(&issuer, "", rule);
@@ -171,7 +172,8 @@ fn tokens_count_on_every_listener() {
 
 #[test]
 fn a_device_gives_its_token_as_its_password() {
-    let (key, folder) = (Key::new("1"), Folder::create().expect("a folder"));
+    let key = Key::new("1");
+    let folder = Folder::create().expect("a folder");
     let path = folder.path().join("keys.json");
     std::fs::write(&path, key.set().to_string()).expect("a file");
     let config = config("kubernetes", &format!("keys_file: {path:?}"), "")
@@ -257,7 +259,9 @@ fn a_connection_ends_with_its_token_or_its_rule() {
 
 #[test]
 fn keys_follow_a_rotation_and_outlast_their_provider() {
-    let (first, second, provider) = (Key::new("1"), Key::new("2"), Provider::start(None));
+    let first = Key::new("1");
+    let second = Key::new("2");
+    let provider = Provider::start(None);
     let node = Node::start(Trunkline(2), "one", &config(&provider.issuer, "", ""));
     let answer = |key: &Key| knock(&node, &key.token(&provider.issuer, &Value::Null)).1;
     node.await_log("the keys cannot be fetched");
@@ -313,10 +317,8 @@ fn the_log_says_why_a_token_is_refused_and_does_not_show_it() {
 
 #[test]
 fn a_reload_reads_the_keys_and_keeps_the_names_apart() {
-    let (keys, folder) = (
-        ["1", "2"].map(Key::new),
-        Folder::create().expect("a folder"),
-    );
+    let keys = ["1", "2"].map(Key::new);
+    let folder = Folder::create().expect("a folder");
     let path = folder.path().join("keys.json");
     std::fs::write(&path, keys[0].set().to_string()).expect("a file");
     let from_file = config("https://a", &format!("keys_file: {path:?}"), "");

@@ -38,7 +38,8 @@ impl ApiServer {
             requests: Arc::default(),
         };
         server.mount(OWN_TOKEN);
-        let (tls, requests) = (server.certificates.server(), Arc::clone(&server.requests));
+        let tls = server.certificates.server();
+        let requests = Arc::clone(&server.requests);
         let keys = key.set().to_string();
         std::thread::spawn(move || {
             for socket in listener.incoming().flatten() {
@@ -196,7 +197,8 @@ fn the_keys_are_fetched_with_the_newest_token_file() {
 
 #[test]
 fn a_provider_of_another_authority_gets_no_request() {
-    let (key, other) = (Key::new("1"), Certificates::create());
+    let key = Key::new("1");
+    let other = Certificates::create();
     let api = ApiServer::start(&key);
     let token = key.token(ISSUER, &claims_of("shop", "web"));
     let doubting = api.broker(&other);

@@ -218,7 +218,8 @@ fn a_storm_of_one_service_is_one_comparison(shards: u32) {
         }
         server.run_time() - before
     };
-    let (one, storm) = (cost_of(1), cost_of(30));
+    let one = cost_of(1);
+    let storm = cost_of(30);
     // Each thread may have started one comparison, and a few logins may arrive too late for the
     // first.
     assert!(storm < one * 8, "{storm:?} for thirty, {one:?} for one");

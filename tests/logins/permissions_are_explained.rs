@@ -79,7 +79,8 @@ fn rules_of_a_file_have_their_lines() {
 
 #[test]
 fn rules_of_tokens_have_their_issuers() {
-    let (mut realm, user) = (Realm::new(), KeyPair::new_user());
+    let mut realm = Realm::new();
+    let user = KeyPair::new_user();
     let [account, role] = [(); 2].map(|()| KeyPair::new_account());
     let denying = json!({"pub": {"deny": ["x"]}});
     let scope = json!({"kind": "user_scope", "key": role.public_key(), "role": "clerk", "template": denying});
@@ -119,7 +120,8 @@ fn a_running_server_explains_its_clients(shards: u32) {
         .expect("the server starts");
     let join =
         |user| server.join(&json!({"verbose": false, "user": user, "pass": "p"}).to_string());
-    let (mut admin, _ann) = (join("admin"), join("ann"));
+    let mut admin = join("admin");
+    let _ann = join("ann");
     let page = admin.ask("$SYS.REQ.SERVER.PING.CONNZ", r#"{"user":"ann"}"#);
     let subject = format!(
         "$SYS.REQ.SERVER.{}.EXPLAIN",

@@ -79,10 +79,8 @@ fn invalid_mappings_are_refused(launch: Launch) {
     let realm = Realm::new();
     let account = realm.account(json!({"mappings": {"a": [{"subject": "b"}]}}));
     let server = realm.start(launch);
-    let (mut admin, mut client) = (
-        member_of(&server, &realm.system),
-        member_of(&server, &account),
-    );
+    let mut admin = member_of(&server, &realm.system);
+    let mut client = member_of(&server, &account);
     let half = json!({"subject": "b", "weight": 50});
     for mappings in [
         json!({"a.*": [{"subject": "b.$2"}]}),
@@ -110,8 +108,10 @@ fn invalid_mappings_are_refused(launch: Launch) {
 }
 
 fn an_account_imports_its_own_connz(launch: Launch) {
-    let (realm, account) = (Realm::new(), KeyPair::new_account());
-    let (own, system) = (account.public_key(), realm.system.public_key());
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
+    let own = account.public_key();
+    let system = realm.system.public_key();
     let import = |local: &str, of: &str, page: &str| {
         let subject = format!("$SYS.REQ.ACCOUNT.{of}.{page}");
         json!({"account": system, "type": "service", "subject": subject, "local_subject": local})
@@ -135,7 +135,8 @@ fn an_account_imports_its_own_connz(launch: Launch) {
 }
 
 fn user_info_says_when_the_token_ends(launch: Launch) {
-    let (realm, user) = (Realm::new(), KeyPair::new_user());
+    let realm = Realm::new();
+    let user = KeyPair::new_user();
     let account = realm.account(json!({}));
     let server = realm.start(launch);
     let jwt = token(
@@ -170,7 +171,8 @@ fn accstatz_shows_the_name_of_an_account(launch: Launch) {
 fn an_import_is_reported_only_if_its_exporter_is_missing() {
     let realm = Realm::new();
     let bank = realm.account(json!({"exports": [{"subject": "rates", "type": "stream"}]}));
-    let (shop, missing) = (realm.account(json!({})), KeyPair::new_account());
+    let shop = realm.account(json!({}));
+    let missing = KeyPair::new_account();
     let server = realm.start(Launch::trunkline(1));
     let _client = member_of(&server, &shop);
     let imports = [&bank, &missing]

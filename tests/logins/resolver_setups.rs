@@ -17,7 +17,8 @@ on_both_servers!(
 );
 
 fn the_first_push_goes_to_an_empty_directory(launch: Launch) {
-    let (realm, account) = (Realm::without_tokens(), KeyPair::new_account());
+    let realm = Realm::without_tokens();
+    let account = KeyPair::new_account();
     let server = realm.start(launch);
     assert!(!is_admitted(user_of(&server, &account)));
     let mut admin = member_of(&server, &realm.system);
@@ -55,7 +56,8 @@ fn a_damaged_token_of_the_system_account_is_not_taken_for_none() {
 }
 
 fn two_servers_share_a_directory(launch: Launch) {
-    let (realm, account) = (Realm::new(), KeyPair::new_account());
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
     let servers = [(); 2].map(|()| realm.start(launch.clone()));
     let mut admins = servers
         .each_ref()
@@ -96,7 +98,8 @@ fn the_password_in_a_url_is_decoded(launch: Launch) {
             let lines = BufReader::new(&stream).lines().map_while(Result::ok);
             let head: Vec<String> = lines.take_while(|line| !line.is_empty()).collect();
             let is_known = head.iter().any(|line| line.ends_with(&wanted));
-            let (status, size) = (if is_known { 200 } else { 401 }, text.len());
+            let status = if is_known { 200 } else { 401 };
+            let size = text.len();
             // A server that has gone fails its test by itself.
             let _ = write!(
                 stream,

@@ -97,7 +97,8 @@ fn serve(realm: &Realm, bodies: Vec<(&KeyPair, String)>, tls: Option<Arc<ServerC
     let bodies: Arc<BTreeMap<_, _>> = Arc::new(bodies.chain([Default::default()]).collect());
     thread::spawn(move || {
         for stream in listener.incoming().flatten() {
-            let (bodies, tls) = (Arc::clone(&bodies), tls.clone());
+            let bodies = Arc::clone(&bodies);
+            let tls = tls.clone();
             thread::spawn(move || match tls {
                 Some(tls) => answer(
                     StreamOwned::new(ServerConnection::new(tls).expect("TLS"), stream),
@@ -134,7 +135,8 @@ fn answer(mut stream: impl Read + Write, bodies: &BTreeMap<String, String>) -> i
 }
 
 fn accounts_are_loaded_with_their_exporters(launch: Launch) {
-    let (realm, folder) = (Realm::new(), Folder::create().expect("a folder"));
+    let realm = Realm::new();
+    let folder = Folder::create().expect("a folder");
     let [shop, bank, late, idle] = [(); 4].map(|()| KeyPair::new_account());
     let stream = |subject, of: &KeyPair| json!({"subject": subject, "type": "stream", "account": of.public_key()});
     let exporting =
@@ -174,7 +176,8 @@ fn accounts_are_loaded_with_their_exporters(launch: Launch) {
 }
 
 fn a_url_has_the_tokens(launch: Launch) {
-    let (realm, certificates) = (Realm::new(), Certificates::create());
+    let realm = Realm::new();
+    let certificates = Certificates::create();
     let chain =
         vec![CertificateDer::from_pem_file(certificates.path("server.pem")).expect("a file")];
     let key = PrivateKeyDer::from_pem_file(certificates.path("server.key")).expect("a file");
@@ -224,7 +227,8 @@ fn fill_cache(server: &Server, realm: &Realm, account: &KeyPair, before: &[&[u8]
 }
 
 fn a_cache_asks_the_system_account(launch: Launch) {
-    let (realm, folder) = (Realm::new(), Folder::create().expect("a folder"));
+    let realm = Realm::new();
+    let folder = Folder::create().expect("a folder");
     let server = start_on_directory(
         launch,
         &realm,
@@ -249,7 +253,8 @@ fn a_cache_asks_the_system_account(launch: Launch) {
 }
 
 fn a_cache_keeps_no_outdated_token(shards: u32) {
-    let (realm, folder) = (Realm::new(), Folder::create().expect("a folder"));
+    let realm = Realm::new();
+    let folder = Folder::create().expect("a folder");
     let [fresh, stale, updated] = [(); 3].map(|()| KeyPair::new_account());
     for account in [&fresh, &stale, &updated] {
         store(&folder, account, &account_token(&realm, account, json!({})));
@@ -272,8 +277,11 @@ fn a_cache_keeps_no_outdated_token(shards: u32) {
 
 fn streams_wait_for_their_account(launch: Launch) {
     let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
-    let (realm, account, mut limits) = (Realm::new(), KeyPair::new_account(), unlimited());
-    (limits["disk_storage"], limits["streams"]) = (json!(-1), json!(-1));
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
+    let mut limits = unlimited();
+    limits["disk_storage"] = json!(-1);
+    limits["streams"] = json!(-1);
     let text = account_token(&realm, &account, json!({"limits": limits}));
     store(&folder, &account, &text);
     let launch = launch.flags(["-js", "-sd", &streams.path().to_string_lossy()]);
@@ -301,7 +309,8 @@ fn streams_wait_for_their_account(launch: Launch) {
 #[test]
 fn streams_stay_readable_when_their_tier_is_dropped() {
     let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
-    let (realm, account) = (Realm::new(), KeyPair::new_account());
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
     let with_tier = |name: &str| {
         let mut limits = unlimited();
         limits["tiered_limits"] = json!({name: {"disk_storage": 100_000, "streams": -1}});
@@ -327,7 +336,9 @@ fn streams_stay_readable_when_their_tier_is_dropped() {
 
 fn streams_have_the_limits_of_their_tier(launch: Launch) {
     let [folder, streams] = [(); 2].map(|()| Folder::create().expect("a folder"));
-    let (realm, account, mut limits) = (Realm::new(), KeyPair::new_account(), unlimited());
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
+    let mut limits = unlimited();
     let tier = |streams: u32| json!({"disk_storage": 100_000, "streams": streams});
     limits["tiered_limits"] = json!({"R1": tier(1), "R3": tier(5)});
     store(
@@ -362,7 +373,8 @@ fn streams_have_the_limits_of_their_tier(launch: Launch) {
 }
 
 fn bad_files_and_answers_refuse_their_own_logins(shards: u32) {
-    let (realm, folder) = (Realm::new(), Folder::create().expect("a folder"));
+    let realm = Realm::new();
+    let folder = Folder::create().expect("a folder");
     let [good, huge, junk, untrusted, expired, pipe] = [(); 6].map(|()| KeyPair::new_account());
     let limits = json!({"limits": unlimited()});
     let bodies = vec![

@@ -136,7 +136,8 @@ fn a_will_from_before_the_setting_gets_its_sender() {
 
 #[test]
 fn a_tag_of_an_account_turns_it_on() {
-    let (mut realm, account) = (Realm::new(), KeyPair::new_account());
+    let mut realm = Realm::new();
+    let account = KeyPair::new_account();
     let user = KeyPair::new_user();
     let jwt = token(&account, &user, "user", free(), json!({"name": "ann"}));
     let tags = json!({"tags": ["trunkline.stamp_sender"]});

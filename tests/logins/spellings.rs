@@ -23,7 +23,8 @@ fn the_old_prefix_of_gateway_replies_is_reserved(launch: Launch) {
 
 fn a_range_of_ipv4_addresses_may_be_written_as_ipv6(launch: Launch) {
     let realm = Realm::new();
-    let (account, user) = (realm.account(json!({})), KeyPair::new_user());
+    let account = realm.account(json!({}));
+    let user = KeyPair::new_user();
     let server = realm.start(launch);
     for (range, expected) in [
         ("::ffff:127.0.0.0/104", true),

@@ -14,7 +14,8 @@ fn untidy(text: &str) -> String {
 
 #[test]
 fn the_jwt_command_reads_files_as_people_save_them() {
-    let (realm, user) = (Realm::new(), KeyPair::new_user());
+    let realm = Realm::new();
+    let user = KeyPair::new_user();
     let bare = token(&realm.system, &user, "user", free(), json!({}));
     let file = realm.folder.path().join("user.creds");
     for text in [untidy(&bare), untidy(&credentials(&bare, &user))] {
@@ -44,9 +45,11 @@ fn the_jwt_command_reads_files_as_people_save_them() {
 
 #[test]
 fn the_server_reads_files_as_people_save_them() {
-    let (realm, account) = (Realm::new(), KeyPair::new_account());
+    let realm = Realm::new();
+    let account = KeyPair::new_account();
     realm.write(&account, &untidy(&realm.token(&account, json!({}))));
-    let (file, operator) = (realm.folder.path().join("operator"), realm.operator_token());
+    let file = realm.folder.path().join("operator");
+    let operator = realm.operator_token();
     fs::write(&file, untidy(&operator)).expect("a file");
     let config = realm.config().replace(&operator, &format!("{file:?}"));
     let server = Launch::trunkline(1).config_line(&config).start();

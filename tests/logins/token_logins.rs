@@ -105,12 +105,11 @@ pub(crate) fn refused(client: &mut RawClient) {
 
 fn only_users_of_trusted_accounts_log_in(launch: Launch) {
     let mut realm = Realm::new();
-    let (account, signer, role) = (
-        KeyPair::new_account(),
-        KeyPair::new_account(),
-        KeyPair::new_account(),
-    );
-    let (user, revoked) = (KeyPair::new_user(), KeyPair::new_user());
+    let account = KeyPair::new_account();
+    let signer = KeyPair::new_account();
+    let role = KeyPair::new_account();
+    let user = KeyPair::new_user();
+    let revoked = KeyPair::new_user();
     let key = account.public_key();
     let claims = json!({
         "signing_keys": [
@@ -226,11 +225,9 @@ fn only_users_of_trusted_accounts_log_in(launch: Launch) {
 
 fn accounts_are_what_their_tokens_say(launch: Launch) {
     let mut realm = Realm::new();
-    let (shop, bank, few) = (
-        KeyPair::new_account(),
-        KeyPair::new_account(),
-        KeyPair::new_account(),
-    );
+    let shop = KeyPair::new_account();
+    let bank = KeyPair::new_account();
+    let few = KeyPair::new_account();
     let bank_key = bank.public_key();
     let token_for_shop = token(
         &bank,
@@ -314,7 +311,8 @@ fn accounts_are_what_their_tokens_say(launch: Launch) {
 
 fn tokens_expire_while_clients_are_connected(launch: Launch) {
     let mut realm = Realm::new();
-    let (account, brief) = (KeyPair::new_account(), KeyPair::new_account());
+    let account = KeyPair::new_account();
+    let brief = KeyPair::new_account();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let soon = now.expect("a time after 1970").as_secs() + 8;
     realm.add(again(&account), "long", json!({}), json!({}));
@@ -350,7 +348,8 @@ fn tokens_expire_while_clients_are_connected(launch: Launch) {
 
 fn reloaded_claims_reach_connected_clients(launch: Launch) {
     let mut realm = Realm::new();
-    let (account, signer) = (KeyPair::new_account(), KeyPair::new_account());
+    let account = KeyPair::new_account();
+    let signer = KeyPair::new_account();
     let keys = json!([signer.public_key()]);
     realm.add(
         again(&account),
@@ -359,7 +358,8 @@ fn reloaded_claims_reach_connected_clients(launch: Launch) {
         json!({}),
     );
     let server = realm.start(launch);
-    let (ann, bob) = (KeyPair::new_user(), KeyPair::new_user());
+    let ann = KeyPair::new_user();
+    let bob = KeyPair::new_user();
     let user_token = |user: &KeyPair| token(&account, user, "user", free(), json!({}));
     let mut staying = join(&server, &ann, &user_token(&ann));
     let mut revoked = join(&server, &bob, &user_token(&bob));

@@ -17,7 +17,8 @@ on_both_servers!(
 
 /// A token with further fields at its top and in `nats`, each followed by a comma.
 fn written(signer: &KeyPair, subject: &KeyPair, kind: &str, top: &str, nats: &str) -> String {
-    let (issuer, subject) = (signer.public_key(), subject.public_key());
+    let issuer = signer.public_key();
+    let subject = subject.public_key();
     let claims = format!(
         r#"{{{top}"iss":"{issuer}","sub":"{subject}","nats":{{{nats}"type":"{kind}","version":2}}}}"#
     );
@@ -25,10 +26,8 @@ fn written(signer: &KeyPair, subject: &KeyPair, kind: &str, top: &str, nats: &st
 }
 
 fn user_with(server: &Server, account: &KeyPair, top: &str, nats: &str) -> RawClient {
-    let (user, nats) = (
-        KeyPair::new_user(),
-        format!(r#""subs":-1,"payload":-1,{nats}"#),
-    );
+    let user = KeyPair::new_user();
+    let nats = format!(r#""subs":-1,"payload":-1,{nats}"#);
     knock(
         server,
         json!({"jwt": written(account, &user, "user", top, &nats)}),
@@ -86,17 +85,16 @@ fn restrictions_of_users_hold_in_any_spelling(launch: Launch) {
 fn restrictions_of_accounts_hold_in_any_spelling(launch: Launch) {
     let realm = Realm::new();
     let account_with = |nats: &str| {
-        let (account, nats) = (
-            KeyPair::new_account(),
-            format!(r#""limits":{{"conn":-1,"subs":-1,"payload":-1}},{nats}"#),
-        );
+        let account = KeyPair::new_account();
+        let nats = format!(r#""limits":{{"conn":-1,"subs":-1,"payload":-1}},{nats}"#);
         realm.write(
             &account,
             &written(&realm.operator, &account, "account", "", &nats),
         );
         account
     };
-    let (user, role) = (KeyPair::new_user(), KeyPair::new_account());
+    let user = KeyPair::new_user();
+    let role = KeyPair::new_account();
     let key = user.public_key();
     let revoking = account_with(&format!(
         r#""Revocations":{{"{key}":{FOR_EVER}}},"revocations":{{"U":1}},"#
@@ -138,7 +136,9 @@ fn restrictions_of_accounts_hold_in_any_spelling(launch: Launch) {
 }
 
 fn warnings_about_a_token_hide_no_error(launch: Launch) {
-    let (realm, shop, other) = (Realm::new(), KeyPair::new_account(), KeyPair::new_account());
+    let realm = Realm::new();
+    let shop = KeyPair::new_account();
+    let other = KeyPair::new_account();
     let exports = json!([{"subject": "rates", "type": "stream", "token_req": true}]);
     let bank = realm.account(json!({ "exports": exports }));
     let server = realm.start(launch);

@@ -60,11 +60,13 @@ pub(crate) fn account_token(realm: &Realm, account: &KeyPair, mut nats: Value) -
 
 fn new_claims_reach_connected_clients(launch: Launch) {
     let mut realm = Realm::new();
-    let (account, signer) = (KeyPair::new_account(), KeyPair::new_account());
+    let account = KeyPair::new_account();
+    let signer = KeyPair::new_account();
     let keys = json!({"signing_keys": [signer.public_key()]});
     realm.add(again(&account), "acme", keys.clone(), json!({}));
     let server = realm.start(launch);
-    let (ann, bob) = (KeyPair::new_user(), KeyPair::new_user());
+    let ann = KeyPair::new_user();
+    let bob = KeyPair::new_user();
     let own = |user: &KeyPair| token(&account, user, "user", free(), json!({}));
     let mut by_signer = free();
     by_signer["issuer_account"] = json!(account.public_key());
@@ -126,7 +128,8 @@ fn a_directory_keeps_the_tokens_of_accounts(launch: Launch) {
     };
     let server = start();
     let mut admin = Admin::join(&server, &realm);
-    let (account, user) = (KeyPair::new_account(), KeyPair::new_user());
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     let key = account.public_key();
     let text = account_token(&realm, &account, json!({}));
     assert_eq!(admin.ask("$SYS.REQ.CLAIMS.UPDATE", &text), "jwt updated");
@@ -183,7 +186,8 @@ fn a_directory_keeps_the_tokens_of_accounts(launch: Launch) {
 
 fn imports_end_with_their_activation_tokens(launch: Launch) {
     let mut realm = Realm::new();
-    let (bank, shop) = (KeyPair::new_account(), KeyPair::new_account());
+    let bank = KeyPair::new_account();
+    let shop = KeyPair::new_account();
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     let soon = now.expect("a time after 1970").as_secs() + 8;
     let activation = json!({"subject": "rates", "kind": "stream"});

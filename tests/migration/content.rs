@@ -92,10 +92,8 @@ fn fill_gaps(a: &mut ApiClient) {
         json!({"subjects": ["gaps.*"], "duplicate_window": HOUR}),
     );
     for number in 1..=20 {
-        let (subject, id) = (
-            format!("gaps.{}", number % 3),
-            format!("Nats-Msg-Id: {number}"),
-        );
+        let subject = format!("gaps.{}", number % 3);
+        let id = format!("Nats-Msg-Id: {number}");
         store(a, &subject, &[&id], &number.to_string());
     }
     for sequence in [1, 15, 20] {

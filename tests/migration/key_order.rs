@@ -5,7 +5,8 @@ use crate::jetstream::consumers::key_order::copies::{assert_nothing_is_skipped, 
 
 #[test]
 fn the_way_back_warns_and_skips_nothing() {
-    let (site, exported) = (Site::new(""), Site::new(""));
+    let site = Site::new("");
+    let exported = Site::new("");
     let server = site.start(trunkline());
     let in_flight = leave_gaps(&mut client(&server, "a"));
     stop(server, "INT");

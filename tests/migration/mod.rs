@@ -54,7 +54,8 @@ fn text_of(output: &Output) -> String {
 fn files(root: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for entry in fs::read_dir(root).expect("a directory").flatten() {
-        let (name, path) = (PathBuf::from(entry.file_name()), entry.path());
+        let name = PathBuf::from(entry.file_name());
+        let path = entry.path();
         if path.is_dir() {
             all.extend(files(&path).into_iter().map(|(at, it)| (name.join(at), it)));
         } else {

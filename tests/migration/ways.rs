@@ -122,7 +122,8 @@ fn assert_hides_text(site: &Site, keys: &str) {
 
 /// `store import` or `store export`, which must leave its source as it is.
 fn convert(verb: &str, from: &Site, keys: &str) -> Site {
-    let (to, source) = (Site::new(keys), files(&from.store));
+    let to = Site::new(keys);
+    let source = files(&from.store);
     from.run(&["store", verb, from.path(), to.path()], 0);
     assert!(
         files(&from.store) == source,
@@ -158,7 +159,8 @@ fn move_by_archives(from: &Server, to: &Server, changed: fn(Vec<u8>) -> Vec<u8>)
     // A restored stream is new, so a source would copy it again. These two stay behind.
     let stays = |name: &str| name.contains("SOURCING") || name.contains("MIRROR");
     for user in ["a", "b"] {
-        let (from, to) = (&mut client(from, user), &mut client(to, user));
+        let from = &mut client(from, user);
+        let to = &mut client(to, user);
         for stream in streams(from).iter().filter(|name| !stays(name)) {
             let (request, archive) = back_up(from, stream);
             let answer = restore(to, &request, &changed(archive));
@@ -190,7 +192,8 @@ fn restore_there_and_back(minor: u32) {
 
 /// Moves the index of a tar archive before the blocks, where early versions of 2.10 have it.
 fn with_index_first(archive: Vec<u8>) -> Vec<u8> {
-    let (mut reader, mut files) = (Reader::default(), Vec::new());
+    let mut reader = Reader::default();
+    let mut files = Vec::new();
     reader.take(&archive);
     loop {
         match reader.next(u64::from(u32::MAX)).expect("it is whole") {
@@ -208,7 +211,8 @@ fn with_index_first(archive: Vec<u8>) -> Vec<u8> {
         tar.append_data(&mut header, name, &bytes[..])
             .expect("memory takes it");
     }
-    let (plain, mut packed) = (tar.into_inner().expect("memory takes it"), Vec::new());
+    let plain = tar.into_inner().expect("memory takes it");
+    let mut packed = Vec::new();
     S2::new(true).wrap(std::iter::once(&plain[..]), &mut packed);
     packed
 }
@@ -219,7 +223,8 @@ fn the_index_of_an_archive_may_come_before_its_blocks() {
     let server = sites[0].start(nats(10));
     fill(&server, 10);
     stop(server, "INT");
-    let (theirs, ours) = (sites[0].start(nats(10)), sites[1].start(trunkline()));
+    let theirs = sites[0].start(nats(10));
+    let ours = sites[1].start(trunkline());
     move_by_archives(&theirs, &ours, with_index_first);
 }
 

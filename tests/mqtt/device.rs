@@ -57,7 +57,8 @@ pub(crate) fn string(text: impl AsRef<[u8]>) -> Vec<u8> {
 
 /// The bytes behind their length.
 pub(crate) fn counted(bytes: &[u8]) -> Vec<u8> {
-    let (mut all, mut rest) = (Vec::new(), bytes.len());
+    let mut all = Vec::new();
+    let mut rest = bytes.len();
     while rest > 127 {
         all.push(rest.to_le_bytes()[0] | 128);
         rest >>= 7;
@@ -100,7 +101,8 @@ impl Hello {
 
     /// A persistent session lasts for an hour, unless the properties say otherwise.
     pub(crate) fn v5(mut self, properties: &[u8]) -> Hello {
-        (self.is_v5, self.properties) = (true, properties.to_vec());
+        self.is_v5 = true;
+        self.properties = properties.to_vec();
         if self.resumes && properties.first() != Some(&0x11) {
             self.properties.extend(seconds(0x11, 3600));
         }

@@ -27,7 +27,8 @@ fn a_store_that_is_full_of_expired_messages_has_room_again() {
         .at(&node)
         .subscribed("q/+", 1)
         .leave();
-    let (mut publisher, payload) = (Hello::clean("p").v5(&[]).at(&node), "x".repeat(500_000));
+    let mut publisher = Hello::clean("p").v5(&[]).at(&node);
+    let payload = "x".repeat(500_000);
     publisher.publish(QOS_1 | RETAIN, "stays", "x");
     for (flags, level) in [(QOS_1 | RETAIN, "r"), (QOS_1, "q")] {
         let expiry = seconds(MESSAGE_EXPIRY, 2);

@@ -70,7 +70,8 @@ fn each_will_of_a_crowd_arrives() {
 #[test]
 fn devices_that_ask_for_all_retained_messages_and_read_none_hold_up_no_other() {
     let node = plain(OURS[1]);
-    let (mut publisher, payload) = (Hello::clean("p").at(&node), "x".repeat(1000));
+    let mut publisher = Hello::clean("p").at(&node);
+    let payload = "x".repeat(1000);
     for id in 1..=5000 {
         publisher.offer(QOS_1 | RETAIN, id, &format!("r/{id}"), &[], &payload);
     }
@@ -86,7 +87,8 @@ fn the_only_member_of_a_large_group_that_is_online_gets_all() {
     let node = plain(OURS[1]);
     let join = |id: u32| (Hello::persistent(&id.to_string()).at(&node)).subscribed("$share/g/a", 1);
     (1..300).for_each(|id| join(id).leave());
-    let (mut online, mut publisher) = (join(0), Hello::clean("p").at(&node));
+    let mut online = join(0);
+    let mut publisher = Hello::clean("p").at(&node);
     for payload in (0..50).map(|number| number.to_string()) {
         publisher.publish(QOS_1, "a", &payload);
         assert_eq!(online.take().payload, payload);

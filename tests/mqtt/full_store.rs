@@ -31,7 +31,8 @@ pub(super) fn with_will(node: &Node, topic: &str, payload: &str, flags: u8) -> T
 }
 
 fn fill_store(node: &Node) {
-    let (mut client, mut count) = (node.client(), 0);
+    let mut client = node.client();
+    let mut count = 0;
     for bytes in [10_000, 500, 1] {
         let headers = ["Nmqtt-Pub: 1", "Nmqtt-Retain: 1"];
         loop {
@@ -63,7 +64,8 @@ fn a_retained_will_replaces_its_message_in_a_full_store() {
 
 #[test]
 fn a_refused_will_reaches_a_connected_persistent_session() {
-    let (node, will) = (small_server(), "x".repeat(1000));
+    let node = small_server();
+    let will = "x".repeat(1000);
     let socket = with_will(&node, "state", &will, 0);
     let mut watcher = Hello::persistent("w").at(&node).subscribed("state", 1);
     fill_store(&node);
@@ -73,7 +75,8 @@ fn a_refused_will_reaches_a_connected_persistent_session() {
 
 #[test]
 fn wills_take_a_full_store_only_so_far_beyond_its_limit() {
-    let (node, will) = (small_server(), "x".repeat(3900));
+    let node = small_server();
+    let will = "x".repeat(3900);
     let mut watcher = Hello::clean("w").at(&node).subscribed("state/#", 0);
     let mut publisher = Hello::clean("p").at(&node);
     let mut sockets = Vec::new();

@@ -115,7 +115,9 @@ fn the_port_for_websockets_takes_devices() {
 
 #[test]
 fn a_jwt_is_a_bearer_token_or_its_user_signs_a_nonce() {
-    let (mut realm, account, user) = (Realm::new(), KeyPair::new_account(), KeyPair::new_user());
+    let mut realm = Realm::new();
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     let mut limits = unlimited();
     limits["disk_storage"] = json!(-1);
     limits["streams"] = json!(-1);

@@ -46,10 +46,8 @@ fn each_bad_packet_gets_its_reason_code() {
 #[test]
 fn a_bad_filter_fails_alone() {
     let node = plain(OURS[0]);
-    let (mut old, mut new) = (
-        Hello::clean("old").at(&node),
-        Hello::clean("new").v5(&[]).at(&node),
-    );
+    let mut old = Hello::clean("old").at(&node);
+    let mut new = Hello::clean("new").v5(&[]).at(&node);
     for filter in [
         "a/#/b",
         "a#",

@@ -153,7 +153,8 @@ fn retained_queued_and_repeated_messages_fit_into_a_small_max_pending() {
     let [away, busy] = ["away", "busy"].map(Hello::persistent);
     away.at(&node).subscribed("1/+", 1).leave();
     let mut device = busy.at(&node).subscribed("1/+", 1);
-    let (mut publisher, payload) = (Hello::clean("p").at(&node), "x".repeat(8000));
+    let mut publisher = Hello::clean("p").at(&node);
+    let payload = "x".repeat(8000);
     for number in 0..COUNT {
         publisher.publish(RETAIN, &format!("0/{number}"), &payload);
         publisher.publish(RETAIN | QOS_1, &format!("1/{number}"), &payload);

@@ -13,7 +13,8 @@ use crate::links::peers;
 fn subscribers(node: &Node, user: Option<&str>) -> [Device; 4] {
     // An import joins the queue groups of two accounts if they have one name.
     let shared = |kind: &str| format!("$share/{kind}{}/sensors/#", user.unwrap_or_default());
-    let (of_clean, of_persistent) = (shared("c"), shared("p"));
+    let of_clean = shared("c");
+    let of_persistent = shared("p");
     [
         (Hello::clean("cg"), of_clean.as_str()),
         (Hello::persistent("pg"), of_persistent.as_str()),
@@ -135,7 +136,8 @@ fn a_note_does_not_take_a_message_beyond_the_limit_of_the_link() {
     let mut peer = peers::leaf(&hub, "shop", &nodes::user("narrow"));
     let headers = "NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n";
     for (size, has_note) in [(100, false), (85, true)] {
-        let (length, payload) = (headers.len(), "x".repeat(size - headers.len()));
+        let length = headers.len();
+        let payload = "x".repeat(size - headers.len());
         peer.tell(&format!(
             "HMSG sensors.a {length} {size}\r\n{headers}{payload}\r\n"
         ));

@@ -18,7 +18,8 @@ fn await_stored(node: &Node, count: u64) {
 fn a_persistent_session_keeps_subscriptions_and_messages_until_a_clean_start() {
     each(&BOTH, |brand| {
         let node = plain(brand);
-        let (hello, mut publisher) = (Hello::persistent("s"), Hello::clean("p").at(&node));
+        let hello = Hello::persistent("s");
+        let mut publisher = Hello::clean("p").at(&node);
         let mut device = hello.at(&node).subscribed("a", 1).subscribed("b", 1);
         assert!(!device.has_session);
         device.unsubscribe("b");
@@ -110,7 +111,8 @@ fn an_unacknowledged_message_comes_again_after_ack_wait() {
         let node = server(brand, "ack_wait: 200ms", "");
         let mut device = Hello::persistent("s").at(&node).subscribed("a", 1);
         Hello::clean("p").at(&node).publish(QOS_1, "a", "x");
-        let (first, again) = (device.peek(), device.peek());
+        let first = device.peek();
+        let again = device.peek();
         assert_eq!((again.id, again.flags), (first.id, QOS_1 | DUP));
     });
 }

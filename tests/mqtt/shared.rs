@@ -74,7 +74,8 @@ fn permissions_know_a_shared_subscription_by_its_name() {
 #[test]
 fn clean_and_persistent_members_get_each_message_once() {
     let node = plain(OURS[1]);
-    let (clean, persistent) = (Hello::clean("c"), Hello::persistent("p"));
+    let clean = Hello::clean("c");
+    let persistent = Hello::persistent("p");
     for (topic, hellos) in [
         ("a", [(&clean, 1), (&persistent, 1)]),
         ("b", [(&persistent, 1), (&clean, 1)]),

@@ -54,7 +54,8 @@ fn settle_session_stores(nodes: &[Node; 2]) {
 #[test]
 fn one_member_on_either_side_gets_each_message() {
     let nodes = hub_and_leaf();
-    let (clean, persistent) = (Hello::clean("c"), Hello::persistent("p"));
+    let clean = Hello::clean("c");
+    let persistent = Hello::persistent("p");
     for (topic, hellos) in [
         ("a", [&persistent, &persistent]),
         ("b", [&clean, &clean]),

@@ -52,7 +52,8 @@ fn assert_retained(node: &Node, payload: &str) {
 
 /// Waits until the store with this index retains its topics, and an old one has given them up.
 fn await_spread(node: &Node, index: u8) {
-    let (mut client, stream) = (node.client(), format!("$MQTT_keeper_{index}"));
+    let mut client = node.client();
+    let stream = format!("$MQTT_keeper_{index}");
     let mut has = |stream: &str, topic: &str| {
         let body = format!(r#"{{"last_by_subj":"$MQTT.rmsgs.{topic}"}}"#);
         client.api(&format!("STREAM.MSG.GET.{stream}"), &body)

@@ -119,7 +119,8 @@ fn a_repeated_message_keeps_its_retain_flag_when_the_subscription_changes() {
     const NO_RETAINED: u8 = 0x20;
     const AS_PUBLISHED: u8 = 8;
     let mut node = plain(OURS[0]);
-    let (mut device, mut publisher) = (persistent("s").at(&node), clean("p").at(&node));
+    let mut device = persistent("s").at(&node);
+    let mut publisher = clean("p").at(&node);
     for (topic, before) in [("plain", 0), ("flagged", AS_PUBLISHED)] {
         device.subscribe_with(topic, 1 | before, &[]);
         publisher.publish(QOS_1 | RETAIN, topic, "x");

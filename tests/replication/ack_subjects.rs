@@ -53,7 +53,8 @@ fn a_single_server_writes_the_newer_form(launch: Launch) {
         "flow_control": true, "idle_heartbeat": seconds(5),
     });
     client.add_consumer("S", "P", push);
-    let (mut deliveries, mut questions) = (0, 0);
+    let mut deliveries = 0;
+    let mut questions = 0;
     while deliveries < 8 || questions == 0 {
         let message = client.hear(PATIENCE).expect("a delivery");
         if message.status().is_none() {

@@ -22,7 +22,8 @@ impl Listener {
         client.listen("$JS.EVENT.ADVISORY.>");
         // Its own server too: a request on another connection can overtake the `SUB`.
         for other in cluster.running() {
-            let (mut sender, subject) = (login(other), format!("$JS.EVENT.ADVISORY.TEST.{other}"));
+            let mut sender = login(other);
+            let subject = format!("$JS.EVENT.ADVISORY.TEST.{other}");
             eventually("the subscription is known", || {
                 sender.send(&subject, "", &[], "{}");
                 let within = std::time::Duration::from_millis(10);

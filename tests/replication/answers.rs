@@ -67,7 +67,8 @@ fn long_pull(cluster: &Cluster, client: &mut Client) -> String {
 /// Checks that no more messages are stored than may be, and no fewer than were acknowledged.
 #[track_caller]
 fn assert_truthful(cluster: &Cluster, subject: &str, answers: &[Message]) {
-    let (mut acknowledged, mut unknown) = (0, 0);
+    let mut acknowledged = 0;
+    let mut unknown = 0;
     for answer in answers {
         match answer.status() {
             Some(status) => assert_eq!(status, 503),
@@ -92,7 +93,8 @@ fn assert_truthful(cluster: &Cluster, subject: &str, answers: &[Message]) {
 #[test]
 fn a_leader_that_was_replaced_in_a_pause_answers_all_that_it_reads() {
     let (mut cluster, leader, follower) = begin();
-    let (mut near, mut far) = (cluster[leader].client(), cluster[follower].client());
+    let mut near = cluster[leader].client();
+    let mut far = cluster[follower].client();
     let mut asker = cluster[follower].client();
     far.store("S.first", &[], "");
     cluster[leader].signal("STOP");
@@ -111,7 +113,8 @@ fn a_leader_that_was_replaced_in_a_pause_answers_all_that_it_reads() {
     });
     cluster[leader].signal("CONT");
 
-    let (of_far, of_near) = (answers(&mut far, &of_far), answers(&mut near, &of_near));
+    let of_far = answers(&mut far, &of_far);
+    let of_near = answers(&mut near, &of_near);
     let requests = answers(&mut asker, &requests);
     assert_unknown(&requests[0].json());
     assert_leadership_change(&requests[2]);
@@ -194,7 +197,8 @@ fn twenty_thousand_pulls_hear_of_a_killed_leader() {
 #[test]
 fn each_publish_has_an_answer_while_the_leader_steps_down() {
     let (cluster, leader, follower) = begin();
-    let (mut client, mut operator) = (cluster[follower].client(), cluster[leader].client());
+    let mut client = cluster[follower].client();
+    let mut operator = cluster[leader].client();
     let mut all = Vec::new();
     for round in 0..20 {
         let mut replies: Vec<_> = (0..100).map(|_| client.begin("S.a", &[], "")).collect();
@@ -254,7 +258,8 @@ fn each_request_at_the_leaders_own_server_has_an_answer_while_it_steps_down() {
     ];
     for _ in 0..10 {
         let leader = &cluster[cluster.leader("S")];
-        let (mut client, mut operator) = (leader.client(), leader.client());
+        let mut client = leader.client();
+        let mut operator = leader.client();
         let mut replies = Vec::new();
         for round in 0..40 {
             if round == 10 {
@@ -336,7 +341,8 @@ fn a_leader_that_was_removed_in_a_pause_denies_no_stored_message() {
     cluster[leader].signal("STOP");
     {
         let _repeats = Repeats::allow();
-        let (mut operator, peer) = (cluster[other].client(), &cluster[leader].name);
+        let mut operator = cluster[other].client();
+        let peer = &cluster[leader].name;
         operator.until("STREAM.INFO.S", EMPTY, |info| {
             let name = info["cluster"]["leader"].as_str();
             name.is_some_and(|name| !name.is_empty() && name != peer)

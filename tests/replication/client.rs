@@ -90,7 +90,8 @@ impl Client {
             format!("PUB {subject} {reply} {}\r\n{body}\r\n", body.len())
         } else {
             let block = format!("NATS/1.0\r\n{}\r\n\r\n", headers.join("\r\n"));
-            let (size, total) = (block.len(), block.len() + body.len());
+            let size = block.len();
+            let total = block.len() + body.len();
             format!("HPUB {subject} {reply} {size} {total}\r\n{block}{body}\r\n")
         };
         // The next read notices a closed connection.
@@ -422,7 +423,8 @@ pub(super) fn payload(message: &Message) -> String {
 }
 
 pub(super) fn header(message: &Message, name: &str) -> Option<String> {
-    let (headers, start) = (message.headers(), format!("{name}: "));
+    let headers = message.headers();
+    let start = format!("{name}: ");
     let value = headers.lines().find_map(|line| line.strip_prefix(&start));
     value.map(str::to_owned)
 }

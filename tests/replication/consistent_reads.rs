@@ -116,8 +116,10 @@ fn a_follower_that_is_cut_off_gives_errors_where_an_ordinary_stream_gives_old_va
     }
     cluster[2].routes = links.iter().map(|link| link.address).collect();
     cluster.start_all();
-    let (mut writer, mut reader) = (cluster[0].client(), cluster[2].client());
-    let (consistent, ordinary) = (format!("{GET}.S.k"), "$JS.API.DIRECT.GET.T.T.k");
+    let mut writer = cluster[0].client();
+    let mut reader = cluster[2].client();
+    let consistent = format!("{GET}.S.k");
+    let ordinary = "$JS.API.DIRECT.GET.T.T.k";
     for (stream, value) in [("S", "true"), ("T", "false")] {
         writer.add_stream(stream, setting(value));
         writer.store(&format!("{stream}.k"), &[], "old");
@@ -191,8 +193,10 @@ fn waiting_gets_are_limited_in_bytes_and_in_time_and_each_has_an_answer() {
     fields["num_replicas"] = json!(2);
     cluster.client().add_stream("S", fields);
     cluster.client().store("S.k", &[], "value");
-    let (servers, leader) = (cluster.settled("S", 2), cluster.leader("S"));
-    let (follower, mut client) = (servers[0] + servers[1] - leader, cluster[leader].client());
+    let servers = cluster.settled("S", 2);
+    let leader = cluster.leader("S");
+    let follower = servers[0] + servers[1] - leader;
+    let mut client = cluster[leader].client();
     cluster[follower].signal("STOP");
 
     // Sixteen of these fit into 4 MiB.

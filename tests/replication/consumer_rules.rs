@@ -60,10 +60,8 @@ fn a_partial_pull_that_does_not_wait_times_out(launch: Launch) {
     client.add_consumer("S", "C", json!({}));
     client.store("S.a", &[], "one");
     client.until("CONSUMER.INFO.S.C", EMPTY, |info| info["num_pending"] == 1);
-    let (subject, pull) = (
-        "$JS.API.CONSUMER.MSG.NEXT.S.C",
-        r#"{"batch":3,"no_wait":true}"#,
-    );
+    let subject = "$JS.API.CONSUMER.MSG.NEXT.S.C";
+    let pull = r#"{"batch":3,"no_wait":true}"#;
     client.begin(subject, &[], pull);
     let answers = [(); 2].map(|()| client.any_answer(PATIENCE).expect("an answer"));
     assert_eq!(answers.map(|answer| answer.status()), [None, Some(408)]);

@@ -139,10 +139,8 @@ impl OrderedReader {
             "num_replicas": 1, "deliver_policy": "by_start_sequence",
             "opt_start_seq": self.read.last().map_or(1, |last| last + 1),
         });
-        let (subject, body) = (
-            format!("CONSUMER.CREATE.S.{name}"),
-            consumer_request("S", &name, config),
-        );
+        let subject = format!("CONSUMER.CREATE.S.{name}");
+        let body = consumer_request("S", &name, config);
         // If this fails, the heartbeats are missing, and the reader tries again.
         drop(self.client.try_api(&subject, &body, ATTEMPT));
     }

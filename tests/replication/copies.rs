@@ -38,7 +38,8 @@ fn copies_outlast_failovers_of_both_sides(launch: Launch) {
     ledger.verify(&cluster, 3);
     let mut client = cluster.client();
     let state = client.info("O")["state"].take();
-    let (count, last) = (&state["messages"], &state["last_seq"]);
+    let count = &state["messages"];
+    let last = &state["last_seq"];
     let mirror = client.until("STREAM.INFO.M", EMPTY, |it| {
         it["state"]["last_seq"] == *last
     });

@@ -91,7 +91,8 @@ fn a_list_names_no_leader_that_has_lost_its_majority() {
     let follower = *follower.expect("there are two");
     let leader = servers[0] + servers[1] - follower;
     cluster.hand_over("S", leader);
-    let (mut client, name) = (cluster[leader].client(), cluster[leader].name.clone());
+    let mut client = cluster[leader].client();
+    let name = cluster[leader].name.clone();
     client.until("STREAM.LIST", EMPTY, |it| {
         it["streams"][0]["cluster"]["leader"] == *name
     });

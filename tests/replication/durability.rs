@@ -171,7 +171,8 @@ fn the_commands_of_the_store_pass_a_loss_on() {
     let mut cluster = start(1, "durability: written");
     let last = publish_and_end(&mut cluster, "KILL");
     lose_page_cache(&cluster[0]);
-    let (store, report) = (cluster[0].store(), format!("{LOSS} {} on", last + 1));
+    let store = cluster[0].store();
+    let report = format!("{LOSS} {} on", last + 1);
     let (code, said) = store_command("check", store);
     assert!(code == Some(0) && said.contains(&report), "{said}");
 

@@ -65,7 +65,8 @@ fn the_fault_of_the_write_ahead_log_is_shown_without_an_internal_name() {
 #[test]
 fn a_disk_that_stands_still_for_long_fails_the_full_health_check_only() {
     const TEXT: &str = "JetStream's disk has finished no write for";
-    let (store, is_frozen) = (OnceLock::new(), AtomicBool::new(true));
+    let store = OnceLock::new();
+    let is_frozen = AtomicBool::new(true);
     calls::stall(
         |call| writes_in(call, &store) && is_frozen.load(SeqCst),
         || {
@@ -94,7 +95,8 @@ fn a_disk_that_stands_still_for_long_fails_the_full_health_check_only() {
 
 #[test]
 fn the_console_shows_a_stalled_disk_in_the_row_of_an_unreplicated_stream() {
-    let (store, is_frozen) = (OnceLock::new(), AtomicBool::new(true));
+    let store = OnceLock::new();
+    let is_frozen = AtomicBool::new(true);
     calls::stall(
         |call| writes_in(call, &store) && is_frozen.load(SeqCst),
         || {

@@ -75,10 +75,8 @@ fn the_next_leader_ends_lifetimes_and_runs_schedules(launch: Launch) {
 
 /// Sends one message of a batch, and returns the payload of the answer.
 fn batch_message(client: &mut Client, batch: &str, place: u64, commits: bool) -> String {
-    let (id, place) = (
-        format!("Nats-Batch-Id: {batch}"),
-        format!("Nats-Batch-Sequence: {place}"),
-    );
+    let id = format!("Nats-Batch-Id: {batch}");
+    let place = format!("Nats-Batch-Sequence: {place}");
     let headers = [&id, &place, "Nats-Batch-Commit: 1"];
     payload(&client.request("S.a", &headers[..2 + usize::from(commits)], batch))
 }

@@ -65,7 +65,8 @@ struct Disks(Mutex<BTreeMap<u64, (File, Vec<u8>)>>);
 impl Disks {
     fn flush(&self, path: &Path) {
         if let Ok(mut file) = File::options().read(true).write(true).open(path) {
-            let (inode, mut content) = (file.metadata().expect("a file").ino(), Vec::new());
+            let inode = file.metadata().expect("a file").ino();
+            let mut content = Vec::new();
             file.read_to_end(&mut content).expect("a file");
             self.0
                 .lock()

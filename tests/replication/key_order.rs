@@ -102,7 +102,8 @@ fn keys_stay_blocked_when_all_servers_are_killed() {
 fn each_leader_in_turn_knows_the_blocked_keys() {
     let cluster = Cluster::start(trunkline(), 3);
     let held = block_two_keys(&cluster, json!({"storage": "memory"}));
-    let (mut client, first) = (cluster.client(), cluster.leader("S"));
+    let mut client = cluster.client();
+    let first = cluster.leader("S");
     let _repeats = Repeats::allow();
     for turn in 1..=3 {
         cluster.hand_over("S", (first + turn) % 3);
@@ -115,7 +116,8 @@ fn each_leader_in_turn_knows_the_blocked_keys() {
 fn keys_stay_blocked_while_the_stream_is_scaled() {
     let cluster = Cluster::start(trunkline(), 3);
     let held = block_two_keys(&cluster, json!({"num_replicas": 1}));
-    let (mut client, first) = (cluster.client(), cluster.leader("S"));
+    let mut client = cluster.client();
+    let first = cluster.leader("S");
     let _repeats = Repeats::allow();
     client.update("S", json!({"num_replicas": 3}));
     cluster.settled("S", 3);

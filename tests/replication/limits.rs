@@ -97,7 +97,8 @@ fn tiered_accounts(keys: &[KeyPair; 3], tiers: serde_json::Value) -> (String, se
         json!({}),
     );
     let root = token(operator, operator, "operator", json!({}), json!({}));
-    let (system_key, account_key) = (system.public_key(), account.public_key());
+    let system_key = system.public_key();
+    let account_key = account.public_key();
     let config = format!(
         "operator: {root}\nsystem_account: {system_key}\nresolver: MEMORY\n\
          resolver_preload {{\n{system_key}: {of_system}\n{account_key}: {of_account}\n}}"

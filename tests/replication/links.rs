@@ -7,10 +7,8 @@ use std::net::TcpListener;
 
 #[test]
 fn other_fronts_are_ignored_and_permissions_let_replication_pass() {
-    let (store, silent) = (
-        Folder::create().expect("a folder"),
-        TcpListener::bind("127.0.0.1:0"),
-    );
+    let store = Folder::create().expect("a folder");
+    let silent = TcpListener::bind("127.0.0.1:0");
     let silent = silent.expect("a port");
     let config = format!(
         "server_name: a, jetstream {{ store_dir: '{}' }}

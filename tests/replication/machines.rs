@@ -21,10 +21,8 @@ fn await_trouble(member: &Member, kind: &str, is_shown: bool) {
 
 fn store(cluster: &Cluster, history: &str, sequences: std::ops::RangeInclusive<u64>) {
     for sequence in sequences {
-        let (id, body) = (
-            format!("Nats-Msg-Id: {history}{sequence}"),
-            format!("{history}-{sequence}"),
-        );
+        let id = format!("Nats-Msg-Id: {history}{sequence}");
+        let body = format!("{history}-{sequence}");
         assert_eq!(cluster.client().store("S.a", &[&id], &body), sequence);
     }
 }
@@ -32,7 +30,8 @@ fn store(cluster: &Cluster, history: &str, sequences: std::ops::RangeInclusive<u
 #[test]
 fn a_replica_whose_history_has_forked_is_set_aside_and_copied() {
     let mut cluster = Cluster::start(trunkline(), 3);
-    let (backup, _repeats) = (Folder::create().expect("a folder"), Repeats::allow());
+    let backup = Folder::create().expect("a folder");
+    let _repeats = Repeats::allow();
     cluster.client().add_stream("S", json!({}));
     store(&cluster, "common", 1..=3);
     cluster.settled("S", 3);

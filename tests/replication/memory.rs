@@ -49,7 +49,8 @@ fn start_with_limit(streams: usize, limit_mb: u64) -> Cluster {
 }
 
 fn begin(client: &mut Client, stream: usize, count: usize) {
-    let (subject, body) = (format!("S{stream}.a"), "x".repeat(32 << 10));
+    let subject = format!("S{stream}.a");
+    let body = "x".repeat(32 << 10);
     for _ in 0..count {
         client.begin(&subject, &[], &body);
     }
@@ -155,7 +156,8 @@ fn consumers_that_were_admitted_work_in_full_after_a_failover() {
     let mut cluster = start_with_limit(STREAMS, 80);
     let mut client = cluster.client();
     let mut is_admitted = |number: &usize| {
-        let (stream, name) = (format!("S{}", number % STREAMS), format!("C{number}"));
+        let stream = format!("S{}", number % STREAMS);
+        let name = format!("C{number}");
         let config = json!({"durable_name": name, "ack_policy": "explicit"});
         let body = json!({"stream_name": stream, "config": config});
         code(&client.api(&format!("CONSUMER.CREATE.{stream}.{name}"), body)) == 0

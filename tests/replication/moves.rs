@@ -51,7 +51,8 @@ fn store_in_all(client: &mut Client, number: u64) {
 #[test]
 fn light_streams_gather_with_their_leads_and_their_pulls() {
     let mut cluster = Cluster::start(Launch::trunkline(2).flags(["--placement", "pack"]), 3);
-    let (mut client, mut puller) = (cluster.client(), cluster.client());
+    let mut client = cluster.client();
+    let mut puller = cluster.client();
     for (name, replicas, storage) in STREAMS {
         client.add_stream(name, json!({"num_replicas": replicas, "storage": storage}));
         client.add_consumer(name, "C", json!({"filter_subject": format!("{name}.last")}));
@@ -63,7 +64,8 @@ fn light_streams_gather_with_their_leads_and_their_pulls() {
         client.until(&format!("CONSUMER.INFO.{name}.C"), EMPTY, waits);
         reply
     });
-    let (before, mut stored) = (leads(&mut client), 0);
+    let before = leads(&mut client);
+    let mut stored = 0;
     eventually("all streams are on the first shards", || {
         stored += 1;
         store_in_all(&mut client, stored);

@@ -30,7 +30,8 @@ fn tags_alone_move_a_stream(launch: Launch) {
     cluster.client().add_stream("S", json!({"num_replicas": 1}));
     let mut ledger = Ledger::new("S");
     ledger.store(&cluster, 10);
-    let (mut admin, target) = (cluster.admin(), (cluster.leader("S") + 1) % 3);
+    let mut admin = cluster.admin();
+    let target = (cluster.leader("S") + 1) % 3;
     admin.refused(MOVE, json!({"tags": ["nowhere"]}), 10005);
 
     let _repeats = Repeats::allow();

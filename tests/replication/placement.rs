@@ -155,7 +155,8 @@ fn a_new_placement_moves_a_stream(launch: Launch) {
 fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
     const MOVE: &str = "ACCOUNT.STREAM.MOVE.$G.S";
     let mut cluster = tagged(launch, &[&["a"], &["b"], &["c"]], "");
-    let (mut client, mut admin) = (cluster.client(), cluster.admin());
+    let mut client = cluster.client();
+    let mut admin = cluster.admin();
     client.add_stream("S", json!({"num_replicas": 1}));
     let mut ledger = Ledger::new("S");
     ledger.store(&cluster, 100);
@@ -177,11 +178,10 @@ fn an_operator_moves_a_stream_off_a_server(launch: Launch) {
     // A move to a server that is paused cannot end, so it is still there to be cancelled.
     let target = (0..3).find(|at| *at != home && *at != cluster.catalog_leader());
     let target = target.expect("a third server");
-    let (mut client, tag) = (cluster[home].client(), ["a", "b", "c"][target]);
-    let (moving, scaling) = (
-        client.changed("S", placed(1, &[tag])),
-        json!({"num_replicas": 2}),
-    );
+    let mut client = cluster[home].client();
+    let tag = ["a", "b", "c"][target];
+    let moving = client.changed("S", placed(1, &[tag]));
+    let scaling = json!({"num_replicas": 2});
     cluster[target].signal("STOP");
     client.begin("$JS.API.STREAM.UPDATE.S", &[], &moving.to_string());
     let info = client.until("STREAM.INFO.S", EMPTY, |info| {

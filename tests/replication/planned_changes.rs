@@ -32,7 +32,8 @@ fn a_restarted_follower_gives_no_value_that_was_replaced_in_its_absence() {
     for round in 0..4 {
         cluster.settled("S", 3);
         let leader = cluster.leader("S");
-        let (follower, mut client) = (cluster.others(leader)[0], cluster[leader].client());
+        let follower = cluster.others(leader)[0];
+        let mut client = cluster[leader].client();
         cluster[follower].stop("TERM");
         for _ in 0..5 {
             client.store("S.other", &[], &"x".repeat(500_000));
@@ -60,7 +61,8 @@ fn direct_gets_avoid_a_server_that_hangs() {
     cluster.client().store("S.k", &[], "value");
     (cluster.members.iter()).for_each(|member| member.await_replica("S", 1));
     let leader = cluster.leader("S");
-    let (hung, mut client) = (cluster.others(leader)[0], cluster[leader].client());
+    let hung = cluster.others(leader)[0];
+    let mut client = cluster[leader].client();
     cluster[hung].signal("STOP");
     client.until("STREAM.INFO.S", EMPTY, |info| {
         (list(&info["cluster"]["replicas"]).iter()).any(|it| it["offline"] == true)

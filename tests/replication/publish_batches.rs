@@ -28,12 +28,11 @@ fn window(round: usize) -> String {
         if number == WINDOW / 2 {
             write!(text, "SUB S.{round}.3 2\r\n").expect("a string takes it");
         }
-        let (line, body) = (
-            format!("S.{round}.{} in.{number}", number % 10),
-            "x".repeat(number),
-        );
+        let line = format!("S.{round}.{} in.{number}", number % 10);
+        let body = "x".repeat(number);
         let block = format!("NATS/1.0\r\nNats-Msg-Id: {round}.{number}\r\n\r\n");
-        let (size, total) = (block.len(), block.len() + number);
+        let size = block.len();
+        let total = block.len() + number;
         text += &match number % 2 {
             0 => format!("PUB {line} {number}\r\n{body}\r\n"),
             _ => format!("HPUB {line} {size} {total}\r\n{block}{body}\r\n"),
@@ -53,7 +52,8 @@ fn a_window_and_its_acks_pass_any_server(launch: Launch) {
         cluster[round].client().store("S.first", &[], "");
         let mut raw = connect(cluster[round].address());
         raw.send(window(round).as_bytes()).expect("it reads");
-        let (mut stored, mut copies) = (0, 0);
+        let mut stored = 0;
+        let mut copies = 0;
         while stored < WINDOW || copies < WINDOW / 20 {
             let message = raw.message().expect("an ack or a copy");
             if message.sid == "2" {
@@ -61,7 +61,8 @@ fn a_window_and_its_acks_pass_any_server(launch: Launch) {
                 copies += 1;
                 continue;
             }
-            let (ack, sequence) = (message.json(), round * (WINDOW + 1) + stored + 2);
+            let ack = message.json();
+            let sequence = round * (WINDOW + 1) + stored + 2;
             assert_eq!((code(&ack), &ack["seq"]), (0, &json!(sequence)), "{ack}");
             assert_eq!(message.subject, format!("in.{stored}"));
             stored += 1;

@@ -88,7 +88,8 @@ impl Ledger {
         test: impl FnOnce(&mut Cluster, &Load),
     ) {
         let addresses: Vec<SocketAddr> = cluster.members.iter().map(Member::address).collect();
-        let (load, _repeats) = (Load::default(), Repeats::allow());
+        let load = Load::default();
+        let _repeats = Repeats::allow();
         thread::scope(|scope| {
             scope.spawn(|| self.publish_until_stopped(&addresses, &load));
             let _stops = StopOnDrop(&load);
@@ -176,7 +177,8 @@ impl Drop for StopOnDrop<'_> {
 
 /// All messages of a stream, by direct gets.
 fn read(client: &mut Client, stream: &str) -> Result<Messages, String> {
-    let (subject, mut messages) = (format!("$JS.API.DIRECT.GET.{stream}"), Messages::new());
+    let subject = format!("$JS.API.DIRECT.GET.{stream}");
+    let mut messages = Messages::new();
     loop {
         let next = messages.last_key_value().map_or(1, |(last, _)| last + 1);
         let batch = json!({"seq": next, "batch": 1000, "next_by_subj": ">"});

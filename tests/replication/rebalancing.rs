@@ -49,7 +49,8 @@ fn is_over(plan: &Value) -> bool {
 /// Asks the servers themselves, and not the planner.
 #[track_caller]
 fn assert_even(cluster: &Cluster) {
-    let (mut bytes, mut leads) = ([0; 5], [0; 5]);
+    let mut bytes = [0; 5];
+    let mut leads = [0; 5];
     for number in 0..STREAMS {
         let name = format!("S{number}");
         for server in cluster.settled(&name, 3) {

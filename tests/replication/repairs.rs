@@ -107,7 +107,8 @@ fn zeroed_blocks_on_all_replicas_cost_no_message() {
 fn a_consumer_waits_for_a_long_message_that_its_leader_finds_damaged() {
     let _repeats = Repeats::allow();
     // A start does not read a stream of this size.
-    let (count, bytes) = (12, 600_000);
+    let count = 12;
+    let bytes = 600_000;
     let mut cluster = filled(count, bytes, "");
     cluster.stop_all("TERM");
     cluster.start_all();

@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 /// The values of `trunkline_replica_NAME` on the shards of a server.
 fn by_shard(member: &Member, name: &str) -> Vec<f64> {
     let page = http::get(member.server().monitor(), "/metrics").expect("the monitor answers");
-    let (text, start) = (page.text(), format!("trunkline_replica_{name}{{"));
+    let text = page.text();
+    let start = format!("trunkline_replica_{name}{{");
     let lines = text.lines().filter(|line| line.starts_with(&start));
     let values = lines.filter_map(|line| line.rsplit(' ').next()?.parse().ok());
     values.collect()
@@ -141,7 +142,8 @@ fn a_small_stream_is_served_beside_a_flood_on_a_narrow_link() {
     }
     await_direct_frames(&cluster, &["SMALL"]);
 
-    let (mut flood, mut client) = (cluster[0].client(), cluster[0].client());
+    let mut flood = cluster[0].client();
+    let mut client = cluster[0].client();
     let body = "x".repeat(125_000);
     for _ in 0..64 {
         flood.begin("BIG.a", &[], &body);
@@ -222,7 +224,8 @@ fn a_busy_leader_sends_no_frame_for_the_commit_alone() {
     cluster.settled("S", 3);
     await_direct_frames(&cluster, &["S"]);
     let leader = &cluster[cluster.leader("S")];
-    let (mut client, mut last) = (leader.client(), 0);
+    let mut client = leader.client();
+    let mut last = 0;
     // A round counts only if the machine lets the client publish within a millisecond of its ack.
     eventually("a publish costs fewer than three frames", || {
         let before = by_shard(leader, "link_frames_sent_total")[0];

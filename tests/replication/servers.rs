@@ -57,7 +57,8 @@ fn a_dead_server_is_replaced_by_a_new_one(launch: Launch) {
 fn servers_are_removed_one_at_a_time(launch: Launch) {
     let mut cluster = Cluster::start(launch, 5);
     let leader = cluster.catalog_leader();
-    let (mut admin, leaving) = (cluster[leader].admin(), cluster.others(leader));
+    let mut admin = cluster[leader].admin();
+    let leaving = cluster.others(leader);
     let _repeats = Repeats::allow();
     for index in &leaving[..2] {
         cluster[*index].stop("KILL");
@@ -180,7 +181,8 @@ fn a_catalog_without_a_majority_is_rescued(launch: Launch) {
     let mut ledger = Ledger::new("ONE");
     ledger.store(&cluster, 10);
     let last = cluster.leader("ONE");
-    let (mut admin, rescue) = (cluster[last].admin(), json!({"quorum_needed": 1}));
+    let mut admin = cluster[last].admin();
+    let rescue = json!({"quorum_needed": 1});
     let refusal = admin.refused("META.RESCUE", rescue.clone(), 10224);
     assert!(
         refusal.starts_with("JetStream system rescue not applied: "),

@@ -188,7 +188,8 @@ fn a_leader_whose_disk_alone_stands_still_hands_over() {
         |call| is_write(call) && is_in_store(call) && is_frozen.load(SeqCst),
         || {
             let calm = Calm::new(Cluster::start_impatient(trunkline(), 3));
-            let (cluster, old) = (&calm.cluster, calm.leader);
+            let cluster = &calm.cluster;
+            let old = calm.leader;
             let mut client = cluster[(old + 1) % 3].client();
             store.get_or_init(|| cluster[old].store().to_owned());
             publish(&mut client, 1, "the followers store it");
@@ -226,7 +227,8 @@ fn narrow_routes_cost_nothing() {
 #[test]
 fn a_silent_leader_is_replaced_after_the_peer_timeout() {
     let mut calm = Calm::new(Cluster::start(trunkline(), 3));
-    let (old, began) = (calm.leader, Instant::now());
+    let old = calm.leader;
+    let began = Instant::now();
     calm.cluster[old].signal("STOP");
     eventually("another server leads", || {
         let replica = calm.cluster[(old + 1) % 3].replica("S");
@@ -258,7 +260,8 @@ fn a_start_on_slow_disks_takes_one_election_for_each_stream() {
                 cluster.settled(&format!("S{number}"), 3);
             }
             let _repeats = Repeats::allow();
-            let (before, of_last) = (terms(&cluster, 0), groups(&cluster, 2));
+            let before = terms(&cluster, 0);
+            let of_last = groups(&cluster, 2);
             // Otherwise the last two may elect leaders between one kill and the next.
             (0..3).for_each(|index| cluster[index].signal("STOP"));
             for member in &mut cluster.members {

@@ -102,7 +102,8 @@ fn a_consumer_leader_steps_down(launch: Launch) {
 fn the_catalog_leader_steps_down(launch: Launch) {
     const STEPDOWN: &str = "META.LEADER.STEPDOWN";
     let cluster = Cluster::start(launch, 3);
-    let (mut admin, old) = (cluster.admin(), cluster.catalog_leader());
+    let mut admin = cluster.admin();
+    let old = cluster.catalog_leader();
     let _repeats = Repeats::allow();
     let answer = admin.must(STEPDOWN, EMPTY);
     let kind = "io.nats.jetstream.api.v1.meta_leader_stepdown_response";

@@ -69,7 +69,8 @@ impl Program {
     #[track_caller]
     fn receive(&mut self, texts: &BTreeSet<Vec<u8>>) {
         for subscription in &self.subscriptions {
-            let (mut missing, end) = (texts.clone(), Instant::now() + PATIENCE);
+            let mut missing = texts.clone();
+            let end = Instant::now() + PATIENCE;
             while !missing.is_empty() {
                 assert!(Instant::now() < end, "{subscription:?} lacks {missing:?}");
                 let delivery = self.client.next(subscription);

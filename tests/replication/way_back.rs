@@ -36,7 +36,8 @@ fn stopped_cluster() -> (Cluster, usize) {
 /// Converts the store of a server with the configuration of its cluster. Returns the report.
 fn convert(member: &Member) -> String {
     let folder = Folder::create().expect("a folder");
-    let (config, store) = (folder.path().join("nats.conf"), member.store());
+    let config = folder.path().join("nats.conf");
+    let store = member.store();
     let text = format!(
         "listen: \"127.0.0.1:-1\"\nserver_name: {}\njetstream {{ store_dir: {store:?} }}\n\
          cluster {{ name: C, listen: \"{route}\", routes: [\"nats://{route}\"] }}\n",
@@ -70,7 +71,8 @@ fn backups_bring_the_streams_into_a_cluster_of_nats_servers() {
     let mut answer = client.must("STREAM.SNAPSHOT.S", json!({"deliver_subject": "backup"}));
     let archive = client.hear(PATIENCE).expect("the only chunk");
 
-    let (new, _repeats) = (Cluster::start(nats_server(), 3), Repeats::allow());
+    let new = Cluster::start(nats_server(), 3);
+    let _repeats = Repeats::allow();
     let mut client = new.client();
     answer["config"]["num_replicas"] = 3.into();
     let request = json!({"config": answer["config"], "state": answer["state"]});

@@ -87,7 +87,8 @@ fn a_server_that_has_lost_its_wal_gets_all_again() {
 /// Stops a cluster with a stream, moves all WALs away, and starts the servers.
 fn start_without_wals() -> (Cluster, Ledger, Repeats) {
     let mut cluster = Cluster::start(trunkline(), 3);
-    let (ledger, repeats) = (Ledger::begin(&cluster, "S", 20), Repeats::allow());
+    let ledger = Ledger::begin(&cluster, "S", 20);
+    let repeats = Repeats::allow();
     cluster
         .members
         .iter()

@@ -150,7 +150,8 @@ impl Run {
     }
 
     fn act(&mut self) {
-        let (account, shard) = (self.below(ACCOUNTS), self.below(SHARDS.into()));
+        let account = self.below(ACCOUNTS);
+        let shard = self.below(SHARDS.into());
         match self.below(100) {
             0..8 => self.push(account),
             8..10 => self.remove(account),
@@ -214,10 +215,8 @@ impl Run {
     fn log_in(&mut self, account: usize, shard: usize) {
         let mut claims = free();
         claims["bearer_token"] = json!(true);
-        let (issuer, user) = (
-            pair(KeyPairType::Account, account),
-            pair(KeyPairType::User, 101),
-        );
+        let issuer = pair(KeyPairType::Account, account);
+        let user = pair(KeyPairType::User, 101);
         let text = token(&issuer, &user, "user", claims, json!({}));
         let id = self
             .room

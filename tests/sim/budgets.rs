@@ -48,7 +48,8 @@ fn say_all(shard: &mut Shard, id: ConnectionId, bytes: &[u8]) {
 
 /// Hands bytes in, with a budget of `steps` each time. Returns how often.
 fn say_in_steps(shard: &mut Shard, id: ConnectionId, bytes: &[u8], steps: u32) -> usize {
-    let (mut taken, mut times) = (0, 0);
+    let mut taken = 0;
+    let mut times = 0;
     while taken < bytes.len() {
         shard.grant(steps);
         let more = shard.receive(id, &bytes[taken..]);
@@ -103,14 +104,16 @@ fn a_run_to_many_subscriptions_is_cut_so_that_outboxes_can_be_sent_in_between() 
     const SUBSCRIPTIONS: usize = 1_000;
     const STEPS: u32 = 10_000;
     let mut shard = shard();
-    let (subscriber, publisher) = (join(&mut shard, 1), join(&mut shard, 2));
+    let subscriber = join(&mut shard, 1);
+    let publisher = join(&mut shard, 2);
     let wishes: String = (0..SUBSCRIPTIONS)
         .map(|sid| format!("SUB a {sid}\r\n"))
         .collect();
     say_all(&mut shard, subscriber, wishes.as_bytes());
     let says = b"PUB a 1\r\nx\r\n".repeat(500);
     let each = "MSG a 999 1\r\nx\r\n".len();
-    let (mut taken, mut all) = (0, 0);
+    let mut taken = 0;
+    let mut all = 0;
     while taken < says.len() {
         shard.grant(STEPS);
         taken += shard.receive(publisher, &says[taken..]);
@@ -140,7 +143,8 @@ fn messages_of_another_shard_to_many_subscriptions_are_taken_in_in_slices() {
     const MESSAGES: usize = 500;
     const STEPS: u32 = 10_000;
     let [mut here, mut there] = pair();
-    let (subscriber, bystander) = (join(&mut here, 1), join(&mut here, 2));
+    let subscriber = join(&mut here, 1);
+    let bystander = join(&mut here, 2);
     let publisher = join(&mut there, 3);
     let wishes: String = (0..SUBSCRIPTIONS)
         .map(|sid| format!("SUB a {sid}\r\n"))
@@ -149,7 +153,8 @@ fn messages_of_another_shard_to_many_subscriptions_are_taken_in_in_slices() {
     let mut now = Now::ZERO;
     here.push_parcels(|| read_clock(&mut now));
     there.drain_lanes(|| read_clock(&mut now));
-    let (mut all, mut turns) = (0, 0);
+    let mut all = 0;
+    let mut turns = 0;
     let says = b"PUB a 0\r\n\r\n".repeat(MESSAGES);
     say_all(&mut there, publisher, &says);
     there.push_parcels(|| read_clock(&mut now));
@@ -211,7 +216,8 @@ fn slow_consumers_of_one_message_are_closed_a_few_at_a_time() {
 fn a_bystander_does_not_wait_for_messages_of_another_shard_to_many_subscriptions() {
     const SUBSCRIPTIONS: usize = 20_000;
     let [mut here, mut there] = pair();
-    let (subscriber, bystander) = (join(&mut here, 1), join(&mut here, 2));
+    let subscriber = join(&mut here, 1);
+    let bystander = join(&mut here, 2);
     let publisher = join(&mut there, 3);
     let mut now = Now::ZERO;
     let wishes: String = (0..SUBSCRIPTIONS)
@@ -393,7 +399,8 @@ fn a_connection_gets_no_more_of_a_run_than_its_outbox_takes() {
     let mut settings = plain_settings();
     settings.outbox.pending = 1 << 20;
     let mut shard = Shard::new(settings, lanes, Secrets::from_seed(1));
-    let (subscriber, publisher) = (join(&mut shard, 1), join(&mut shard, 2));
+    let subscriber = join(&mut shard, 1);
+    let publisher = join(&mut shard, 2);
     let wishes: String = (0..100).map(|sid| format!("SUB a {sid}\r\n")).collect();
     say_all(&mut shard, subscriber, wishes.as_bytes());
     // The outbox has room for what one of the hundred subscriptions gets.
@@ -543,7 +550,8 @@ fn subscriptions_end_in_slices_after_their_last_message() {
 #[test]
 fn operations_sent_during_a_pause_are_handled_in_slices_before_the_client_hangs_up() {
     let mut shard = shard();
-    let (slow, publisher) = (join(&mut shard, 1), join(&mut shard, 2));
+    let slow = join(&mut shard, 1);
+    let publisher = join(&mut shard, 2);
     say_all(&mut shard, slow, b"SUB a 1\r\n");
     let large = format!("PUB a 900000\r\n{}\r\n", "x".repeat(900_000));
     say_all(&mut shard, publisher, large.as_bytes());

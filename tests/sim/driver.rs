@@ -486,7 +486,8 @@ impl World {
         connection.closing_since = Some(steps);
         connection.is_reading = true;
         connection.reaped.clear();
-        let (client, told_end) = (connection.client, connection.told_end);
+        let client = connection.client;
+        let told_end = connection.told_end;
         let number = ClientNumber(client as u64 + 1);
         let mut slow_consumers = self.cores[index].shard.slow_consumers();
         let was_slow = slow_consumers.any(|slow| slow.number == number);

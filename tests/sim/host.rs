@@ -219,7 +219,8 @@ impl Host {
     pub(crate) fn connect_device(&mut self, rngs: &mut Rngs) -> usize {
         let index = self.some_shard(rngs);
         self.connections += 1;
-        let (number, shard) = (ClientNumber(self.connections), &mut self.shards[index]);
+        let number = ClientNumber(self.connections);
+        let shard = &mut self.shards[index];
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.admit(number, address, ConnectionType::Mqtt);
         shard.greet(id, Greeting::PLAIN);
@@ -232,7 +233,8 @@ impl Host {
 
     /// Takes in a link to another server.
     pub(crate) fn adopt(&mut self, socket: usize, facts: LinkFacts) {
-        let (Link { number, shard }, family) = (facts.link, facts.kind().family());
+        let Link { number, shard } = facts.link;
+        let family = facts.kind().family();
         let id = self.shards[shard.index()].adopt_link(facts);
         self.plug(socket, shard.index(), id, number);
         self.sockets[socket].family = Some(family);
@@ -240,7 +242,8 @@ impl Host {
 
     /// Takes in a replica link. Returns its socket.
     pub(crate) fn adopt_replica_link(&mut self, facts: ReplicaLinkFacts) -> usize {
-        let (Link { number, shard }, socket) = (facts.link, self.sockets.len());
+        let Link { number, shard } = facts.link;
+        let socket = self.sockets.len();
         let id = self.shards[shard.index()].adopt_replica_link(facts);
         self.plug(socket, shard.index(), id, number);
         self.sockets[socket].may_be_closed = true;
@@ -249,7 +252,8 @@ impl Host {
 
     /// Takes in a leaf node that has dialled, and says `connect`. Returns its socket.
     pub(crate) fn accept_leaf(&mut self, link: Link, connect: &[u8]) -> usize {
-        let (socket, shard) = (self.sockets.len(), &mut self.shards[link.shard.index()]);
+        let socket = self.sockets.len();
+        let shard = &mut self.shards[link.shard.index()];
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
         let id = shard.admit(link.number, address, ConnectionType::Leafnode);
         shard.greet(id, Greeting::PLAIN);
@@ -449,7 +453,9 @@ impl Host {
                 Mail::Connection(client, session) => match shard.arrive(session) {
                     Ok(id) => {
                         let socket = &mut self.sockets[client];
-                        (socket.shard, socket.id, socket.last_shard) = (index, id, shard.id());
+                        socket.shard = index;
+                        socket.id = id;
+                        socket.last_shard = shard.id();
                         socket.is_reading = true;
                     }
                     Err(session) => {
@@ -564,7 +570,8 @@ impl Host {
                         socket.has_ended || socket.may_be_closed,
                         "the server closes a connection: {reason}: {heard}"
                     );
-                    (socket.shard, socket.moving) = (CLOSED, Moving::No);
+                    socket.shard = CLOSED;
+                    socket.moving = Moving::No;
                     socket.is_reading = true;
                     socket.to_client.clear();
                     socket.to_server.clear();

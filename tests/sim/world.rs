@@ -183,7 +183,8 @@ impl World {
         let Some(index) = self.some_client() else {
             return Ok(());
         };
-        let (client, wire) = (&mut self.clients[index], &mut self.wires[index]);
+        let client = &mut self.clients[index];
+        let wire = &mut self.wires[index];
         if client.blocked_until > self.steps {
             return Ok(());
         }

@@ -141,7 +141,8 @@ fn forged_acks_acknowledge_nothing(launch: Launch) {
 #[test]
 fn a_client_cannot_end_the_subscription_of_another() {
     let server = StanServer::start(trunkline(), "");
-    let (mut owner, mut other) = (server.client("owner"), server.client("other"));
+    let mut owner = server.client("owner");
+    let mut other = server.client("other");
     let subscription = owner.subscribe(named("a", "d", ""));
     let refusal = refused("stan: invalid subscription");
     assert_eq!(other.unsubscribe(&subscription), refusal);

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 fn start() -> (StanServer, StanClient, ApiClient) {
     let server = StanServer::start(trunkline(), "");
-    let (client, api) = (server.client("me"), ApiClient::join(server.server(), ""));
+    let client = server.client("me");
+    let api = ApiClient::join(server.server(), "");
     (server, client, api)
 }
 
@@ -105,10 +106,12 @@ fn a_group_with_both_kinds_of_worker_handles_each_message_once() {
     let pull = |api: &mut ApiClient| api.pull("STAN_a", "q~d~g", r#"{"batch":1}"#);
     pull(&mut api);
     let mut publisher = server.client("publisher");
-    let (mut of_stan, mut of_jetstream) = (Vec::new(), Vec::<u64>::new());
+    let mut of_stan = Vec::new();
+    let mut of_jetstream = Vec::<u64>::new();
     std::thread::scope(|scope| {
         scope.spawn(|| publisher.publish_numbers("a", 1..=MESSAGES));
-        let (moment, end) = (Duration::from_millis(1), Instant::now() + 2 * PATIENCE);
+        let moment = Duration::from_millis(1);
+        let end = Instant::now() + 2 * PATIENCE;
         while ((of_stan.len() + of_jetstream.len()) as u64) < MESSAGES {
             assert!(Instant::now() < end, "{of_stan:?} {of_jetstream:?}");
             if let Some(delivery) = client.next_within(&member, moment) {
@@ -220,7 +223,8 @@ fn the_refusal_of_a_stream_reaches_the_publisher() {
     let (_server, mut client, mut api) = start();
     client.publish("a", "1");
     let mut config = api.must("STREAM.INFO.STAN_a", "")["config"].take();
-    (config["max_msgs"], config["discard"]) = (json!(1), json!("new"));
+    config["max_msgs"] = json!(1);
+    config["discard"] = json!("new");
     api.must("STREAM.UPDATE.STAN_a", &config.to_string());
     let outcome = client.try_publish("a", "2");
     assert_eq!(outcome, refused("maximum messages exceeded"));

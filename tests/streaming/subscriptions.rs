@@ -114,7 +114,8 @@ fn the_answer_comes_before_the_first_delivery(launch: Launch) {
         };
         let reply = client.begin("_STAN.sub.test-cluster", &request.encode_to_vec());
         let mut next = || client.await_message(PATIENCE, |_| true).expect("a message");
-        let (answer, delivery) = (next(), next());
+        let answer = next();
+        let delivery = next();
         assert_eq!([answer.subject, delivery.subject], [reply, request.inbox]);
         let answer = SubscriptionResponse::decode(&answer.body[..]).expect("protobuf");
         assert!(answer.ack_inbox.starts_with("_INBOX."), "{answer:?}");
@@ -271,7 +272,8 @@ fn invalid_unsubscribes_are_refused(launch: Launch) {
         let invalid = refused("stan: invalid subscription");
         wrong.channel = "b".into();
         assert_eq!(leave(&mut client, &wrong), invalid);
-        (wrong.channel, wrong.ack_inbox) = ("a".into(), "_INBOX.none".into());
+        wrong.channel = "a".into();
+        wrong.ack_inbox = "_INBOX.none".into();
         assert_eq!(leave(&mut client, &wrong), invalid);
         client.hello.client_id = "other".into();
         let outcome = leave(&mut client, &subscription);

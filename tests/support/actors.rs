@@ -166,7 +166,8 @@ impl Bystanders {
         subscribe(&mut here, "bystander.pong 1");
         subscribe(&mut there, "bystander.ping 1");
         let talk = {
-            let (stop, rounds) = (Arc::clone(&stop), Arc::clone(&rounds));
+            let stop = Arc::clone(&stop);
+            let rounds = Arc::clone(&rounds);
             thread::spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     let round = rounds.load(Ordering::Relaxed);

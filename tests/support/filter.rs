@@ -220,7 +220,8 @@ fn mount(
 ) -> io::Result<()> {
     let kind = kind.map_or(std::ptr::null(), CStr::as_ptr);
     let options = options.map_or(std::ptr::null(), CStr::as_ptr).cast();
-    let (source, target) = (source.as_ptr(), target.as_ptr());
+    let source = source.as_ptr();
+    let target = target.as_ptr();
     // SAFETY: all texts end with a zero and outlive the call.
     done(unsafe { libc::mount(source, target, kind, flags, options) }.into())
 }

@@ -167,7 +167,8 @@ fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
 }
 
 fn accept_tunnel(mut near: &TcpStream, state: &Mutex<State>) -> io::Result<()> {
-    let (mut head, mut byte) = (String::new(), [0]);
+    let mut head = String::new();
+    let mut byte = [0];
     while !head.ends_with("\r\n\r\n") {
         near.read_exact(&mut byte)?;
         head.push(char::from(byte[0]));
@@ -181,12 +182,15 @@ fn join(near: TcpStream, target: SocketAddr, state: &Arc<Mutex<State>>) -> io::R
     if locked.is_cut {
         return Ok(());
     }
-    let (far, number) = (TcpStream::connect(target)?, locked.connections);
+    let far = TcpStream::connect(target)?;
+    let number = locked.connections;
     for (direction, (from, to)) in [(&near, &far), (&far, &near)].into_iter().enumerate() {
         to.set_nodelay(true)?;
-        let (from, to) = (from.try_clone()?, to.try_clone()?);
+        let from = from.try_clone()?;
+        let to = to.try_clone()?;
         let (entry, exit) = mpsc::sync_channel(PACKETS_UNDER_WAY);
-        let (taking, delivering) = (Arc::clone(state), Arc::clone(state));
+        let taking = Arc::clone(state);
+        let delivering = Arc::clone(state);
         thread::spawn(move || take(from, direction, &entry, &taking));
         thread::spawn(move || deliver(to, number, &exit, &delivering));
     }

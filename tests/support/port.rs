@@ -13,7 +13,8 @@ pub(crate) struct ClosedPort(OwnedFd);
 
 impl ClosedPort {
     pub(crate) fn take() -> ClosedPort {
-        let (family, kind) = (AddressFamily::INET, SocketType::STREAM);
+        let family = AddressFamily::INET;
+        let kind = SocketType::STREAM;
         let socket = net::socket_with(family, kind, SocketFlags::CLOEXEC, None).expect("a socket");
         net::bind(&socket, &SocketAddr::from((Ipv4Addr::LOCALHOST, 0))).expect("a free port");
         ClosedPort(socket)

@@ -52,7 +52,8 @@ impl StanServer {
     /// The configuration file. `STORE` in [`Self::outside`] stands for the store's folder.
     pub(crate) fn config(&self) -> String {
         let store = format!("{:?}", self.store());
-        let (outside, lines) = (self.outside.replace("STORE", &store), &self.lines);
+        let outside = self.outside.replace("STORE", &store);
+        let lines = &self.lines;
         format!("{outside}\nstreaming {{\nstore: file\ndir: {store}\n{lines}\n}}")
     }
 
@@ -198,7 +199,8 @@ impl StanClient {
 
     pub(crate) fn ping(&mut self) -> Result<(), String> {
         let connection_id = self.hello.connection_id.clone();
-        let (subject, ping) = (self.subjects.ping_subject.clone(), Ping { connection_id });
+        let subject = self.subjects.ping_subject.clone();
+        let ping = Ping { connection_id };
         outcome(&self.ask::<Outcome>(&subject, &ping.encode_to_vec())?.error)
     }
 
@@ -359,7 +361,8 @@ impl StanClient {
     /// Reads until so many more heartbeats have come.
     #[track_caller]
     pub(crate) fn await_heartbeats(&mut self, count: u32) {
-        let (goal, end) = (self.heartbeats + count, Instant::now() + PATIENCE);
+        let goal = self.heartbeats + count;
+        let end = Instant::now() + PATIENCE;
         while self.heartbeats < goal {
             assert!(self.read(end), "no heartbeat has come");
         }

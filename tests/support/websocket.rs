@@ -78,7 +78,8 @@ pub(crate) fn bridge(server: SocketAddr) -> SocketAddr {
     thread::spawn(move || {
         let (mut plain, _) = listener.accept()?;
         plain.set_nodelay(true)?;
-        let (from, to) = (plain.try_clone()?, socket.raw.stream().try_clone()?);
+        let from = plain.try_clone()?;
+        let to = socket.raw.stream().try_clone()?;
         thread::spawn(move || frame_all(from, to));
         while socket.read_frame().is_ok() {
             plain.write_all(&std::mem::take(&mut socket.unread))?;

@@ -170,7 +170,8 @@ enum Context {
 /// Splits a text into code and comments. In each, spaces replace the other.
 fn split(text: &str) -> (String, String) {
     let chars: Vec<char> = text.chars().collect();
-    let (mut code, mut comments) = (String::new(), String::new());
+    let mut code = String::new();
+    let mut comments = String::new();
     let mut context = Context::Code;
     let mut at = 0;
     while at < chars.len() {
@@ -187,7 +188,8 @@ fn split(text: &str) -> (String, String) {
                 ('r', '"' | '#') if at == 0 || !is_name(chars[at - 1]) || chars[at - 1] == 'b' => {
                     let hashes = chars[at + 1..].iter().take_while(|c| **c == '#').count();
                     if chars.get(at + 1 + hashes) == Some(&'"') {
-                        (context, length) = (Context::RawText(hashes), hashes + 2);
+                        context = Context::RawText(hashes);
+                        length = hashes + 2;
                     }
                 }
                 // A character, not a lifetime: a quote follows after one character or an escape.
@@ -214,7 +216,8 @@ fn split(text: &str) -> (String, String) {
             Context::RawText(hashes) if c == '"' => {
                 let closing = chars[at + 1..].iter().take(hashes);
                 if closing.filter(|c| **c == '#').count() == hashes {
-                    (context, length) = (Context::Code, hashes + 1);
+                    context = Context::Code;
+                    length = hashes + 1;
                 }
             }
             Context::LineComment | Context::Text | Context::RawText(_) => {}

@@ -161,7 +161,8 @@ pub(crate) fn folders_in_a_cycle(sources: &[Source]) -> Faults {
             let Some(fork) = module.iter().zip(&target).position(|(a, b)| a != b) else {
                 continue;
             };
-            let (from, to) = (&module[..=fork], &target[..=fork]);
+            let from = &module[..=fork];
+            let to = &target[..=fork];
             if folders.contains(from) && folders.contains(to) {
                 imports
                     .entry((from.join("/"), to.join("/")))

@@ -17,7 +17,8 @@ fn answer_to(server: &Server, asked: &str) -> String {
 
 #[test]
 fn jwt_cookie_logs_in_with_a_bearer_token() {
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let limits = json!({"limits": unlimited()});
     let realm = format!(
         "operator: {}\nresolver: MEMORY\nresolver_preload: {{ {}: {} }}",

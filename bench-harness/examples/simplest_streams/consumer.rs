@@ -74,7 +74,8 @@ impl Consumer {
             })),
         }
         while let Some((connection, wanted)) = self.requests.front_mut() {
-            let (id, out) = (&ids[*connection], &mut outgoing[*connection]);
+            let id = &ids[*connection];
+            let out = &mut outgoing[*connection];
             while *wanted > 0 {
                 let Some(sequence) = self.backlog.pop_front() else {
                     return;

@@ -313,7 +313,8 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
 }
 
 pub(super) fn streaming(arguments: &StreamingArguments) -> Result<ExitCode, Failure> {
-    let (count, window) = (arguments.count, arguments.window);
+    let count = arguments.count;
+    let window = arguments.window;
     arguments.rounds.run(&Streaming { count, window }, 1)
 }
 

@@ -80,7 +80,8 @@ impl Watch {
 
     /// The cost of `messages`, with the system calls if they were counted.
     pub fn cost(&self, messages: u64, calls: Option<&Calls>) -> Option<ServerCost> {
-        let (begun, ended) = (self.begun.as_ref()?, self.ended.as_ref()?);
+        let begun = self.begun.as_ref()?;
+        let ended = self.ended.as_ref()?;
         let spent = ended.since(begun);
         let total_ns = spent.user_ns + spent.system_ns;
         let threads = ended.thread_costs(begun).unwrap_or_default();
@@ -233,7 +234,8 @@ impl Usage {
 fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Option<f64> {
     let counted = threads.iter().filter(|thread| counts(thread));
     let spent_ns: Vec<u64> = counted.map(|thread| thread.cpu_ns).collect();
-    let (most_ns, sum_ns) = (*spent_ns.iter().max()?, spent_ns.iter().sum::<u64>());
+    let most_ns = *spent_ns.iter().max()?;
+    let sum_ns = spent_ns.iter().sum::<u64>();
     (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
 }
 

@@ -291,7 +291,8 @@ impl Killer<'_> {
     fn check_alive(&mut self) {
         for (position, server) in self.cluster.servers.iter_mut().enumerate() {
             if let Some(status) = server.ended() {
-                let (number, log) = (position + 1, server.log());
+                let number = position + 1;
+                let log = server.log();
                 let fault = format!("server {number} has ended ({status}). Its output:\n{log}");
                 self.report.faults.push(fault);
             }
@@ -337,7 +338,9 @@ impl Killer<'_> {
             return Err(api.refused(&ask, replicas::NO_LEADER));
         }
         let state = |field: &str| info["state"][field].as_u64().unwrap_or(0);
-        let (first, last, count) = (state("first_seq"), state("last_seq"), state("messages"));
+        let first = state("first_seq");
+        let last = state("last_seq");
+        let count = state("messages");
         if last < highest {
             return Ok(Some(format!(
                 "the stream ends at sequence {last}, but {highest} was acknowledged"

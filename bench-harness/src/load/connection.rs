@@ -79,9 +79,12 @@ impl<W: Wire> Connection<W> {
         if kept + read < room.len() && !self.is_ending && self.pipe.short_read_is_last() {
             self.is_readable = false;
         }
-        let (received, peer) = (&room[..kept + read], &self.peer);
-        let (wire, out) = (&mut self.wire, &mut self.out.bytes);
-        let (mut taken, mut flushed) = (0, 0);
+        let received = &room[..kept + read];
+        let peer = &self.peer;
+        let wire = &mut self.wire;
+        let out = &mut self.out.bytes;
+        let mut taken = 0;
+        let mut flushed = 0;
         loop {
             let frame = &received[taken..];
             if frame.is_empty() {

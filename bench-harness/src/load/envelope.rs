@@ -34,7 +34,8 @@ impl Envelopes {
     /// `None` if no message has headers or a reply subject.
     pub(super) fn new(scenario: &Scenario, names: &Names) -> Option<Box<Envelopes>> {
         let header = |kind: &str| {
-            let (trace, span) = ("0".repeat(32), "0".repeat(16));
+            let trace = "0".repeat(32);
+            let span = "0".repeat(16);
             format!("{HEADER_FRONT}{trace}-{span}-01\r\nContent-Type: {kind}\r\n\r\n").into_bytes()
         };
         let envelopes = || Envelopes {
@@ -129,7 +130,9 @@ mod tests {
     fn shares_are_kept_and_independent() {
         assert!(envelopes(0.0, 0.0).is_none());
         let mut envelopes = envelopes(0.3, 0.2).unwrap();
-        let (mut headers, mut replies, mut both) = (0, 0, 0);
+        let mut headers = 0;
+        let mut replies = 0;
+        let mut both = 0;
         for sequence in 0..10_000 {
             let Envelope { header, reply } = envelopes.of(1, 2, sequence);
             headers += u32::from(!header.is_empty());
@@ -154,7 +157,8 @@ mod tests {
         let mut envelopes = Envelopes::new(&scenario, &Names::new(&scenario, "tag")).unwrap();
         let mut ids = Vec::new();
         for number in 0..1000_u16 {
-            let (class, sequence) = (u32::from(number / 10 % 10), u32::from(number / 100));
+            let class = u32::from(number / 10 % 10);
+            let sequence = u32::from(number / 100);
             let Envelope { header, reply } = envelopes.of(number % 10, class, sequence);
             assert_eq!(reply, None);
             ids.extend(header.strip_prefix(ID_FRONT.as_bytes()).map(<[u8]>::to_vec));
@@ -166,9 +170,11 @@ mod tests {
     #[test]
     fn each_message_has_its_own_trace_id_and_reply_subject() {
         let mut envelopes = envelopes(1.0, 1.0).unwrap();
-        let (mut headers, mut replies) = (BTreeSet::new(), BTreeSet::new());
+        let mut headers = BTreeSet::new();
+        let mut replies = BTreeSet::new();
         for number in 0..1000_u16 {
-            let (class, sequence) = (u32::from(number / 10 % 10), u32::from(number / 100));
+            let class = u32::from(number / 10 % 10);
+            let sequence = u32::from(number / 100);
             let envelope = envelopes.of(number % 10, class, sequence);
             headers.insert(envelope.header.to_vec());
             replies.insert(String::from_utf8(envelope.reply.unwrap().to_vec()).unwrap());

@@ -155,7 +155,9 @@ impl<'a, W: Wire> Fleet<'a, W> {
         count: usize,
         number: impl Fn(usize, &str) -> Option<usize>,
     ) -> Result<(), Box<dyn Error>> {
-        let (mut has_come, mut missing, mut wrong) = (vec![false; count], count, None);
+        let mut has_come = vec![false; count];
+        let mut missing = count;
+        let mut wrong = None;
         let mut progress = Instant::now();
         while missing > 0 {
             let before = missing;
@@ -200,7 +202,8 @@ impl<'a, W: Wire> Fleet<'a, W> {
                 acknowledged: &mut self.acknowledged,
             };
             while connection.is_readable {
-                let (buffer, counters) = (&mut self.buffer, &mut self.counters);
+                let buffer = &mut self.buffer;
+                let counters = &mut self.counters;
                 connection.receive(buffer, &self.clock, counters, &mut listener)?;
             }
             connection.send()?;

@@ -51,7 +51,8 @@ impl Frames {
     }
 
     fn keep_publishes<W: Wire>(&mut self, count: u32, wire: &W) {
-        let (mut bytes, mut places) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut places = Vec::new();
         let mut name = Vec::new();
         for subject in 0..count {
             name.clear();
@@ -64,7 +65,8 @@ impl Frames {
     }
 
     fn keep_names(&mut self, count: u32) {
-        let (mut bytes, mut places) = (Vec::new(), Vec::new());
+        let mut bytes = Vec::new();
+        let mut places = Vec::new();
         for subject in 0..count {
             let begin = bytes.len();
             self.names.write(subject, &mut bytes);

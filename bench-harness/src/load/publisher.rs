@@ -412,7 +412,8 @@ mod tests {
         let inbox = names.inbox(0);
         let frames = Arc::new(Frames::new(&scenario, names.clone(), &wire));
         let mut publisher = Publisher::new(&scenario, 0, frames, &names, 1024, Duration::MAX);
-        let (mut out, mut counters) = (Vec::new(), Counters::new(true));
+        let mut out = Vec::new();
+        let mut counters = Counters::new(true);
         publisher.begin(Some(Schedule::new(0, 1e9, 1)), 3, u64::MAX);
         (0..3).for_each(|_| publisher.add_due());
         publisher.render(&wire, &mut out, 10, &mut counters);

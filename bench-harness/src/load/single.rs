@@ -85,7 +85,8 @@ impl<W: Wire> SingleClient<W> {
             }
         }
         if self.connection.is_readable {
-            let (buffer, clock) = (&mut self.buffer, &self.clock);
+            let buffer = &mut self.buffer;
+            let clock = &self.clock;
             let counters = &mut self.counters;
             self.connection
                 .receive(buffer, clock, counters, &mut Each(each))?;

@@ -148,7 +148,8 @@ impl Verifier {
             return None;
         };
         if let Some(envelopes) = &mut self.envelopes {
-            let (header, reply) = (message.header, message.reply.filter(|_| !self.is_stored));
+            let header = message.header;
+            let reply = message.reply.filter(|_| !self.is_stored);
             if envelopes.of(stamp.publisher, class, stamp.sequence) != (Envelope { header, reply })
             {
                 self.damaged += 1;

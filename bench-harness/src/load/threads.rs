@@ -75,7 +75,8 @@ impl LoadThreads {
             .map_err(machine("make a wake-up"))?;
         let (commands, received) = mpsc::channel();
         let counters = Arc::<SharedCounters>::default();
-        let (own_counters, is_complete) = (Arc::clone(&counters), Arc::clone(&self.is_complete));
+        let own_counters = Arc::clone(&counters);
+        let is_complete = Arc::clone(&self.is_complete);
         let work = move || {
             if let Some(id) = core {
                 core_affinity::set_for_current(CoreId { id });

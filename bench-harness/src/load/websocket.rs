@@ -62,7 +62,8 @@ impl WebSocket {
     /// Moves the data in received bytes to their beginning. Returns its length. Control frames are
     /// skipped: NATS servers send no pings, and close the socket after a close frame.
     pub(super) fn unframe(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let (mut at, mut kept) = (0, 0);
+        let mut at = 0;
+        let mut kept = 0;
         while at < bytes.len() {
             if self.left == 0 {
                 self.head.push(bytes[at]);
@@ -75,7 +76,8 @@ impl WebSocket {
                 bytes.copy_within(at..at + len, kept);
                 kept += len;
             }
-            (at, self.left) = (at + len, self.left - len);
+            at = at + len;
+            self.left = self.left - len;
         }
         Ok(kept)
     }
@@ -111,7 +113,8 @@ impl WebSocket {
             )));
         }
         if self.head.ends_with(b"\r\n\r\n") {
-            (self.is_open, self.head) = (true, Vec::new());
+            self.is_open = true;
+            self.head = Vec::new();
         }
         Ok(())
     }

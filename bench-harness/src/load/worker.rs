@@ -79,7 +79,8 @@ impl<W: Wire> Worker<W> {
     ) -> Result<Option<Worker<W>>, LoadError> {
         let timer_token = Token(plan.specs.len() + 1);
         let timer = Timer::new(poll.registry(), timer_token).map_err(machine("make a timer"))?;
-        let (target, stop) = (&context.target, &context.stop);
+        let target = &context.target;
+        let stop = &context.stop;
         let opened = connect::open_all::<W>(&mut poll, target, &plan.specs, stop)?;
         let Some(opened) = opened else {
             return Ok(None);
@@ -403,7 +404,8 @@ impl<W: Wire> Worker<W> {
         };
         let plan = phase.plan;
         if let Some(pacer) = &mut phase.pacer {
-            let (clients, runnable) = (&mut self.clients, &mut self.runnable);
+            let clients = &mut self.clients;
+            let runnable = &mut self.runnable;
             pacer.advance(now_ns.min(plan.end_ns.saturating_sub(1)), |index| {
                 let client = &mut clients[index];
                 if let Role::Publisher(publisher) = &mut client.role {
@@ -451,7 +453,8 @@ impl<W: Wire> Worker<W> {
         let schedule = plan
             .rate_per_s
             .map(|rate| Schedule::new(plan.begin_ns, rate, publishers));
-        let (mut own, mut pullers) = (Vec::new(), Vec::new());
+        let mut own = Vec::new();
+        let mut pullers = Vec::new();
         for (index, client) in self.clients.iter_mut().enumerate() {
             match &mut client.role {
                 Role::Publisher(publisher) => {
@@ -540,7 +543,8 @@ impl<W: Wire> Worker<W> {
         self.note_end();
         let (busy, churn_kept_up) = self.ended.unwrap_or((0.0, 1.0));
         let spent = ThreadTime::now().since(&self.began.1);
-        let (mut sent, mut findings) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut findings = Vec::new();
         for client in mem::take(&mut self.clients) {
             match client.role {
                 Role::Publisher(publisher) => {

@@ -213,7 +213,8 @@ fn facts(part: &Part<'_>) -> String {
         );
     }
     for server in &part.servers {
-        let (name, version) = (escaped(&server.name), escaped(&server.version));
+        let name = escaped(&server.name);
+        let version = escaped(&server.version);
         let _ = writeln!(list, "- Server {name}: {version}{}", server.cluster_note());
     }
     if !part.started.is_empty() {

@@ -160,7 +160,8 @@ impl Scenario {
     }
 
     fn check_filters(&self, jetstream: &JetStream) -> Result<(), ScenarioError> {
-        let (filters, classes) = (jetstream.filters, jetstream.classes());
+        let filters = jetstream.filters;
+        let classes = jetstream.classes();
         let lack = match filters {
             0 => return Ok(()),
             _ if jetstream.work.is_answered() => {
@@ -319,10 +320,8 @@ impl Scenario {
             Size::Fixed(_) | Size::Between(..) => {}
         }
         within("size", self.size.greatest(), 0, PAYLOAD_BYTES_MAX)?;
-        let (least, needed) = (
-            self.size.least(),
-            u32::try_from(stamp::LENGTH).unwrap_or(16),
-        );
+        let least = self.size.least();
+        let needed = u32::try_from(stamp::LENGTH).unwrap_or(16);
         match (self.verify, self.latency) {
             (false, false) => Ok(()),
             _ if least >= needed => Ok(()),
@@ -379,7 +378,8 @@ impl Scenario {
 
     /// Refuses scenarios that need too much memory in the load generator.
     fn check_bulk(&self) -> Result<(), ScenarioError> {
-        let (publishers, subscribers) = (u64::from(self.publishers), u64::from(self.subscribers));
+        let publishers = u64::from(self.publishers);
+        let subscribers = u64::from(self.subscribers);
         if self.verify && publishers * subscribers > TRACKS_MAX {
             return fault(
                 "verify",
@@ -562,7 +562,8 @@ mod tests {
     fn streams_need_subjects_and_no_subscribers() {
         let streams = |change: &dyn Fn(&mut Scenario)| {
             blamed(|s| {
-                (s.jetstream, s.subscribers) = (Some(JetStream::default()), 0);
+                s.jetstream = Some(JetStream::default());
+                s.subscribers = 0;
                 s.exchange = Exchange::Request { in_flight: 1 };
                 assert_eq!(s.check(), Ok(()));
                 change(s);
@@ -586,8 +587,11 @@ mod tests {
                     work: Work::Put,
                     ..JetStream::default()
                 });
-                (s.exchange, s.subscribers) = (Exchange::Request { in_flight: 1 }, 0);
-                (s.publishers, s.subjects.count, s.subjects.pick) = (2, 2, Pick::Uniform);
+                s.exchange = Exchange::Request { in_flight: 1 };
+                s.subscribers = 0;
+                s.publishers = 2;
+                s.subjects.count = 2;
+                s.subjects.pick = Pick::Uniform;
                 assert_eq!(s.check(), Ok(()));
                 change(s);
             })
@@ -598,7 +602,8 @@ mod tests {
             "subjects.pick"
         );
         let name = |s: &mut Scenario| {
-            (s.subjects.name, s.subjects.count) = (Some("a".to_owned()), 1);
+            s.subjects.name = Some("a".to_owned());
+            s.subjects.count = 1;
         };
         assert_eq!(putting(&name), "subjects.name");
     }
@@ -643,10 +648,12 @@ mod tests {
         assert_eq!(with(fine, 12, 6), Ok(()));
         assert_eq!(with(fine, 8, 6), Err("filters"));
         assert_eq!(with(fine, 12, 5), Err("filters"));
-        let (work, id_share) = (Work::Publish, 2.0);
+        let work = Work::Publish;
+        let id_share = 2.0;
         assert_eq!(with(JetStream { work, ..fine }, 0, 6), Err("filters"));
         assert_eq!(with(JetStream { id_share, ..fine }, 12, 6), Err("id_share"));
-        let (work, filters) = (Work::Put, 0);
+        let work = Work::Put;
+        let filters = 0;
         assert_eq!(
             with(
                 JetStream {

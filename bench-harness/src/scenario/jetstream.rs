@@ -282,7 +282,8 @@ impl StreamName {
 
     /// As client libraries name the stream and the subjects of a bucket.
     fn bucket(bucket: &str, work: Work) -> StreamName {
-        let (stream, front) = (format!("KV_{bucket}"), format!("$KV.{bucket}."));
+        let stream = format!("KV_{bucket}");
+        let front = format!("$KV.{bucket}.");
         let asked = match work {
             Work::Get => format!("{API_PREFIX}.DIRECT.GET.{stream}.{front}"),
             _ => front.clone(),

@@ -121,7 +121,8 @@ impl Names {
             streams.write(subject, out);
             return;
         }
-        let (class, ordinal) = (subject % self.classes, subject / self.classes);
+        let class = subject % self.classes;
+        let ordinal = subject / self.classes;
         self.write_prefix(class, false, out);
         match self.depth {
             1 => put(out, format_args!("{ordinal}")),
@@ -187,7 +188,8 @@ impl Names {
     /// of subscriptions, and one wildcard replaces the subscriptions of a whole block, so the share
     /// of blocks is another number.
     fn is_wildcard(&self, block: u32) -> bool {
-        let (share, length) = (self.wildcard_share, f64::from(self.block_length));
+        let share = self.wildcard_share;
+        let length = f64::from(self.block_length);
         let of_blocks = share * length / (1.0 + share * (length - 1.0));
         let sum = |blocks: u32| (f64::from(blocks) * of_blocks + 1e-9).floor();
         sum(block + 1) > sum(block)
@@ -433,7 +435,8 @@ impl Zipf {
 
     /// The integral of the curve from 1 to `x`: `(x^(1-e) - 1) / (1-e)`. Also exact for `e` near 1.
     fn area(&self, x: f64) -> f64 {
-        let (log, rest) = (x.ln(), 1.0 - self.exponent);
+        let log = x.ln();
+        let rest = 1.0 - self.exponent;
         let power = rest * log;
         match power.abs() < 1e-8 {
             true => log * (1.0 + power / 2.0),

@@ -22,7 +22,8 @@ fn name(names: &Names, subject: u32) -> String {
 
 /// Compares token by token, as in the NATS protocol.
 fn matches(pattern: &str, subject: &str) -> bool {
-    let (mut pattern, mut subject) = (pattern.split('.'), subject.split('.'));
+    let mut pattern = pattern.split('.');
+    let mut subject = subject.split('.');
     loop {
         match (pattern.next(), subject.next()) {
             (None, None) => return true,

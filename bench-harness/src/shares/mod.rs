@@ -148,7 +148,8 @@ mod tests {
 
     #[test]
     fn servers_take_turns_and_a_ratio_above_1_favours_the_first() {
-        let (mut case, mut order) = (ShareCase::default(), Vec::new());
+        let mut case = ShareCase::default();
+        let mut order = Vec::new();
         take_turns(&mut case, &["new", "old"], 2, &mut |index| {
             order.push(index);
             Some(Ok(sample([100.0, 150.0][index], "shard-0", 0.5)))
@@ -159,7 +160,8 @@ mod tests {
 
     #[test]
     fn a_server_that_fails_once_has_no_figures() {
-        let (mut case, mut order) = (ShareCase::default(), Vec::new());
+        let mut case = ShareCase::default();
+        let mut order = Vec::new();
         take_turns(&mut case, &["new", "old"], 3, &mut |index| {
             order.push(index);
             Some(match order.len() {

@@ -87,7 +87,8 @@ fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
     tls.config = Arc::new(config);
 
     let subject = |client: usize| format!("clients.{client}");
-    let (mut watch, begun) = (Watch::new(site.pids[0])?, Instant::now());
+    let mut watch = Watch::new(site.pids[0])?;
+    let begun = Instant::now();
     watch.measuring_begins();
     let mut fleet = Fleet::of_clients(&target, (0..count).map(subject), stop)?;
     let lasted = begun.elapsed();

@@ -29,7 +29,8 @@ pub fn text(shares: &Shares, has_threads: bool) -> String {
             "(99 % interval)".to_owned(),
         ]);
     }
-    let (mut rows, mut notes) = (vec![head], String::new());
+    let mut rows = vec![head];
+    let mut notes = String::new();
     for case in &shares.cases {
         for server in &shares.servers {
             let mut row = line(case, server);
@@ -72,7 +73,8 @@ fn line(case: &ShareCase, server: &str) -> Row {
         let each: Vec<f64> = samples(case, server).into_iter().map(figure).collect();
         Spread::of(&each).map_or(f64::NAN, |spread| spread.median)
     };
-    let (per_s, cost) = (median(|sample| sample.per_s), &middle.server_cost);
+    let per_s = median(|sample| sample.per_s);
+    let cost = &middle.server_cost;
     let or_absent = |text: Option<String>| text.unwrap_or_else(|| ABSENT.to_owned());
     row.extend([
         match middle.offered_per_s {

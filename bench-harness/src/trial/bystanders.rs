@@ -35,7 +35,8 @@ pub(super) fn during<T>(
         thread::sleep(AFTERMATH);
         is_over.store(true, Relaxed);
         let measurement = load.join().unwrap_or_else(|panic| resume_unwind(panic));
-        let (result, measurement) = (result?, measurement?);
+        let result = result?;
+        let measurement = measurement?;
         if !measurement.verdict.is_clean() {
             return Err(format!("messages of the bystanders: {}", measurement.verdict).into());
         }

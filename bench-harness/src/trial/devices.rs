@@ -88,7 +88,8 @@ impl IdleDevices {
         time: Duration,
     ) -> Result<(), Box<dyn Error>> {
         let pause = Duration::from_secs(KEEP_ALIVE_S.into()) / self.count;
-        let (begun, mut next) = (Instant::now(), Duration::ZERO);
+        let begun = Instant::now();
+        let mut next = Duration::ZERO;
         while begun.elapsed() < time {
             while next <= begun.elapsed() {
                 fleet.send(*pinged % self.count as usize, Wire::flush)?;
@@ -123,11 +124,9 @@ impl Trial for Sessions {
     }
 
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let (count, target, stop) = (
-            self.count as usize,
-            stage.cluster.target.clone(),
-            stage.stop,
-        );
+        let count = self.count as usize;
+        let target = stage.cluster.target.clone();
+        let stop = stage.stop;
         let of_sender = options("sender", self.version, 1);
         let mut sender = single(stage, &of_sender)?;
         let mut values = vec![(EMPTY, memory_bytes(stage)?)];

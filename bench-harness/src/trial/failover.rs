@@ -31,7 +31,8 @@ impl Trial for Failover {
     }
 
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let (target, stop) = (&stage.cluster.target, stage.stop);
+        let target = &stage.cluster.target;
+        let stop = stage.stop;
         let pattern = format!("{}.failover.*", tag());
         let subscribe = |server| SingleClient::open(server, "subscriber", vec![pattern.clone()]);
         let mut subscriber = subscribe(target)?;

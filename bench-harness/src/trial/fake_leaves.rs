@@ -90,7 +90,8 @@ impl<'a> FakeLeaves<'a> {
     }
 
     fn dial(&mut self, hub: SocketAddr) -> Done {
-        let (number, mut stream) = (self.leaves.len(), TcpStream::connect(hub)?);
+        let number = self.leaves.len();
+        let mut stream = TcpStream::connect(hub)?;
         let registry = self.poll.registry();
         registry.register(&mut stream, Token(number), Interest::READABLE)?;
         self.leaves.push(Leaf {
@@ -103,11 +104,13 @@ impl<'a> FakeLeaves<'a> {
     }
 
     fn until(&mut self, overdue: &str, mut is_done: impl FnMut(&mut Self) -> Done<bool>) -> Done {
-        let (mut progress, mut since) = (0, Instant::now());
+        let mut progress = 0;
+        let mut since = Instant::now();
         while !self.stop.load(Relaxed) && !is_done(self)? {
             self.turn()?;
             if self.joined + self.served > progress {
-                (progress, since) = (self.joined + self.served, Instant::now());
+                progress = self.joined + self.served;
+                since = Instant::now();
             } else if since.elapsed() > SILENCE_MAX {
                 return Err(overdue.into());
             }
@@ -169,7 +172,8 @@ impl Leaf {
     fn answer(&mut self) -> Done {
         let end = memchr::memrchr(b'\n', &self.unread).map_or(0, |last| last + 1);
         let lines: Vec<u8> = self.unread.drain(..end).collect();
-        let (number, mut out) = (self.number, String::new());
+        let number = self.number;
+        let mut out = String::new();
         let subject = FakeLeaves::subject(number);
         for line in String::from_utf8_lossy(&lines).lines() {
             let mut words = line.split(' ');

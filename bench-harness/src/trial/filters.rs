@@ -81,12 +81,14 @@ impl Filters {
         name: &str,
         first: usize,
     ) -> Result<(f64, f64), Box<dyn Error>> {
-        let (pattern, ending) = (format!("site.*.{name}"), format!(".{name}"));
+        let pattern = format!("site.*.{name}");
+        let ending = format!(".{name}");
         let number = |_, got: &str| {
             let site = got.strip_prefix("site.")?.strip_suffix(&ending)?;
             site.parse::<usize>().ok()?.checked_sub(first)
         };
-        let (mut times_ns, mut costs_ns) = (Vec::new(), Vec::new());
+        let mut times_ns = Vec::new();
+        let mut costs_ns = Vec::new();
         // Closing a client would cost the server time during the next sample.
         let mut readers = Vec::new();
         for sample in 0..SAMPLES {

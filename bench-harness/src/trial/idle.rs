@@ -85,7 +85,8 @@ impl Trial for Idle {
 
 impl Idle {
     fn create(&self, stage: &Stage<'_>) -> Result<(), Box<dyn Error>> {
-        let (target, streams) = (&stage.cluster.target, u64::from(self.streams));
+        let target = &stage.cluster.target;
+        let streams = u64::from(self.streams);
         let stream = |number| {
             let name = name(number);
             let config = replicas::config(&name, self.replicas);
@@ -93,7 +94,8 @@ impl Idle {
         };
         repeat_until_done(target, streams, &stream, stage.stop)?;
         let consumer = |number| {
-            let (stream, consumer) = (name(number % streams), format!("C{}", number / streams));
+            let stream = name(number % streams);
+            let consumer = format!("C{}", number / streams);
             let config = json!({ "durable_name": consumer, "ack_policy": "explicit" });
             let body = json!({ "stream_name": stream, "config": config });
             let subject = format!("$JS.API.CONSUMER.CREATE.{stream}.{consumer}");

@@ -43,7 +43,8 @@ impl Trial for LeaderLoss {
     }
 
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
-        let (target, stop) = (stage.cluster.target.clone(), stage.stop);
+        let target = stage.cluster.target.clone();
+        let stop = stage.stop;
         let config = replicas::config(STREAM, self.replicas);
         Api::open(&target)?.request(&format!("STREAM.CREATE.{STREAM}"), &config)?;
         let mut writer = Writer::open(&target, STREAM, stop)?;

@@ -40,7 +40,8 @@ impl Trial for Leaves {
 
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>> {
         allow_files(self.count.into(), OTHER_FILES)?;
-        let (address, pid) = (stage.cluster.link_address(0), stage.cluster.pids()[0]);
+        let address = stage.cluster.link_address(0);
+        let pid = stage.cluster.pids()[0];
         let join = || FakeLeaves::join(address, self.count as usize, stage.stop);
         let memory_bytes = || Watch::new(pid).map(|watch| watch.memory_before_bytes() as f64);
         let mut values = vec![(EMPTY, memory_bytes()?)];
@@ -52,7 +53,8 @@ impl Trial for Leaves {
         values.push((MEMORY, memory_bytes()?));
         self.verify(stage, &mut leaves)?;
 
-        let (hub, killed) = (&mut stage.cluster.servers[0], Instant::now());
+        let hub = &mut stage.cluster.servers[0];
+        let killed = Instant::now();
         hub.kill();
         leaves.wait_for_ends()?;
         hub.spawn_again(stage.cores)?;
@@ -68,7 +70,8 @@ impl Trial for Leaves {
 
 impl Leaves {
     fn cpu_ns_per_s(&self, pid: u32, leaves: &mut FakeLeaves<'_>) -> Result<f64, Box<dyn Error>> {
-        let (mut watch, begun) = (Watch::new(pid)?, Instant::now());
+        let mut watch = Watch::new(pid)?;
+        let begun = Instant::now();
         watch.measuring_begins();
         leaves.idle(self.duration)?;
         watch.measuring_ends();

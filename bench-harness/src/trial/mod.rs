@@ -178,7 +178,8 @@ fn once(
         true => server.with_jetstream(),
         false => server.clone(),
     };
-    let (cores, credentials) = (&plan.cores, Credentials::default());
+    let cores = &plan.cores;
+    let credentials = Credentials::default();
     let cluster = Cluster::start(server, plan.cluster_size, cores, &credentials, stop)
         .map_err(|error| TrialError(error.to_string()))?;
     let mut stage = Stage {
@@ -188,7 +189,8 @@ fn once(
         stop,
     };
     trial.measure(&mut stage).map_err(|error| {
-        let (name, log) = (&server.name, stage.cluster.log());
+        let name = &server.name;
+        let log = stage.cluster.log();
         TrialError(format!("{name}: {error}\nOutput of the servers:\n{log}"))
     })
 }
@@ -202,7 +204,8 @@ fn ratios(
 ) -> BTreeMap<String, Spread> {
     let spread = |figure: &Figure| {
         let ratio = |round| {
-            let (own, others) = (figure.of(round, first)?, figure.of(round, other)?);
+            let own = figure.of(round, first)?;
+            let others = figure.of(round, other)?;
             let (above, below) = match figure.is_rate() {
                 true => (own, others),
                 false => (others, own),

@@ -23,7 +23,8 @@ pub(super) fn repeat_until_done(
     let mut waiting: BTreeMap<u64, Instant> = BTreeMap::new();
     // With the time at which they are sent again.
     let mut refused: VecDeque<(u64, Instant)> = VecDeque::new();
-    let (mut done, mut moved) = (0, Instant::now());
+    let mut done = 0;
+    let mut moved = Instant::now();
     let mut last_refusal = "none".to_owned();
     while done < count {
         let now = Instant::now();

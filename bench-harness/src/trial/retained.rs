@@ -48,7 +48,8 @@ impl Trial for Retained {
         let mut reader = single(stage, &options("one", self.version, 0))?;
         let mut times_ns = Vec::new();
         for number in (0..count).step_by(count.div_ceil(SAMPLES)) {
-            let (wanted, begun) = (subject(number), Instant::now());
+            let wanted = subject(number);
+            let begun = Instant::now();
             reader.send(0, |wire, out| wire.subscribe(out, 1, &wanted, None))?;
             reader.expect(1, |_, got| (got == wanted).then_some(0))?;
             times_ns.push(ns_between(begun, Instant::now()));

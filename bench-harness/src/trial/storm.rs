@@ -101,7 +101,8 @@ impl Storm {
         remote: &Target,
         values: &mut Values,
     ) -> Result<SingleClient, Box<dyn Error>> {
-        let (cluster, stop) = (&mut stage.cluster, stage.stop);
+        let cluster = &mut stage.cluster;
+        let stop = stage.stop;
         let subscribe = || SingleClient::open(&cluster.target, "storm", self.patterns.clone());
         let idle_bytes = Watch::new(cluster.servers[REMOTE].pid())?.memory_before_bytes();
         let mut subscriber = None;

@@ -63,7 +63,8 @@ impl Trial for Streaming {
 
     fn measure(&self, stage: &mut Stage<'_>) -> Outcome<Values> {
         let mut client = Client::connect(stage, self.window)?;
-        let (count, last) = (f64::from(self.count), u64::from(self.count) + 1);
+        let count = f64::from(self.count);
+        let last = u64::from(self.count) + 1;
         // The first message creates the channel.
         client.publish(1, 1)?;
         let ((), publish_ns, publish_cpu_ns) = timed(stage, || client.publish(2, last))?;
@@ -127,12 +128,15 @@ impl<'a> Client<'a> {
             connection: CLIENT.into(),
             ..Publish::default()
         };
-        let (mut next, mut acknowledged, mut bytes) = (first, first - 1, Vec::new());
+        let mut next = first;
+        let mut acknowledged = first - 1;
+        let mut bytes = Vec::new();
         while acknowledged < last {
             let end = (acknowledged + u64::from(self.window)).min(last);
             let burst = next..=end.min(next + AT_A_TIME - 1);
             for sequence in burst {
-                (message.guid, message.data) = (guid(sequence), payload(sequence).into());
+                message.guid = guid(sequence);
+                message.data = payload(sequence).into();
                 bytes.clear();
                 message.encode(&mut bytes)?;
                 self.nats.publish(subject.as_bytes(), Some(ACKS), &bytes);
@@ -170,7 +174,8 @@ impl<'a> Client<'a> {
             channel: CHANNEL.into(),
             sequence: first - 1,
         };
-        let (mut arrived, mut bytes) = (std::mem::take(&mut self.early), Vec::new());
+        let mut arrived = std::mem::take(&mut self.early);
+        let mut bytes = Vec::new();
         loop {
             for delivery in arrived.drain(..) {
                 ack.sequence += 1;
@@ -212,7 +217,8 @@ impl<'a> Client<'a> {
         let request = request.encode_to_vec();
         self.nats
             .publish(subject.as_bytes(), Some(ANSWERS), &request);
-        let (mut answer, mut early) = (None, Vec::new());
+        let mut answer = None;
+        let mut early = Vec::new();
         while answer.is_none() {
             self.receive(TICK, &mut |message| {
                 if message.subject == ANSWERS.as_bytes() {
@@ -258,12 +264,15 @@ impl<'a> Client<'a> {
         wait: Duration,
         each: &mut dyn FnMut(&crate::wire::Message<'_>) -> Outcome<()>,
     ) -> Outcome<()> {
-        let (mut result, mut heartbeat, mut has_heard) = (Ok(()), None, false);
+        let mut result = Ok(());
+        let mut heartbeat = None;
+        let mut has_heard = false;
         self.nats.turn(wait, &mut |message| {
             if message.subject == HEARTBEATS.as_bytes() {
                 heartbeat = message.reply.map(<[u8]>::to_vec);
             } else if result.is_ok() {
-                (result, has_heard) = (each(message), true);
+                result = each(message);
+                has_heard = true;
             }
         })?;
         if let Some(reply) = heartbeat {

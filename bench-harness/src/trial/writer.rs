@@ -50,7 +50,8 @@ impl<'a> Writer<'a> {
 
     /// Sends a message every few milliseconds, until one of them is acknowledged.
     pub(super) fn probe(&mut self) -> Result<(), Box<dyn Error>> {
-        let (first, begun) = (self.ledger.end(), Instant::now());
+        let first = self.ledger.end();
+        let begun = Instant::now();
         let mut due = begun;
         loop {
             if Instant::now() >= due {
@@ -66,9 +67,11 @@ impl<'a> Writer<'a> {
 
     /// Publishes until `count` messages are acknowledged.
     pub(super) fn fill(&mut self, count: u64) -> Result<(), Box<dyn Error>> {
-        let (mut stored, mut waiting) = (0, 0);
+        let mut stored = 0;
+        let mut waiting = 0;
         let mut first = self.ledger.end();
-        let (mut moved, mut answered) = (Instant::now(), Instant::now());
+        let mut moved = Instant::now();
+        let mut answered = Instant::now();
         while stored < count {
             while waiting < WINDOW.min(count - stored) {
                 self.send();
@@ -78,10 +81,13 @@ impl<'a> Writer<'a> {
             stored += answers.stored;
             waiting = waiting.saturating_sub(answers.stored);
             if answers.stored > 0 {
-                (moved, answered) = (Instant::now(), Instant::now());
+                moved = Instant::now();
+                answered = Instant::now();
             } else if answered.elapsed() > GIVE_UP_AFTER {
                 // Another election has dropped these messages, or the stream has refused them.
-                (first, waiting, answered) = (self.ledger.end(), 0, Instant::now());
+                first = self.ledger.end();
+                waiting = 0;
+                answered = Instant::now();
             }
             self.check_patience(moved)?;
         }
@@ -123,7 +129,8 @@ impl<'a> Writer<'a> {
 
     /// Reads once. Counts the answers to the messages from number `first` on.
     fn receive(&mut self, first: u64) -> Result<Answers, Box<dyn Error>> {
-        let (mut answers, mut fault) = (Answers::default(), None);
+        let mut answers = Answers::default();
+        let mut fault = None;
         self.api
             .turn_numbered(PROBE_EVERY, &mut |number, message| {
                 let counts = u64::from(number >= first);
@@ -145,7 +152,8 @@ impl<'a> Writer<'a> {
 
     fn check_patience(&self, since: Instant) -> Result<(), String> {
         if self.stop.load(Relaxed) || since.elapsed() > SILENCE_MAX {
-            let (waited_s, refusal) = (since.elapsed().as_secs(), &self.refusal);
+            let waited_s = since.elapsed().as_secs();
+            let refusal = &self.refusal;
             return Err(format!(
                 "the stream acknowledged nothing for {waited_s} s. Its last refusal: {refusal}"
             ));

@@ -370,7 +370,8 @@ impl Mqtt {
     fn write_subscribe(&mut self, out: &mut Vec<u8>, filter: &[u8]) {
         let id = self.next_packet_id();
         let length = text_length(filter).to_be_bytes();
-        let (properties, qos) = (self.no_properties(), [self.options.qos]);
+        let properties = self.no_properties();
+        let qos = [self.options.qos];
         write_packet(out, SUBSCRIBE, &[&id, properties, &length, filter, &qos]);
     }
 

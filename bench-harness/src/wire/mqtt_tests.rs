@@ -19,7 +19,8 @@ fn shakes_hands_in_pieces_of_any_length() {
     for piece in 1..said.len() {
         let mut driver = mqtt();
         let mut out = Vec::new();
-        let (mut held, mut state) = (Vec::new(), Handshake::More);
+        let mut held = Vec::new();
+        let mut state = Handshake::More;
         for bytes in said.chunks(piece) {
             held.extend_from_slice(bytes);
             if state == Handshake::More {
@@ -223,7 +224,8 @@ fn event_of<'a>(driver: &mut Mqtt, packet: &'a [u8]) -> Event<'a> {
 
 #[test]
 fn a_persistent_session_of_version_5_has_an_expiry() {
-    let (mut driver, mut out) = (configured(1, true), Vec::new());
+    let mut driver = configured(1, true);
+    let mut out = Vec::new();
     driver.open(&mut out);
     let state = driver.handshake(b"\x20\x06\0\0\x03\x21\x04\0", &mut out);
     assert_eq!(state, (8, Handshake::Ready(Greeting::default())));
@@ -240,7 +242,8 @@ fn publishes_get_packet_ids_that_are_never_zero() {
         (2, true, 65_535, b"\x34\x07\0\x01a\0\x01\0x"),
         (0, true, 7, b"\x30\x05\0\x01a\0x"),
     ] {
-        let (driver, mut out) = (configured(qos, is_version_5), Vec::new());
+        let driver = configured(qos, is_version_5);
+        let mut out = Vec::new();
         let place = driver.publish(&mut out, b"a", None, b"x");
         driver.number(&mut out[..place], count);
         assert_eq!(out, expected);

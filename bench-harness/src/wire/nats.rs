@@ -271,7 +271,8 @@ impl Nats {
             };
         };
         let taken = line.len() + 2;
-        let (whole, is_leaf) = (&received[..taken], self.credentials.is_leaf);
+        let whole = &received[..taken];
+        let is_leaf = self.credentials.is_leaf;
         let event = match line {
             [b'M', b'S', b'G', b' ', ..] => {
                 return self.parse_message(received, taken, fields(whole, false));

@@ -15,7 +15,8 @@ fn shakes_hands_in_pieces_of_any_length() {
     for piece in 1..said.len() {
         let mut driver = nats();
         let mut out = Vec::new();
-        let (mut held, mut state) = (Vec::new(), Handshake::More);
+        let mut held = Vec::new();
+        let mut state = Handshake::More;
         for bytes in said.chunks(piece) {
             held.extend_from_slice(bytes);
             let (consumed, now) = driver.handshake(&held, &mut out);
@@ -194,7 +195,8 @@ fn leaf_node() -> Nats {
 
 #[test]
 fn a_leaf_node_is_let_in_by_the_second_info() {
-    let (mut driver, mut out) = (leaf_node(), Vec::new());
+    let mut driver = leaf_node();
+    let mut out = Vec::new();
     let info = b"INFO {}\r\n";
     assert_eq!(driver.handshake(info, &mut out).1, Handshake::More);
     assert!(out.starts_with(b"CONNECT {") && out.ends_with(b"}\r\n"));
@@ -210,7 +212,8 @@ fn a_leaf_node_is_let_in_by_the_second_info() {
 
 #[test]
 fn only_a_leaf_node_reads_the_lines_of_a_hub() {
-    let (interest, frame) = (b"LS+ a\r\n", b"LMSG a.b 2\r\nhi\r\n");
+    let interest = b"LS+ a\r\n";
+    let frame = b"LMSG a.b 2\r\nhi\r\n";
     assert_eq!(nats().parse(interest), Parsed::Broken);
     assert_eq!(nats().parse(frame), Parsed::Broken);
     let mut driver = leaf_node();

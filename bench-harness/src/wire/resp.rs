@@ -212,7 +212,8 @@ impl Head {
     /// The delivery that begins with this head.
     #[inline]
     fn delivery<'a>(&self, received: &'a [u8]) -> Parsed<'a> {
-        let (begin, length) = (self.text.len(), self.payload_length);
+        let begin = self.text.len();
+        let length = self.payload_length;
         let Some(body) = received.get(begin..begin + length + 2) else {
             return Parsed::Incomplete;
         };

@@ -24,7 +24,8 @@ fn shakes_hands_in_pieces_of_any_length() {
         let mut driver = Resp::new(&credentials("", "word", ""), "test");
         let mut out = Vec::new();
         driver.open(&mut out);
-        let (mut held, mut state) = (Vec::new(), Handshake::More);
+        let mut held = Vec::new();
+        let mut state = Handshake::More;
         for bytes in said.chunks(piece) {
             held.extend_from_slice(bytes);
             if state == Handshake::More {
@@ -213,7 +214,8 @@ fn patterns_become_globs_and_names_stay_channels() {
         ("a.>", "PSUBSCRIBE\r\n$3\r\na.*\r\n"),
         ("*.b?.*", "PSUBSCRIBE\r\n$7\r\n*.b\\?.*\r\n"),
     ] {
-        let (mut subscribed, mut unsubscribed) = (Vec::new(), Vec::new());
+        let mut subscribed = Vec::new();
+        let mut unsubscribed = Vec::new();
         resp().subscribe(&mut subscribed, 1, pattern, None);
         resp().unsubscribe(&mut unsubscribed, 1, pattern);
         let subscribed = String::from_utf8(subscribed).unwrap();

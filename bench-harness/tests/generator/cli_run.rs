@@ -39,7 +39,9 @@ fn a_started_broker_is_loaded_verified_and_its_cost_shown() {
 fn all_result_files_are_written_and_can_be_read() {
     let directory = tempfile::tempdir().unwrap();
     let path = |name: &str| directory.path().join(name).display().to_string();
-    let (json, hgrm, hlog) = (path("run.json"), path("run.hgrm"), path("run.hlog"));
+    let json = path("run.json");
+    let hgrm = path("run.hgrm");
+    let hlog = path("run.hlog");
     let arguments = [
         "run",
         "fan-out-8",
@@ -196,7 +198,8 @@ fn ctrl_c_shows_the_results_and_ends_the_server() {
     .stderr(Stdio::piped())
     .spawn()
     .unwrap();
-    let (mut pipe, mut err) = (child.stderr.take().unwrap(), Vec::new());
+    let mut pipe = child.stderr.take().unwrap();
+    let mut err = Vec::new();
     // The second report shows that the measurement has run for a while.
     while String::from_utf8_lossy(&err).matches("measuring").count() < 2 {
         let mut byte = [0];

@@ -63,7 +63,8 @@ fn a_restricted_user_chooses_subjects_that_it_may_use() {
 #[test]
 fn an_nkey_user_signs_in() {
     let folder = tempfile::tempdir().unwrap();
-    let (ann, eve) = (KeyPair::new_user(), KeyPair::new_user());
+    let ann = KeyPair::new_user();
+    let eve = KeyPair::new_user();
     let config = format!(
         "authorization {{ users: [{{ nkey: {} }}] }}",
         ann.public_key()
@@ -99,7 +100,8 @@ fn jwt(claims: &Value, issuer: &KeyPair) -> String {
 #[test]
 fn the_user_of_a_credentials_file_signs_in() {
     let folder = tempfile::tempdir().unwrap();
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let user = KeyPair::new_user();
     let claims = |issuer: &KeyPair, subject: &KeyPair, nats: Value| {
         let claims = json!({

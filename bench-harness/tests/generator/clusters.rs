@@ -88,9 +88,11 @@ fn the_first_message_waits_until_all_subscriptions_have_crossed_the_route() {
 #[test]
 fn a_running_cluster_is_loaded_and_all_its_processes_are_measured() {
     let table = ServerTable::built_in();
-    let (server, never) = (table.named("nats-server").unwrap(), AtomicBool::new(false));
+    let server = table.named("nats-server").unwrap();
+    let never = AtomicBool::new(false);
     let cluster = Cluster::start(server, 2, &[], &Credentials::default(), &never).unwrap();
-    let (list, pids) = (addresses(&cluster.servers), cluster.pids());
+    let list = addresses(&cluster.servers);
+    let pids = cluster.pids();
     let (record, text): (Record, _) = result(&format!(
         "run --server {list} --request --messages 100 --warm-up 0"
     ));

@@ -72,8 +72,11 @@ enum Read {
 }
 
 fn read_in_pieces<W: Wire>(bytes: &[u8], pieces: &[usize]) -> Vec<Read> {
-    let (mut driver, mut held, mut read) = (driver::<W>(), Vec::new(), Vec::new());
-    let (mut begin, mut pieces) = (0, pieces.iter().cycle());
+    let mut driver = driver::<W>();
+    let mut held = Vec::new();
+    let mut read = Vec::new();
+    let mut begin = 0;
+    let mut pieces = pieces.iter().cycle();
     while begin < bytes.len() {
         let end = (begin + pieces.next().unwrap()).min(bytes.len());
         held.extend_from_slice(&bytes[begin..end]);
@@ -81,7 +84,8 @@ fn read_in_pieces<W: Wire>(bytes: &[u8], pieces: &[usize]) -> Vec<Read> {
         while !held.is_empty() {
             let length = match driver.parse(&held) {
                 Parsed::Event(length, Event::Message(message)) => {
-                    let (subject, payload) = (message.subject.to_vec(), message.payload.to_vec());
+                    let subject = message.subject.to_vec();
+                    let payload = message.payload.to_vec();
                     read.push(Read::Delivery(subject, payload));
                     length
                 }
@@ -107,7 +111,8 @@ fn reads_the_same_from_any_pieces<W: Served>(
     frames: &[(usize, String, Vec<u8>)],
     pieces: &[usize],
 ) {
-    let (mut bytes, mut expected) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut expected = Vec::new();
     for (between, subject, payload) in frames {
         let between = W::BETWEEN[between % W::BETWEEN.len()];
         bytes.extend_from_slice(between);
@@ -120,7 +125,8 @@ fn reads_the_same_from_any_pieces<W: Served>(
 }
 
 fn survives_parsing<W: Wire>(bytes: &[u8]) {
-    let (mut parser, mut place) = (driver::<W>(), 0);
+    let mut parser = driver::<W>();
+    let mut place = 0;
     while let Parsed::Event(length, _) = parser.parse(&bytes[place..]) {
         assert!(length > 0 && length <= bytes.len() - place);
         place += length;
@@ -129,7 +135,9 @@ fn survives_parsing<W: Wire>(bytes: &[u8]) {
 
 fn survives<W: Wire>(bytes: &[u8]) {
     survives_parsing::<W>(bytes);
-    let (mut shaker, mut place, mut out) = (driver::<W>(), 0, Vec::new());
+    let mut shaker = driver::<W>();
+    let mut place = 0;
+    let mut out = Vec::new();
     shaker.open(&mut out);
     for end in 0..=bytes.len() {
         let (consumed, state) = shaker.handshake(&bytes[place..end], &mut out);

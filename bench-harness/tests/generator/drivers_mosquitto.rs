@@ -106,7 +106,8 @@ fn a_refused_client_is_reported() {
 
 #[test]
 fn another_kind_of_server_is_noticed() {
-    let (nats, redis) = (started(&server("nats-server")), started(&server("redis")));
+    let nats = started(&server("nats-server"));
+    let redis = started(&server("redis"));
     for address in [nats.address, redis.address, web_server()] {
         let text = complaint(&gentle(100), &target(Protocol::Mqtt, address));
         assert!(

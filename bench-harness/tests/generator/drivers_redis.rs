@@ -156,10 +156,8 @@ fn redis_refuses_a_password_that_it_does_not_have() {
 
 #[test]
 fn another_kind_of_server_is_noticed() {
-    let (nats, mosquitto) = (
-        started(&server("nats-server")),
-        started(&server("mosquitto")),
-    );
+    let nats = started(&server("nats-server"));
+    let mosquitto = started(&server("mosquitto"));
     for address in [nats.address, mosquitto.address, web_server()] {
         let text = complaint(&gentle(100), &target(Protocol::Resp, address));
         assert!(

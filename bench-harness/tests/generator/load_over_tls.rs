@@ -63,7 +63,8 @@ fn without_tls_a_tls_server_is_refused() {
 
 #[test]
 fn a_server_with_another_certificate_is_refused() {
-    let (started, other) = (start("trunkline-tls"), start("trunkline-tls"));
+    let started = start("trunkline-tls");
+    let other = start("trunkline-tls");
     let target = Target {
         tls: other.tls.clone(),
         ..target(started.address)

@@ -83,7 +83,8 @@ impl Clone {
     /// Whether all is well, and the output; or the error.
     fn micro(&self, arguments: &Arguments) -> Result<(bool, String), String> {
         let mut out = Vec::new();
-        let (folder, path) = (self.path("src/base"), self.path("bin"));
+        let folder = self.path("src/base");
+        let path = self.path("bin");
         // The fake programs need some real ones.
         let path = format!("{}:/usr/bin:/bin", path.display());
         let is_good = run_in(&folder, path.as_ref(), arguments, &mut out)

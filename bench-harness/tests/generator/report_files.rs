@@ -124,7 +124,8 @@ fn a_file_that_cannot_be_read_is_named() {
 #[test]
 fn both_pages_are_written_and_replace_older_ones() {
     let folder = TempDir::new().unwrap();
-    let (markdown, html) = (folder.path().join("a.md"), folder.path().join("a.html"));
+    let markdown = folder.path().join("a.md");
+    let html = folder.path().join("a.html");
     fs::write(&markdown, "old").unwrap();
     run(
         &[data("report-run.json")],
@@ -215,7 +216,8 @@ fn a_broken_input_among_good_ones_writes_nothing() {
 #[test]
 fn a_link_keeps_pointing_and_its_file_is_replaced() {
     let folder = TempDir::new().unwrap();
-    let (file, link) = (folder.path().join("file.md"), folder.path().join("link.md"));
+    let file = folder.path().join("file.md");
+    let link = folder.path().join("link.md");
     fs::write(&file, "old").unwrap();
     std::os::unix::fs::symlink(&file, &link).unwrap();
     run(&[data("report-run.json")], Some(&link), None, None).unwrap();

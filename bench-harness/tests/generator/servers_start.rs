@@ -12,7 +12,8 @@ fn server(name: &str) -> Server {
 
 fn starts_and_ends(server: &Server) {
     let started = Started::start(server, &[0]).unwrap_or_else(|error| panic!("{error}"));
-    let (address, pid) = (started.address, started.pid());
+    let address = started.address;
+    let pid = started.pid();
     assert!(address.ip().is_loopback());
     assert!(TcpStream::connect(address).is_ok());
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).unwrap();

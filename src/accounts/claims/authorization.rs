@@ -124,7 +124,8 @@ impl Exchange<'_> {
         if text("type")? != "authorization_response" || !is_of_account {
             return Err(invalid(&"not an authorization response of an account"));
         }
-        let (error, account) = (text("error")?, text("issuer_account")?);
+        let error = text("error")?;
+        let account = text("issuer_account")?;
         if !account.is_empty() && !is_public_key(&account, &KeyPairType::Account) {
             return Err(invalid(&"issuer_account is not an account public key"));
         }
@@ -148,7 +149,8 @@ impl Exchange<'_> {
             return Err(format!("Error validating user JWT: {issues}"));
         }
         if user.base.subject != self.user {
-            let (expected, got) = (&self.user, &user.base.subject);
+            let expected = &self.user;
+            let got = &user.base.subject;
             return Err(format!(
                 "Expected authorized user of {expected:?} but got {got:?}"
             ));

@@ -79,7 +79,8 @@ fn add_fields(
 ) -> Result<(), Fault> {
     for (key, written) in fields {
         let name = fold(&key);
-        let (shape, earlier) = (shape_of(&name), object.remove(&name));
+        let shape = shape_of(&name);
+        let earlier = object.remove(&name);
         let value = match written {
             Written::Scalar(Value::Null) => earlier.filter(|earlier| {
                 !earlier.is_array() && matches!(shape, Shape::Object | Shape::Limits | Shape::Other)

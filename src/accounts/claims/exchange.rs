@@ -141,7 +141,8 @@ impl Export {
     }
 
     fn check_token_position(&self, issues: &mut Issues) {
-        let (position, subject) = (self.account_token_position, &self.subject);
+        let position = self.account_token_position;
+        let subject = &self.subject;
         let Some(index) = position.checked_sub(1) else {
             return;
         };

@@ -20,7 +20,8 @@ pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
     let decoded: Vec<Result<Token, TokenError>> =
         tokens.iter().map(|token| Token::decode(token)).collect();
     let known: Vec<&Token> = decoded.iter().flatten().collect();
-    let (mut text, mut are_valid) = (String::new(), true);
+    let mut text = String::new();
+    let mut are_valid = true;
     for (token, decoded) in tokens.iter().zip(&decoded) {
         if !text.is_empty() {
             text.push('\n');

@@ -176,7 +176,8 @@ impl TemplateValues<'_> {
         operation: &str,
         invalid: Invalid,
     ) -> Result<Vec<String>, String> {
-        let (user, account) = (self.user, self.account);
+        let user = self.user;
+        let account = self.account;
         let is = |name: &str| operation.eq_ignore_ascii_case(name);
         if is("name()") {
             return Ok(vec![user.base.name.clone()]);

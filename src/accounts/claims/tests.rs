@@ -12,12 +12,14 @@ const NOW: i64 = ISSUED_AT + 10;
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
 fn user_token(nats: Value, base: Value) -> String {
-    let (account, user) = (KeyPair::new_account(), KeyPair::new_user());
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     token(&account, &user, "user", nats, base)
 }
 
 fn issues_of_account(nats: Value) -> String {
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let text = token(&operator, &account, "account", nats, json!({}));
     let account = Token::account(&text).expect("a token");
     account.issues(NOW).to_string()
@@ -47,7 +49,8 @@ fn a_token_is_valid_only_with_the_signature_of_its_issuer() {
 
 #[test]
 fn other_algorithms_versions_and_issuers_are_refused() {
-    let (operator, user) = (KeyPair::new_operator(), KeyPair::new_user());
+    let operator = KeyPair::new_operator();
+    let user = KeyPair::new_user();
     let account = KeyPair::new_account();
     let claims = |signer: &KeyPair, nats: &str| {
         format!(
@@ -120,7 +123,8 @@ fn a_token_has_at_most_a_mebibyte() {
 
 #[test]
 fn claims_of_version_1_sign_only_themselves_and_have_no_limits() {
-    let (account, user) = (KeyPair::new_account(), KeyPair::new_user());
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     let claims = json!({
         "iss": account.public_key(), "sub": user.public_key(), "type": "user", "tags": ["a:b"],
         "nats": { "src": "10.0.0.0/8, 192.168.0.0/16" },
@@ -233,7 +237,8 @@ fn mistakes_of_accounts_are_found() {
 
 #[test]
 fn an_activation_for_one_token_does_not_allow_several() {
-    let (exporter, importer) = (KeyPair::new_account(), KeyPair::new_account());
+    let exporter = KeyPair::new_account();
+    let importer = KeyPair::new_account();
     let allowed = json!({"subject": "data.*", "kind": "stream"});
     let activation = token(&exporter, &importer, "activation", allowed, json!({}));
     for (subject, is_allowed) in [("data.*", true), ("data.a", true), ("data.>", false)] {
@@ -262,7 +267,8 @@ fn an_activation_for_one_token_does_not_allow_several() {
 
 #[test]
 fn revocations_count_up_to_their_time() {
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let nats = json!({"revocations": {"UX": 100, "*": 50}});
     let account = token(&operator, &account, "account", nats, json!({}));
     let account = Token::account(&account).expect("a token");
@@ -418,7 +424,8 @@ fn tokens_are_found_in_decorated_files() {
 #[test]
 fn a_report_compares_a_user_with_its_account() {
     let operator = KeyPair::new_operator();
-    let (account, signer) = (KeyPair::new_account(), KeyPair::new_account());
+    let account = KeyPair::new_account();
+    let signer = KeyPair::new_account();
     let user = KeyPair::new_user();
     let key = account.public_key();
     let nats = json!({"limits": unlimited(), "signing_keys": [signer.public_key()]});

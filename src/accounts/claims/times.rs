@@ -35,10 +35,8 @@ impl Window {
                 .to_datetime(time)
                 .to_zoned_datetime(now.time_zone().clone())
         };
-        let (start, end) = (
-            today(time(&self.start)?).ok()?,
-            today(time(&self.end)?).ok()?,
-        );
+        let start = today(time(&self.start)?).ok()?;
+        let end = today(time(&self.end)?).ok()?;
         let until = |end: &ZonedDateTime| Duration::try_from(now.duration_until(end)).ok();
         let has_begun = start < *now;
         match (start > end, end > *now) {
@@ -87,6 +85,7 @@ fn time(text: &str) -> Option<Time> {
             .ok()
             .filter(|_| is_number && digits.contains(&part.len()))
     };
-    let (hour, minute) = (number(hour, 1..=2)?, number(minute, 2..=2)?);
+    let hour = number(hour, 1..=2)?;
+    let minute = number(minute, 2..=2)?;
     Time::new(hour, minute, number(second, 2..=2)?, 0).ok()
 }

@@ -93,7 +93,8 @@ impl AssetGrant {
     /// # Errors
     /// What is wrong with its name or its patterns.
     pub fn check(&self) -> Result<(), String> {
-        let (name, noun) = (&self.name, self.kind.noun());
+        let name = &self.name;
+        let noun = self.kind.noun();
         let stem = name.strip_suffix('*').unwrap_or(name);
         // The name of a claim may have any characters.
         let plain = super::placeholders::fill(stem, &mut |_| Ok("x".to_owned()))?;

@@ -78,7 +78,8 @@ fn fill_with(
     values: &mut Values<'_>,
     escape: fn(&str) -> String,
 ) -> Result<String, String> {
-    let (mut filled, mut rest) = (String::new(), text);
+    let mut filled = String::new();
+    let mut rest = text;
     while let Some((before, after)) = rest.split_once("{{") {
         let unclosed = || format!("{text:?} has a placeholder without an end");
         let (placeholder, after) = after.split_once("}}").ok_or_else(unclosed)?;

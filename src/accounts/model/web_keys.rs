@@ -112,7 +112,8 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
     {
         return Err("is not for signatures: its key_ops lack verify".to_owned());
     }
-    let (kind, curve) = (text("kty").ok_or("lacks the field kty")?, text("crv"));
+    let kind = text("kty").ok_or("lacks the field kty")?;
+    let curve = text("crv");
     let ec = |bytes| {
         Ok::<_, String>(
             json!({"kty": kind, "crv": curve, "x": point("x", bytes)?, "y": point("y", bytes)?}),

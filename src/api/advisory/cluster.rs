@@ -100,9 +100,11 @@ impl ClusterEvent<'_> {
                 cluster,
                 is_lost,
             } => {
-                (payload.stream, payload.consumer, payload.cluster) =
-                    (stream, consumer.unwrap_or_default(), "");
-                (payload.leader, payload.replicas) = (&cluster.leader, Some(&cluster.replicas[..]));
+                payload.stream = stream;
+                payload.consumer = consumer.unwrap_or_default();
+                payload.cluster = "";
+                payload.leader = &cluster.leader;
+                payload.replicas = Some(&cluster.replicas[..]);
                 match (consumer, is_lost) {
                     (None, false) => "stream_leader_elected",
                     (None, true) => "stream_quorum_lost",
@@ -111,11 +113,13 @@ impl ClusterEvent<'_> {
                 }
             }
             ClusterEvent::CatalogLeader(cluster) => {
-                (payload.leader, payload.replicas) = (&cluster.leader, Some(&cluster.replicas[..]));
+                payload.leader = &cluster.leader;
+                payload.replicas = Some(&cluster.replicas[..]);
                 "domain_leader_elected"
             }
             ClusterEvent::ServerRemoved { server, peer } => {
-                (payload.server, payload.server_id) = (server, peer);
+                payload.server = server;
+                payload.server_id = peer;
                 "server_removed"
             }
             ClusterEvent::Rescue {
@@ -123,8 +127,9 @@ impl ClusterEvent<'_> {
                 before,
                 needed,
             } => {
-                (payload.server, payload.prev_quorum, payload.new_quorum) =
-                    (server, before, needed);
+                payload.server = server;
+                payload.prev_quorum = before;
+                payload.new_quorum = needed;
                 "meta_rescue"
             }
         };

@@ -290,7 +290,8 @@ impl Advisory<'_> {
     /// The payload, with the texts of clients cut short if it would exceed `bytes_max`. A larger
     /// message would not pass a leaf node link.
     pub fn payload(&self, origin: &Origin<'_>, bytes_max: usize) -> Vec<u8> {
-        let (mut payload, mut text_max) = (self.whole(origin), bytes_max);
+        let mut payload = self.whole(origin);
+        let mut text_max = bytes_max;
         loop {
             let bytes = json::write(&payload);
             if bytes.len() <= bytes_max || text_max == 0 {
@@ -311,7 +312,8 @@ impl Advisory<'_> {
         match *self {
             Advisory::MessagesLost { stream, loss } => {
                 payload.kind = "io.trunkline.jetstream.advisory.v1.messages_lost";
-                (payload.stream, payload.details) = (Some(stream), Details::Loss(loss));
+                payload.stream = Some(stream);
+                payload.details = Details::Loss(loss);
             }
             Advisory::Stream { name, action } => {
                 payload.kind = "io.nats.jetstream.advisory.v1.stream_action";
@@ -324,7 +326,8 @@ impl Advisory<'_> {
                 event,
                 pause_until,
             } => {
-                (payload.stream, payload.consumer) = (Some(stream), Some(name));
+                payload.stream = Some(stream);
+                payload.consumer = Some(name);
                 (payload.kind, payload.details) = details(event, pause_until);
             }
             Advisory::BatchAbandoned {
@@ -337,7 +340,8 @@ impl Advisory<'_> {
                 payload.details = Details::Batch { batch, reason };
             }
             Advisory::Transfer { stream, event } => {
-                (payload.kind, payload.stream) = (event.names().1, Some(stream));
+                payload.kind = event.names().1;
+                payload.stream = Some(stream);
                 payload.details = Details::Transfer(event);
             }
             Advisory::Request {
@@ -348,8 +352,10 @@ impl Advisory<'_> {
                 response,
             } => {
                 payload.kind = "io.nats.jetstream.advisory.v1.api_audit";
-                (payload.server, payload.client) = (Some(server), Some(client));
-                (payload.subject, payload.request) = (Some(subject), request);
+                payload.server = Some(server);
+                payload.client = Some(client);
+                payload.subject = Some(subject);
+                payload.request = request;
                 payload.response = Some(response);
             }
         }

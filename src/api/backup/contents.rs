@@ -24,10 +24,8 @@ impl PortableStream {
     /// Returns the body of a restore request, and a writer that lacks only the messages of `state`.
     /// `now_seconds` is the time of day.
     pub fn begin_backup(&self, state: &LogState, now_seconds: u64) -> (Vec<u8>, Writer) {
-        let (mut writer, state) = (
-            Writer::default(),
-            StreamState::new(state, self.consumers.len()),
-        );
+        let mut writer = Writer::default();
+        let state = StreamState::new(state, self.consumers.len());
         let mut add = |name: &[u8], payload: &[u8]| {
             writer.add(&Entry {
                 name,

@@ -288,8 +288,9 @@ mod tests {
 
     /// The sequences and payloads up to the end, or why there is none.
     fn read(archive: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
-        let (mut reader, mut pieces, mut all) =
-            (Reader::default(), archive.chunks(piece), Vec::new());
+        let mut reader = Reader::default();
+        let mut pieces = archive.chunks(piece);
+        let mut all = Vec::new();
         loop {
             match reader.next(1 << 20)? {
                 Next::Entry(entry) => all.push((entry.sequence, entry.payload.to_vec())),

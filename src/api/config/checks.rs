@@ -207,7 +207,8 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     patterns::check_size(subjects())?;
     // The bytes of the request pay for this.
     let meter = Meter::default();
-    let (all, comparison) = (Patterns::numbered(subjects()), Comparison::new(&meter));
+    let all = Patterns::numbered(subjects());
+    let comparison = Comparison::new(&meter);
     for (subject, place) in subjects().zip(0..) {
         if !is_valid(subject) {
             return refuse("invalid subject");
@@ -246,7 +247,8 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
             Ok(false)
         })?;
         if let Some(other) = later.into_iter().min() {
-            let (subject, other) = (go_quote(subject), go_quote(&config.subjects[other]));
+            let subject = go_quote(subject);
+            let other = go_quote(&config.subjects[other]);
             return refuse(&format!("subject {subject} overlaps with {other}"));
         }
     }

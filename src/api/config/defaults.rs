@@ -87,6 +87,7 @@ pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError>
             false => "message scheduling cannot be set if roll-ups are disabled",
         });
     }
-    (config.allow_rollup, config.deny_purge) = (true, false);
+    config.allow_rollup = true;
+    config.deny_purge = false;
     Ok(())
 }

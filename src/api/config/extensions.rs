@@ -138,7 +138,8 @@ impl Extensions {
         let dropped = dropped.map(|keys| format!("has lost {keys}: an update has left it out"));
         let unknown = metadata.keys().find(|key| self.is_misspelt(key));
         let unknown = unknown.map(|key| {
-            let (kind, key) = (self.kind, format!("{key:.100}"));
+            let kind = self.kind;
+            let key = format!("{key:.100}");
             let hint = self.nearest(&key).map(|it| format!("; did you mean {it}?"));
             let hint = hint.unwrap_or_default();
             format!("has the metadata {key:?}, which is no setting of a {kind}{hint}")

@@ -220,7 +220,8 @@ pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
     if config.sources.len() > SOURCES_MAX {
         return Err(patterns::unsupported("more than 10000 sources"));
     }
-    let (mut keys, mut consumers) = (BTreeSet::new(), BTreeSet::new());
+    let mut keys = BTreeSet::new();
+    let mut consumers = BTreeSet::new();
     for source in &config.sources {
         if !keys.insert(source.key()) {
             return Err(errors::SOURCE_DUPLICATE);
@@ -318,7 +319,8 @@ fn has_cycle<'a: 'b, 'b>(
     config: &'b StreamConfig,
     find: &impl Fn(&str) -> Option<&'a StreamConfig>,
 ) -> bool {
-    let (mut queue, mut queued) = (VecDeque::from([config]), BTreeSet::from([&*config.name]));
+    let mut queue = VecDeque::from([config]);
+    let mut queued = BTreeSet::from([&*config.name]);
     let mut visited = BTreeSet::new();
     while let Some(stream) = queue.pop_front() {
         visited.insert(&*stream.name);

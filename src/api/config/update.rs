@@ -69,7 +69,8 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
     if new.sealed {
         new.max_age = Nanos::ZERO;
         new.discard = Discard::New;
-        (new.deny_delete, new.deny_purge) = (true, true);
+        new.deny_delete = true;
+        new.deny_purge = true;
         new.allow_rollup = false;
     }
     let is_change = as_asked_for(old) != as_asked_for(&new);

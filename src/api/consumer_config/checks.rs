@@ -99,7 +99,8 @@ pub fn check_work_queue<'a>(
         config.filters().next().is_none(),
         &errors::CONSUMER_WQ_MULTIPLE_UNFILTERED,
     )?;
-    let (ours, comparison) = (Patterns::numbered(config.filters()), Comparison::new(meter));
+    let ours = Patterns::numbered(config.filters());
+    let comparison = Comparison::new(meter);
     for other in std::iter::once(first).chain(others) {
         let unfiltered = other.filters().next().is_none().then_some(">");
         for theirs in other.filters().chain(unfiltered) {
@@ -151,7 +152,8 @@ fn check_names(config: &ConsumerConfig) -> Result<(), ApiError> {
 }
 
 fn check_replicas(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
-    let (asked, given) = (config.num_replicas, around.stream.num_replicas);
+    let asked = config.num_replicas;
+    let given = around.stream.num_replicas;
     refuse_if(asked > given, &errors::CONSUMER_REPLICAS_EXCEEDS_STREAM)?;
     refuse_if(asked < 0, &errors::REPLICAS_COUNT_CANNOT_BE_NEGATIVE)?;
     let all_must_agree = around.stream.retention != Retention::Limits;

@@ -135,7 +135,8 @@ mod tests {
     use super::*;
 
     fn shown(rule: &str, subject: &str) -> Option<String> {
-        let (rule, mut key) = (KeyRule::parse(rule).expect("a rule"), Vec::new());
+        let rule = KeyRule::parse(rule).expect("a rule");
+        let mut key = Vec::new();
         let has_key = rule.write_key(subject.as_bytes(), &mut key);
         has_key.then(|| rule.show(&key))
     }

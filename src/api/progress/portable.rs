@@ -44,7 +44,8 @@ impl PortableProgress {
                 NotedWait::Until(millis) => millis.saturating_sub(ack_wait_millis(config)) / 1000,
             },
         };
-        let (pending, given_up) = (state.pending.iter(), state.given_up.ranges());
+        let pending = state.pending.iter();
+        let given_up = state.given_up.ranges();
         PortableProgress {
             delivered: state.marks.delivered,
             floor: state.marks.floor,
@@ -72,7 +73,8 @@ impl PortableProgress {
     /// Removes what contradicts the rest, or a stream that ends at `last`. A consumer that is
     /// beyond its stream, as after a power cut, would miss the next messages.
     pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
-        let (delivered, floor) = (&mut self.delivered, &mut self.floor);
+        let delivered = &mut self.delivered;
+        let floor = &mut self.floor;
         let end = last.max(config.opt_start_seq.saturating_sub(1));
         delivered.stream_sequence = delivered.stream_sequence.min(end);
         floor.stream_sequence = floor.stream_sequence.min(delivered.stream_sequence);

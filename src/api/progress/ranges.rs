@@ -44,12 +44,14 @@ impl SequenceSet {
 
     /// Adds all sequences from `first` to `last`, which is not the highest of all.
     pub fn insert_range(&mut self, first: Sequence, last: Sequence) {
-        let (mut first, mut last) = (first, last);
+        let mut first = first;
+        let mut last = last;
         while let Some((start, end)) = self.last_range_up_to(last + 1)
             && end + 1 >= first
         {
             self.forget(start, end);
-            (first, last) = (first.min(start), last.max(end));
+            first = first.min(start);
+            last = last.max(end);
         }
         self.len += last - first + 1;
         self.ranges.insert(first, last);
@@ -146,7 +148,8 @@ mod tests {
 
         #[test]
         fn behaves_like_a_set(operations in proptest::collection::vec((0u8..4, 0u64..30, 0u64..6), 0..120)) {
-            let (mut set, mut model) = (SequenceSet::default(), BTreeSet::new());
+            let mut set = SequenceSet::default();
+            let mut model = BTreeSet::new();
             for (kind, sequence, more) in operations {
                 match kind {
                     0 => {

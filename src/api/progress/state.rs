@@ -173,9 +173,12 @@ impl ConsumerState {
     pub fn activity_in(record: &[u8], before: Option<&[u8]>) -> [bool; 2] {
         let head = |record: &[u8]| -> Result<[u64; 3], Malformed> {
             let mut record = Reader(record);
-            let (_version, _next) = (record.number()?, record.number()?);
-            let (delivered, floor) = (record.progress()?, record.progress()?);
-            let (_lasts_end, settled) = (record.number()?, record.number()?);
+            let _version = record.number()?;
+            let _next = record.number()?;
+            let delivered = record.progress()?;
+            let floor = record.progress()?;
+            let _lasts_end = record.number()?;
+            let settled = record.number()?;
             Ok([
                 delivered.consumer_sequence,
                 floor.consumer_sequence,
@@ -216,7 +219,9 @@ impl ConsumerState {
         for (first, last) in record.ranges()? {
             self.given_up.insert_range(first, last);
         }
-        let (mut sequence, mut consumer_sequence, mut time) = (0, 0, 0);
+        let mut sequence = 0;
+        let mut consumer_sequence = 0;
+        let mut time = 0;
         for _ in 0..record.number()? {
             sequence = record.difference(sequence)?;
             consumer_sequence = record.difference(consumer_sequence)?;
@@ -390,7 +395,8 @@ mod tests {
     fn record(marks: Marks, changes: &Changes, pending: &[(Sequence, u64, u32)]) -> Vec<u8> {
         write(&marks, changes, pending.len(), |each| {
             for (sequence, consumer_sequence, deliveries) in pending {
-                let (consumer_sequence, deliveries) = (*consumer_sequence, *deliveries);
+                let consumer_sequence = *consumer_sequence;
+                let deliveries = *deliveries;
                 each(
                     *sequence,
                     Delivered {

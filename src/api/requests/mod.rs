@@ -213,7 +213,8 @@ impl<'a> Call<'a> {
         let asked = subject.strip_prefix(PREFIX)?;
         CALLS.iter().find_map(|(pattern, kind, answer)| {
             let mut rest = asked;
-            let (mut stream, mut consumer): (&[u8], &[u8]) = (b"", b"");
+            let mut stream: &[u8] = b"";
+            let mut consumer: &[u8] = b"";
             for wanted in tokens(pattern.as_bytes()) {
                 if wanted == b">" {
                     break;

@@ -52,7 +52,8 @@ impl ConsumerInfo {
     pub fn for_client(mut self, is_strict: bool) -> ConsumerInfo {
         if is_strict {
             remove_status(&mut self.config.metadata);
-            (self.num_deferred, self.order_by) = (0, None);
+            self.num_deferred = 0;
+            self.order_by = None;
         }
         self
     }

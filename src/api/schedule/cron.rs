@@ -60,7 +60,8 @@ impl Cron {
             .to_zoned_datetime(self.zone.clone());
         let last_year = time.year() + YEARS_MAX;
         while time.year() <= last_year {
-            let (minute, second) = (i64::from(time.minute()), i64::from(time.second()));
+            let minute = i64::from(time.minute());
+            let second = i64::from(time.second());
             time = if !self.months.has(time.month()) {
                 self.start_of(time.date().first_of_month().checked_add(1.month()).ok()?)?
             } else if !self.has_day(&time) {

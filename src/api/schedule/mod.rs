@@ -62,7 +62,8 @@ impl Schedule {
             Schedule::Cron(cron) => return cron.next(stored.max(now.saturating_sub(1))),
             Schedule::Every(period) => period,
         };
-        let (start, period) = (rounded(stored), u64::try_from(period.as_nanos()).ok()?);
+        let start = rounded(stored);
+        let period = u64::try_from(period.as_nanos()).ok()?;
         let beats = now.saturating_sub(start).div_ceil(period).max(1);
         start.checked_add(beats.checked_mul(period)?)
     }
@@ -188,7 +189,8 @@ mod tests {
 
     #[test]
     fn missed_times_are_skipped() {
-        let (then, now) = (at("2026-12-23T10:00:00Z"), at("2026-12-23T12:00:07Z"));
+        let then = at("2026-12-23T10:00:00Z");
+        let now = at("2026-12-23T12:00:07Z");
         let next = |pattern| Schedule::read(pattern, None)?.next(then, now);
         assert_eq!(next("@every 10s"), Some(at("2026-12-23T12:00:17Z")));
         assert_eq!(next("0 * * * * *"), Some(at("2026-12-23T12:01:00Z")));

@@ -64,7 +64,8 @@ impl Audit {
     }
 
     fn check_bundles(&mut self, deployment: &Deployment) -> Result<(), Error> {
-        let (mut blocks, mut there) = (BTreeSet::new(), BTreeSet::new());
+        let mut blocks = BTreeSet::new();
+        let mut there = BTreeSet::new();
         let open = self.uploads.iter();
         for upload in open.filter(|it| it.manifest.kind != ManifestKind::Closed) {
             let writer = upload.manifest.writer;
@@ -84,7 +85,8 @@ impl Audit {
 
     /// Returns how many objects it has listed.
     fn check_streams(&mut self, deployment: &Deployment) -> Result<usize, Error> {
-        let (all, none) = (deployment.all_stream_objects()?, Default::default());
+        let all = deployment.all_stream_objects()?;
+        let none = Default::default();
         for upload in &self.uploads {
             let stream = upload.manifest.stream;
             let objects = all.get(&stream).unwrap_or(&none);

@@ -216,13 +216,11 @@ impl Archiver {
             (Work::Audit(audit), Ok(_)) => self.finish_audit(audit, now),
             (Work::Open(check, last, readable), Ok(_)) => {
                 self.recorder.begin(last, readable);
-                let (id, writer) = (
-                    job.deployment.as_ref().expect("it is open").id,
-                    self.setup.writer,
-                );
+                let id = job.deployment.as_ref().expect("it is open").id;
+                let writer = self.setup.writer;
                 self.log(Level::Info, format!("is that of deployment {id:016x}, and this server is its writer {writer:016x}"));
-                (self.collect_at, self.claim_at) =
-                    (now.after(FIRST_COLLECTION_AFTER), now.after(HOUR));
+                self.collect_at = now.after(FIRST_COLLECTION_AFTER);
+                self.claim_at = now.after(HOUR);
                 self.finish_check(job.deployment, &check, now);
             }
             (Work::CheckClaims(_), Err(_)) => {
@@ -249,8 +247,8 @@ impl Archiver {
                 (self.unsent, self.has_bundle_out) = (Some(bundle), false)
             }
             (Work::Bundle(bundle), Ok(is_written)) => {
-                (self.next_bundle, self.has_bundle_out) =
-                    (self.next_bundle + u64::from(is_written), false);
+                self.next_bundle = self.next_bundle + u64::from(is_written);
+                self.has_bundle_out = false;
                 for (number, follower, is_stored) in bundle.into_streams() {
                     let outcome = if is_stored {
                         Outcome::Stored
@@ -427,8 +425,8 @@ impl Archiver {
     }
 
     fn finish_collection(&mut self, result: Result<Option<Collection>, Error>, now: Now) {
-        (self.troubles.uncollected, self.troubles.damaged) =
-            (result.as_ref().err().map(Error::to_string), None);
+        self.troubles.uncollected = result.as_ref().err().map(Error::to_string);
+        self.troubles.damaged = None;
         self.collect_at = now.after(HOUR);
         let report = match result {
             Ok(Some(report)) => report,

@@ -85,7 +85,10 @@ impl Recorder {
         for (number, record) in &mut self.records {
             record.upload = earlier.remove(number).and_then(|it| it.upload);
         }
-        (self.last, self.stored, self.base, self.due) = (last, None, None, Due::Always);
+        self.last = last;
+        self.stored = None;
+        self.base = None;
+        self.due = Due::Always;
     }
 
     pub(super) fn has_begun(&self) -> bool {
@@ -102,7 +105,8 @@ impl Recorder {
     }
 
     pub(super) fn forget_base(&mut self) {
-        (self.base, self.due) = (None, Due::Always);
+        self.base = None;
+        self.due = Due::Always;
     }
 
     pub(super) fn ask_for(&mut self, due: Due) {
@@ -157,10 +161,12 @@ impl Recorder {
         {
             let changes = head.write(&records, Some(&base.content));
             if changes.len() <= base.room {
-                (content, head.name.base) = (changes, base.content.0.number);
+                content = changes;
+                head.name.base = base.content.0.number;
             }
         }
-        (self.attempts, self.is_out) = (self.attempts + 1, true);
+        self.attempts = self.attempts + 1;
+        self.is_out = true;
         Some(Draft {
             name: head.name,
             content,
@@ -185,7 +191,8 @@ impl Recorder {
             }
             None => {}
         }
-        (self.last, self.failed_since) = (draft.name, None);
+        self.last = draft.name;
+        self.failed_since = None;
         self.stored = Some((draft.records, draft.began));
     }
 }

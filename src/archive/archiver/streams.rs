@@ -95,7 +95,8 @@ impl Streams {
             if listed.state == TapState::Deleted && listed.erasures.is_empty() {
                 listed.erasures = std::mem::take(&mut entry.listed.erasures);
             }
-            (entry.listed, entry.absences) = (listed, 0);
+            entry.listed = listed;
+            entry.absences = 0;
         }
     }
 
@@ -145,7 +146,8 @@ impl Streams {
                 entry.surely_until = own.whole_until;
             }
             if entry.absences == 0 && home.is_some_and(|it| it.is_level(entry.listed.state)) {
-                (own.whole_until, own.bundles_end) = (listed_at, next_bundle);
+                own.whole_until = listed_at;
+                own.bundles_end = next_bundle;
             }
         }
     }
@@ -203,7 +205,8 @@ impl Streams {
     }
 
     pub(super) fn take_bundle(&mut self, terms: Terms) -> Option<Bundle> {
-        let (mut bundle, mut total) = (Bundle::default(), 0);
+        let mut bundle = Bundle::default();
+        let mut total = 0;
         while total < terms.settings.object_bytes
             && let Some(number) = self.for_delta.pop_front()
         {
@@ -247,7 +250,8 @@ impl Streams {
         {
             entry.listed.state = TapState::Changed(0);
         }
-        (entry.uploader, entry.failure) = (Some(uploader), None);
+        entry.uploader = Some(uploader);
+        entry.failure = None;
         match outcome {
             Outcome::Stored if entry.is_doubted => self.enqueue(number, terms),
             Outcome::Stored => entry.behind_since = None,

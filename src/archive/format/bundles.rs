@@ -45,7 +45,8 @@ impl Parts {
     }
 
     pub(crate) fn seal(&self, key: &MasterKey, name: &str) -> Vec<u8> {
-        let (mut index, mut parts) = (Vec::new(), Vec::new());
+        let mut index = Vec::new();
+        let mut parts = Vec::new();
         for (place, (streams, content)) in self.0.iter().enumerate() {
             let part = frames::seal(key, &format!("{name}#{place}"), content);
             index.numbers(&[part.len() as u64, streams.len() as u64]);
@@ -85,7 +86,8 @@ pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part
         let mut end = index_end(head)?;
         let sealed = head.get(HEAD_BYTES..end)?.to_vec();
         let content = frames::open(key, &format!("{name}#"), sealed).ok()?;
-        let (mut rest, mut parts) = (&content[..], Vec::new());
+        let mut rest = &content[..];
+        let mut parts = Vec::new();
         while !rest.is_empty() {
             let [length, count] = rest.numbers()?;
             let start = end;

@@ -173,7 +173,8 @@ impl Record {
 
     fn read(stream: u64, head: &Checkpoint, mut rest: &[u8]) -> Option<Record> {
         let mut text = || String::from_utf8(rest.string()?.to_vec()).ok();
-        let (account, name) = (text()?, text()?);
+        let account = text()?;
+        let name = text()?;
         let [created, is_excluded] = rest.numbers()?;
         Some(Record {
             account,

@@ -28,10 +28,8 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
     let guard = Guard::new(master, name, &object).expect("the head is ours");
     let mut packed = vec![0; snap::raw::max_compress_len(content.len().min(FRAME_BYTES))];
-    let (mut encoder, count) = (
-        snap::raw::Encoder::new(),
-        content.len().div_ceil(FRAME_BYTES).max(1),
-    );
+    let mut encoder = snap::raw::Encoder::new();
+    let count = content.len().div_ceil(FRAME_BYTES).max(1);
     for index in 0..count {
         let plain = &content[index * FRAME_BYTES..content.len().min((index + 1) * FRAME_BYTES)];
         let length = encoder
@@ -57,7 +55,8 @@ pub fn open(master: &MasterKey, name: &str, mut object: Vec<u8>) -> Result<Vec<u
 
 fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec<u8>> {
     let guard = Guard::new(master, name, rest.split_off_mut(..HEAD_BYTES)?)?;
-    let (mut frames, mut total) = (Vec::new(), 0);
+    let mut frames = Vec::new();
+    let mut total = 0;
     while frames.is_empty() || !rest.is_empty() {
         let length = u32::from_le_bytes(*rest.split_off_mut(..4)?.first_chunk()?);
         let frame = rest.split_off_mut(..length as usize)?;
@@ -67,7 +66,8 @@ fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec
         total += snap::raw::decompress_len(packed).ok().filter(is_possible)?;
         frames.push(packed);
     }
-    let (mut content, mut filled) = (vec![0; total], 0);
+    let mut content = vec![0; total];
+    let mut filled = 0;
     for packed in frames {
         filled += snap::raw::Decoder::new()
             .decompress(packed, &mut content[filled..])

@@ -17,7 +17,8 @@ pub struct MasterKey(Option<hmac::Key>);
 impl MasterKey {
     pub fn new(configured: Option<&str>, deployment: u64) -> MasterKey {
         MasterKey(configured.map(|text| {
-            let (salt, mut secret) = (format!("trunkline archive {deployment:016x}"), [0; 32]);
+            let salt = format!("trunkline archive {deployment:016x}");
+            let mut secret = [0; 32];
             pbkdf2::derive(
                 pbkdf2::PBKDF2_HMAC_SHA256,
                 ROUNDS,

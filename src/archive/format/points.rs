@@ -103,7 +103,8 @@ impl Inventory {
 
     fn read(rest: &mut &[u8]) -> Option<Inventory> {
         let mut text = || String::from_utf8(rest.string()?.to_vec()).ok();
-        let (account, stream) = (text()?, text()?);
+        let account = text()?;
+        let stream = text()?;
         let [since, count] = rest.numbers()?;
         let mut own = Inventory {
             account,
@@ -144,10 +145,8 @@ impl Point {
     /// `None` if the content is no manifest.
     pub fn of_manifest(time: u64, mut content: &[u8]) -> Option<Point> {
         let mut inventory = Inventory::read(&mut content)?;
-        let (alive, next) = (
-            std::mem::take(&mut inventory.alive),
-            inventory.segments_end(),
-        );
+        let alive = std::mem::take(&mut inventory.alive);
+        let next = inventory.segments_end();
         let mut point = Point {
             inventory,
             next,
@@ -244,7 +243,8 @@ impl<'a> Delta<'a> {
     pub fn all_in(mut bundle: &'a [u8]) -> Option<Vec<Delta<'a>>> {
         let mut all = Vec::new();
         while !bundle.is_empty() {
-            let (manifest, [index, time]) = (bundle.numbers()?, bundle.numbers()?);
+            let manifest = bundle.numbers()?;
+            let [index, time] = bundle.numbers()?;
             all.push(Delta {
                 manifest,
                 index,

@@ -92,7 +92,8 @@ impl<'a> Deltas<'a> {
         at: u64,
         faults: &mut BTreeSet<String>,
     ) -> Result<Vec<BundleName>, Error> {
-        let (writer, window) = (name.writer, name.window());
+        let writer = name.writer;
+        let window = name.window();
         if window.is_empty() {
             return Ok(Vec::new());
         }
@@ -200,7 +201,8 @@ fn fetch_part(
     index: Option<Arc<[Part]>>,
     stream: u64,
 ) -> Result<Fetched, Error> {
-    let (key, name) = (&deployment.key, deployment.whole_name(path));
+    let key = &deployment.key;
+    let name = deployment.whole_name(path);
     let mut head = Vec::new();
     let index = match index {
         Some(index) => index,

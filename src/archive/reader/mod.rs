@@ -148,7 +148,8 @@ impl<'a> Reader<'a> {
     ) -> Result<u64, Error> {
         let inventory = &point.inventory;
         let paths: Vec<String> = point.needed_segments().map(|it| it.path(stream)).collect();
-        let (mut alive, mut lost) = (inventory.alive.iter(), inventory.alive.len());
+        let mut alive = inventory.alive.iter();
+        let mut lost = inventory.alive.len();
         let mut wanted = alive.next();
         let mut give = |mut rest: &[u8]| {
             while let Some(Change::Append(sequence, message)) = Change::read(&mut rest) {
@@ -158,7 +159,8 @@ impl<'a> Reader<'a> {
                 }
                 if wanted == Some(sequence) {
                     each(sequence, &message)?;
-                    (wanted, lost) = (alive.next(), lost - 1);
+                    wanted = alive.next();
+                    lost = lost - 1;
                 }
             }
             Ok(())

@@ -91,7 +91,8 @@ fn bundles_go_when_they_are_older_than_the_history() {
 #[test]
 fn a_clock_that_is_years_ahead_costs_no_history() {
     let mut world = busy_world();
-    (world.server.store.skew, world.server.store.is_busy) = (100_000 * HOUR, true);
+    world.server.store.skew = 100_000 * HOUR;
+    world.server.store.is_busy = true;
     world.live(20, HOUR);
     world.check();
     world.server.store.skew = 0;
@@ -279,7 +280,8 @@ fn an_earlier_point_lacks_a_message_that_was_erased_later() {
     world.crash();
     world.catch_up();
     let deployment = world.deployment();
-    let (mut reader, manifests) = (reader_of(&deployment), deployment.manifests(1).unwrap());
+    let mut reader = reader_of(&deployment);
+    let manifests = deployment.manifests(1).unwrap();
     let then = reader
         .point(&manifests, before)
         .unwrap()

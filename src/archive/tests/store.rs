@@ -104,7 +104,8 @@ impl Stream {
 
     fn copy(&mut self, seed: u64) -> Stream {
         self.flush();
-        let (mut copy, mut states) = (Stream::new(seed), Vec::new());
+        let mut copy = Stream::new(seed);
+        let mut states = Vec::new();
         for message in &self.run.model.messages {
             copy.run
                 .log
@@ -115,7 +116,8 @@ impl Stream {
         while let Some(change) = Change::read(&mut rest) {
             copy.run.log.apply(&change);
         }
-        (copy.run.model, copy.erased) = (self.run.model.clone(), self.erased.clone());
+        copy.run.model = self.run.model.clone();
+        copy.erased = self.erased.clone();
         copy.flush();
         copy
     }
@@ -194,7 +196,8 @@ impl Store {
 
 impl Host for Store {
     fn ask(&self, number: u64, request: TapRequest) -> Result<Chunk, TapRefusal> {
-        let (mut streams, mut ledger) = (self.streams.borrow_mut(), self.ledger.borrow_mut());
+        let mut streams = self.streams.borrow_mut();
+        let mut ledger = self.ledger.borrow_mut();
         let stream = streams.get_mut(&number).ok_or(TapRefusal::Elsewhere)?;
         if self.is_busy && self.random().is_multiple_of(3) {
             stream.run.change(6);

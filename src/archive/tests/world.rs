@@ -65,7 +65,8 @@ impl Server {
             object_bytes: 6000,
             uploads: 2,
         };
-        let (writer, bucket) = (store.random(), Arc::clone(bucket));
+        let writer = store.random();
+        let bucket = Arc::clone(bucket);
         let archiver = Archiver::new(Setup {
             bucket,
             key: None,
@@ -268,7 +269,8 @@ impl World {
     }
 
     pub(super) fn resolve(&mut self) {
-        (self.copy, self.bucket.state().away_until) = (None, 0);
+        self.copy = None;
+        self.bucket.state().away_until = 0;
         claims::resolve(&self.deployment()).unwrap();
     }
 
@@ -283,8 +285,10 @@ impl World {
 
     pub(super) fn check(&mut self) {
         let away_until = std::mem::take(&mut self.bucket.state().away_until);
-        let (deployment, ledger) = (self.deployment(), self.server.store.ledger.borrow());
-        let (mut reader, now) = (reader_of(&deployment), self.bucket.pass(0));
+        let deployment = self.deployment();
+        let ledger = self.server.store.ledger.borrow();
+        let mut reader = reader_of(&deployment);
+        let now = self.bucket.pass(0);
         let is_kept = |time: u64| (now - HISTORY..=now).contains(&time);
         for stream in deployment.streams().unwrap() {
             let manifests = deployment.manifests(stream).unwrap();
@@ -417,10 +421,8 @@ impl World {
             let [only] = deployment.manifests(*number).unwrap()[..] else {
                 panic!("an old manifest stays");
             };
-            let (point, stored) = (
-                deployment.manifest(&only).unwrap(),
-                deployment.segments(*number).unwrap(),
-            );
+            let point = deployment.manifest(&only).unwrap();
+            let stored = deployment.segments(*number).unwrap();
             assert_eq!(
                 stored,
                 point.inventory.segments.iter().map(|it| it.name).collect()

@@ -93,9 +93,11 @@ impl Bundle {
                 let own = own.expect("a delta has a manifest");
                 own.bundles.insert(name.number);
                 own.bundles.optimize();
-                (own.bundles_end, own.time, own.whole_until) =
-                    (name.number + 1, cut.time, cut.time);
-                (own.messages, own.last) = (cut.messages, cut.next - 1);
+                own.bundles_end = name.number + 1;
+                own.time = cut.time;
+                own.whole_until = cut.time;
+                own.messages = cut.messages;
+                own.last = cut.next - 1;
                 own.losses = Some(cut.losses);
                 draft.follower.note_stored(cut, 0, context);
             }
@@ -106,8 +108,10 @@ impl Bundle {
 
 /// Asks the streams in turn, so that they wait for their disks and replicas at the same time.
 fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
-    let (host, mut room) = (context.host, 2 * context.settings.object_bytes);
-    let (mut open, mut moved_at): (Vec<&mut Draft>, _) = (drafts.iter_mut().collect(), host.now());
+    let host = context.host;
+    let mut room = 2 * context.settings.object_bytes;
+    let mut open: Vec<&mut Draft> = drafts.iter_mut().collect();
+    let mut moved_at: _ = host.now();
     while !open.is_empty() && host.now().since(moved_at) < PATIENCE {
         let mut has_moved = false;
         for draft in &mut open {
@@ -148,10 +152,8 @@ impl Draft {
         }
         let request = follow_request(self.from, self.state_bytes, &context.settings);
         let known_erasures = self.follower.erasures.len();
-        let (chunk, before) = (
-            self.follower.try_ask(request, context.host)?,
-            self.changes.len(),
-        );
+        let chunk = self.follower.try_ask(request, context.host)?;
+        let before = self.changes.len();
         (self.from, self.state_bytes) = (chunk.next, self.state_bytes + chunk.states.len());
         for (first, last) in chunk.removed {
             Change::Remove(first, last).write(&mut self.changes);

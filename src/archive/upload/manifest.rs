@@ -33,7 +33,9 @@ impl Draft {
     /// Begins the next segment in the same memory.
     fn clear(&mut self) {
         self.bytes.clear();
-        (self.first, self.messages, self.last_chunk) = (None, 0, 0);
+        self.first = None;
+        self.messages = 0;
+        self.last_chunk = 0;
     }
 
     fn add(&mut self, chunk: &Chunk) {
@@ -61,7 +63,9 @@ impl Follower {
         if self.planned_erasures.is_none() {
             self.plan(is_active, context.host.now());
         }
-        let (mut uploads, mut draft, mut states) = (0, Draft::default(), Vec::new());
+        let mut uploads = 0;
+        let mut draft = Draft::default();
+        let mut states = Vec::new();
         while let Some(range) = self.next_outdated(context) {
             self.rewrite(range, context)?;
             uploads += 1;
@@ -108,7 +112,8 @@ impl Follower {
     /// Chooses the segments to write anew.
     fn plan(&mut self, is_active: bool, now: Now) {
         self.drop_empty_segments();
-        let (inventory, segments) = (&self.inventory, &self.inventory.segments);
+        let inventory = &self.inventory;
+        let segments = &self.inventory.segments;
         let erasures = match self.are_erasures_due(now) {
             true => &self.erasures[..],
             false => &[],
@@ -134,17 +139,16 @@ impl Follower {
 
     /// The places of an outdated segment, and of the neighbours that join it.
     fn next_outdated(&self, context: &Context<'_>) -> Option<RangeInclusive<usize>> {
-        let (segments, settings) = (&self.inventory.segments, &context.settings);
+        let segments = &self.inventory.segments;
+        let settings = &context.settings;
         let is_outdated = |it: &Segment| self.outdated.contains(&it.name);
         let bytes_of =
             |it: &Segment| (it.bytes / it.messages).saturating_mul(self.inventory.alive_in(it));
         let place = segments.iter().position(is_outdated)?;
         let mut total = bytes_of(&segments[place]);
         let mut joins = |it: &&Segment| {
-            let (bytes, room) = (
-                bytes_of(it),
-                (settings.object_bytes as u64).saturating_sub(total),
-            );
+            let bytes = bytes_of(it);
+            let room = (settings.object_bytes as u64).saturating_sub(total);
             let fits = bytes <= room && (is_outdated(it) || bytes < settings.tail_bytes() as u64);
             total += if fits { bytes } else { 0 };
             fits
@@ -162,11 +166,10 @@ impl Follower {
         places: RangeInclusive<usize>,
         context: &Context<'_>,
     ) -> Result<(), Error> {
-        let (segments, bytes) = (&self.inventory.segments, context.settings.chunk_bytes());
-        let (mut from, end) = (
-            segments[*places.start()].first,
-            segments[*places.end()].last + 1,
-        );
+        let segments = &self.inventory.segments;
+        let bytes = context.settings.chunk_bytes();
+        let mut from = segments[*places.start()].first;
+        let end = segments[*places.end()].last + 1;
         let mut draft = Draft::default();
         while from < end {
             let chunk = self.ask(TapRequest::Read { from, end, bytes }, context.host)?;
@@ -191,7 +194,8 @@ impl Follower {
         context
             .deployment
             .put(&name.path(self.stream), &draft.bytes)?;
-        let (bytes, last_checksum) = (draft.bytes.len() as u64, crc32c::crc32c(message).into());
+        let bytes = draft.bytes.len() as u64;
+        let last_checksum = crc32c::crc32c(message).into();
         Ok(Some(Segment {
             name,
             first,
@@ -242,7 +246,8 @@ impl Follower {
         self.failed_time = name.time;
         context.deployment.put(&name.path(), &content)?;
 
-        (self.base, self.failed_time) = (Some(name), 0);
+        self.base = Some(name);
+        self.failed_time = 0;
         self.chain = Some(Chain {
             began: context.host.now(),
             deltas: 0,

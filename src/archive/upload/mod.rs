@@ -205,7 +205,8 @@ pub(crate) fn write_end(
     deployment: &Deployment,
     (time, writer): (u64, u64),
 ) -> Result<(), Error> {
-    let (stream, mut content) = (listed.number, Vec::new());
+    let stream = listed.number;
+    let mut content = Vec::new();
     content.numbers(&listed.erasures);
     let generation = match deployment.newest_manifest(stream)? {
         // A deletion is told only once, and the marker of another writer may be discarded.
@@ -237,7 +238,8 @@ pub(crate) fn write_end(
 impl Follower {
     /// Asks the stream once, and takes note of its answer.
     fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
-        let (chunk, inventory) = (host.ask(self.stream, request)?, &mut self.inventory);
+        let chunk = host.ask(self.stream, request)?;
+        let inventory = &mut self.inventory;
         self.has_loose_changes = true;
         for (first, last) in &chunk.removed {
             inventory.alive.remove_range(first..=last);
@@ -276,7 +278,8 @@ impl Follower {
 
     /// The point of this cut is in the bucket, and has dealt with so many erasures.
     fn note_stored(&mut self, cut: &Cut, erasures: usize, context: &Context<'_>) {
-        let (since, history) = (self.inventory.since, context.settings.history_nanos());
+        let since = self.inventory.since;
+        let history = context.settings.history_nanos();
         let archived = Archived {
             last: cut.next - 1,
             time: cut.time,

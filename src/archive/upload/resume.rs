@@ -31,7 +31,8 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
         && let Some(manifest) = base.filter(|it| it.kind == ManifestKind::Closed)
         && equals(&point, &context.host.ask(stream.number, TapRequest::Peek)?)
     {
-        let (since, history) = (point.inventory.since, context.settings.history_nanos());
+        let since = point.inventory.since;
+        let history = context.settings.history_nanos();
         let archived = Archived {
             last: point.next - 1,
             time: point.time,
@@ -81,10 +82,8 @@ fn readable(base: Option<ManifestName>, context: &Context<'_>) -> Result<Point, 
 }
 
 fn equals(point: &Point, peeked: &Chunk) -> bool {
-    let (mut own, figures) = (
-        Point::default(),
-        (point.next, point.last_time, point.inventory.alive.len()),
-    );
+    let mut own = Point::default();
+    let figures = (point.next, point.last_time, point.inventory.alive.len());
     peeked
         .cut
         .as_ref()
@@ -98,7 +97,8 @@ impl Follower {
     fn keep_complete_segments(&mut self, context: &Context<'_>) -> Result<(), Error> {
         let archived = std::mem::take(&mut self.inventory.alive);
         let next = self.ask(TapRequest::Attach, context.host)?.next;
-        let (mut from, end) = (1, self.inventory.segments_end().min(next));
+        let mut from = 1;
+        let end = self.inventory.segments_end().min(next);
         while from < end {
             from = self.ask(TapRequest::Scan { from, end }, context.host)?.next;
         }

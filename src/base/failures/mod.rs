@@ -159,14 +159,16 @@ impl Failure {
     /// It has hit a message with this subject and this reply subject. Either may be empty.
     #[must_use]
     pub fn of_message(mut self, subject: &[u8], reply: &[u8]) -> Failure {
-        (self.example.subject, self.example.inbox) = (kept(subject), kept(reply));
+        self.example.subject = kept(subject);
+        self.example.inbox = kept(reply);
         self
     }
 
     /// It has hit a stream, and a consumer unless that name is empty.
     #[must_use]
     pub fn of_stream(mut self, stream: &str, consumer: &str) -> Failure {
-        (self.whom.stream, self.whom.consumer) = (kept(stream), kept(consumer));
+        self.whom.stream = kept(stream);
+        self.whom.consumer = kept(consumer);
         self
     }
 

@@ -109,7 +109,8 @@ impl Counted {
             self.steps[place_of(step)] = 0;
         }
         self.steps[place_of(step_of(now))] += failure.count;
-        (self.last, self.last_at) = (failure, now);
+        self.last = failure;
+        self.last_at = now;
     }
 
     /// Adds the counts of another row.

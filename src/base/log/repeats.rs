@@ -119,7 +119,8 @@ impl Repeats {
             }
         }
         for talker in ended.clients.into_values().filter(|it| it.others > 0) {
-            let (label, others) = (&talker.label, talker.others);
+            let label = &talker.label;
+            let others = talker.others;
             into.push(Record {
                 level: Level::Error,
                 text: format!("{label}{others} more lines of other kinds within a second"),

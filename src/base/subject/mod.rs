@@ -233,7 +233,8 @@ mod tests {
         for len in 1..70 {
             for (first, second) in (0..len).flat_map(|at| (at..len).map(move |to| (at, to))) {
                 let mut bytes = vec![b'x'; len];
-                (bytes[first], bytes[second]) = (b'.', b'.');
+                bytes[first] = b'.';
+                bytes[second] = b'.';
                 let is_valid = first > 0 && second < len - 1 && second != first + 1;
                 assert_eq!(Subject::new(&bytes).is_some(), is_valid, "{bytes:?}");
             }

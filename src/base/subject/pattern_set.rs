@@ -140,7 +140,8 @@ impl PatternSet {
         let mut is_tail = false;
         self.depth = self.depth.max(pattern.token_count());
         for token in pattern.tokens() {
-            let (parent, was_fork) = (at as usize, self.nodes[at as usize].is_fork());
+            let parent = at as usize;
+            let was_fork = self.nodes[at as usize].is_fork();
             match token {
                 b">" => is_tail = true,
                 b"*" => {
@@ -198,7 +199,8 @@ impl PatternSet {
     }
 
     fn add_literal(&mut self, parent: u32, token: &[u8]) -> u32 {
-        let (node, start) = (self.add_node(), narrow(self.tokens.len()));
+        let node = self.add_node();
+        let start = narrow(self.tokens.len());
         self.nodes[parent as usize].has_literals = true;
         self.tokens.extend_from_slice(token);
         let literal = Literal {
@@ -223,7 +225,8 @@ impl PatternSet {
     }
 
     fn hits(&self, bytes: &[u8], queue: &[u8], wildcards: WildcardMeaning) -> Hits {
-        let (mut hits, queue) = (Hits::default(), name_of_group(queue));
+        let mut hits = Hits::default();
+        let queue = name_of_group(queue);
         if !super::has_no_empty_token(bytes) {
             return hits;
         }
@@ -358,7 +361,8 @@ mod tests {
             ("baz", "eu.test", false, false),
             ("qux", "v2", true, true),
         ] {
-            let (subject, name) = (asked.as_bytes(), queue.as_bytes());
+            let subject = asked.as_bytes();
+            let name = queue.as_bytes();
             assert_eq!(set.matches(subject, name), matches, "{asked} {queue}");
             assert_eq!(set.covers(subject, name), covers, "{asked} {queue}");
         }
@@ -378,9 +382,9 @@ mod tests {
     impl Model {
         fn hits(&self, asked: &str, queue: &str, as_pattern: bool) -> (bool, bool, bool) {
             let is_hit = |(pattern, _): &&(String, String)| {
-                let (pattern, asked) = (pattern.as_str(), asked);
-                let (pattern, asked): (Vec<_>, Vec<_>) =
-                    (pattern.split('.').collect(), asked.split('.').collect());
+                let pattern = pattern.as_str();
+                let pattern: Vec<_> = pattern.split('.').collect();
+                let asked: Vec<_> = asked.split('.').collect();
                 let fits = |(index, token): (usize, &&str)| match *token {
                     ">" => asked.len() > index,
                     "*" => asked

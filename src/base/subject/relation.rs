@@ -38,7 +38,8 @@ pub fn covers(outer: &[u8], inner: &[u8]) -> bool {
 /// The pattern of all subjects that both match; `None` if there are none.
 pub fn intersection(left: &[u8], right: &[u8]) -> Option<Vec<u8>> {
     let mut common: Vec<&[u8]> = Vec::new();
-    let (mut left, mut right) = (tokens(left), tokens(right));
+    let mut left = tokens(left);
+    let mut right = tokens(right);
     loop {
         match (left.next(), right.next()) {
             (None, None) => break,
@@ -102,13 +103,14 @@ mod tests {
         /// The model compares sets of subjects one by one.
         #[test]
         fn relations_agree_with_sets_of_subjects(left in pattern(), right in pattern()) {
-            let (left, right) = (left.as_bytes(), right.as_bytes());
+            let left = left.as_bytes();
+            let right = right.as_bytes();
             let both = intersection(left, right);
             let mut is_covered = true;
             let mut any_common = false;
             for subject in all_subjects() {
-                let (is_left, is_right) =
-                    (matches(left, subject.as_bytes()), matches(right, subject.as_bytes()));
+                let is_left = matches(left, subject.as_bytes());
+                let is_right = matches(right, subject.as_bytes());
                 is_covered &= is_left || !is_right;
                 any_common |= is_left && is_right;
                 let is_common = both.as_ref().is_some_and(|both| matches(both, subject.as_bytes()));

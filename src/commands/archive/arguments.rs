@@ -32,10 +32,15 @@ pub(super) enum Command {
 impl Arguments {
     pub(super) fn read(program: &str, words: &[String]) -> Result<Arguments, String> {
         let refusal = || DESCRIPTION.refusal(program, words);
-        let (mut config, mut at, mut deployment) = (None, None, None);
-        let (mut words, mut plain, mut discarded) =
-            (words.iter().map(String::as_str), Vec::new(), Vec::new());
-        let (mut bucket_at, mut has_latest_acks, mut forgotten) = (None, false, Vec::new());
+        let mut config = None;
+        let mut at = None;
+        let mut deployment = None;
+        let mut words = words.iter().map(String::as_str);
+        let mut plain = Vec::new();
+        let mut discarded = Vec::new();
+        let mut bucket_at = None;
+        let mut has_latest_acks = false;
+        let mut forgotten = Vec::new();
         while let Some(word) = words.next() {
             if word == "--latest-acks" {
                 has_latest_acks = true;

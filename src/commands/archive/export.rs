@@ -102,7 +102,8 @@ fn write_snapshot(
     };
     let lost = reader.messages(number, point, &mut |sequence, message| {
         if state.messages == 0 {
-            (state.first, state.first_time) = (sequence, message.time);
+            state.first = sequence;
+            state.first_time = message.time;
         }
         state.messages += 1;
         state.bytes += Storage::File.message_bytes(message);
@@ -115,7 +116,8 @@ fn write_snapshot(
         .and_then(|()| File::create(to.join(CONTENT_FILE)))
         .map_err(&failed)?;
     let lost_now = reader.messages(number, point, &mut |sequence, message| {
-        let (name, time) = (message.subject.as_bytes(), message.time.cast_signed());
+        let name = message.subject.as_bytes();
+        let time = message.time.cast_signed();
         writer.add(&Entry {
             name,
             time,

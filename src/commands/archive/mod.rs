@@ -151,7 +151,8 @@ fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     };
     for id in ids {
         if let Some(record) = survey.expected.get(id) {
-            let (name, account) = (&record.name, &record.account);
+            let name = &record.name;
+            let account = &record.account;
             return Err(format!(
                 "the deployment still has stream {name:?} of account {account:?}"
             ));

@@ -103,7 +103,8 @@ pub(super) fn undelete(
         if stream.config.storage == Storage::Memory || !is_queue && stream.consumers.is_empty() {
             continue;
         }
-        let (title, deleted) = (title(one), shown_time(time));
+        let title = title(one);
+        let deleted = shown_time(time);
         if taken.insert(key(one)) {
             show_line(format_args!(
                 "{title} was deleted at {deleted}, and comes back, because other streams may lack \
@@ -176,7 +177,9 @@ impl Plan {
             .get(root)
             .copied()
             .unwrap_or_else(|| all[root].last);
-        let (account, name, origin) = (&key.0, &key.1, &source.name);
+        let account = &key.0;
+        let name = &key.1;
+        let origin = &source.name;
         if taken > last && is_mirror {
             show_line(format_args!(
                 "Stream {name:?} of account {account:?} may be ahead of its origin {origin:?} in \

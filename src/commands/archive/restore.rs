@@ -84,7 +84,8 @@ fn write_store(
     (staging, to): (&Staging, &Path),
     keys: &StoreKeys,
 ) -> Result<bool, String> {
-    let (deployment, at) = (&views.best, arguments.at);
+    let deployment = &views.best;
+    let at = arguments.at;
     let mut faults = BTreeSet::new();
     let survey = Survey::read(deployment, at, &mut faults)?;
     let mut reader = Reader::new(deployment, spool()?)?;
@@ -144,7 +145,8 @@ fn write_store(
 impl Restorer<'_> {
     fn write_stream(&mut self, one: &mut Finding) -> Result<(), String> {
         let text = |(Failure::Stream(why) | Failure::Target(why))| why;
-        let (reader, plan) = (&mut self.reader, &self.plan);
+        let reader = &mut self.reader;
+        let plan = &self.plan;
         let end = self.deleted.get(&one.number);
         let at = end.map_or(self.at, |time| self.at.min(time - 1));
         let mut point = plan::point_of(reader, one, at)?;
@@ -181,7 +183,8 @@ impl Restorer<'_> {
         let has_jobs_back = goes_back && (is_queue || !keys.is_empty());
         let in_last_point = (!keys.is_empty()).then(|| point.inventory.alive.clone());
         let counts_subjects = has_jobs_back && stream.config.max_msgs_per_subject > 0;
-        let (mut messages, mut later) = (0, 0);
+        let mut messages = 0;
+        let mut later = 0;
         let mut by_subject: HashMap<Box<[u8]>, u64> = HashMap::new();
         let mut append = |sequence, message: &NewMessage<'_>| {
             self.progress.add(message.payload.len());

@@ -71,7 +71,8 @@ impl<'a> Source<'a> {
         }
         let bucket = |view| -> Result<Arc<dyn Bucket>, String> {
             let mut own = S3Bucket::new(options)?;
-            (own.attempts, own.view) = (ATTEMPTS, view);
+            own.attempts = ATTEMPTS;
+            own.view = view;
             Ok(Arc::new(own))
         };
         let is_wanted = |id: &u64| arguments.deployment.is_none_or(|wanted| wanted == *id);
@@ -97,7 +98,8 @@ impl<'a> Source<'a> {
         let mut best = current.clone();
         if let Some(bucket) = &self.undeleted {
             let undeleted = self.deployment(bucket, id)?;
-            let (now, then) = (self.rank(&current)?, self.rank(&undeleted)?);
+            let now = self.rank(&current)?;
+            let then = self.rank(&undeleted)?;
             if then > now {
                 show_line(
                     "The bucket's earlier versions give more than its present objects, so these are read",

@@ -26,10 +26,8 @@ pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
             ))
         })
         .ok()?;
-    let (bucket, archive) = (
-        bucket_of(&options).transpose()?,
-        options.jetstream?.archive?,
-    );
+    let bucket = bucket_of(&options).transpose()?;
+    let archive = options.jetstream?.archive?;
     let result = bucket.and_then(|bucket| {
         let found = try_bucket(&bucket, &archive)?;
         try_key(Arc::new(bucket), &archive).map(|()| found)
@@ -45,11 +43,13 @@ pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
 }
 
 fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
-    let (clock, content) = (Clock::start(), random::<8>());
+    let clock = Clock::start();
+    let content = random::<8>();
     let name = format!("{:016x}", u64::from_le_bytes(content));
     let path = format!("doctor/{name}");
     bucket.put(&path, &content)?;
-    let (read, listed) = (bucket.get(&path), bucket.list("doctor/", usize::MAX));
+    let read = bucket.get(&path);
+    let listed = bucket.list("doctor/", usize::MAX);
     bucket.delete(&path)?;
     match read? == content && listed?.iter().any(|it| it.name == name) {
         true => Ok(format!(
@@ -66,7 +66,8 @@ fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
 
 /// Fails if the bucket has deployments, and the key opens none of them.
 fn try_key(bucket: Arc<dyn Bucket>, options: &Archive) -> Result<(), String> {
-    let (key, mut result) = (options.key.as_ref().map(Secret::expose), Ok(()));
+    let key = options.key.as_ref().map(Secret::expose);
+    let mut result = Ok(());
     for id in Deployment::all(&*bucket)? {
         match Deployment::open(Arc::clone(&bucket), id, key) {
             Ok(_) => return Ok(()),

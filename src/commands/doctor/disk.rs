@@ -50,7 +50,8 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
         found: format!("{} is on {kind} ({source})", directory.display()),
         remedy: None,
     };
-    let (findings, warnings) = (&mut diagnosis.findings, &mut diagnosis.warnings);
+    let findings = &mut diagnosis.findings;
+    let warnings = &mut diagnosis.warnings;
     findings.extend([place, mount.promise(&path)]);
     match Scratch::new(directory).and_then(|scratch| Ok((scratch.flush()?, scratch.write()?))) {
         Ok((mut flushes, bandwidth)) => {
@@ -59,7 +60,9 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
                 let index = (flushes.len() * part / 100).min(flushes.len() - 1);
                 flushes[index].as_secs_f64() * 1000.0
             };
-            let (median, slow, count) = (millis(50), millis(99), flushes.len());
+            let median = millis(50);
+            let slow = millis(99);
+            let count = flushes.len();
             let flush = Finding {
                 what: "flush",
                 found: format!("median {median:.3} ms, p99 {slow:.3} ms, of {count}"),
@@ -102,7 +105,8 @@ fn examine_wal(directory: &Path) -> io::Result<Finding> {
     let buffer = BLOCK.repeat(2);
     let address = buffer.as_ptr().addr();
     let block = &buffer[address.next_multiple_of(BLOCK.len()) - address..][..BLOCK.len()];
-    let (begun, mut writes) = (Instant::now(), Vec::new());
+    let begun = Instant::now();
+    let mut writes = Vec::new();
     for number in 0..WAL_WRITES {
         let one = Instant::now();
         file.write(block, number * BLOCK.len() as u64)?;
@@ -278,7 +282,8 @@ impl Mount {
 /// What the kernel knows of the cache in a path's disk.
 fn write_cache(path: &Path) -> Option<String> {
     let device = fs::metadata(path).ok()?.dev();
-    let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
+    let major = rustix::fs::major(device);
+    let minor = rustix::fs::minor(device);
     let device = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
     // A partition has the queue of its disk.
     let mut queues = ["queue/write_cache", "../queue/write_cache"].into_iter();

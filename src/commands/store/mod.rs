@@ -67,8 +67,8 @@ fn run_words(
             transfer.adopt(&configure(&server_flags)?);
         }
     }
-    let (words, keys): (Vec<&str>, _) =
-        (others.iter().map(String::as_str).collect(), &transfer.keys);
+    let words: Vec<&str> = others.iter().map(String::as_str).collect();
+    let keys: _ = &transfer.keys;
     let downgrade = |directory: &str, release: &str, say: &mut dyn FnMut(&str)| {
         let target = match release {
             "0.3" => downgrade::Target::WithoutWal,

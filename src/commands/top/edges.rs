@@ -102,7 +102,8 @@ impl Edges {
             let row = |one: Gateway| EdgeRow::up("gateway in", name.clone(), one.connection);
             rows.extend(all.into_iter().map(row));
         }
-        let (leafs, gateways) = (leafz.leafs.len(), rows.len() - down);
+        let leafs = leafz.leafs.len();
+        let gateways = rows.len() - down;
         leafz.leafs.sort_cold_by_key(|leaf| {
             let traffic = leaf.connection.traffic;
             (
@@ -112,7 +113,8 @@ impl Edges {
         });
         for leaf in leafz.leafs {
             let mut link = leaf.connection;
-            (link.cid, link.pending_bytes) = (leaf.id, leaf.pending_size);
+            link.cid = leaf.id;
+            link.pending_bytes = leaf.pending_size;
             let kind = if leaf.is_spoke { "hub" } else { "leaf node" };
             rows.push(EdgeRow::up(kind, link.name.clone(), link));
         }
@@ -235,7 +237,8 @@ mod tests {
         state.options.with_edges = true;
         for (seconds, sum) in [(5, 10), (7, 30)] {
             let mut sample = sample(seconds, 0);
-            (sample.connections.list, sample.edges) = (Vec::new(), edges(sum));
+            sample.connections.list = Vec::new();
+            sample.edges = edges(sum);
             state.update(sample);
         }
         let cells = |line: &String| line.split_whitespace().collect::<Vec<_>>().join(" ");

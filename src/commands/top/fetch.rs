@@ -134,7 +134,8 @@ impl Reader {
         } = options;
         let sort = sort.of_server();
         let subscriptions = u8::from(*with_subscriptions);
-        let (mut connections, mut streams) = (Connections::default(), Streams::default());
+        let mut connections = Connections::default();
+        let mut streams = Streams::default();
         let mut edges = Edges::default();
         if *with_edges {
             edges = Edges::new(self.page("/leafz")?, self.page("/gatewayz")?);

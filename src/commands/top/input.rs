@@ -99,7 +99,8 @@ impl Input {
                 return Outcome::Ask;
             }
             KeyCode::Char('v') => {
-                (options.with_streams, options.with_edges) = (!options.with_streams, false);
+                options.with_streams = !options.with_streams;
+                options.with_edges = false;
                 self.scroll = 0;
                 return Outcome::Ask;
             }

@@ -102,7 +102,8 @@ impl Names {
 
     fn worker(&self) -> Option<Sender<IpAddr>> {
         let (sender, addresses) = channel::<IpAddr>();
-        let (resolver, answers) = (self.resolver, self.answer_sender.clone());
+        let resolver = self.resolver;
+        let answers = self.answer_sender.clone();
         let work = move || {
             for address in addresses {
                 if answers.send((address, resolver(&address))).is_err() {

@@ -145,7 +145,8 @@ fn byte_rate(row: &Row, options: &Options, of: fn(Rates) -> f64) -> String {
 }
 
 fn host(row: &Row, options: &Options) -> String {
-    let (ip, port) = (&row.connection.ip, row.connection.port);
+    let ip = &row.connection.ip;
+    let port = row.connection.port;
     match &row.host_name {
         Some(name) if options.with_names && port != 0 => format!("{name}:{port}"),
         _ => address(ip, port),

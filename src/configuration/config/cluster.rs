@@ -168,7 +168,8 @@ pub(super) fn split_url(text: &str) -> Result<(Option<Login>, &str), &'static st
         None => (None, rest),
         Some((login, rest)) => {
             let (user, password) = login.split_once(':').unwrap_or((login, ""));
-            let (user, password) = (decoded(user), Secret::new(decoded(password)));
+            let user = decoded(user);
+            let password = Secret::new(decoded(password));
             (Some(Login { user, password }), rest)
         }
     };

@@ -91,7 +91,8 @@ impl fmt::Display for GoDuration {
             };
             return write!(f, "{}{name}", decimal(nanos, unit));
         }
-        let (hours, minutes) = (nanos / second / 3600, nanos / second / 60 % 60);
+        let hours = nanos / second / 3600;
+        let minutes = nanos / second / 60 % 60;
         if hours > 0 {
             write!(f, "{hours}h")?;
         }

@@ -344,7 +344,8 @@ fn check(options: &Options) -> Result<(), Contradiction> {
     check_names(options, &options.slow_consumers, &["slow_consumers"])?;
     let contradiction = |keys, text| Err(Contradiction { keys, text });
     if options.lame_duck_grace_period >= options.lame_duck_duration {
-        let (grace, whole) = (options.lame_duck_grace_period, options.lame_duck_duration);
+        let grace = options.lame_duck_grace_period;
+        let whole = options.lame_duck_duration;
         return contradiction(
             &["lame_duck_grace_period", "lame_duck_duration"],
             format!(
@@ -355,7 +356,8 @@ fn check(options: &Options) -> Result<(), Contradiction> {
         );
     }
     if usize::try_from(options.max_payload).is_ok_and(|payload| payload > options.max_pending) {
-        let (payload, pending) = (options.max_payload, options.max_pending);
+        let payload = options.max_payload;
+        let pending = options.max_pending;
         return contradiction(
             &["max_payload", "max_pending"],
             format!("max_payload ({payload}) cannot be higher than max_pending ({pending})"),
@@ -408,7 +410,8 @@ fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
     } else {
         return check_default_user(options, mqtt.no_auth_user.as_deref(), &["mqtt"]);
     };
-    let (keys, text) = (&["mqtt"], text.to_owned());
+    let keys = &["mqtt"];
+    let text = text.to_owned();
     Err(Contradiction { keys, text })
 }
 
@@ -595,7 +598,8 @@ fn checked_unix_path(path: &Path) -> Result<(), String> {
         return Err(format!("{why} (one whose name begins with @ is ./@…)"));
     }
     if !(1..=UNIX_PATH_BYTES_MAX).contains(&bytes.len()) {
-        let (most, length) = (UNIX_PATH_BYTES_MAX, bytes.len());
+        let most = UNIX_PATH_BYTES_MAX;
+        let length = bytes.len();
         return Err(format!(
             "expected a path of 1 to {most} bytes, not {length}"
         ));

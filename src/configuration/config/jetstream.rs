@@ -306,9 +306,11 @@ const API_SUBJECTS: &[(&str, &str)] = &[
 
 /// A size as nats-server's log shows it.
 pub(in crate::config) fn friendly_bytes(bytes: u64) -> String {
-    let (mut unit, mut power) = (1_u64, 0_usize);
+    let mut unit = 1_u64;
+    let mut power = 0_usize;
     while bytes / unit >= 1024 {
-        (unit, power) = (unit * 1024, power + 1);
+        unit = unit * 1024;
+        power = power + 1;
     }
     let Some(letter) = power
         .checked_sub(1)

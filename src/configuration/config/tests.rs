@@ -470,7 +470,8 @@ fn a_unix_socket_may_be_the_address() {
     assert_eq!(beside.unix_socket.as_deref(), path);
     assert!(beside.listens_on_tcp && beside.unix_socket_mode == 0o660);
     assert_eq!(beside.unix_socket_group.as_deref(), Some("nats"));
-    let (most, more) = ("x".repeat(107), "x".repeat(108));
+    let most = "x".repeat(107);
+    let more = "x".repeat(108);
     for path in [most.as_str(), "./@file", "a@b"] {
         assert!(options(&["--unix_socket", path]).unix_socket.is_some());
     }

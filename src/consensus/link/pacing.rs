@@ -88,17 +88,21 @@ impl Pacing {
     }
 
     fn end_period(&mut self, now: Now) {
-        let (elapsed, period) = (now.since(self.began_at), self.period);
+        let elapsed = now.since(self.began_at);
+        let period = self.period;
         if elapsed < period {
             return;
         }
-        let (elapsed, period) = (elapsed.as_nanos(), period.as_nanos());
+        let elapsed = elapsed.as_nanos();
+        let period = period.as_nanos();
         let carried = u64::try_from(u128::from(self.carried) * period / elapsed);
         // A limit that was not used says little about the link, so it fades more slowly.
         let part = if self.was_reached { 2 } else { 8 };
         let kept = (0..(elapsed / period).min(64)).fold(self.limit, |it, _| it - it / part);
         self.limit = (carried.unwrap_or(LIMIT_MAX).max(kept)).clamp(LIMIT_MIN, LIMIT_MAX);
-        (self.began_at, self.carried, self.was_reached) = (now, 0, false);
+        self.began_at = now;
+        self.carried = 0;
+        self.was_reached = false;
     }
 
     /// Returns whether a timed probe is to be sent now.

@@ -107,7 +107,8 @@ impl Queue {
         });
         let bytes = cut.left.min(PART_BYTES);
         writer.part(self.number, bytes, &mut cut.chunks);
-        (cut.left, self.credit) = (cut.left - bytes, bytes);
+        cut.left = cut.left - bytes;
+        self.credit = bytes;
         match cut.left {
             0 => self.list(cut.to),
             _ => self.cut = Some(cut),
@@ -158,7 +159,8 @@ impl Queue {
 
 impl PartialFrame {
     fn new(to: Address, frame: &Frame) -> PartialFrame {
-        let (mut chunks, mut copied) = (VecDeque::new(), Vec::new());
+        let mut chunks = VecDeque::new();
+        let mut copied = Vec::new();
         let written = frame.write_around(&mut copied, |copied, payload| {
             if payload.len() < SHARED_TAIL_BYTES {
                 return copied.extend_from_slice(payload);

@@ -157,7 +157,8 @@ impl Reader {
                     return Err(Malformed);
                 }
             }
-            let (kind, some) = (self.head[0], take_up_to(bytes, self.left));
+            let kind = self.head[0];
+            let some = take_up_to(bytes, self.left);
             self.left -= some.len();
             if self.left == 0 {
                 self.head_len = 0;
@@ -201,7 +202,8 @@ impl Reader {
                 Record::Arrival(Arrival::Moved(stream, *body.first().ok_or(Malformed)?))
             }
             _ if kind & !1 == BEGIN => {
-                let (to, len) = (address(&mut body)?, number(&mut body)?);
+                let to = address(&mut body)?;
+                let len = number(&mut body)?;
                 let large = &mut self.large[usize::from(kind & 1)];
                 let left = usize::try_from(len).map_err(|_| Malformed)?;
                 if large.left > 0 || !(1..=ENTRIES_BYTES_MAX).contains(&left) {

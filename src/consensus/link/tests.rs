@@ -79,7 +79,8 @@ impl Wire {
             self.packets[side].push_back((at, rest[..count].to_vec()));
             rest = &rest[count..];
         }
-        let (now, (channel, sink)) = (self.now, &mut self.ends[1 - side]);
+        let now = self.now;
+        let (channel, sink) = &mut self.ends[1 - side];
         while self.packets[side].front().is_some_and(|(at, _)| *at <= now)
             && let Some((_, packet)) = self.packets[side].pop_front()
         {
@@ -95,7 +96,8 @@ impl Wire {
 
     /// Keeps some large frames of these streams waiting. Returns the bytes that have arrived.
     fn flood(&mut self, streams: &[u64], millis: u32) -> u64 {
-        let (before, data) = (self.ends[1].0.traffic().1, data(256 << 10));
+        let before = self.ends[1].0.traffic().1;
+        let data = data(256 << 10);
         for _ in 0..millis {
             while self.ends[0].0.entries.bytes() < 4 << 20 {
                 for stream in streams {
@@ -170,7 +172,9 @@ fn frames_arrive_whole_and_in_order_however_the_bytes_are_cut() {
         let class = |frame: &Frame| frame.write().expect("a frame")[1];
         for index in 0..100 {
             let rng = &mut wire.rng;
-            let (stream, kind, count) = (rng.below(4).into(), rng.below(5), rng.below(4));
+            let stream = rng.below(4).into();
+            let kind = rng.below(5);
+            let count = rng.below(4);
             let mut some = || {
                 let most = [40, 6000, 50_000][rng.below(3) as usize];
                 data(rng.below(most) as usize)
@@ -257,7 +261,8 @@ fn a_waiting_client_causes_no_packets_beside_its_frames() {
 
 #[test]
 fn a_queue_merges_repeated_appends_and_has_a_limit() {
-    let (mut wire, large) = (Wire::new(1, 0, 1), [data(256 << 10)]);
+    let mut wire = Wire::new(1, 0, 1);
+    let large = [data(256 << 10)];
     for _ in 0..1000 {
         assert!(wire.send(0, 1, append(1, &large)));
     }
@@ -276,7 +281,8 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
         let mut damaged = wire.ends[0].1.clone();
         let from = [0, damaged.len() - 80][wire.rng.below(2) as usize];
         damaged[from + wire.rng.below(80) as usize] = wire.rng.next_u64().to_le_bytes()[0];
-        let (mut channel, mut bytes) = (Channel::new(MILLI, Now::ZERO), &damaged[..]);
+        let mut channel = Channel::new(MILLI, Now::ZERO);
+        let mut bytes = &damaged[..];
         while let Ok(Some(_)) = channel.read(&mut bytes, &mut Vec::new(), Now::ZERO) {}
     }
     let mut unsent = &[2, 8, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0][..];
@@ -290,10 +296,12 @@ fn damaged_bytes_end_the_link_or_are_passed_over() {
 
 #[test]
 fn a_very_narrow_link_is_heard_each_second() {
-    let (mut sender, mut sent) = (Channel::new(MILLI, Now::ZERO), Vec::new());
+    let mut sender = Channel::new(MILLI, Now::ZERO);
+    let mut sent = Vec::new();
     let frame = append(1, &[data(60_000)]);
     assert!(sender.send(Address::default(), frame, &mut sent, Now::ZERO));
-    let (mut receiver, mut now) = (Channel::new(MILLI, Now::ZERO), Now::ZERO);
+    let mut receiver = Channel::new(MILLI, Now::ZERO);
+    let mut now = Now::ZERO;
     for mut bytes in sent.chunks_exact(5000) {
         now = now.after(1000 * MILLI);
         let mut answer = Vec::new();

@@ -87,7 +87,8 @@ impl Check {
 
     /// Whether the member's history is not the leader's. `None` while an index is on its way.
     pub(super) fn shows_fork(&self, log: &Log, group: &Group) -> Option<bool> {
-        let ((sequence, time), applied) = (self.message, log.applied().index);
+        let (sequence, time) = self.message;
+        let applied = log.applied().index;
         if !log.is_indexed(sequence) {
             return None;
         }

@@ -288,8 +288,11 @@ impl Replica {
 
     /// The log has ceased to lead, or is opened again.
     pub fn forget_log(&mut self) {
-        (self.applying, self.receiver, self.senders) = (None, None, Vec::new());
-        (self.close_at, self.stalled_since) = (Now::NEVER, Now::NEVER);
+        self.applying = None;
+        self.receiver = None;
+        self.senders = Vec::new();
+        self.close_at = Now::NEVER;
+        self.stalled_since = Now::NEVER;
     }
 
     /// Runs the timers, sends and writes what is ready, and frees what the log has stored.
@@ -408,7 +411,8 @@ fn apply_some(
     machine: &mut impl StateMachine,
     mut adapt: impl FnMut(&mut Change<'_>),
 ) -> Option<Rest> {
-    let (mut left, before) = (&bytes[..], *count);
+    let mut left = &bytes[..];
+    let before = *count;
     let rest = loop {
         if left.is_empty() {
             break Some(Rest::Idle);

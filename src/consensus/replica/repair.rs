@@ -236,7 +236,8 @@ impl Repair {
 
     /// The log is opened again, or has ceased to lead.
     pub fn forget_log(&mut self) {
-        (self.fetch, self.questions) = (None, Vec::new());
+        self.fetch = None;
+        self.questions = Vec::new();
     }
 
     /// The message of a stalled repair, and the servers that may have it.
@@ -294,7 +295,8 @@ impl Fetch {
         }
         pieces.extend_from_slice(bytes);
         if (pieces.len() as u64) < length {
-            (self.since, self.ask_at) = (now, now);
+            self.since = now;
+            self.ask_at = now;
             return None;
         }
         self.pieces.take().map(|(_, whole)| whole)

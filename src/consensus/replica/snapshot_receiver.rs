@@ -70,7 +70,8 @@ impl Replica {
             point: None,
             heard_at: now,
         });
-        let (next, applied) = (log.next_sequence(), log.applied().index);
+        let next = log.next_sequence();
+        let applied = log.applied().index;
         self.group.send(
             leader.0,
             Body::Snapshot(
@@ -105,7 +106,8 @@ impl Replica {
             self.receiver = None;
             return;
         }
-        (own.pieces, own.heard_at) = (piece, now);
+        own.pieces = piece;
+        own.heard_at = now;
         own.partial.extend_from_slice(bytes);
         if is_last && !own.partial.is_empty() {
             let mut slice = Bytes::from(std::mem::take(&mut own.partial));
@@ -200,7 +202,8 @@ fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, 
     let [index, term, erased_at] = rest.numbers()?;
     let members = Members::read(&mut rest).filter(|_| index < 1 << 62)?;
     machine.log().meter.count(rest.len() / price::COPIED);
-    let (mut changes, mut names) = (Vec::new(), BTreeSet::from([MARK_STATE]));
+    let mut changes = Vec::new();
+    let mut names = BTreeSet::from([MARK_STATE]);
     while !rest.is_empty() {
         changes.push(Change::read(&mut rest)?);
         match *changes.last()? {

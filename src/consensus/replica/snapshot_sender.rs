@@ -116,7 +116,9 @@ impl SnapshotSender {
                 },
                 Phase::Offered,
             ) => {
-                (self.from, self.applied, self.takes_checks) = (next, applied, takes_checks);
+                self.from = next;
+                self.applied = applied;
+                self.takes_checks = takes_checks;
                 self.phase = if takes_checks {
                     Phase::Check
                 } else {
@@ -160,7 +162,8 @@ impl SnapshotSender {
             _ => false,
         };
         let log = machine.log();
-        let (mut rest, mut index) = (Rest::More, 0);
+        let mut rest = Rest::More;
+        let mut index = 0;
         self.phase = match std::mem::replace(&mut self.phase, Phase::Offered) {
             phase if knows_more => phase,
             Phase::Verifying(mut next) => match log.verify_messages(&mut next) {
@@ -231,7 +234,8 @@ impl SnapshotSender {
                 if self.takes_checks {
                     self.add_check(Check::after_snapshot(log, group, point.next), log);
                 }
-                (slice, index) = (point.end, point.index);
+                slice = point.end;
+                index = point.index;
                 Phase::Finished(index)
             }
             phase @ (Phase::Offered | Phase::Finished(_)) => {
@@ -273,7 +277,8 @@ impl SnapshotSender {
             let bytes = slice.split_to(slice.len().min(PIECE_BYTES));
             self.sent += 1;
             self.in_flight += bytes.len() as u64;
-            let (number, is_last) = (self.sent, slice.is_empty());
+            let number = self.sent;
+            let is_last = slice.is_empty();
             group.send(
                 self.to,
                 Body::Snapshot(
@@ -295,7 +300,8 @@ impl SnapshotSender {
 impl Point {
     /// `None` unless the log stands between two entries, and `member` is in its group there.
     fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
-        let (applied, is_leading) = (log.applied(), log.is_leading());
+        let applied = log.applied();
+        let is_leading = log.is_leading();
         let has_entries_out = || {
             log.replication()
                 .is_some_and(|own| own.has_closed_entries())
@@ -371,7 +377,8 @@ impl Replica {
         known_peers: &Peers,
         now: Now,
     ) -> Rest {
-        let (group, log) = (&mut self.group, machine.log());
+        let group = &mut self.group;
+        let log = machine.log();
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
@@ -448,7 +455,8 @@ impl Replica {
         for one in self.senders.iter_mut().filter(|_| is_whole) {
             if matches!(one.phase, Phase::Offered) && one.offer_at <= now {
                 one.offer_at = now.after(OFFER_EVERY);
-                let (term, gaps) = (group.term(), gaps_of(machine.log()));
+                let term = group.term();
+                let gaps = gaps_of(machine.log());
                 group.send(
                     one.to,
                     Body::Snapshot(one.number, SnapshotStep::Offer { term, gaps }),

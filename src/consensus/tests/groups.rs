@@ -77,7 +77,8 @@ impl Node {
             }
             Change::Stored { base, head, .. } => {
                 entries.drain(..place(base.0));
-                (state.base, state.head) = (base, head);
+                state.base = base;
+                state.head = head;
             }
             Change::End { .. } => unreachable!("no member is deleted"),
         }
@@ -141,8 +142,10 @@ impl Net {
     }
 
     fn step(&mut self) {
-        let (place, now) = (self.below(3), self.now);
-        let (kind, other) = (self.below(1000), self.below(3));
+        let place = self.below(3);
+        let now = self.now;
+        let kind = self.below(1000);
+        let other = self.below(3);
         let Node {
             group, known_peers, ..
         } = &mut self.nodes[place];
@@ -268,7 +271,8 @@ impl Net {
             let Node {
                 group, known_peers, ..
             } = &self.nodes[place];
-            let (leader, index) = ((group.identity().member, group.term()), group.committed());
+            let leader = (group.identity().member, group.term());
+            let index = group.committed();
             if group.is_leader()
                 && known_peers.is_up(Peer(to))
                 && let Some((term, all)) = group.at(index)
@@ -283,7 +287,8 @@ impl Net {
     fn note_entries(&mut self, place: usize) {
         let group = &self.nodes[place].group;
         assert!(!group.is_broken(), "{group:?}");
-        let (cache, commit) = (group.node.store(), group.committed());
+        let cache = group.node.store();
+        let commit = group.committed();
         if group.is_leader() && group.term() > self.latest.0 {
             self.latest = (group.term(), BTreeMap::new());
         }
@@ -329,11 +334,13 @@ impl Net {
     fn restart(&mut self, place: usize) {
         let shard = ShardId(u8::from(self.below(2) == 0));
         let node = &mut self.nodes[place];
-        (node.shard, node.holder) = (shard, Receipt::FOUND.shard());
+        node.shard = shard;
+        node.holder = Receipt::FOUND.shard();
         node.updates.clear();
         let (raft_log, saved) = RaftLog::found(0, &node.written);
         let saved = saved.expect("a crash does no damage");
-        let (promised, cache) = (&node.promised, &saved.cache);
+        let promised = &node.promised;
+        let cache = &saved.cache;
         assert_eq!(saved.identity, node.group.identity());
         assert_eq!(saved.members(), members(&[1, 2, 3], &[]));
         assert!(cache.hard.term >= promised.term, "{promised:?}");
@@ -393,7 +400,8 @@ fn a_voter_that_is_down_stays_until_it_has_a_successor() {
     let Node {
         group, known_peers, ..
     } = &mut net.nodes[place];
-    let (kept, last) = ([PEERS[place], PEERS[(place + 2) % 3]], group.last());
+    let kept = [PEERS[place], PEERS[(place + 2) % 3]];
+    let last = group.last();
     group.change_membership(&[kept[0], kept[1], Peer(4)], known_peers, net.now);
     assert_eq!(group.last(), last);
     group.change_membership(&kept, known_peers, net.now);

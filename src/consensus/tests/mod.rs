@@ -140,7 +140,8 @@ fn a_frame_is_read_as_it_was_written() {
         MsgRequestVoteResponse,
         MsgTimeoutNow,
     ];
-    let (next, applied) = (u64::MAX, 3);
+    let next = u64::MAX;
+    let applied = 3;
     let piece = |is_last| SnapshotStep::Piece {
         number: 2,
         is_last,

@@ -83,7 +83,8 @@ impl Net {
     }
 
     fn turn(&mut self, place: usize) {
-        let (node, now) = (&mut self.nodes[place], self.now);
+        let node = &mut self.nodes[place];
+        let now = self.now;
         if node.beats {
             let own = &node.known_peers.servers[&PEERS[place]];
             own.signs.note_beat(false, now);
@@ -111,7 +112,8 @@ impl Net {
 
     fn set_paused(&mut self, places: &[usize], is_paused: bool) {
         for place in places {
-            (self.nodes[*place].runs, self.nodes[*place].beats) = (!is_paused, !is_paused);
+            self.nodes[*place].runs = !is_paused;
+            self.nodes[*place].beats = !is_paused;
         }
     }
 

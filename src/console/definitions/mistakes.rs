@@ -73,7 +73,8 @@ fn find_refused<T: ReadConfig>(
             sentences.push(format!("The server knows no setting {}.", name_of(path)));
         }
         _ => {
-            let (name, given) = (name_of(path), value.to_string());
+            let name = name_of(path);
+            let given = value.to_string();
             let wanted = wanted_at::<T>(path);
             sentences.push(format!("{name} must be {wanted}, not {given:.100}."));
         }
@@ -133,12 +134,14 @@ fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mu
         same.push(key);
     }
     for (name, keys) in &spellings {
-        let (path, value) = (then(path, Step::Key(name)), &taken[name]);
+        let path = then(path, Step::Key(name));
+        let value = &taken[name];
         match keys[..] {
             [key] if !value.is_null() => find_repeated(&given[key], value, &path, sentences),
             // The keys of the metadata differ by their case, so the reader keeps them all.
             [one, other, ..] if taken.get(one).is_none() || taken.get(other).is_none() => {
-                let (name, value) = (name_of(&path), value.to_string());
+                let name = name_of(&path);
+                let value = value.to_string();
                 let value = if value == "null" { "none" } else { &value };
                 sentences.push(format!(
                     "{name} is given both as \"{one:.100}\" and as \"{other:.100}\". \

@@ -30,7 +30,8 @@ pub(super) trait Definition: ReadConfig + Serialize {
 
 impl Definition for StreamConfig {
     fn stored(&self, existing: Option<&Self>, _: ConsumerLimits) -> Result<Self, ApiError> {
-        let (account, server) = (AccountLimits::default(), ServerLimits::default());
+        let account = AccountLimits::default();
+        let server = ServerLimits::default();
         let mut config = streams::check(self.clone(), &account, &server)?;
         if self.duplicate_window == Nanos::ZERO {
             let kept = existing.map_or(Nanos::ZERO, |it| it.duplicate_window);

@@ -25,10 +25,8 @@ pub(super) async fn part(
             && wanted.finds(&format!("{} {}", one.name, one.tag()).to_lowercase())
     });
     let rows = all.map(|(id, account)| {
-        let (own, stored) = (
-            figures.of(id),
-            stored.get(&*account.name).copied().unwrap_or_default(),
-        );
+        let own = figures.of(id);
+        let stored = stored.get(&*account.name).copied().unwrap_or_default();
         let limits = Limit::ALL.into_iter();
         let limits: BTreeMap<_, _> = limits
             .filter_map(|it| Some((it.key(), it.of(account)?)))

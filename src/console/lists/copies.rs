@@ -17,7 +17,8 @@ pub(super) async fn part(
     wanted: &Wanted,
     query: &Query,
 ) -> Result<Part, Refusal> {
-    let (account, origin) = (query.text("acc"), query.text("stream"));
+    let account = query.text("acc");
+    let origin = query.text("stream");
     let Some((id, _)) = context.account_named(account) else {
         return Ok(Part::default());
     };

@@ -16,7 +16,8 @@ pub(super) async fn part(
     wanted: &Wanted,
     query: &Query,
 ) -> Result<Part, Refusal> {
-    let (recent, with_expected) = (failures::recent(context).await?, query.boolean("expected")?);
+    let recent = failures::recent(context).await?;
+    let with_expected = query.boolean("expected")?;
     let rows = recent.iter().map(|row| Listed::new(context, row));
     let rows = rows.filter(|one| {
         let names = [

@@ -26,7 +26,8 @@ pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
             .collect();
         all.sort_cold_by_key(|one| Reverse(by_trouble(one.trouble.as_ref(), one.lag())));
         let (first, rest) = all.split_at(all.len().min(CONSUMERS_NAMED));
-        let (in_all, in_rest) = (letter_subjects(&all), letter_subjects(rest));
+        let in_all = letter_subjects(&all);
+        let in_rest = letter_subjects(rest);
         let mut subjects = Vec::from_iter(&in_all);
         subjects.sort_cold_by_key(|(_, consumers)| Reverse(**consumers));
         let subjects = subjects.into_iter().take(LETTER_SUBJECTS_NAMED);

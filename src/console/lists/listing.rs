@@ -154,10 +154,8 @@ impl Wanted {
         let number =
             |name| Ok::<_, Refusal>(usize::try_from(query.unsigned(name)?).unwrap_or(usize::MAX));
         let limit = Some(number("limit")?).filter(|limit| *limit > 0);
-        let (offset, limit) = (
-            number("offset")?,
-            limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX),
-        );
+        let offset = number("offset")?;
+        let limit = limit.unwrap_or(LIMIT_DEFAULT).min(LIMIT_MAX);
         if offset > ROWS_MAX - limit {
             return Err(Refusal::Bad(format!(
                 "a list ends after {ROWS_MAX} rows: search, or sort the other way"
@@ -222,9 +220,12 @@ impl Wanted {
 
     /// The page. `silent` servers have sent no part.
     pub(super) fn merge(&self, parts: impl Iterator<Item = Part>, silent: usize) -> Value {
-        let (mut rows, mut total, mut age) = (Vec::new(), 0_usize, 0);
+        let mut rows = Vec::new();
+        let mut total = 0_usize;
+        let mut age = 0;
         for part in parts {
-            (total, age) = (total.saturating_add(part.total), age.max(part.age));
+            total = total.saturating_add(part.total);
+            age = age.max(part.age);
             rows.extend(part.rows);
         }
         let sent = rows.len();

@@ -84,7 +84,9 @@ pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Pa
     let at_ms = context.clock().nanos() / 1_000_000;
     let mut pairs: BTreeMap<[&str; 3], Pair<'_>> = BTreeMap::new();
     for link in &links {
-        let (kind, name, cluster) = (kind_of(link), &*link.facts.server_name, cluster_of(link));
+        let kind = kind_of(link);
+        let name = &*link.facts.server_name;
+        let cluster = cluster_of(link);
         let new = || Pair {
             kind,
             name,

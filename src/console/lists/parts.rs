@@ -287,7 +287,8 @@ fn consumers<'a>(
 
 /// The stream or the consumer that a request names. Null if it is gone.
 async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusal> {
-    let (stream, consumer) = (query.text("stream"), query.text("consumer"));
+    let stream = query.text("stream");
+    let consumer = query.text("consumer");
     let Some((account, _)) = context.account_named(query.text("acc")) else {
         return Ok(Value::Null);
     };
@@ -383,7 +384,8 @@ async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Resu
 
 /// Its samples are those of the last `history` seconds, and one of now.
 async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
-    let (state, seconds) = (&context.server_state, query.unsigned("history")?);
+    let state = &context.server_state;
+    let seconds = query.unsigned("history")?;
     // A server that a page has shown is missed when it leaves, however soon that is.
     history::note_servers(context).await?;
     let now = Sample::new(context, &context.surveyor.counts().await?);

@@ -34,7 +34,8 @@ struct Origin {
 
 /// Their parts, and the ids of the servers that have sent none.
 pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, BTreeSet<String>) {
-    let (state, mut parts) = (&context.server_state, BTreeMap::new());
+    let state = &context.server_state;
+    let mut parts = BTreeMap::new();
     let others = state.mesh.server_ids.len();
     if others > 0 && !state.options.no_system_account {
         // The page says whose parts are missing, whatever the reason.

@@ -16,7 +16,8 @@ use trunkline_shards::session::route::RouteRecord;
 const LISTED_MAX: usize = 50;
 
 pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
-    let (mut gateways, mut leafs) = (context.gateways().await?, context.leafs().await?);
+    let mut gateways = context.gateways().await?;
+    let mut leafs = context.leafs().await?;
     gateways.sort_cold_by(|one, other| cluster_of(one).cmp(cluster_of(other)));
     leafs.sort_cold_by_key(|link| {
         Reverse((link.pending, link.received.messages + link.sent.messages))

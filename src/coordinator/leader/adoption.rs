@@ -64,7 +64,9 @@ pub(super) fn handle_offer(
     round: &mut RoundContext<'_>,
     draft: &Draft,
 ) -> Option<Assignment> {
-    let (name, account, meter) = (stream.name(), &stream.account, Meter::default());
+    let name = stream.name();
+    let account = &stream.account;
+    let meter = Meter::default();
     let catalog = &mut *round.catalog;
     let mut drafted = draft.streams.values().filter(|it| it.account == *account);
     let subjects = &stream.config.subjects;
@@ -91,10 +93,8 @@ pub(super) fn handle_offer(
         drafted.all(|it| it.wanted == [from]) && (is_ordered || offers.take(from, &stream));
     if is_taken {
         offers.close(&stream);
-        let (server, last) = (
-            round.context.known_peers.name(from),
-            stream.adopted_at.unwrap_or(0),
-        );
+        let server = round.context.known_peers.name(from);
+        let last = stream.adopted_at.unwrap_or(0);
         let text = format!(
             "Stream {name:?} of account {account:?} is adopted from server {server:?}, with \
                  the last sequence {last}"
@@ -117,10 +117,8 @@ pub(super) fn decide(
     round: &RoundContext<'_>,
     draft: &mut Draft,
 ) -> Result<Outcome, ApiError> {
-    let (own, key) = (
-        round.view.found.declined(),
-        left_out::key_of(account, call.stream),
-    );
+    let own = round.view.found.declined();
+    let key = left_out::key_of(account, call.stream);
     let others = round.view.detector.up_in(round.context.known_peers.cluster);
     let all = others.map(|(peer, beat)| (peer, &beat.declined));
     let copies = all

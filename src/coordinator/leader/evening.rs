@@ -38,7 +38,8 @@ pub(super) fn even_out(
     items.for_each(|item| queues[item.server].push_back(item));
     let fair = fair_levels(loads, scales, percent);
 
-    let (mut hopeless, mut moves) = (BTreeSet::new(), 0);
+    let mut hopeless = BTreeSet::new();
+    let mut moves = 0;
     while moves < moves_max {
         let level = |server: usize| scales[server].level(loads[server]);
         let pairs = (0..loads.len()).flat_map(|from| (0..loads.len()).map(move |to| (from, to)));
@@ -51,7 +52,8 @@ pub(super) fn even_out(
         };
 
         // Small items do not leave a server for one large item that cannot.
-        let (gap, queue) = (level(from) - level(to), &mut queues[from]);
+        let gap = level(from) - level(to);
+        let queue = &mut queues[from];
         let least = gap / (10 * queue.len().max(1) as u64);
         let most = gap.saturating_mul(7) / 10;
         let helps =
@@ -153,7 +155,8 @@ mod tests {
             weight,
         };
         let items = Vec::from_iter(weights.iter().copied().enumerate().map(item));
-        let (mut loads, mut counts) = ([1_000_290, 0, 0], [30, 0, 0]);
+        let mut loads = [1_000_290, 0, 0];
+        let mut counts = [30, 0, 0];
         let servers = loads.len();
         spread(
             &mut loads,
@@ -165,7 +168,8 @@ mod tests {
         );
         assert_eq!((loads, counts), ([1_000_090, 100, 100], [10; 3]));
 
-        let (mut loads, mut counts) = ([1_000_290; 2], [30, 1]);
+        let mut loads = [1_000_290; 2];
+        let mut counts = [30, 1];
         let servers = loads.len();
         spread(
             &mut loads,

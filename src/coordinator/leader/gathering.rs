@@ -95,7 +95,8 @@ impl Gatherings {
         context: &mut Context,
         network: &mut dyn Network,
     ) {
-        let (number, with_info) = (context.rng.next_u64(), gathering.page.is_some());
+        let number = context.rng.next_u64();
+        let with_info = gathering.page.is_some();
         let survey = messages::write(&ToReplica::Survey {
             number,
             from: context.known_peers.me,
@@ -175,7 +176,8 @@ impl Gatherings {
                     }),
                 ),
                 Some(page) => {
-                    let (mut shown, mut missing) = (Vec::new(), Vec::new());
+                    let mut shown = Vec::new();
+                    let mut missing = Vec::new();
                     for stream in &streams {
                         match infos.remove(&stream.number).flatten() {
                             Some(info) => shown.push(info),

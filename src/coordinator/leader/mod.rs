@@ -161,10 +161,8 @@ impl Leader {
             self.is_in_office(own.group()),
             "a leader ends with its term"
         );
-        let (applied, confirmed) = (
-            own.catalog.log.applied().index,
-            own.group().confirmed_read(),
-        );
+        let applied = own.catalog.log.applied().index;
+        let confirmed = own.group().confirmed_read();
         let is_over = |round: &mut Round| round.index <= applied && round.read <= confirmed;
         for (asked, outcome) in self
             .round
@@ -199,7 +197,9 @@ impl Leader {
         context: &mut Context,
         network: &mut dyn Network,
     ) {
-        let (mut draft, mut outcomes, now) = (Draft::default(), Vec::new(), context.time.now);
+        let mut draft = Draft::default();
+        let mut outcomes = Vec::new();
+        let now = context.time.now;
         let is_established = own.is_established();
         let mut round = RoundContext {
             catalog: &mut own.catalog,

@@ -38,7 +38,8 @@ impl Offers {
 
     pub(super) fn add(&mut self, from: Peer, stream: &Assignment, now: Now) {
         if self.is_empty() {
-            (self.since, self.is_decided) = (Some(now), false);
+            self.since = Some(now);
+            self.is_decided = false;
         }
         let copies = self.copies.entry(key(&stream.account, stream.name()));
         let last = stream.adopted_at.unwrap_or(0);
@@ -95,7 +96,8 @@ mod tests {
 
     #[test]
     fn the_newest_copy_wins_when_all_have_offered() {
-        let (mut offers, now) = (Offers::default(), Now::ZERO);
+        let mut offers = Offers::default();
+        let now = Now::ZERO;
         let all = [(Peer(1), 1), (Peer(2), 0), (Peer(3), 1)];
         offers.add(Peer(1), &copy(10), now);
         for up in [&all[..2], &all] {

@@ -165,11 +165,10 @@ impl Placer<'_> {
         if is_moved && old.origin.is_some() {
             return Err(errors::STREAM_RECONFIGURATION_IN_PROGRESS);
         }
-        let (all, mut kept) = (self.candidates(&[]), old.wanted.clone());
-        let (more, kind) = (
-            reservation(config).saturating_sub(reservation(&old.config)),
-            storage_index(config.storage),
-        );
+        let all = self.candidates(&[]);
+        let mut kept = old.wanted.clone();
+        let more = reservation(config).saturating_sub(reservation(&old.config));
+        let kind = storage_index(config.storage);
         let is_short = |it: &Candidate<'_>| {
             more > 0
                 && it.presence.is_up
@@ -364,7 +363,8 @@ impl Placer<'_> {
             .ok_or(errors::STREAM_MOVE_NOT_IN_PROGRESS)?;
         let mut new = stream.clone();
         new.move_to(wanted, |peer| self.context.boot_of(peer));
-        (new.config.placement, new.config.num_replicas) = (before.placement, before.num_replicas);
+        new.config.placement = before.placement;
+        new.config.num_replicas = before.num_replicas;
         new.revision = stream.revision + 1;
         Ok(new)
     }

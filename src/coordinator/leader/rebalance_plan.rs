@@ -169,7 +169,8 @@ impl<'a> Planning<'a> {
     }
 
     fn move_replicas(&mut self, kind: usize, plan: &mut Plan) {
-        let (mut loads, mut items) = (vec![0; self.servers.len()], Vec::new());
+        let mut loads = vec![0; self.servers.len()];
+        let mut items = Vec::new();
         let mut counts = loads.clone();
         for (id, one) in self.streams.iter().enumerate() {
             for server in one.places.iter().copied().filter(|_| one.kind() == kind) {
@@ -212,8 +213,10 @@ impl<'a> Planning<'a> {
     }
 
     fn move_replica(&mut self, item: Item, to: usize) -> Option<Step> {
-        let (one, from) = (&self.streams[item.id], item.server);
-        let (kind, config) = (one.kind(), &one.stream.config);
+        let one = &self.streams[item.id];
+        let from = item.server;
+        let kind = one.kind();
+        let config = &one.stream.config;
         let others = one.places.iter().filter(|it| **it != from);
         let others = others.map(|place| &self.servers[*place]);
         let claim = self.placer.claim_of(one.stream);

@@ -125,7 +125,8 @@ const PLAN_REST: Duration = Duration::from_secs(1);
 impl Rebalancing {
     /// Adds to an empty round what is due.
     pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
-        let (setup, now) = (&round.context.setup, round.context.time.now);
+        let setup = &round.context.setup;
+        let now = round.context.time.now;
         let look_every = setup.peer_timeout * 5 / 2;
         if !setup.rebalances && self.run.as_ref().is_none_or(|it| !it.is_requested) {
             return self.end("is switched off", round);
@@ -136,7 +137,8 @@ impl Rebalancing {
         }
 
         if reason_to_pause(round).is_some() {
-            (self.was_uneven, self.next_at) = (false, Some(now.after(look_every)));
+            self.was_uneven = false;
+            self.next_at = Some(now.after(look_every));
         } else if self.run.is_some() {
             self.go_on(round, draft);
         } else {
@@ -225,7 +227,8 @@ impl Rebalancing {
             is_requested,
             ..Run::default()
         });
-        (self.was_uneven, self.next_at) = (false, Some(round.context.time.now));
+        self.was_uneven = false;
+        self.next_at = Some(round.context.time.now);
         (round.context.outbox).log(Level::Info, "Rebalancing begins".to_owned());
     }
 
@@ -243,7 +246,8 @@ impl Rebalancing {
     }
 
     fn go_on(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
-        let (run, now) = (self.run.as_mut().expect("it runs"), round.context.time.now);
+        let run = self.run.as_mut().expect("it runs");
+        let now = round.context.time.now;
         let streams = &round.catalog.streams;
         let is_moving = |number: &u64| {
             let stream = streams.get(number).filter(|it| it.phase != Phase::Deleted);
@@ -323,7 +327,8 @@ impl Rebalancing {
             return self.end(&how, round);
         }
         let run = self.run.as_mut().expect("it runs");
-        (run.steps, run.has_rested) = (steps.into(), false);
+        run.steps = steps.into();
+        run.has_rested = false;
         for stream in unsettled(round) {
             let until = || deadline(stream.number, round);
             run.moving.entry(stream.number).or_insert_with(until);

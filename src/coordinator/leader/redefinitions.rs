@@ -39,7 +39,8 @@ impl Redefinitions {
             bytes,
             waiting.values().map(|(_, it)| it.bytes()).sum::<usize>()
         );
-        let (log, mut has_refused) = (&catalog.log, false);
+        let log = &catalog.log;
+        let mut has_refused = false;
         let is_full = log.files().states_bytes() > CATALOG_BYTES_MAX;
         for (number, (from, redefined)) in waiting {
             let stream = catalog.streams.get(&number);
@@ -47,7 +48,8 @@ impl Redefinitions {
                 continue;
             }
             for (name, new) in redefined.consumers {
-                let (old, new) = (definitions::get(log, number, &name), new.map(|it| it.0));
+                let old = definitions::get(log, number, &name);
+                let new = new.map(|it| it.0);
                 if is_full && new.as_ref().map(Vec::len) > old.map(<[u8]>::len) {
                     has_refused = true;
                 } else if new.as_deref() != old {

@@ -292,7 +292,8 @@ impl Situation<'_> {
     /// when a majority of its wanted servers is there: a third one has come, or an operator has
     /// lowered the number of replicas.
     fn without_absent(&self) -> Option<Verdict> {
-        let (stream, heard) = (self.stream, self.heard);
+        let stream = self.stream;
+        let heard = self.heard;
         let group = stream.closed_group.unwrap_or(stream.group);
         let of_group = || heard.iter().filter(|(_, it)| it.group == group);
         let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);

@@ -11,7 +11,9 @@ const SMALL_BYTES: u64 = 64 << 10;
 
 /// Drafts the records of servers that have joined, come back, or changed their cluster.
 pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
-    let (records, group, now) = (&round.catalog.servers, round.group, round.context.time.now);
+    let records = &round.catalog.servers;
+    let group = round.group;
+    let now = round.context.time.now;
     let has_entries =
         |id: u64| id == group.identity().member || group.progress(id, now).matched > 1;
     let founders = group
@@ -76,7 +78,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
 /// Moves streams off dismissed servers, and gives those that lack replicas further servers. One
 /// that is scaled down keeps the servers that are up.
 pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
-    let (catalog, placer) = (&*round.catalog, round.placer());
+    let catalog = &*round.catalog;
+    let placer = round.placer();
     let record = |peer: &Peer| {
         catalog
             .servers
@@ -113,10 +116,8 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
         } else if let Some(peer) = dismissed {
             new = placer.take_off(stream, peer, is_gone(&peer));
         } else if stream.wanted.len() < stream.replicas() {
-            let (kept, own) = (
-                &stream.wanted,
-                round.context.known_peers.cluster_of(&stream.wanted),
-            );
+            let kept = &stream.wanted;
+            let own = round.context.known_peers.cluster_of(&stream.wanted);
             new = placer
                 .place_one(&stream.config, placer.bytes_of(stream), kept, &[], &[own])
                 .ok()

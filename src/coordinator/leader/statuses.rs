@@ -164,7 +164,8 @@ impl ReplicaStatuses {
                     return None;
                 }
                 self.streams.remove(&stream.number);
-                let (name, account) = (stream.name(), &stream.account);
+                let name = stream.name();
+                let account = &stream.account;
                 let server = known_peers.name(founder);
                 let risk = loss.map_or("", |_| ", which may lack acknowledged messages");
                 let text = format!(
@@ -205,7 +206,8 @@ impl Leaderless {
             && now.since(*since) >= TELL_AFTER
             && let Some(why) = explain(wait, &round.context.known_peers)
         {
-            let (name, account) = (stream.name(), &stream.account);
+            let name = stream.name();
+            let account = &stream.account;
             let text = format!("Stream {name:?} of account {account:?} {why}");
             round.context.outbox.log(Level::Error, text);
             self.told = Some(WaitReport {

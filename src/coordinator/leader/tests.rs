@@ -101,7 +101,9 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
     case(&[1, 3, 4], |it| it.presence(2).is_leaving = true);
     // A server that is down comes last, and never leads.
     case(&[2, 3, 4, 1], |it| {
-        (it.count, it.rules.takes_offline, it.presence(1).is_up) = (4, true, false);
+        it.count = 4;
+        it.rules.takes_offline = true;
+        it.presence(1).is_up = false;
     });
     case(&[1, 3, 4], |it| {
         it.presence(2).tags = texts(&["!jetstream"])
@@ -109,23 +111,30 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
     case(&[1, 3, 4], |it| it.rules.unique_tag = "az:");
     // Replicated streams count first, but only for another replicated one.
     case(&[3, 4, 1], |it| {
-        (it.load(1).streams, it.load(2).replicated) = (9, 1);
+        it.load(1).streams = 9;
+        it.load(2).replicated = 1;
     });
     case(&[1], |it| {
-        (it.count, it.load(1).replicated, it.rules.replicated_max) = (1, 9, 1);
+        it.count = 1;
+        it.load(1).replicated = 9;
+        it.rules.replicated_max = 1;
     });
     // The first server leads: one that leads few, and that stays.
     case(&[2, 3, 1], |it| it.load(1).first = 1);
     case(&[3, 4, 2, 1], |it| {
-        (it.count, it.presence(1).is_leaving, it.load(2).first) = (4, true, 1);
+        it.count = 4;
+        it.presence(1).is_leaving = true;
+        it.load(2).first = 1;
     });
     case(&[1, 2], |it| {
-        (it.count, it.rules.unique_tag) = (2, "az:");
+        it.count = 2;
+        it.rules.unique_tag = "az:";
         it.place("", &["AZ:a"]);
     });
     // A server that is kept need not suit, and its zone is taken.
     case(&[2, 3, 4], |it| {
-        (it.kept, it.rules.unique_tag) = (peers(&[2]), "az:");
+        it.kept = peers(&[2]);
+        it.rules.unique_tag = "az:";
         it.presence(2).is_up = false;
     });
 }
@@ -185,7 +194,8 @@ fn all_replicas_are_in_one_cluster() {
     assert_eq!(next, Ok(peers(&[3, 4])));
     let nowhere = Placing::with(|it| {
         two_clusters(it);
-        (it.presence(2).is_up, it.presence(3).tags) = (false, texts(&["!jetstream"]));
+        it.presence(2).is_up = false;
+        it.presence(3).tags = texts(&["!jetstream"]);
     });
     let reasons = "no suitable peers for placement, peer offline, exclude tag set";
     assert_eq!(nowhere, Err(reasons.to_owned()));
@@ -204,13 +214,17 @@ fn a_placement_that_fails_tells_the_reasons() {
     case(", tags excluded ['az:a']", |it| it.place("", &["!az:a"]));
     case(", insufficient storage", |it| it.config.max_bytes = 1001);
     case(", insufficient storage", |it| {
-        (it.config.storage, it.config.max_bytes) = (Storage::Memory, 101);
+        it.config.storage = Storage::Memory;
+        it.config.max_bytes = 101;
     });
     case(", server tag not unique", |it| {
-        (it.count, it.rules.unique_tag) = (4, "az:");
+        it.count = 4;
+        it.rules.unique_tag = "az:";
     });
     case(", miscellaneous issue", |it| {
-        (it.count, it.load(1).replicated, it.rules.replicated_max) = (4, 2, 2);
+        it.count = 4;
+        it.load(1).replicated = 2;
+        it.rules.replicated_max = 2;
     });
     case(", peer offline, exclude tag set", |it| {
         it.presence(1).tags = texts(&["!jetstream"]);
@@ -255,7 +269,8 @@ fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
 /// Its stream is damaged, and its Raft log is not.
 fn damaged(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let (peer, mut standing) = whole(server, last);
-    (standing.is_whole, standing.reach) = (false, Some(last));
+    standing.is_whole = false;
+    standing.reach = Some(last);
     (peer, standing)
 }
 
@@ -312,7 +327,8 @@ fn found(server: u64, group: u64, loss: Option<LostEnd>) -> Verdict {
 }
 
 fn needs_operator(empty: &[u64], absent: &[u64]) -> Verdict {
-    let (empty, absent) = (peers(empty), peers(absent));
+    let empty = peers(empty);
+    let absent = peers(absent);
     Verdict::Wait(Wait::Operator { empty, absent })
 }
 
@@ -374,7 +390,8 @@ fn a_group_reports_no_loss_only_where_nothing_is_lost() {
 fn a_sole_voter_goes_on_and_reports_what_it_may_lack() {
     let alone = |it: &mut Assignment| {
         *it = ready(&[1]);
-        (it.group, it.committed) = (1, 3);
+        it.group = 1;
+        it.committed = 3;
     };
     for (mut only, loss) in [
         (damaged(1, NEW), None),
@@ -416,7 +433,8 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
 
 #[test]
 fn an_absent_replica_is_awaited_until_the_deadline() {
-    let (stream, heard) = (ready(&[1, 2, 3]), [whole(1, OLD), cut(2, OLD)]);
+    let stream = ready(&[1, 2, 3]);
+    let heard = [whole(1, OLD), cut(2, OLD)];
     assert_eq!(
         judge(&stream, &heard),
         Verdict::Wait(Wait::Absent(peers(&[3])))
@@ -497,7 +515,8 @@ fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
     /// The servers 1 and 2 vote, and 1 is gone. `None`: the stream waits for it.
     #[track_caller]
     fn case(wanted: Option<Verdict>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
-        let (mut stream, (second, mut voter)) = (ready(&[1, 2, 3]), whole(2, (2, 9)));
+        let mut stream = ready(&[1, 2, 3]);
+        let (second, mut voter) = whole(2, (2, 9));
         stream.voters = peers(&[1, 2]);
         voter.members.0.truncate(2);
         voter.last_members = Some(voter.members.clone());
@@ -512,7 +531,8 @@ fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
     }
     case(Some(Verdict::Close), |_, _| {});
     case(Some(found(2, 3, None)), |stream, _| {
-        (stream.group, stream.closed_group) = (2, Some(1));
+        stream.group = 2;
+        stream.closed_group = Some(1);
     });
     case(None, |stream, _| stream.wanted = peers(&[1, 2]));
     case(Some(Verdict::Close), |stream, _| {
@@ -617,7 +637,8 @@ fn a_report_changes_the_phase_only_if_it_is_current() {
 fn a_refused_update_goes_back_with_its_scaling() {
     let before = ready(&[1, 2, 3]);
     let mut updated = moved(before.clone(), &[1, 2, 3, 4, 5]);
-    (updated.previous, updated.config.num_replicas) = (Some(before.config.clone()), 5);
+    updated.previous = Some(before.config.clone());
+    updated.config.num_replicas = 5;
     let mut report = done(&updated);
     let taken = updated.after(&report).expect("it is news");
     assert_eq!((&taken.config, taken.previous), (&updated.config, None));

@@ -156,7 +156,8 @@ impl Upkeep {
 
     /// Gives up the founders that have failed. No client has heard of a stream that is created.
     fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut Draft) {
-        let (catalog, now) = (&*round.catalog, round.context.time.now);
+        let catalog = &*round.catalog;
+        let now = round.context.time.now;
         self.creating
             .retain(|number, _| catalog.unfounded.contains(number));
         for stream in catalog

@@ -81,7 +81,8 @@ impl StaleCatalog {
     /// A replica for a rescue. If the id of its cluster is lost with the Raft log, it takes the one
     /// that another server knows, or a new one.
     pub(super) fn revive(mut self, cluster: Option<u64>, context: &mut Context) -> CatalogReplica {
-        let (mark, rng) = (self.mark.expect("it has a position"), &mut context.rng);
+        let mark = self.mark.expect("it has a position");
+        let rng = &mut context.rng;
         self.log.replicate(mark, Some(mark));
         let me = context.known_peers.me;
         let found = self.member.as_ref().map(|it| RaftLog::found(CATALOG, it).0);
@@ -228,7 +229,8 @@ impl WriteTimers {
         context: &mut Context,
     ) {
         let CatalogReplica { catalog, replica } = own;
-        let (log, mut ops) = (&mut catalog.log, Vec::new());
+        let log = &mut catalog.log;
+        let mut ops = Vec::new();
         if self.retry_at <= now && self.retry_at < Now::NEVER {
             self.retry_at = Now::NEVER;
             log.retry();

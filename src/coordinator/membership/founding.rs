@@ -103,7 +103,8 @@ impl Founding {
     ) {
         self.waiting = None;
 
-        let (before, now) = (std::mem::take(&mut self.gateways), context.time.now);
+        let before = std::mem::take(&mut self.gateways);
+        let now = context.time.now;
         for (name, _) in context.setup.gateways.iter().filter(|_| !is_established) {
             if network.has_gateway(name) {
                 let since = before.get(name).copied().unwrap_or(now);
@@ -121,7 +122,8 @@ impl Founding {
         detector: &FailureDetector,
         context: &mut Context,
     ) -> Option<(u64, Members)> {
-        let (now, member) = (context.time.now, self.member);
+        let now = context.time.now;
+        let member = self.member;
         let invited = detector
             .up()
             .find(|(_, beat)| beat.founders.is_voter(member));
@@ -180,7 +182,8 @@ impl Founding {
         context: &mut Context,
     ) -> bool {
         let quorum = self.quorum(detector, context);
-        let (absent, now) = (quorum.absent(founders).join(", "), context.time.now);
+        let absent = quorum.absent(founders).join(", ");
+        let now = context.time.now;
         if absent.is_empty() || self.is_released {
             return true;
         }
@@ -194,7 +197,8 @@ impl Founding {
         }
         let warned_at = self.warned_at;
         if waited >= STARTED_WITHIN && warned_at.is_none_or(|at| now.since(at) >= WARN_EVERY) {
-            let (left, count) = (ABSENCE_MAX.saturating_sub(waited).as_secs(), founders.len());
+            let left = ABSENCE_MAX.saturating_sub(waited).as_secs();
+            let count = founders.len();
             let text = format!(
                 "JetStream waits for {absent}, which may have streams. In {left} s, a new cluster \
                  is founded without that. To found it now, request $JS.API.META.RESCUE with \

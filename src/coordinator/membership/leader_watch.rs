@@ -45,14 +45,17 @@ impl LeaderWatch {
 
     /// Returns whether the group has a new leader.
     pub(super) fn observe(&mut self, group: &Group, context: &mut Context) -> bool {
-        let (leader, now) = (group.leader(), context.time.now);
+        let leader = group.leader();
+        let now = context.time.now;
         if leader.is_some() {
-            (self.leaderless_since, self.has_told_loss) = (now, false);
+            self.leaderless_since = now;
+            self.has_told_loss = false;
         } else if self.is_overdue(now)
             && !self.has_told_loss
             && (self.told_leader.is_some() || group.is_voter())
         {
-            (self.told_leader, self.has_told_loss) = (None, true);
+            self.told_leader = None;
+            self.has_told_loss = true;
             let text = "JetStream cluster has no metadata leader: a majority of its servers is \
                         missing, or has lost its store. If that is for good, ask for a rescue";
             context.outbox.log(Level::Warn, text.to_owned());

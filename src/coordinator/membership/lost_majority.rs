@@ -73,7 +73,8 @@ impl LostMajority {
         let Some(own) = own else {
             return false;
         };
-        let (known_peers, now) = (&context.known_peers, context.time.now);
+        let known_peers = &context.known_peers;
+        let now = context.time.now;
         let running = || {
             let all = detector.up();
             all.filter(|(_, beat)| {

@@ -114,10 +114,8 @@ impl Membership {
         removals: &mut Removals,
         context: &mut Context,
     ) -> Membership {
-        let (opened, now) = (
-            files::open(found, member, removals, context),
-            context.time.now,
-        );
+        let opened = files::open(found, member, removals, context);
+        let now = context.time.now;
         let mut rescue = Rescue::default();
         rescue.set_next_group(opened.rescued_group);
         Membership {
@@ -240,7 +238,8 @@ impl Membership {
         let Some(CatalogReplica { catalog, replica }) = &self.replica else {
             return false;
         };
-        let (leader, applied) = (replica.group.leader(), catalog.log.applied().index);
+        let leader = replica.group.leader();
+        let applied = catalog.log.applied().index;
         let of_leader = leader.and_then(|leader| detector.last_beat(leader)?.lead);
         let has_all = is_leading || of_leader.is_some_and(|(_, index)| applied >= index);
         has_all && catalog.servers.contains_key(&me)
@@ -264,7 +263,8 @@ impl Membership {
     ) {
         let is_established = self.replica().is_some_and(CatalogReplica::is_established);
         founding.begin_run(is_established, context, network);
-        let (cluster, now) = (context.known_peers.cluster, context.time.now);
+        let cluster = context.known_peers.cluster;
+        let now = context.time.now;
         let established = detector.up().filter(|(_, beat)| beat.is_established);
         let foreign = established
             .clone()
@@ -413,7 +413,8 @@ impl Membership {
                 .up()
                 .map(|(_, beat)| beat.cluster)
                 .find(|it| *it != 0);
-            (self.replica, self.former_cluster) = (Some(stale.revive(cluster, context)), 0);
+            self.replica = Some(stale.revive(cluster, context));
+            self.former_cluster = 0;
             self.rescue.begin();
             context.has_work = true;
         } else {
@@ -431,7 +432,8 @@ impl Membership {
         context: &mut Context,
     ) {
         let own = self.replica.as_mut().expect("the server has a replica");
-        let (group, now) = (own.group(), context.time.now);
+        let group = own.group();
+        let now = context.time.now;
         // A founder that has lost its replica is a new server, which cannot join yet.
         let has_others = self.joined_at.after(FOUNDING_MAX) <= now
             && detector.up().any(|(_, beat)| beat.cluster == 0);
@@ -469,7 +471,8 @@ impl Membership {
             member,
         };
         self.replica = Some(CatalogReplica::empty(identity, founders, context));
-        (self.former_cluster, self.joined_at) = (0, context.time.now);
+        self.former_cluster = 0;
+        self.joined_at = context.time.now;
         self.leader_watch.restart(context.time.now);
         context.beat_timer.send_soon();
         context.has_work = true;
@@ -485,7 +488,8 @@ impl Membership {
     /// Subscribes to the frames of the cluster that the server is in now. Returns whether that is
     /// another one than before.
     pub(super) fn update_inbox(&mut self, context: &mut Context) -> bool {
-        let ((id, before), cluster) = (self.inbox, self.cluster());
+        let (id, before) = self.inbox;
+        let cluster = self.cluster();
         if before == cluster {
             return false;
         }

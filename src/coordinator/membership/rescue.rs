@@ -53,7 +53,8 @@ impl Rescue {
 
     /// Sets the group that a restart has kept from beginning, or clears it with its replica.
     pub(super) fn set_next_group(&mut self, group: Option<u64>) {
-        (self.next_group, self.is_leaving) = (group, false);
+        self.next_group = group;
+        self.is_leaving = false;
     }
 
     /// Whether a rescue was asked for, enough servers take part, and this one has the newest log.
@@ -137,7 +138,8 @@ impl Rescue {
         }]);
         let raft_log = own.replica.group.raft_log.take();
         let group = Group::new(identity, me, members, raft_log, context.rng.next_u64());
-        (own.replica, self.request) = (Replica::new(group, context.rng.next_u64()), None);
+        own.replica = Replica::new(group, context.rng.next_u64());
+        self.request = None;
         self.done_at = Some(context.time.now);
         context.beat_timer.send_soon();
         context.outbox.log(

@@ -101,7 +101,8 @@ impl Unlocked {
         if self.is_current {
             return Ok(());
         }
-        let (salt, mut sealed) = (random()?, self.secret.to_vec());
+        let salt = random()?;
+        let mut sealed = self.secret.to_vec();
         let sealing =
             sealer(key, &salt).seal_in_place_append_tag(nonce(), Aad::from(MAGIC), &mut sealed);
         sealing.map_err(|_| io::Error::other("the key could not be sealed"))?;

@@ -67,7 +67,8 @@ impl Stored for File {
 impl<S: Stored> LogFile<S> {
     /// Finds the layers of a file that is open.
     pub(super) fn of(store: &StoreDirectory, path: &Path, stored: S) -> io::Result<LogFile<S>> {
-        let (cipher, packed) = (None, None);
+        let cipher = None;
+        let packed = None;
         let mut own = LogFile {
             stored,
             cipher,
@@ -220,7 +221,8 @@ impl LogFile {
     pub(super) fn write(&self, offset: u32, pieces: &[Bytes]) -> io::Result<()> {
         assert!(self.packed.is_none(), "a file is unpacked for a write");
         if self.cipher.is_some() {
-            let (mut bytes, mut filled) = (pieces.concat(), Ok(()));
+            let mut bytes = pieces.concat();
+            let mut filled = Ok(());
             refill_erased(&mut bytes, offset, |content| {
                 filled = encrypted::fill(content)
             });

@@ -96,7 +96,8 @@ pub(super) fn read(
     if offset >= end {
         return Ok(Vec::new());
     }
-    let (first, last) = (offset / FRAME_BYTES, (end - 1) / FRAME_BYTES);
+    let first = offset / FRAME_BYTES;
+    let last = (end - 1) / FRAME_BYTES;
     let places = read_places(file, length, [first, last])?;
     let from = first * FRAME_BYTES;
     let mut content = vec![0; ((last + 1).saturating_mul(FRAME_BYTES).min(length) - from) as usize];
@@ -119,7 +120,8 @@ pub(super) fn read(
 
 /// Whether the first `length` bytes of a plain file are worth packing.
 pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
-    let (mut plain, mut packed) = (0, Vec::new());
+    let mut plain = 0;
+    let mut packed = Vec::new();
     for sample in 0..SAMPLES {
         let frame = file.decrypted(length / SAMPLES * sample, FRAME_BYTES)?;
         add_frame(&mut Encoder::new(), &frame, &mut packed);
@@ -130,7 +132,9 @@ pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
 
 /// Writes the `length` bytes of a plain file into an empty one.
 pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()> {
-    let (mut start, mut encoder, mut out) = (head(length), Encoder::new(), Vec::new());
+    let mut start = head(length);
+    let mut encoder = Encoder::new();
+    let mut out = Vec::new();
     let mut at = HEAD_BYTES + table_bytes(length);
     let place = |at: u32, out: &[u8]| at + u32::try_from(out.len()).expect("one slice");
     for offset in (0..length).step_by(SLICE_BYTES as usize) {

@@ -33,7 +33,8 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
         return Ok(());
     }
     let root = store.path();
-    let (is_first_key, mut plain) = (root.join(HAS_PLAIN).exists(), Vec::new());
+    let is_first_key = root.join(HAS_PLAIN).exists();
+    let mut plain = Vec::new();
     for files in files_of_logs(root) {
         let files = match files {
             Err(error) if is_first_key => return Err(failure(root, &error)),
@@ -52,7 +53,8 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
     }
     let mut bytes = 0;
     for (done, path) in plain.iter().enumerate() {
-        let (before, all) = (bytes, plain.len());
+        let before = bytes;
+        let all = plain.len();
         match rewriting::encrypt(store, path) {
             Ok(own) => bytes += own,
             Err(error) if is_first_key => return Err(failure(path, &error)),

@@ -36,10 +36,8 @@ fn any_range_reads_as_it_was_written() {
         let (path, content) = segment(&store);
         for rewrite in [rewriting::pack, rewriting::unpack] {
             rewrite(&store, &path).unwrap();
-            let (file, stored) = (
-                LogFile::open(&store, &path, false).unwrap(),
-                fs::read(&path).unwrap(),
-            );
+            let file = LogFile::open(&store, &path, false).unwrap();
+            let stored = fs::read(&path).unwrap();
             assert_eq!(file.length().unwrap(), content.len() as u64);
             assert_eq!(stored.len() < content.len() / 2, file.is_packed());
             assert_eq!(

@@ -58,10 +58,12 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         name(one).cmp(&name(other))
     });
     let is_stream = |found: &&Found| !store.is_internal(&found.directory);
-    let (count, mut damaged) = (streams.iter().filter(is_stream).count(), unreadable.len());
+    let count = streams.iter().filter(is_stream).count();
+    let mut damaged = unreadable.len();
     let mut are_all_encrypted = true;
     for found in streams {
-        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        let account = &found.directory.account;
+        let stream = &found.directory.stream;
         let is_internal = store.is_internal(&found.directory);
         let name = match LogId::of_directory(&found.directory) {
             _ if !is_internal => format!("Stream {stream:?} of account {account:?}"),
@@ -166,7 +168,8 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
         let mut orders = Vec::new();
         opening.take_orders(&mut orders);
         for order in orders {
-            let (ticket, result) = (order.ticket, checked.look(order, &found.files, of));
+            let ticket = order.ticket;
+            let result = checked.look(order, &found.files, of);
             opening.completed(ticket, result);
         }
         match opening.step() {
@@ -322,10 +325,8 @@ impl Checked {
             self.faults.push(fault);
         }
         for (name, doubt) in &report.doubts {
-            let (is_session, name) = (
-                trunkline_mqtt::is_state(name),
-                String::from_utf8_lossy(name),
-            );
+            let is_session = trunkline_mqtt::is_state(name);
+            let name = String::from_utf8_lossy(name);
             let what = match name.strip_suffix('.') {
                 _ if is_session => format!("the MQTT session {name:?}"),
                 Some("") => "its configuration".to_owned(),

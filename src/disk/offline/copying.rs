@@ -60,14 +60,16 @@ pub fn read_messages(
     files: Files<'_>,
     each: &mut EachMessage<'_>,
 ) -> Result<u64, Failure> {
-    let (mut missing, mut last) = (log.state().messages, 0);
+    let mut missing = log.state().messages;
+    let mut last = 0;
     for (file, length) in log.files_with_messages() {
         let bytes = files.read(&file.name(), 0, length);
         let bytes = bytes.map_err(failure(&files.path.join(file.name())))?;
         for (sequence, message) in log.messages_in_file(file, &bytes) {
             if sequence > last {
                 each(sequence, &message)?;
-                (missing, last) = (missing - 1, sequence);
+                missing = missing - 1;
+                last = sequence;
             }
         }
     }

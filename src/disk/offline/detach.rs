@@ -71,7 +71,8 @@ fn detach_all(
     streams.sort_cold_by_key(|found| store.of(&found.directory));
     let mut is_whole = true;
     for found in streams {
-        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        let account = &found.directory.account;
+        let stream = &found.directory.stream;
         let name = format!("Stream {stream:?} of account {account:?}");
         let saved = members.get(&found.directory.number).and_then(Saved::of);
         let (is_good, outcome) = detach_stream(store, found, saved, logger)?;
@@ -100,14 +101,16 @@ fn set_left_out_copies_aside(
 ) -> Result<(), String> {
     let mut by_name: BTreeMap<_, Vec<Found>> = BTreeMap::new();
     for found in streams {
-        let (account, stream) = (&found.directory.account, &found.directory.stream);
+        let account = &found.directory.account;
+        let stream = &found.directory.stream;
         if !store.is_internal(&found.directory) {
             let name = (account.clone(), stream.clone());
             by_name.entry(name).or_default().push(found);
         }
     }
     for ((account, stream), copies) in by_name.into_iter().filter(|(_, all)| all.len() > 1) {
-        let (mut has_replica, mut left_out) = (false, Vec::new());
+        let mut has_replica = false;
+        let mut left_out = Vec::new();
         for found in copies {
             let path = store.of(&found.directory);
             let states = open(store, found, logger)?.states;
@@ -190,7 +193,8 @@ pub(super) fn open(
 /// Does the orders of a log until it has none. Returns whether it had any, or `None` if one fails.
 pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
     let syncs = Syncs::AtOnce { of_wal: None };
-    let (mut has_worked, mut has_failed) = (false, false);
+    let mut has_worked = false;
+    let mut has_failed = false;
     loop {
         let mut orders = Vec::new();
         log.take_orders(&mut orders);

@@ -94,13 +94,15 @@ pub fn run(
 
 /// Earlier versions cannot read the progress of a consumer that keeps each key in order.
 fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
-    let (root, replay) = (store.path(), &Replay::read(store)?);
+    let root = store.path();
+    let replay = &Replay::read(store)?;
     let streams = store.list().map_err(failure(root))?.streams;
     for found in streams
         .into_iter()
         .filter(|it| !store.is_internal(&it.directory))
     {
-        let (account, path) = (found.directory.account.clone(), &store.of(&found.directory));
+        let account = found.directory.account.clone();
+        let path = &store.of(&found.directory);
         let opened = check_log(
             found,
             Files {

@@ -48,7 +48,8 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     logger.flush_and_stop();
     replayed?;
     let mut listed = store.list().map_err(failure(root))?;
-    let (mut repaired, mut left) = (0, listed.unreadable.len());
+    let mut repaired = 0;
+    let mut left = listed.unreadable.len();
     for (path, error) in listed.unreadable {
         say(&failure(&path)(error));
     }
@@ -60,7 +61,8 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
         .sort_cold_by_key(|found| store.of(&found.directory));
     for found in listed.streams {
         let directory = &found.directory;
-        let (name, account) = (&directory.stream, &directory.account);
+        let name = &directory.stream;
+        let account = &directory.account;
         let shown = format!("Stream {name:?} of account {account:?}");
         match repair(&store, parent, found, &shown) {
             Ok(lines) => {
@@ -88,7 +90,8 @@ fn repair(
     found: Found,
     shown: &str,
 ) -> Result<Vec<String>, Failure> {
-    let (directory, replay) = (found.directory.clone(), &Replay::default());
+    let directory = found.directory.clone();
+    let replay = &Replay::default();
     let path = &store.of(&directory);
     let files = Files {
         store,
@@ -102,10 +105,8 @@ fn repair(
     let staging = Staging::create(parent).map_err(Failure::Target)?;
     let annex = staging.create_store().map_err(Failure::Target)?;
     let annex = store.annex(&annex).map_err(failure(&annex))?;
-    let (mut writer, mut tally) = (
-        StreamWriter::new(&annex, directory, &mended.config)?,
-        Tally::default(),
-    );
+    let mut writer = StreamWriter::new(&annex, directory, &mended.config)?;
+    let mut tally = Tally::default();
     let lost = remains.copy(files, &mut writer, &mut tally)?;
     let (last, time) = remains.last();
     let new = writer.finish_with(|log| {
@@ -118,7 +119,8 @@ fn repair(
     let swapped =
         staging::exchange(&new, path, &kept).and_then(|()| File::open(streams)?.sync_all());
     swapped.map_err(|error| Failure::Target(failure(path)(error)))?;
-    let (first, messages) = (tally.first.unwrap_or(last + 1), tally.messages);
+    let first = tally.first.unwrap_or(last + 1);
+    let messages = tally.messages;
     let lost = lost.into_iter().map(|(first, last)| match first == last {
         true => format!("LOST: message {first}"),
         false => format!("LOST: messages {first} to {last}"),
@@ -244,7 +246,8 @@ impl Remains {
         writer: &mut StreamWriter<'_>,
         tally: &mut Tally,
     ) -> Result<Vec<(Sequence, Sequence)>, Failure> {
-        let (log, salvage) = (&self.opened.log, &self.salvage);
+        let log = &self.opened.log;
+        let salvage = &self.salvage;
         let salvaged = || {
             salvage
                 .messages()
@@ -267,10 +270,8 @@ impl Remains {
         for (sequence, message) in waiting {
             add(sequence, &message)?;
         }
-        let (mut lost, mut found) = (
-            Vec::new(),
-            salvaged().map(|(sequence, _)| sequence).peekable(),
-        );
+        let mut lost = Vec::new();
+        let mut found = salvaged().map(|(sequence, _)| sequence).peekable();
         let ranges = self
             .opened
             .report

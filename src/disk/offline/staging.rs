@@ -83,7 +83,8 @@ pub fn settle(parent: &Path) -> Result<(), String> {
         drop(Staging::create(parent)?);
     }
     for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-        let (name, path) = (entry.file_name(), entry.path());
+        let name = entry.file_name();
+        let path = entry.path();
         let Some(kept) = name.to_str().and_then(|it| it.strip_suffix(EXCHANGING)) else {
             continue;
         };
@@ -193,7 +194,8 @@ impl Staging {
     /// Puts the new store in the place of the old one, which `brand` has written. Returns where
     /// that is now.
     pub fn swap(&self, brand: &str) -> Result<PathBuf, String> {
-        let (root, new) = (self.parent.join(STORE), self.path.join(STORE));
+        let root = self.parent.join(STORE);
+        let new = self.path.join(STORE);
         let now = jiff::Timestamp::from_second(unix_seconds()).unwrap_or_default();
         let mut name = format!("{STORE}.{brand}-{}", now.strftime("%Y%m%dT%H%M%SZ"));
         while fs::symlink_metadata(self.parent.join(&name)).is_ok() {

@@ -61,7 +61,8 @@ impl<'a> StreamWriter<'a> {
         self.log.fit_segments(self.bytes_max, false);
         self.log.flush();
         loop {
-            let (mut orders, mut failed) = (Vec::new(), None);
+            let mut orders = Vec::new();
+            let mut failed = None;
             self.log.take_orders(&mut orders);
             if is_end && self.log.wants_checkpoint() {
                 // Without a memo, the server finds ids, lifetimes and schedules in the messages.

@@ -15,7 +15,8 @@ pub(crate) const NAME: &str = "%journal";
 
 /// Returns the extents that segments may lack. `faults` gets why others cannot be used.
 pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Failure> {
-    let (path, mut bytes) = (store.join(NAME), Vec::new());
+    let path = store.join(NAME);
+    let mut bytes = Vec::new();
     let read = File::open(&path).and_then(|file| {
         let identity = identity(&file.metadata()?);
         file.take(2 * HALF_BYTES as u64).read_to_end(&mut bytes)?;
@@ -51,7 +52,8 @@ pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Fa
 
 /// The extents of both halves, and whether some are missing.
 fn parse(bytes: &[u8]) -> (Extents, bool) {
-    let (mut halves, mut is_damaged) = (Vec::new(), false);
+    let mut halves = Vec::new();
+    let mut is_damaged = false;
     for half in bytes.chunks(HALF_BYTES) {
         match Head::from_bytes(half) {
             Some(head) => halves.push((head, half)),

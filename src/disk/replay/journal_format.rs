@@ -88,7 +88,8 @@ impl Head {
     /// Gives `take` the entries of all valid batches. Returns whether one is missing before a
     /// valid one: an invalid batch at the end is only a write that was not finished.
     pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(Entry<'a>)) -> bool {
-        let (mut end, mut has_gap) = (BLOCK, false);
+        let mut end = BLOCK;
+        let mut has_gap = false;
         for at in memchr::memmem::find_iter(half, &self.salt.to_le_bytes()) {
             let Some(mut entries) = self.batch_at(half, at).filter(|_| at >= end) else {
                 continue;
@@ -118,7 +119,8 @@ impl<'a> Entry<'a> {
         let rest = bytes.get(ENTRY_HEAD_BYTES..)?;
         let (path, rest) = rest.split_at_checked(u32_at(bytes, 0)? as usize)?;
         let (data, rest) = rest.split_at_checked(u32_at(bytes, 4)? as usize)?;
-        let (identity, checksum) = (u32_at(bytes, 12)?, u32_at(bytes, 16)?);
+        let identity = u32_at(bytes, 12)?;
+        let checksum = u32_at(bytes, 16)?;
         let anchor = (identity != 0).then_some(Anchor { identity, checksum });
         let offset = u32_at(bytes, 8)?;
         Some((
@@ -160,7 +162,8 @@ mod tests {
 
     /// A half with one batch for each piece of data, and where the batches end.
     fn half(data: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
-        let (mut half, mut ends) = (HEAD.to_bytes(), Vec::new());
+        let mut half = HEAD.to_bytes();
+        let mut ends = Vec::new();
         half.resize(BLOCK, 0);
         for data in data {
             let mut entries = Vec::new();

@@ -60,7 +60,8 @@ impl Replay {
         }
         let listed = store.list().map_err(|error| (self.store.clone(), error))?;
         for mut found in listed.streams {
-            let (number, path) = (found.directory.number, store.of(&found.directory));
+            let number = found.directory.number;
+            let path = store.of(&found.directory);
             let is_damaged = self.wal.damage.iter().any(|it| it.may_cut(number));
             let is_suspect =
                 self.wal.suspect.contains(&number) && !self.wal.members.contains_key(&number);
@@ -80,7 +81,8 @@ impl Replay {
                 .log
                 .end_mark_beyond(DEFERRED_MESSAGES_MAX, is_damaged);
             if let Some(end_mark) = end_mark.filter(|_| gives_sequences) {
-                let (name, account) = (&found.directory.stream, &found.directory.account);
+                let name = &found.directory.stream;
+                let account = &found.directory.account;
                 let next = opened.log.next_sequence();
                 let report = format!(
                     "stream {name:?} of account {account:?} may have lost messages from {next} on \

@@ -114,7 +114,8 @@ fn has_stream(segment: &Path) -> io::Result<bool> {
 impl Replay {
     /// Reads the WALs and the files of earlier formats, and changes nothing.
     pub fn read(store: &StoreDirectory) -> Result<Replay, String> {
-        let (root, mut journal_faults) = (store.path(), Vec::new());
+        let root = store.path();
+        let mut journal_faults = Vec::new();
         let directory = WalDirectory::list(root);
         let mut replay = Replay {
             store: root.to_owned(),
@@ -246,7 +247,8 @@ impl Stored for Replayed<'_> {
 
     fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>> {
         let mut content = self.0.read_range(offset, bytes)?;
-        let (offset, bytes) = (offset as usize, bytes as usize);
+        let offset = offset as usize;
+        let bytes = bytes as usize;
         for extent in self.1 {
             let start = extent.offset as usize;
             let end = (start + extent.data.len()).min(offset + bytes);

@@ -45,7 +45,8 @@ impl ChoreJob {
     }
 
     pub(crate) fn perform(self, disk: &Disk) -> ChoreDone {
-        let (store, root) = (&disk.store, disk.store.path());
+        let store = &disk.store;
+        let root = disk.store.path();
         let mut made = None;
         let result = match &self.chore {
             Chore::Make {

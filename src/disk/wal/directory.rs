@@ -202,7 +202,8 @@ impl WalDirectory {
         let kept = removal::name_aside(&self.path)?;
         DirBuilder::new().mode(0o700).create(&kept)?;
         for name in self.files.iter().map(FileName::to_string) {
-            let (from, to) = (self.path.join(&name), kept.join(&name));
+            let from = self.path.join(&name);
+            let to = kept.join(&name);
             // The directory may be on another volume.
             fs::hard_link(&from, &to).or_else(|_| fs::copy(&from, &to).map(drop))?;
         }

@@ -76,7 +76,8 @@ impl Stage {
         let mut out = 0;
         self.log.flush();
         loop {
-            let (mut orders, mut outputs) = (Vec::new(), Vec::new());
+            let mut orders = Vec::new();
+            let mut outputs = Vec::new();
             self.log.take_orders(&mut orders);
             for order in orders {
                 self.wal
@@ -99,7 +100,8 @@ impl Stage {
     fn begin(&mut self, output: Output<()>) -> bool {
         match output {
             Output::File((), order) => {
-                let (slot, log) = (Slot(0), LogId::Stream(StreamId(STREAM)));
+                let slot = Slot(0);
+                let log = LogId::Stream(StreamId(STREAM));
                 let session = ConnectionId { slot, reuse: 0 };
                 self.workers.submit(
                     SHARD,
@@ -177,7 +179,8 @@ fn a_start_writes_the_commit_batches_that_only_the_wal_has() {
 
 #[test]
 fn a_member_outlasts_a_start_and_a_downgrade() {
-    let (scratch, keys) = (Scratch::new("downgrade"), StoreKeys::default());
+    let scratch = Scratch::new("downgrade");
+    let keys = StoreKeys::default();
     let open = || StoreDirectory::open_for(scratch.path(), Some("a"), &keys);
     let members = |store: &StoreDirectory| {
         let (_, replay) = recover(store, 1, &logger()).expect("it can be read");

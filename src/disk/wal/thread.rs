@@ -148,7 +148,8 @@ impl WriteJob {
     }
 
     fn write_durably(&self, disk: &Disk) -> io::Result<()> {
-        let (write, store) = (&self.write, disk.store.path());
+        let write = &self.write;
+        let store = disk.store.path();
         let attempt = || self.file.write(write.bytes(), write.offset);
         attempt().or_else(|_| {
             let result = disk.attempt(&path_of(store, write.file), attempt);

@@ -61,7 +61,8 @@ impl WalWriter {
 
     pub fn end(&mut self, write: &Write, is_durable: bool, now: Now) {
         self.has_written |= is_durable;
-        let (disk, bytes) = (&self.shared.disk, write.bytes().len() as u64);
+        let disk = &self.shared.disk;
+        let bytes = write.bytes().len() as u64;
         let took = now.since(self.begun);
         disk.figures.count_done(Kind::CommitBatch, bytes, took);
         disk.space.end_commit_batch();

@@ -150,13 +150,16 @@ mod tests {
     #[test]
     fn a_batch_leaves_as_its_single_acknowledgements() {
         for seed in 0..50 {
-            let (mut rng, mut log) = (Rng::from_seed(seed), Log::in_memory(1, 1));
-            let (mut answers, mut plain) = (Answers::default(), VecDeque::new());
+            let mut rng = Rng::from_seed(seed);
+            let mut log = Log::in_memory(1, 1);
+            let mut answers = Answers::default();
+            let mut plain = VecDeque::new();
             log.skip_to([1, 90, 9_950, 999_999_900][rng.below(4) as usize]);
             for _ in 0..40 {
                 let mut acks = answers.acks(b"{\"seq\":");
                 for _ in 0..rng.below(30) {
-                    let (sequence, to) = (log.skip(), "r".repeat(1 + rng.below(40) as usize));
+                    let sequence = log.skip();
+                    let to = "r".repeat(1 + rng.below(40) as usize);
                     match rng.below(20) {
                         0 => {}
                         1 => {

@@ -133,7 +133,8 @@ impl Answers {
     pub fn mark_as_of_service(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reply = u32::try_from(reply.len()).expect("it has come in a message");
-        (last.topic, last.reviews_left) = (Topic::Service, 0);
+        last.topic = Topic::Service;
+        last.reviews_left = 0;
         self.bytes.extend_from_slice(reply);
     }
 
@@ -166,14 +167,17 @@ impl Answers {
     /// Lets the last answer wait for so many calls of [`Answers::review`] at most.
     pub fn limit_wait(&mut self, reviews: u8, is_report: bool) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
-        (last.reviews_left, last.is_report) = (reviews, is_report);
+        last.reviews_left = reviews;
+        last.is_report = is_report;
     }
 
     /// Takes out the answers whose wait is over although they are not durable. `give_up` gets each,
     /// and whether it is a report.
     #[cold]
     pub fn review(&mut self, durable: Position, mut give_up: impl FnMut(Answer<'_>, bool)) {
-        let (bytes, mut from, mut end) = (&mut self.bytes, self.left, self.left);
+        let bytes = &mut self.bytes;
+        let mut from = self.left;
+        let mut end = self.left;
         self.waiting.retain_mut(|one| {
             let own = from..from + one.to + one.headers + one.payload + one.reply as usize;
             from = own.end;

@@ -128,7 +128,8 @@ impl Catalog {
         if self.streams.contains_key(&name) {
             return Err("its name is that of another stream");
         }
-        let (subjects, comparison) = (&entry.config.subjects, Comparison::unlimited(&self.meter));
+        let subjects = &entry.config.subjects;
+        let comparison = Comparison::unlimited(&self.meter);
         let mut claimed = Claimed::Alone;
         if self.claims.add(subjects, comparison).is_err() {
             self.claims.put_back(subjects);
@@ -197,7 +198,8 @@ impl Catalog {
         server: &Server,
         now: u64,
     ) -> Result<Decision, ApiError> {
-        let (mut config, name) = (read_new(request, server)?, request.call.stream);
+        let mut config = read_new(request, server)?;
+        let name = request.call.stream;
         if request.call.kind == Kind::Restore && (2..=5).contains(&config.num_replicas) {
             // The backup is from a cluster.
             config.num_replicas = 1;
@@ -285,7 +287,8 @@ impl Catalog {
             self.claims.remove(&entry.config.subjects);
             // They were free before the update, and no other request came between.
             self.claims.put_back(&old.subjects);
-            let (refused, kept) = (reservation(&entry.config), reservation(&old));
+            let refused = reservation(&entry.config);
+            let kept = reservation(&old);
             let storage = old.storage;
             entry.config = old;
             self.change_reservation(storage, refused, kept);
@@ -427,7 +430,8 @@ impl Catalog {
 
     /// Reserves what a stream needs. Until now it has reserved `before`.
     fn reserve(&mut self, config: &StreamConfig, before: u64) -> Result<(), ApiError> {
-        let (storage, bytes) = (config.storage, reservation(config));
+        let storage = config.storage;
+        let bytes = reservation(config);
         let Some(more) = bytes.checked_sub(before) else {
             self.change_reservation(storage, before, bytes);
             return Ok(());
@@ -458,7 +462,8 @@ impl Catalog {
 /// The configuration in a request that creates or restores a stream, after the checks that need no
 /// other one.
 pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
-    let (name, is_restore) = (request.call.stream, request.call.kind == Kind::Restore);
+    let name = request.call.stream;
+    let is_restore = request.call.kind == Kind::Restore;
     let mut config: StreamConfig = match is_restore {
         true if json::is_empty(request.body) => return Err(errors::BAD_REQUEST),
         true => read::<RestoreRequest>(request.body, server)?.config,

@@ -190,7 +190,8 @@ impl Assignment {
             return;
         }
         if let (0, Some(only)) = (self.group, self.active.first().copied()) {
-            (self.group, self.founder) = (1, Some((only, boot_of(only))));
+            self.group = 1;
+            self.founder = Some((only, boot_of(only)));
         }
         if self.origin.is_some() {
             self.fewest_wanted = Some(self.fewest_replicas());
@@ -237,7 +238,8 @@ impl Assignment {
                 placement: self.config.placement.clone(),
                 ..StreamConfig::clone(config)
             };
-            (new.revision, new.previous) = (revision + 1, None);
+            new.revision = revision + 1;
+            new.previous = None;
             return Some(new);
         }
         if report.refusal.is_some() {
@@ -251,7 +253,8 @@ impl Assignment {
                         .filter(|(_, config)| *config == previous);
                     new.fewest_wanted = self.origin.as_ref().map(|_| self.fewest_replicas());
                     new.wanted = origin.map_or(new.wanted, |(wanted, _)| wanted.clone());
-                    (new.config, new.revision) = (previous, self.revision + 1);
+                    new.config = previous;
+                    new.revision = self.revision + 1;
                     if origin.is_none() && new.replicas() != self.replicas() {
                         new.fit_wanted_to_replicas();
                     }
@@ -263,8 +266,13 @@ impl Assignment {
         if self.phase != Phase::Ready && !report.is_established {
             return None;
         }
-        (new.phase, new.previous, new.founder, new.is_forced) = (Phase::Ready, None, None, false);
-        (new.restore_for, new.closed_group, new.loss) = (None, None, None);
+        new.phase = Phase::Ready;
+        new.previous = None;
+        new.founder = None;
+        new.is_forced = false;
+        new.restore_for = None;
+        new.closed_group = None;
+        new.loss = None;
         new.witnesses = None;
         new.given_up.clear();
         new.bypassed
@@ -277,7 +285,8 @@ impl Assignment {
                     new.bypassed.push(*peer);
                 }
             }
-            (new.active, new.origin) = (new.wanted.clone(), None);
+            new.active = new.wanted.clone();
+            new.origin = None;
             new.fewest_wanted = None;
         }
         (new != *self).then_some(Assignment {

@@ -67,7 +67,8 @@ fn apply_entries(
 ) -> Option<bool> {
     while let Next::Entry(index, proposal) = saved.next_after(log.applied().index) {
         let bytes = proposal.into_bytes();
-        let (mut rest, mut changes) = (&bytes[..], Vec::new());
+        let mut rest = &bytes[..];
+        let mut changes = Vec::new();
         while !rest.is_empty() {
             let Some(change) = Change::read(&mut rest) else {
                 return Some(false);

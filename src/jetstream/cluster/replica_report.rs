@@ -71,7 +71,8 @@ impl ReplicaView<'_> {
         known_peers: &Peers,
         now: Now,
     ) -> PeerInfo {
-        let (group, is_up) = (&self.0.group, known_peers.is_up(peer));
+        let group = &self.0.group;
+        let is_up = known_peers.is_up(peer);
         let member = group.members().0.iter().rfind(|member| member.peer == peer);
         let progress = member.map(|member| group.progress(member.id, now));
         // Only the leader knows how far the others are.
@@ -133,7 +134,8 @@ impl ReplicaView<'_> {
         now: Now,
     ) -> GroupReport {
         let group = &self.0.group;
-        let ((last_index, last_term), (base, bytes)) = (group.last(), group.cache());
+        let (last_index, last_term) = group.last();
+        let (base, bytes) = group.cache();
         let shown = |peer: Option<Peer>| peer.map(|peer| peer.to_string()).unwrap_or_default();
         let others = group
             .members()

@@ -117,7 +117,9 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_vector(operations in proptest::collection::vec(any::<(bool, prop::sample::Index)>(), 0..60)) {
-            let (mut items, mut chain, mut model) = (Slab::new(), Chain::<0>::default(), Vec::new());
+            let mut items = Slab::new();
+            let mut chain = Chain::<0>::default();
+            let mut model = Vec::new();
             for (push, index) in operations {
                 if push || model.is_empty() {
                     let key = items.insert(Item(Links::UNLINKED));

@@ -207,7 +207,8 @@ impl Consumer {
         let threshold = config.inactive_threshold.duration();
         self.activity.set_threshold(threshold, !config.is_push());
         self.config_bytes = config.memory();
-        (*self.config, self.owner_verdict) = (config, None);
+        *self.config = config;
+        self.owner_verdict = None;
         self.paused_until = self.end_of_pause(time).filter(|end| *end > time.now);
     }
 

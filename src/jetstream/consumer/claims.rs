@@ -62,7 +62,8 @@ impl Claims {
     /// The claim on one of the messages, and the last of those behind it that have the same.
     pub fn at(&self, sequence: Sequence) -> (Claim, Sequence) {
         let shift = sequence - self.first;
-        let (needed, unsure) = (self.needed >> shift, self.unsure >> shift);
+        let needed = self.needed >> shift;
+        let unsure = self.unsure >> shift;
         let (claim, alike) = match (needed & 1, unsure & 1) {
             (1, _) => (Claim::Needed, needed),
             (_, 1) => (Claim::Unsure, unsure & !needed),
@@ -86,7 +87,8 @@ impl Consumer {
     /// Adds its claims. If it is a worker, it needs no message whose work `is_done`. Returns how
     /// many sequences it has looked up.
     pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
-        let (first, last) = (claims.first, claims.last);
+        let first = claims.first;
+        let last = claims.last;
         let is_plain = self.cursor.is_prepared() && self.cursor.lasts_end() == 0;
         if !is_plain || self.progress.given_up().overlaps(first, last) {
             claims.doubt_all();
@@ -95,7 +97,8 @@ impl Consumer {
         let ahead = claims.mask_from(self.cursor.next());
         let oldest =
             (self.progress.pending().first()).map_or(Sequence::MAX, |entry| entry.sequence);
-        let (mut pending, mut looked_up) = (0, 0);
+        let mut pending = 0;
+        let mut looked_up = 0;
         for sequence in oldest.max(first)..self.cursor.next().min(last + 1) {
             pending |=
                 u64::from(self.progress.pending().get(sequence).is_some()) << (sequence - first);

@@ -27,10 +27,8 @@ impl Consumer {
         self.has_other_clients |= !reply.starts_with(BULK_CLIENT_PREFIX.as_bytes());
         let reply = ReplySubject::from(reply);
         let ahead = self.cursor.left() + self.deliverable_deferred();
-        let (ahead, is_prepared) = (
-            ahead + self.progress.pending().again_len() as u64,
-            self.is_prepared(),
-        );
+        let ahead = ahead + self.progress.pending().again_len() as u64;
+        let is_prepared = self.is_prepared();
         let Side::Pull(requests) = &mut self.side else {
             return say_status(outputs, reply, Status::PushBased);
         };

@@ -240,7 +240,8 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) -> Stop {
-        let (mut done, mut steps) = (Amount::default(), REQUESTS_A_SLICE);
+        let mut done = Amount::default();
+        let mut steps = REQUESTS_A_SLICE;
         let slice = log.slice();
         if let Side::Pull(requests) = &mut self.side {
             requests.begin_slice();
@@ -292,7 +293,8 @@ impl Consumer {
         outputs: &mut Vec<Output>,
     ) -> Result<u64, Stop> {
         let candidate = self.candidate(time, log, outputs)?;
-        let (format, ack_pending) = (self.format(), self.progress.pending().len());
+        let format = self.format();
+        let ack_pending = self.progress.pending().len();
         // A client that helps out with a long queue cannot help with deferred messages.
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
@@ -353,7 +355,8 @@ impl Consumer {
             };
             let copy = self.displaced.first().filter(|(at, _)| *at == sequence);
             if let Some((_, copy)) = copy {
-                let (numbers, body) = (numbers(copy.time), self.format().shown_size(copy.parts()));
+                let numbers = numbers(copy.time);
+                let body = self.format().shown_size(copy.parts());
                 let copy = Some(Arc::clone(copy));
                 return self.when_ready(numbers, body, copy, time.now);
             }

@@ -98,7 +98,8 @@ impl<'a> Gatherer<'a> {
         source: &mut impl Source<'a>,
         mut offer: impl FnMut(u64) -> Taken,
     ) -> Option<DeliveryBatch> {
-        let (mut batch, mut amount) = (None::<DeliveryBatch>, Amount::default());
+        let mut batch = None::<DeliveryBatch>;
+        let mut amount = Amount::default();
         let durable = self.log.durable();
         while !amount.reaches(self.limit) {
             let Some(message) = source.offer() else {

@@ -46,7 +46,8 @@ const COPY_BYTES: usize = size_of::<MessageCopy>() + 64;
 
 impl MessageCopy {
     pub fn of(message: &Stored<'_>, position: Position) -> MessageCopy {
-        let (subject, headers) = (message.subject, message.headers());
+        let subject = message.subject;
+        let headers = message.headers();
         MessageCopy {
             bytes: [subject, headers, message.payload()].concat().into(),
             headers_at: subject.len(),
@@ -107,7 +108,8 @@ impl Displaced {
 
     pub(super) fn clear(&mut self) {
         if self.bytes > 0 {
-            (self.copies, self.bytes) = (BTreeMap::new(), 0);
+            self.copies = BTreeMap::new();
+            self.bytes = 0;
         }
     }
 }

@@ -118,7 +118,8 @@ impl Consumer {
         interest: &mut dyn Interest,
         outputs: &mut Vec<Output>,
     ) {
-        let (mut heartbeats, mut ended) = (Vec::new(), Vec::new());
+        let mut heartbeats = Vec::new();
+        let mut ended = Vec::new();
         let is_full = self.is_full() && !self.progress.pending().has_again();
         match &mut self.side {
             Side::Pull(requests) => {

@@ -28,7 +28,8 @@ impl Consumer {
         let [delivered, acked] = self.last_active(time);
         let keys = self.key_counts(time);
         let num_deferred = keys.as_ref().map_or(0, |keys| keys.deferred);
-        let (order_by, mut shown) = (keys.map(|keys| key_order(config, keys)), config.clone());
+        let order_by = keys.map(|keys| key_order(config, keys));
+        let mut shown = config.clone();
         if let Some(order) = &order_by {
             add_key_order(&mut shown.metadata, &order.pattern, num_deferred);
         }

@@ -49,7 +49,8 @@ impl Pins {
         if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
             pin.ends = now.after(timeout);
         }
-        (self.group, self.timeout) = (group, timeout);
+        self.group = group;
+        self.timeout = timeout;
     }
 
     pub(super) fn is_set(&self) -> bool {

@@ -112,7 +112,8 @@ mod tests {
         #[test]
         fn it_reads_as_the_general_way_does(is_newer: bool, end in "([0-9x]{0,21}\\.){3,6}[0-9]{1,3}") {
             let start = if is_newer { "$JS.ACK._.hash.S.c." } else { "$JS.ACK.S.c." };
-            let (first, subject) = (format!("{start}1.2.3.4.5"), format!("{start}{end}"));
+            let first = format!("{start}1.2.3.4.5");
+            let subject = format!("{start}{end}");
             let (prefix, address) = AckPrefix::of(first.as_bytes()).expect("an ack subject");
             if let Some(ack) = prefix.read(subject.as_bytes(), b"", b"") {
                 prop_assert_eq!(read_ack(subject.as_bytes()), Some((address, ack.numbers())));

@@ -37,7 +37,8 @@ impl StreamView<'_> {
             .and_then(|it| it.stream.take_new_losses());
         for loss in losses.iter().flat_map(|it| it.all()) {
             self.record_now(Action::MessagesLost, None);
-            let (stream, loss) = (&self.slot.name, &Loss::from(loss));
+            let stream = &self.slot.name;
+            let loss = &Loss::from(loss);
             self.context
                 .responder
                 .tell(&Advisory::MessagesLost { stream, loss }, clients);

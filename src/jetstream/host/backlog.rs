@@ -63,8 +63,9 @@ impl<T> Backlog<T> {
 
 impl QueuedMessage {
     pub(super) fn new(message: &Publication<'_>) -> QueuedMessage {
-        let (subject, reply, headers) =
-            (message.subject.as_bytes(), message.reply, message.headers);
+        let subject = message.subject.as_bytes();
+        let reply = message.reply;
+        let headers = message.headers;
         QueuedMessage {
             bytes: [subject, reply, headers, message.payload].concat().into(),
             lengths: [subject.len(), reply.len(), headers.len()],

@@ -100,7 +100,8 @@ impl HostCache {
     pub(super) fn run(&mut self, streams: &mut StreamTable, now: Now) {
         self.settle();
         if self.round_laps == 0 && self.next_round() <= now {
-            (self.round_laps, self.round_at) = (self.holders.len(), now);
+            self.round_laps = self.holders.len();
+            self.round_at = now;
         }
         for _ in 0..STREAMS_A_SLICE {
             let shortage = match (self.round_laps, self.can_free()) {

@@ -63,7 +63,8 @@ impl StreamView<'_> {
         is_newer: bool,
         clients: &mut dyn Interest,
     ) {
-        let (time, len) = (self.context.responder.time, message.payload.len());
+        let time = self.context.responder.time;
+        let len = message.payload.len();
         let ack = read_ack(message.subject.as_bytes());
         if ack.is_some_and(|(address, _)| address.account_hash.is_some() != is_newer) {
             return;

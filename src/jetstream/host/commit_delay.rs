@@ -200,10 +200,15 @@ mod tests {
     /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and
     /// again after each answer if it has a `round_trip`. The answers leave 20 µs apart.
     fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, flush: u64, has_delay: bool) -> f64 {
-        let (mut delay, mut log, stream) =
-            (CommitDelay::default(), Log::in_memory(1, 1), StreamId(1));
-        let (mut open, mut out, mut waits) = (Vec::new(), Vec::new(), Vec::new());
-        let (mut durable, mut submitted, mut done_at) = (log.end(), log.end(), 0);
+        let mut delay = CommitDelay::default();
+        let mut log = Log::in_memory(1, 1);
+        let stream = StreamId(1);
+        let mut open = Vec::new();
+        let mut out = Vec::new();
+        let mut waits = Vec::new();
+        let mut durable = log.end();
+        let mut submitted = log.end();
+        let mut done_at = 0;
         times.reverse();
         for step in 0..FLUSHES * flush {
             let now = Now::from_duration(Duration::from_micros(10 * step));
@@ -225,7 +230,9 @@ mod tests {
             delay.begin_round(now, |_| Some(log.end()));
             delay.end_round(now, |_, end| end <= durable);
             if out.is_empty() && !(has_delay && delay.holds(stream)) {
-                (out, submitted, done_at) = (std::mem::take(&mut open), log.end(), step + flush);
+                out = std::mem::take(&mut open);
+                submitted = log.end();
+                done_at = step + flush;
             }
         }
         waits.iter().sum::<u64>() as f64 / waits.len() as f64 / flush as f64

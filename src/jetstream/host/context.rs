@@ -123,7 +123,8 @@ impl HostContext {
         }
         if let Some(claim) = &open.claim {
             let majority = claim.majority_room(open.stream.log().bytes());
-            (room.server, room.disks) = (room.server.min(majority.store), majority.disk);
+            room.server = room.server.min(majority.store);
+            room.disks = majority.disk;
         }
         room
     }

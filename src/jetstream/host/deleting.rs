@@ -185,7 +185,8 @@ impl StreamHost {
     /// [`StreamHost::run`].
     pub(super) fn purge_some(&mut self) -> Purging {
         self.context.deletions.free_some();
-        let (mut waiting, mut failed) = (false, false);
+        let mut waiting = false;
+        let mut failed = false;
         let first = self.context.deletions.keys.iter().take(PURGED_A_STEP);
         for key in first.copied().collect::<Vec<_>>() {
             self.view(key).run_deleting();

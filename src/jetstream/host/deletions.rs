@@ -53,7 +53,8 @@ impl Deleting {
     /// Counts a failure of the removal. The requests that have waited long enough get an error, as
     /// those to a stream whose writes fail, and no second answer later.
     pub(super) fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
-        let (error, durable) = (error_of_unwritten(obstacle), self.log.durable());
+        let error = error_of_unwritten(obstacle);
+        let durable = self.log.durable();
         for answers in &mut self.answers {
             while let Some(answer) = answers.pop(durable) {
                 responder.answer(answer.to, answer.headers, answer.payload);

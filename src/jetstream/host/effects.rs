@@ -64,7 +64,8 @@ impl StreamView<'_> {
     #[inline(never)]
     pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
         let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
-        let (slot, time) = (&mut *self.slot, self.context.responder.time);
+        let slot = &mut *self.slot;
+        let time = self.context.responder.time;
         let stream = &mut slot.as_open_mut().expect("only an open stream runs").stream;
         let mut rest = Rest::Idle;
         if is_serving {
@@ -146,13 +147,15 @@ impl StreamView<'_> {
                     );
                 }
                 StreamEffect::Warn(what) => {
-                    let (name, account) = (&slot.name, &self.context.responder.account);
+                    let name = &slot.name;
+                    let account = &self.context.responder.account;
                     let warning =
                         format!("JetStream stream {name:?} of account {account:?} {what}");
                     self.context.refusals.warnings.push(warning);
                 }
                 StreamEffect::Inform(what) => {
-                    let (name, account) = (&slot.name, &self.context.responder.account);
+                    let name = &slot.name;
+                    let account = &self.context.responder.account;
                     let line = format!("JetStream stream {name:?} of account {account:?} {what}");
                     self.context.refusals.notices.push(line);
                 }
@@ -175,7 +178,8 @@ impl StreamView<'_> {
             .as_open_mut()
             .and_then(|it| it.stream.transfers().next_transfer())
         {
-            let (stream, event) = (&self.slot.name, &event);
+            let stream = &self.slot.name;
+            let event = &event;
             self.context
                 .responder
                 .tell(&Advisory::Transfer { stream, event }, clients);

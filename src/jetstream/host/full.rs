@@ -67,7 +67,8 @@ impl StreamView<'_> {
         else {
             return context.note_shortage(shortage, storage, count);
         };
-        let (limit, peers) = (Limit::of_server(storage), claim.tightest_peers(bytes));
+        let limit = Limit::of_server(storage);
+        let peers = claim.tightest_peers(bytes);
         let names: Vec<String> = peers.map(|it| context.known_peers().name(it)).collect();
         let line = format!(
             "JetStream resource limits exceeded for server: {} is reached on {}, so messages of \
@@ -82,7 +83,8 @@ impl StreamView<'_> {
     /// Notes `count` refusals of a stream for which too much waits.
     #[cold]
     pub(super) fn note_backlog_refusals(&mut self, count: u64) {
-        let (stream, account) = (&self.slot.name, &self.context.responder.account);
+        let stream = &self.slot.name;
+        let account = &self.context.responder.account;
         let line = format!(
             "JetStream stream {stream:?} of account {account:?} refuses messages: its backlog is \
              full"

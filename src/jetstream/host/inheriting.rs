@@ -124,7 +124,8 @@ pub fn spread(
         let (entry, outage) = match &restored {
             Restored::Read(opened) => (Entry::read(&opened.states), None),
             Restored::Unread(_, resting) => {
-                let (config, created) = (resting.config.clone(), resting.created);
+                let config = resting.config.clone();
+                let created = resting.created;
                 (Some(Entry { config, created }), None)
             }
             Restored::Offline(unopened) => {
@@ -203,7 +204,8 @@ pub fn superseded<'a>(
         }
     }
     ranked.sort_cold();
-    let (mut names, mut numbers) = (BTreeSet::new(), BTreeSet::new());
+    let mut names = BTreeSet::new();
+    let mut numbers = BTreeSet::new();
     let mut superseded = BTreeSet::new();
     for (_, _, account, name, number, place) in ranked {
         if !names.insert((account, name)) || !numbers.insert((account, number)) {
@@ -238,10 +240,8 @@ impl StreamTable {
             }
             Restored::Unlisted => unreachable!("the front takes that"),
         };
-        let (name, subjects) = (
-            entry.config.name.clone(),
-            entry.config.served_subjects().to_vec(),
-        );
+        let name = entry.config.name.clone();
+        let subjects = entry.config.served_subjects().to_vec();
         self.check_free(id, &name)?;
         let closed = Box::new(Closed {
             directory,
@@ -282,10 +282,8 @@ impl StreamTable {
         }
         let stream = context.restore_stream(log, &states);
         let stream = stream.ok_or("its configuration cannot be read")?;
-        let (name, subjects) = (
-            stream.config().name.clone(),
-            stream.config().served_subjects().to_vec(),
-        );
+        let name = stream.config().name.clone();
+        let subjects = stream.config().served_subjects().to_vec();
         self.check_free(id, &name)?;
         let mut slot = StreamSlot::new(
             id,

@@ -127,7 +127,8 @@ impl<T: Copy + Ord> Interests<T> {
         for pattern in patterns {
             let place = (purpose, Box::from(&**pattern));
             if !self.ids.contains_key(&place) {
-                let (id, pattern) = (self.next, place.1.clone());
+                let id = self.next;
+                let pattern = place.1.clone();
                 self.next.0 += 1;
                 self.wanted.insert(id, purpose);
                 self.ids.insert(place, id);
@@ -168,7 +169,8 @@ mod tests {
     fn an_update_changes_only_what_differs() {
         let mut interests = Interests::new(InterestId(1), 1);
         let subjects = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
-        let (before, after): (Vec<_>, Vec<_>) = (subjects(&["a", "b"]), subjects(&["b", "c"]));
+        let before: Vec<_> = subjects(&["a", "b"]);
+        let after: Vec<_> = subjects(&["b", "c"]);
         interests.set((7, Role::Messages), &before);
         interests.set((8, Role::Messages), &before);
         let ids: Vec<_> = std::iter::from_fn(|| interests.next_change()).collect();

@@ -25,7 +25,8 @@ impl StreamView<'_> {
     /// loads. Otherwise the stream is offline.
     #[cold]
     pub(super) fn must_wait(&mut self) -> bool {
-        let (slot, now) = (&*self.slot, self.context.responder.time.now);
+        let slot = &*self.slot;
+        let now = self.context.responder.time.now;
         if !slot.backlog.is_empty() {
             return true;
         }
@@ -44,8 +45,8 @@ impl StreamView<'_> {
         let slot = &mut *self.slot;
         slot.state = match slot.take_state() {
             State::Unloaded(closed) | State::Failed(closed) if slot.opening_orders == 0 => {
-                let (directory, seed) =
-                    (Arc::clone(&closed.directory), self.context.rng.next_u64());
+                let directory = Arc::clone(&closed.directory);
+                let seed = self.context.rng.next_u64();
                 let opening = match &closed.cause {
                     Cause::Unloaded(unloaded) => {
                         slot.is_starting = unloaded.loads_at_once();
@@ -116,7 +117,8 @@ impl StreamView<'_> {
         }
         // A replica says what its repair has come to.
         for lost in report.lost.iter().filter(|_| !stream.log().is_replicated()) {
-            let (first, last) = (lost.start(), lost.end());
+            let first = lost.start();
+            let last = lost.end();
             let what = format!("has lost messages {first} to {last}");
             self.context.responder.report(&name, &what);
         }
@@ -200,7 +202,8 @@ impl HostContext {
         mut log: Log,
         states: &BTreeMap<Box<[u8]>, SavedState>,
     ) -> Option<Stream> {
-        let (server, time) = (Arc::clone(&self.responder.server), self.responder.time);
+        let server = Arc::clone(&self.responder.server);
+        let time = self.responder.time;
         let seed = self.rng.next_u64();
         server.capacity.tune(&mut log);
         let mut stream = Stream::restored(Arc::clone(&server), log, states, seed, time)?;

@@ -216,7 +216,8 @@ impl JetStreamAccount {
     ) -> JetStreamAccount {
         let mut rng = Rng::from_seed(seed);
         let front = (location.shard == location.front).then(|| {
-            let (server, seed) = (Arc::clone(&server), rng.next_u64());
+            let server = Arc::clone(&server);
+            let seed = rng.next_u64();
             Box::new(Front::new(account, server, limits, location, seed))
         });
         JetStreamAccount {
@@ -426,7 +427,8 @@ impl JetStreamAccount {
 
     /// Hands over the messages between the front and the host here, and sets the others aside.
     fn pass_host_messages(&mut self, clients: &mut dyn Interest) {
-        let (here, host) = (self.location.shard, &mut self.host);
+        let here = self.location.shard;
+        let host = &mut self.host;
         let Some(front) = &mut self.front else {
             for message in host.context.outbox.drain(..) {
                 let message = HostMessage(Content::ToFront(here, message));

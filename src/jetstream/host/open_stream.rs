@@ -147,7 +147,8 @@ impl OpenStream {
 
     /// The next [`OpenStream::take_orders`] writes all changes.
     pub(super) fn flush_soon(&mut self) {
-        (self.flush_at, self.is_flush_due) = (Now::NEVER, true);
+        self.flush_at = Now::NEVER;
+        self.is_flush_due = true;
     }
 
     /// The group of this replica rests.

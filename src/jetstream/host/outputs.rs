@@ -45,7 +45,8 @@ impl JetStreamAccount {
     /// Gives all outputs to `take`, and returns the messages that follow them.
     #[inline]
     pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
-        let (context, front) = (&mut self.host.context, &mut self.front);
+        let context = &mut self.host.context;
+        let front = &mut self.front;
         while let Some(line) =
             (context.responder.troubles.pop()).or_else(|| front.as_mut()?.responder.troubles.pop())
         {

@@ -171,7 +171,8 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let deletion_reply = request.map_or_else(DeletionReply::default, |request| {
-            let (message, responder) = (request.message.get(), &mut self.context.responder);
+            let message = request.message.get();
+            let responder = &mut self.context.responder;
             let subject = responder.without_domain(message.subject.as_bytes());
             let to = responder.reply_to(&message, request.audited.as_deref());
             DeletionReply {
@@ -194,7 +195,8 @@ impl StreamHost {
             .record_deletion(request.and_then(|it| it.actor.as_deref()));
         self.streams.delete(&mut self.context, key, deletion_reply);
         self.answer_surveys();
-        let (name, action) = (&*self.streams[key].name, Action::Delete);
+        let name = &*self.streams[key].name;
+        let action = Action::Delete;
         let advisory = Advisory::Stream { name, action };
         self.context.responder.tell(&advisory, clients);
     }
@@ -306,7 +308,8 @@ impl StreamView<'_> {
             };
             return self.context.refuse_forwarded(request, error);
         };
-        let (message, responder) = (request.message.get(), &mut self.context.responder);
+        let message = request.message.get();
+        let responder = &mut self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
         let to = responder.reply_to(&message, request.audited.as_deref());
         match call_of(&subject) {
@@ -322,7 +325,8 @@ impl StreamView<'_> {
 
 impl HostContext {
     fn refuse_forwarded(&mut self, request: &Forwarded, error: ApiError) {
-        let (message, responder) = (request.message.get(), &mut self.responder);
+        let message = request.message.get();
+        let responder = &mut self.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
         let to = responder.reply_to(&message, request.audited.as_deref());
         responder.refuse(&call_of(&subject), &to, error);
@@ -347,7 +351,8 @@ impl StreamTable {
             context.note_shortage(Shortage::Assets, config.storage, 1);
             return Err(INSUFFICIENT_RESOURCES);
         }
-        let (account, seed) = (&*context.responder.account, context.rng.next_u64());
+        let account = &*context.responder.account;
+        let seed = context.rng.next_u64();
         let log = match config.storage {
             Storage::Memory => Log::in_memory(config.first_seq, seed),
             Storage::File if !fits_a_directory(account) => {
@@ -365,11 +370,10 @@ impl StreamTable {
                 log
             }
         };
-        let (name, subjects) = (config.name.clone(), config.served_subjects().to_vec());
-        let (server, seed) = (
-            Arc::clone(&context.responder.server),
-            context.rng.next_u64(),
-        );
+        let name = config.name.clone();
+        let subjects = config.served_subjects().to_vec();
+        let server = Arc::clone(&context.responder.server);
+        let seed = context.rng.next_u64();
         let mut stream = Stream::new(Arc::clone(&server), config, created, log, seed);
         stream.set_limits(context.limits, server);
         stream.attach_service(context.services);

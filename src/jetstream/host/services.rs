@@ -35,7 +35,8 @@ impl JetStreamAccount {
                 &mut self.host.context.rng,
             )
         {
-            let (id, pattern) = (OF_FOUNDER, founder.inbox().into());
+            let id = OF_FOUNDER;
+            let pattern = founder.inbox().into();
             self.founding = Some(Box::new(Founding {
                 founder,
                 interest: Some(InterestChange::Add { id, pattern }),

@@ -52,7 +52,8 @@ impl StreamHost {
     /// Sends all messages for clients of the account that may leave.
     #[inline]
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
-        let (responder, scheduler) = (&mut self.context.responder, &mut self.context.scheduler);
+        let responder = &mut self.context.responder;
+        let scheduler = &mut self.context.scheduler;
         responder.drain(outlet);
         while let Some(key) = scheduler.speaking.take() {
             let slot = &mut self.streams[key];

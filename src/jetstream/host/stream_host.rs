@@ -134,7 +134,8 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let replicas = self.replicas.as_mut().expect("the host is in a cluster");
-        let (streams, context) = (&mut self.streams, &mut self.context);
+        let streams = &mut self.streams;
+        let context = &mut self.context;
         replicas.handle_message(streams, context, key, role, message, clients);
     }
 
@@ -476,10 +477,8 @@ impl StreamHost {
 
     /// The server stops: all changes are written, and the progress of consumers.
     pub(super) fn stop(&mut self) {
-        (
-            self.context.scheduler.is_closing,
-            self.context.scheduler.is_stopping,
-        ) = (true, true);
+        self.context.scheduler.is_closing = true;
+        self.context.scheduler.is_stopping = true;
         for key in self.streams.keys_by_name() {
             self.view(key).stop();
         }
@@ -489,7 +488,8 @@ impl StreamHost {
 impl StreamHost {
     /// Begins to move a stream from this shard to another one. Returns whether it can.
     pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
-        let (streams, context) = (&mut self.streams, &mut self.context);
+        let streams = &mut self.streams;
+        let context = &mut self.context;
         streams.key_of(id).is_some_and(|key| {
             (self.replicas.as_ref()).is_none_or(|all| all[key].can_move(context))
                 && self.moves.begin(streams, context, key, shards)

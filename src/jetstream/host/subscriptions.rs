@@ -59,8 +59,10 @@ impl StreamView<'_> {
     pub(super) fn serve(&mut self, consumers: bool, direct_gets: bool) {
         let kind_of_gets = self.kind_of_gets();
         let slot = &mut *self.slot;
-        (slot.serves_consumers, slot.serves_direct_gets) = (consumers, direct_gets);
-        let (name, domain) = (&slot.name, &self.context.responder.server.domain);
+        slot.serves_consumers = consumers;
+        slot.serves_direct_gets = direct_gets;
+        let name = &slot.name;
+        let domain = &self.context.responder.server.domain;
         let pulls = api_patterns(domain, &[&format!("CONSUMER.MSG.NEXT.{name}.*")]);
         let get = format!("DIRECT.GET.{name}");
         let gets = api_patterns(domain, &[&get, &format!("{get}.>")]);

@@ -220,7 +220,8 @@ impl JetStreamAccount {
     /// Its part of the account's sums. On a server alone, this costs the same for any number of
     /// streams.
     pub fn totals(&self) -> StreamTotals {
-        let (usage, requests) = (&self.host.context.usage, self.requests());
+        let usage = &self.host.context.usage;
+        let requests = self.requests();
         let [memory, storage] = usage.bytes();
         let catalog = self.front.as_ref().map(|front| &front.catalog);
         let reserved = catalog.map(|catalog| catalog.reserved());

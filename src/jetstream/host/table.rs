@@ -46,7 +46,8 @@ impl StreamTable {
         slot: StreamSlot,
         subjects: &[String],
     ) -> u32 {
-        let (id, name) = (slot.id, slot.name.clone());
+        let id = slot.id;
+        let name = slot.name.clone();
         let key = self.slots.insert(slot);
         self.hashed_ids.insert(id, key);
         let before = (self.by_name.insert(name, key), self.by_id.insert(id, key));

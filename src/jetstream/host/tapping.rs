@@ -21,7 +21,8 @@ impl JetStreamAccount {
         after: Option<StreamId>,
         out: &mut Vec<TappedStream>,
     ) -> Option<StreamId> {
-        let (streams, context) = (&self.host.streams, &mut self.host.context);
+        let streams = &self.host.streams;
+        let context = &mut self.host.context;
         out.append(&mut context.deleted_for_archive);
         let mut last = None;
         for (id, key) in streams.by_id(after).take(LISTED_MAX) {

@@ -69,7 +69,8 @@ impl Unloaded {
         server: &Arc<Server>,
         time: Moment,
     ) -> Vec<ConsumerInfo> {
-        let (state, states) = (&self.checkpoint.state, self.checkpoint.states());
+        let state = &self.checkpoint.state;
+        let states = self.checkpoint.states();
         // No key of a client comes into the tables of this stream, which has no messages.
         let seed = 0;
         let log = Log::in_memory(state.last + 1, seed);

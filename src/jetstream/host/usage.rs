@@ -170,7 +170,8 @@ impl Usage {
             let parts = [message.subject.as_bytes(), message.headers, message.payload];
             (MESSAGE_BYTES + parts.iter().map(|part| part.len()).sum::<usize>()) as u64
         });
-        let (account, server) = (&*self.account, &*self.capacity);
+        let account = &*self.account;
+        let server = &*self.capacity;
         let (used, account_pool, server_pool) = match config.storage {
             Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
             Storage::File => (&mut self.storage, &account.storage, &server.storage),
@@ -221,7 +222,8 @@ impl Usage {
     pub(super) fn settle(&mut self) {
         self.index.settle();
         self.assets.settle();
-        let (account, server) = (&*self.account, &*self.capacity);
+        let account = &*self.account;
+        let server = &*self.capacity;
         for (used, account_pool, server_pool) in [
             (&mut self.memory, &account.memory, &server.memory),
             (&mut self.storage, &account.storage, &server.storage),
@@ -277,7 +279,8 @@ impl Usage {
         self.settle();
         self.cache.forget(key, open);
         open.cached = 0;
-        let (used, counted) = (self.of(open.stream.config().storage), &open.counted);
+        let used = self.of(open.stream.config().storage);
+        let counted = &open.counted;
         for bytes in [
             &mut used.bytes,
             &mut used.of_server.0,
@@ -291,7 +294,8 @@ impl Usage {
 
     /// A stream has come from another host.
     pub(super) fn take_over(&mut self, open: &OpenStream) {
-        let (used, counted) = (self.of(open.stream.config().storage), &open.counted);
+        let used = self.of(open.stream.config().storage);
+        let counted = &open.counted;
         for bytes in [
             &mut used.bytes,
             &mut used.of_server.0,

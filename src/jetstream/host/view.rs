@@ -46,7 +46,8 @@ impl StreamView<'_> {
         self.context.scheduler.speaking.add(self.key);
         self.context.scheduler.changed.add(self.key);
         let slot = &mut *self.slot;
-        let (serves_consumers, serves_gets) = (slot.serves_consumers, slot.serves_direct_gets);
+        let serves_consumers = slot.serves_consumers;
+        let serves_gets = slot.serves_direct_gets;
         let Some(open) = slot.as_open_mut() else {
             return;
         };
@@ -56,11 +57,10 @@ impl StreamView<'_> {
         self.context.responder.meter.count(steps);
         let is_served = (serves_consumers || stream.consumers().is_empty())
             && serves_gets == stream.config().allow_direct;
-        let (shortage, storage) = (stream.shortages().take(), stream.config().storage);
-        let (refused, may_have_effects) = (
-            stream.intake().take_busy_refusals(),
-            stream.may_have_effects(),
-        );
+        let shortage = stream.shortages().take();
+        let storage = stream.config().storage;
+        let refused = stream.intake().take_busy_refusals();
+        let may_have_effects = stream.may_have_effects();
         slot.steps += (price::STORED + steps) as u64;
         self.context.scheduler.active.add(self.key);
         if refused > 0 {
@@ -109,7 +109,8 @@ impl StreamView<'_> {
                 .unheard
                 .set(self.key, subject, is_awaited);
         }
-        let (wake, is_ready) = (open.next_time(time), open.stream.is_ready());
+        let wake = open.next_time(time);
+        let is_ready = open.stream.is_ready();
         self.context
             .scheduler
             .set_wake(self.key, &mut slot.wake, wake);

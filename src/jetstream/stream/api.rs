@@ -92,7 +92,8 @@ impl Stream {
 
     fn begin_info(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         let options: InfoRequest = request.options(&self.core.server)?;
-        let (call, reply) = (&request.call, request.reply);
+        let call = &request.call;
+        let reply = request.reply;
         let show = Show::new(reply, call.kind, call.answer, &options);
         // With `durability: written`, a client can so wait for the flush of its messages.
         self.core.log.require_flush();
@@ -160,7 +161,8 @@ impl Stream {
         max: usize,
         time: Moment,
     ) -> Vec<ConsumerInfo> {
-        let (states, parent) = (self.core.log.states(), self.core.parent());
+        let states = self.core.log.states();
+        let parent = self.core.parent();
         let names = self.saved_consumers(after, max);
         let infos = names.into_iter().filter_map(|name| {
             let own: Created<ConsumerConfig> = read(states.get(&config_of(name)[..])?)?;

@@ -36,9 +36,11 @@ impl Stream {
             return None;
         }
         let prefix = self.prefix_of(first.subject.as_bytes())?;
-        let (mut key, mut to) = (key_of(first, prefix)?, first.reply);
+        let mut key = key_of(first, prefix)?;
+        let mut to = first.reply;
         self.core.time = time;
-        let (slice, mut further) = (self.core.log.slice(), 0);
+        let slice = self.core.log.slice();
+        let mut further = 0;
         loop {
             if further % Messages::PREFETCH_GROUP == 0 {
                 let later = rest.ahead().map_while(|get| key_of(&get, prefix));
@@ -55,7 +57,9 @@ impl Stream {
                 rest.put_back();
                 return Some(further);
             };
-            (key, to, further) = (next_key, next.reply, further + 1);
+            key = next_key;
+            to = next.reply;
+            further = further + 1;
         }
     }
 

@@ -72,7 +72,8 @@ impl<'a> PublishHeaders<'a> {
             let Some(colon) = memchr::memchr(b':', line) else {
                 continue;
             };
-            let (name, value) = (&line[..colon], without_blanks(&line[colon + 1..]));
+            let name = &line[..colon];
+            let value = without_blanks(&line[colon + 1..]);
             match NAMES.iter().position(|known| *known == name) {
                 Some(index) => _ = publish_headers.values[index].get_or_insert(value),
                 None if name == OWN => publish_headers.requester = Some(value),
@@ -116,7 +117,8 @@ impl<'a> PublishHeaders<'a> {
 /// It is empty if the message has none.
 #[inline]
 pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]> {
-    let (mut rest, mut id) = (block.strip_prefix(b"NATS/1.0\r\n")?, None);
+    let mut rest = block.strip_prefix(b"NATS/1.0\r\n")?;
+    let mut id = None;
     while rest != b"\r\n"
         && let Some(line) = next_line(&mut rest)
     {

@@ -157,7 +157,8 @@ impl Stream {
         };
         let mut unseen = self.jobs.others.len();
         let mut slice = Slice::new(&self.core.log, unseen.min(SHORT_JOBS_A_SLICE));
-        let (mut long, mut has_ended) = (0, false);
+        let mut long = 0;
+        let mut has_ended = false;
         while long < JOBS_A_SLICE && slice.goes_on(&self.core.log) {
             let mut job = self.jobs.others.pop_front().expect("they were counted");
             let own = self.run_job(&mut job);

@@ -364,7 +364,8 @@ impl Stream {
     /// Says how much more memory the stream and its consumers may take.
     pub fn allow_memory(&mut self, allowance: impl Into<Allowance>) {
         let Allowance { bytes, is_short } = allowance.into();
-        (self.core.allowance, self.core.is_short_of_memory) = (bytes, is_short);
+        self.core.allowance = bytes;
+        self.core.is_short_of_memory = is_short;
     }
 
     /// Does one slice of the work that is left. `quota` is for the messages that it stores.

@@ -20,7 +20,8 @@ impl Stream {
 
     #[inline]
     fn drain_answers(&mut self, outlet: &mut impl Outlet) {
-        let (durable, replies) = (self.core.log.durable(), &mut self.core.replies);
+        let durable = self.core.log.durable();
+        let replies = &mut self.core.replies;
         if !replies.failures.is_empty() {
             for failure in replies.failures.take() {
                 if let Some(attempt) = crate::failures::attempt_of(failure.reason) {
@@ -45,7 +46,8 @@ impl Stream {
     fn drain_consumers(&mut self, outlet: &mut impl Outlet) -> bool {
         let mut must_run = false;
         loop {
-            let (outputs, log) = (&mut self.core.consumers.outputs, &mut self.core.log);
+            let outputs = &mut self.core.consumers.outputs;
+            let log = &mut self.core.log;
             let Some(missed) = outputs.drain(&self.core.ack_tokens, log, outlet) else {
                 return must_run;
             };

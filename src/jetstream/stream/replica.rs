@@ -155,7 +155,8 @@ impl Stream {
     /// Begins to lead. Its log has all entries. It serves when [`Stream::is_ready`].
     pub fn take_over(&mut self, time: Moment) {
         assert_eq!(self.core.role, Role::Following, "it leads once at a time");
-        (self.core.time, self.core.role) = (time, Role::Leading);
+        self.core.time = time;
+        self.core.role = Role::Leading;
         self.core.log.replicator().lead();
         self.admission.copied_ids = None;
         let states = self.core.log.states().clone();
@@ -228,11 +229,13 @@ impl Stream {
     pub fn resign(&mut self) -> (Consumers, Vec<ReplySubject>) {
         self.activity.keep(&self.core);
         let waiting = self.core.consumers.end();
-        (self.core.role, self.core.is_recovering) = (Role::Following, false);
+        self.core.role = Role::Following;
+        self.core.is_recovering = false;
         self.core.followed.take();
         self.core.abandon_work();
         self.core.log.detach_tap();
-        (self.jobs, self.watch) = (Jobs::default(), None);
+        self.jobs = Jobs::default();
+        self.watch = None;
         self.core.log.views().close_chosen();
         self.admission.forget_clients();
         self.core.damage.remains.clear();
@@ -253,7 +256,8 @@ impl Stream {
         let UnloggedState { mut ids, activity } = unlogged_state;
         let next = self.core.log.next_sequence();
         ids.forget_from(next);
-        (self.admission.ids, self.activity) = (ids, activity);
+        self.admission.ids = ids;
+        self.activity = activity;
         if !self.core.log.contains(next.saturating_sub(1)) {
             // It is that of the last message that is left.
             self.admission.last_id.clear();

@@ -87,7 +87,8 @@ impl Replies {
     /// The disk has taken nothing for a while. Of the answers of the API that have waited long
     /// enough, reports leave, and `error` takes the place of the others.
     pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
-        let (early, failed) = (&mut self.early, &mut self.failures);
+        let early = &mut self.early;
+        let failed = &mut self.failures;
         self.ordered.review(durable, |answer, is_report| {
             if is_report {
                 return early.push(Position::default(), answer);

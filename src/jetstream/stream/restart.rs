@@ -35,7 +35,8 @@ impl Stream {
         let mut stream = Stream::with_log(server, own.config, own.created, log, seed);
         stream.core.time = time;
         stream.core.open_ledger(states.get(LOST_WORK), time.wall);
-        (stream.core.damage, stream.core.revision) = (own.damage, own.revision);
+        stream.core.damage = own.damage;
+        stream.core.revision = own.revision;
         stream.core.is_async = own.is_async;
         stream.core.review_settings();
         if own.is_restoring {

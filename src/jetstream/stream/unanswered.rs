@@ -176,7 +176,8 @@ impl Stream {
     /// The changes stay.
     #[cold]
     pub fn give_up_answers(&mut self, is_total: bool, mut say: impl FnMut(Answer<'_>)) {
-        let (durable, mut errors) = (self.core.log.durable(), Errors::new(&self.core.config.name));
+        let durable = self.core.log.durable();
+        let mut errors = Errors::new(&self.core.config.name);
         let is_consistent = self.core.has_consistent_reads;
         self.core.replies.take_out(durable, |held| {
             let is_status = held.answer.headers.starts_with(b"NATS/1.0 ");
@@ -212,7 +213,8 @@ mod tests {
 
     /// Three publishes: one in each of two entries, and one in none. An ack rests on the second.
     fn unanswered() -> Unanswered {
-        let (mut log, mut queues) = (Log::in_memory(1, 1), <[Answers; 3]>::default());
+        let mut log = Log::in_memory(1, 1);
+        let mut queues = <[Answers; 3]>::default();
         let mut entries = Vec::new();
         for (index, to) in [(7, b"a"), (8, b"b"), (9, b"c")] {
             log.skip();

@@ -26,7 +26,8 @@ impl Stream {
         if self.core.is_disk_behind(false) {
             return Err(STREAM_TOO_MANY_REQUESTS);
         }
-        let (old, new) = (&self.core.config.consumer_limits, &config.consumer_limits);
+        let old = &self.core.config.consumer_limits;
+        let new = &config.consumer_limits;
         self.core.consumers.check_limits(old, new)?;
         let config_bytes = memory_of(&config);
         self.core
@@ -80,7 +81,8 @@ impl Stream {
         if has_new_retention {
             // The stream removes the messages that its consumers are done with. It keeps those that
             // match no consumer's filter, unless it has no consumer at all.
-            let (state, all) = (self.core.state(), Filter::all());
+            let state = self.core.state();
+            let all = Filter::all();
             let filters = self.core.consumers.iter().map(|consumer| consumer.filter());
             let filters = filters.chain(self.core.consumers.is_empty().then_some(&all));
             let filters: BTreeMap<Vec<&[u8]>, &Filter> = filters

@@ -27,7 +27,8 @@ struct Entries(BTreeMap<String, Entry>);
 /// The accounts, by their names. `from` and `to` are what the flags say for all of them.
 pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
     let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
-        let (line, text) = (error.line(), error.to_string());
+        let line = error.line();
+        let text = error.to_string();
         let why = match text.split(" at line ").next().unwrap_or_default() {
             why if why.starts_with("unknown field") || why.ends_with("comes twice") => why,
             why if !error.is_data() => why,

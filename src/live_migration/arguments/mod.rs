@@ -107,7 +107,8 @@ impl Arguments {
         let chosen = modes.iter().find(|(flag, _)| matches.get_flag(flag));
         let mode = chosen.map_or(Mode::Follow, |(_, mode)| *mode);
         let lacks = |side| Failure::lasting(format!("give --{side} URL or --{side}-context NAME"));
-        let (from, to) = (settings(&matches, "from")?, settings(&matches, "to")?);
+        let from = settings(&matches, "from")?;
+        let to = settings(&matches, "to")?;
         let names = |flag| matches.get_many(flag).into_iter().flatten().cloned();
         let endpoint = |side: &str, settings| {
             Endpoint::new(settings).map_err(|it| it.at(format_args!("--{side}")))
@@ -203,10 +204,8 @@ impl Selection {
 /// A stray word may be a key or a URL with a password, so it is not repeated.
 fn mistake(error: &clap::Error) -> Failure {
     let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
-    let (word, is_unknown) = (
-        word.unwrap_or_default(),
-        error.kind() == ErrorKind::UnknownArgument,
-    );
+    let word = word.unwrap_or_default();
+    let is_unknown = error.kind() == ErrorKind::UnknownArgument;
     if is_unknown && word.starts_with("---") {
         return Failure::lasting("give the name of a file, and not what is in it");
     } else if is_unknown && !word.starts_with('-') {

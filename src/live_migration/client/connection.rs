@@ -144,7 +144,8 @@ impl Connection {
         headers: &[u8],
         payload: &[u8],
     ) -> PendingReply {
-        let (number, (sender, receiver)) = (self.take_number(), oneshot::channel());
+        let number = self.take_number();
+        let (sender, receiver) = oneshot::channel();
         if self.check().is_ok() {
             (self.requests.borrow_mut()).insert(number, (subject.to_owned(), sender));
         }

@@ -152,7 +152,8 @@ impl Endpoint {
             let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
             match login.split_once(':') {
                 Some((user, password)) => {
-                    (settings.user, settings.password) = (decoded(user), decoded(password));
+                    settings.user = decoded(user);
+                    settings.password = decoded(password);
                 }
                 None if login.is_empty() => {}
                 None => settings.token = decoded(login),
@@ -211,10 +212,12 @@ impl Endpoint {
     pub(super) fn login(&self, nonce: &str) -> Result<Value> {
         let own = &self.settings;
         let mut fields = json!({});
-        let (mut jwt, mut seed) = (own.user_jwt.clone(), own.user_seed.clone());
+        let mut jwt = own.user_jwt.clone();
+        let mut seed = own.user_seed.clone();
         if !own.creds.is_empty() {
             let text = read_file(&own.creds)?;
-            (jwt, seed) = (token_in(&text).into(), seed_in(&text).unwrap_or("?").into());
+            jwt = token_in(&text).into();
+            seed = seed_in(&text).unwrap_or("?").into();
         } else if !own.nkey.is_empty() {
             let text = read_file(&own.nkey)?;
             let line = text.lines().map(str::trim).find(|it| it.starts_with("SU"));

@@ -81,8 +81,10 @@ pub(super) async fn log_in(
     for flag in ["verbose", "pedantic", "echo"] {
         connect[flag] = false.into();
     }
-    (connect["name"], connect["lang"]) = ("trunkline migrate".into(), "rust".into());
-    (connect["protocol"], connect["tls_required"]) = (1.into(), is_secure.into());
+    connect["name"] = "trunkline migrate".into();
+    connect["lang"] = "rust".into();
+    connect["protocol"] = 1.into();
+    connect["tls_required"] = is_secure.into();
     let greeting = format!("CONNECT {connect}\r\nPING\r\n");
     socket.write_all(greeting.as_bytes()).await?;
     socket.flush().await?;

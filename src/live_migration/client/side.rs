@@ -253,7 +253,9 @@ impl Side {
 
     /// The items of all pages, and the names of those that have not answered.
     async fn list<T: DeserializeOwned>(&self, request: &str) -> Result<(Vec<T>, Vec<String>)> {
-        let (mut items, mut missing, mut total) = (Vec::new(), Vec::new(), None);
+        let mut items = Vec::new();
+        let mut missing = Vec::new();
+        let mut total = None;
         loop {
             let offset = items.len() + missing.len();
             let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
@@ -296,7 +298,8 @@ async fn dial(
     addresses: &RefCell<Vec<Address>>,
     first: Option<&ServerInfo>,
 ) -> Result<Rc<Connection>> {
-    let (all, mut failures) = (addresses.borrow().clone(), Vec::new());
+    let all = addresses.borrow().clone();
+    let mut failures = Vec::new();
     for address in all {
         let failure = match Connection::open(endpoint, &address).await {
             Ok(own) if first.is_none_or(|it| is_same_side(it, &own.info)) => {

@@ -83,10 +83,8 @@ impl Acks {
     ) -> Option<()> {
         let (address, numbers) = read_ack(subject).filter(|_| self.entries < ENTRIES_MAX)?;
         let stream = self.streams.get_mut(str::from_utf8(address.stream).ok()?)?;
-        let (name, sequence) = (
-            str::from_utf8(address.consumer).ok()?,
-            numbers.stream_sequence,
-        );
+        let name = str::from_utf8(address.consumer).ok()?;
+        let sequence = numbers.stream_sequence;
         if !stream.0.contains_key(name) {
             let own = stream.0.entry(name.to_owned()).or_default();
             own.since = now();
@@ -147,7 +145,8 @@ impl Acks {
             let Ok(place) = consumers.binary_search_by(|it| it.name.cmp(name)) else {
                 return false;
             };
-            let (consumer, before) = (&consumers[place], own.deliveries);
+            let consumer = &consumers[place];
+            let before = own.deliveries;
             let floor = consumer.ack_floor.stream_seq;
             own.done = own.done.split_off(&(floor / 64));
             own.delays = own.delays.split_off(&floor);
@@ -271,8 +270,10 @@ mod tests {
 
     fn consumer(age: u64, deliveries: u64, floor: u64) -> [ConsumerInfo; 1] {
         let mut own = ConsumerInfo::default();
-        (own.created, own.ts) = (Time::since_epoch(0), Time::since_epoch(age * SECOND));
-        (own.name, own.delivered.consumer_seq) = ("c".to_owned(), deliveries);
+        own.created = Time::since_epoch(0);
+        own.ts = Time::since_epoch(age * SECOND);
+        own.name = "c".to_owned();
+        own.delivered.consumer_seq = deliveries;
         own.ack_floor.stream_seq = floor;
         [own]
     }

@@ -76,7 +76,8 @@ impl StreamCopy {
         if consumers.iter().any(|it| it.num_ack_pending > 0) {
             clock = NewClock::of(&sides.new.stream_with(self.name(), &Value::Null).await?);
         }
-        let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
+        let mut session = self.take_session(sides).await?;
+        let mut all = Vec::new();
         let names = consumers.iter().map(|it| it.name.clone()).collect();
         session.write(&FillRecord::Order(Box::new(FillOrder::KeepConsumers(
             names,
@@ -164,7 +165,8 @@ impl StreamCopy {
         consumers: &[ConsumerInfo],
         acks: &StreamAcks,
     ) -> Result<Vec<u64>> {
-        let (mut session, mut all) = (self.take_session(sides).await?, Vec::new());
+        let mut session = self.take_session(sides).await?;
+        let mut all = Vec::new();
         for consumer in consumers {
             let start =
                 start::first_sequence(sides, &self.original, &mut session, consumer).await?;
@@ -183,8 +185,10 @@ impl StreamCopy {
 
 /// At most so many finished messages come again to a consumer, if no run sees their acks.
 pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInfo) -> u64 {
-    let (config, pending) = (&consumer.config.known, consumer.num_ack_pending);
-    let (delivered, floor) = (consumer.delivered, consumer.ack_floor);
+    let config = &consumer.config.known;
+    let pending = consumer.num_ack_pending;
+    let delivered = consumer.delivered;
+    let floor = consumer.ack_floor;
     let between = (delivered.stream_seq.saturating_sub(floor.stream_seq))
         .min(delivered.consumer_seq.saturating_sub(floor.consumer_seq))
         .min(original.state.messages);
@@ -235,7 +239,8 @@ async fn progress_of(
     acks: Option<&ConsumerAcks>,
     clock: NewClock,
 ) -> Result<(PortableProgress, Differences)> {
-    let (config, known) = (&consumer.config.known, consumer.num_ack_pending);
+    let config = &consumer.config.known;
+    let known = consumer.num_ack_pending;
     let [delivered, floor] = [consumer.delivered, consumer.ack_floor].map(|it| SequencePair {
         consumer_sequence: it.consumer_seq,
         stream_sequence: it.stream_seq,

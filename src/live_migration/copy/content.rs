@@ -73,7 +73,8 @@ impl StreamCopy {
             return Ok(());
         }
         let _permit = sides.load.bulk.acquire().await;
-        let (last, began) = (self.state.last_seq, Instant::now());
+        let last = self.state.last_seq;
+        let began = Instant::now();
         while !self.is_verified() && turn.is_none_or(|turn| began.elapsed() < turn) {
             let first = self.verified.last + 1;
             let batch = read(&mut self.reader, sides, &self.original, (first, last)).await?;
@@ -107,11 +108,13 @@ impl StreamCopy {
     /// Notices an original that has lost its last messages, and has used their sequences again.
     /// Two histories that share one message also share all before it.
     pub(super) async fn check_history(&mut self, sides: &Sides) -> Result<()> {
-        let (mut last, mut count) = (self.state.last_seq, 1);
+        let mut last = self.state.last_seq;
+        let mut count = 1;
         let oldest = self.original.state.first_seq.max(1);
         while last >= oldest {
             let start = (last + 1).saturating_sub(count).max(oldest);
-            let (mut first, mut has_any) = (start, false);
+            let mut first = start;
+            let mut has_any = false;
             while first <= last {
                 let batch = Reader::default()
                     .read(sides, &self.original, (first, last), false, false)
@@ -119,12 +122,14 @@ impl StreamCopy {
                 if self.compare(sides, first, last, &batch).await?.is_some() {
                     return self.void("the stream has used sequences again");
                 }
-                (first, has_any) = (batch.last + 1, has_any || batch.messages > 0);
+                first = batch.last + 1;
+                has_any = has_any || batch.messages > 0;
             }
             if has_any {
                 break;
             }
-            (last, count) = (start - 1, count.saturating_mul(FIRST_LOOK));
+            last = start - 1;
+            count = count.saturating_mul(FIRST_LOOK);
         }
         Ok(())
     }
@@ -174,7 +179,8 @@ impl Range<'_> {
         sides: &Sides,
         stream: &str,
     ) -> Result<Option<u64>> {
-        let (mut first, mut rest) = (self.first, self.digests);
+        let mut first = self.first;
+        let mut rest = self.digests;
         let mut details = false;
         while !rest.is_empty() {
             let request = json!(DigestRequest {
@@ -211,7 +217,8 @@ impl Range<'_> {
                     }
                 }
             }
-            (first, rest) = (stored.next, later);
+            first = stored.next;
+            rest = later;
         }
         Ok(None)
     }

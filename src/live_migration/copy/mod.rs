@@ -125,7 +125,8 @@ impl Load {
 impl Sides {
     /// Counts what was read, and waits as long as the rate demands.
     async fn pay(&self, messages: u64, bytes: u64) {
-        let (load, before) = (&self.load, self.copied.get());
+        let load = &self.load;
+        let before = self.copied.get();
         self.copied.set((before.0 + messages, before.1 + bytes));
         if let Some(rate) = load.rate.get() {
             let earliest = Instant::now() - self.credit_max();
@@ -202,7 +203,8 @@ impl StreamCopy {
             self.note_replacement();
         }
         if !self.verified.holds_for(&original) && !self.is_closing {
-            (self.verified, self.has_differed) = (Verified::of(&original), false);
+            self.verified = Verified::of(&original);
+            self.has_differed = false;
         }
         self.original = original;
     }
@@ -215,9 +217,11 @@ impl StreamCopy {
     /// Does one turn of following. Returns whether it has all that the original had when last seen.
     pub(crate) async fn follow(&mut self, sides: &Sides) -> Result<bool> {
         if self.is_void.is_some() {
-            (self.session, self.applied) = (None, None);
+            self.session = None;
+            self.applied = None;
             sides.delete_copy(self.name()).await?;
-            (self.is_void, self.doubted_since) = (None, None);
+            self.is_void = None;
+            self.doubted_since = None;
             self.is_replaced = false;
             self.verified = Verified::of(&self.original);
         }
@@ -297,8 +301,9 @@ impl StreamCopy {
         let goes_on =
             |position: u64| position < last && turn.is_none_or(|turn| began.elapsed() < turn);
         loop {
-            let (first, mut digests, mut sightings) =
-                (position + 1, Vec::new(), Sightings::default());
+            let first = position + 1;
+            let mut digests = Vec::new();
+            let mut sightings = Sightings::default();
             while goes_on(position) && digests.len() < UNCOMPARED_MAX {
                 let range = (position + 1, last);
                 let batch = (self.reader).read(sides, &self.original, range, is_bulk, replaces);
@@ -389,10 +394,8 @@ impl StreamCopy {
 
     /// Creates the copy, or gives it the original's present configuration.
     async fn apply_config(&mut self, sides: &Sides) -> Result<()> {
-        let (wanted, name) = (
-            configs::of_copy(&self.original, sides),
-            self.name().to_owned(),
-        );
+        let wanted = configs::of_copy(&self.original, sides);
+        let name = self.name().to_owned();
         if self.applied.as_ref() == Some(&wanted) && self.session.is_some() {
             return Ok(());
         }
@@ -451,7 +454,8 @@ impl StreamCopy {
     /// Waits until all that was written is durable.
     async fn commit(&mut self, mut session: Session) -> Result<()> {
         session.finish().await?;
-        (self.state, self.session) = (session.state.clone(), Some(session));
+        self.state = session.state.clone();
+        self.session = Some(session);
         Ok(())
     }
 

@@ -47,7 +47,8 @@ impl StreamCopy {
             holes.sort_cold();
             self.observe(original);
             self.compared_at = Instant::now();
-            let (state, last) = (self.original.state.clone(), self.state.last_seq);
+            let state = self.original.state.clone();
+            let last = self.state.last_seq;
             if let Some(why) = self.is_void {
                 return self.void(why);
             } else if state.last_seq < last {
@@ -72,10 +73,8 @@ impl StreamCopy {
             }
             remove(&mut session, holes);
             session.finish().await?;
-            let (own, is_certain) = (
-                &session.state,
-                knows_holes || state.bytes == session.state.bytes,
-            );
+            let own = &session.state;
+            let is_certain = knows_holes || state.bytes == session.state.bytes;
             if expected.is_none_or(|it| own.messages > it || own.messages == it && !is_certain) {
                 if !knows_holes && state.num_deleted <= HOLES_MAX {
                     asks_for_holes = true;
@@ -117,7 +116,8 @@ async fn remove_surplus_of_subjects(
     session: &mut Session,
 ) -> Result<()> {
     // A hash takes less memory than a name. A collision leaves the proof open.
-    let (hasher, mut counts) = (std::hash::RandomState::new(), HashMap::new());
+    let hasher = std::hash::RandomState::new();
+    let mut counts = HashMap::new();
     for_subjects(&sides.old, name, |subject, count| {
         counts.insert(hasher.hash_one(subject), count);
     })
@@ -129,7 +129,8 @@ async fn remove_surplus_of_subjects(
     })
     .await?;
     for (subject, mut surplus) in surpluses {
-        let (mut next, last) = (1, session.state.last_seq);
+        let mut next = 1;
+        let last = session.state.last_seq;
         while surplus > 0 && next <= last {
             let found = session.find(next, last, &subject).await?;
             let sequences: Vec<u64> = found.ranges.iter().flat_map(|it| it.0..=it.1).collect();

@@ -107,13 +107,17 @@ pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
 
 /// Reads from a stream for a moment, and returns the rate in the bytes that the stream counts.
 pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Result<u64> {
-    let (mut reader, began, state) = (Reader::default(), Instant::now(), &original.state);
-    let (mut position, mut messages) = (0, 0);
+    let mut reader = Reader::default();
+    let began = Instant::now();
+    let state = &original.state;
+    let mut position = 0;
+    let mut messages = 0;
     while position < state.last_seq && began.elapsed() < sides.turn() {
         let range = (position + 1, state.last_seq);
         let batch = reader.read(sides, original, range, true, false).await?;
         sides.pay(batch.messages, batch.records.len() as u64).await;
-        (position, messages) = (batch.last, messages + batch.messages);
+        position = batch.last;
+        messages = messages + batch.messages;
     }
     let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
     Ok(
@@ -179,7 +183,8 @@ impl Reader {
         }
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
         // nats-server closes a client to which it cannot write all that it owes within 10 s.
-        let (took, round_trip) = (began.elapsed(), sides.old.round_trip);
+        let took = began.elapsed();
+        let round_trip = sides.old.round_trip;
         let next = match took {
             _ if took < 2 * round_trip => self.batch_bytes * 4,
             _ if took < Duration::from_millis(100).max(5 * round_trip) => self.batch_bytes * 2,
@@ -254,10 +259,8 @@ async fn get(
     count: u64,
     last: u64,
 ) -> Result<Option<u64>> {
-    let (name, first) = (
-        original.name(),
-        (batch.last + 1).max(original.state.first_seq),
-    );
+    let name = original.name();
+    let first = (batch.last + 1).max(original.state.first_seq);
     let end = (first + count - 1).min(last);
     let gets = (first..=end).map(|sequence| sides.old.message(name, sequence, None));
     for message in join_all(gets).await {
@@ -361,7 +364,8 @@ impl Consumer {
 
     /// It delivers the messages behind `position`.
     async fn create(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
-        let (stream, connection) = (original.name(), sides.old.connection().await?);
+        let stream = original.name();
+        let connection = sides.old.connection().await?;
         let name = format!("trunkline_migrate_{}", connection.new_name());
         let mut config = json!({
             "name": name,
@@ -379,7 +383,8 @@ impl Consumer {
         let created: Value = sides.old.ask(&request, &body).await?;
         let pull = Rc::new((RefCell::new(Pull::default()), Notify::new()));
         pull.0.borrow_mut().delivered = (position, 0);
-        let (inbox, shared) = (connection.new_inbox(), Rc::clone(&pull));
+        let inbox = connection.new_inbox();
+        let shared = Rc::clone(&pull);
         let take = move |_: &Connection, delivery: &Delivery<'_>| {
             let mut pull = shared.0.borrow_mut();
             if pull.end.is_none() && pull.take(delivery) {
@@ -404,7 +409,8 @@ impl Consumer {
     }
 
     async fn pull(&mut self, batch: Batch, count: u64) -> Result<Batch> {
-        let (connection, (pull, has_ended)) = (&self.subscription.connection, &*self.pull);
+        let connection = &self.subscription.connection;
+        let (pull, has_ended) = &*self.pull;
         let wanted = count.min(self.batch_max);
         pull.replace_with(|before| Pull {
             batch,
@@ -452,7 +458,8 @@ impl Pull {
     fn take(&mut self, delivery: &Delivery<'_>) -> bool {
         // A status has no reply subject. Whatever it says, gets can go on from here.
         self.end = read_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
-            let (sequence, own) = (numbers.stream_sequence, numbers.consumer_sequence);
+            let sequence = numbers.stream_sequence;
+            let own = numbers.consumer_sequence;
             if own != self.delivered.1 + 1 {
                 return Some(false);
             } else if self.batch.add(sequence, numbers.time, delivery).is_none() {

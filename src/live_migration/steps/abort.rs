@@ -65,8 +65,11 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
 
 /// `None` if a copy is open.
 async fn find(own: &Migration) -> Result<Option<Found>> {
-    let (originals, mut fenced) = (chosen(&own.sides.old, &own.selection).await?, 0);
-    let (sides, mut copies, mut is_too_late) = (&own.sides, Vec::new(), false);
+    let originals = chosen(&own.sides.old, &own.selection).await?;
+    let mut fenced = 0;
+    let sides = &own.sides;
+    let mut copies = Vec::new();
+    let mut is_too_late = false;
     let mut names: BTreeSet<_> = unfinished_copies(own).await?.into_iter().collect();
     names.retain(|name| own.selection.selects(name));
     names.extend(originals.iter().cloned());
@@ -83,7 +86,8 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
                 .map_or(0, |it| it.epoch),
         );
         let Some(copy) = copy else { continue };
-        let (name, is_filling) = (copy.name(), copy.config.known.is_filling());
+        let name = copy.name();
+        let is_filling = copy.config.known.is_filling();
         match original {
             None if !is_filling => {}
             None if own.selection.streams.contains(name) => copies.push(name.to_owned()),

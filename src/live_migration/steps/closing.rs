@@ -116,7 +116,8 @@ impl<'a> Closer<'a, '_> {
     /// Returns the time of the first fence.
     async fn fence_and_finish(&mut self, flows: &Flows) -> Result<Instant> {
         let hold = self.hold;
-        let (fenced_at, mut finished) = (Instant::now(), BTreeMap::new());
+        let fenced_at = Instant::now();
+        let mut finished = BTreeMap::new();
         for group in &flows.upstream {
             self.for_each(Some(group), async |it| it.fence(hold).await)
                 .await?;
@@ -223,7 +224,9 @@ impl<'a> Closer<'a, '_> {
         places: Option<&[usize]>,
         step: impl AsyncFn(&mut Closing<'a>) -> Result<()>,
     ) -> Result<()> {
-        let (interruption, step, has_failed) = (self.interruption, &step, &Cell::new(false));
+        let interruption = self.interruption;
+        let step = &step;
+        let has_failed = &Cell::new(false);
         let is_chosen = |place: &usize| places.is_none_or(|it| it.binary_search(place).is_ok());
         let streams = self
             .streams
@@ -313,7 +316,8 @@ impl<'a> Closing<'a> {
     /// Pauses its consumers, and reads them until they are as at the last reading. With
     /// `awaits_acks` they must have nothing pending, too. Returns the acks seen before that.
     async fn read_consumers(&mut self, until: Instant, awaits_acks: bool) -> Result<StreamAcks> {
-        let (own, stream) = (self.own, self.copy.name());
+        let own = self.own;
+        let stream = self.copy.name();
         let progress =
             |it: &ConsumerInfo| (it.created, it.delivered, it.ack_floor, it.num_ack_pending);
         let is_idle = |it: &ConsumerInfo| it.num_ack_pending == 0 || is_feed(&it.config.known);
@@ -342,7 +346,8 @@ impl<'a> Closing<'a> {
 
     /// Leaves the original with no message that a client could still add.
     async fn fence(&mut self, hold: &Hold<'_>) -> Result<()> {
-        let (old, copy) = (&self.own.sides.old, &mut self.copy);
+        let old = &self.own.sides.old;
+        let copy = &mut self.copy;
         let is_foreign = configs::fence_of(&copy.original).is_some_and(|it| it.epoch != hold.epoch);
         if is_foreign || hold.is_old() {
             hold.confirm().await?;
@@ -401,7 +406,8 @@ impl<'a> Closing<'a> {
         }
         let proof = self.copy.prove(sides).await?;
         self.watch_outside(&mut ends).await;
-        let (later, sightings) = (&self.copy.original, self.copy.verified.sightings());
+        let later = &self.copy.original;
+        let sightings = self.copy.verified.sightings();
         // What a mirror or a source has taken meanwhile, its copy will take too.
         let is_whole =
             later.state.last_seq == self.copy.state.last_seq || later.config.known.has_origins();

@@ -274,7 +274,8 @@ fn check_repeats(streams: &[Closing<'_>], limit: Option<u64>, report: &Report) -
 }
 
 async fn open(stream: &Closing<'_>) -> Result<()> {
-    let (own, copy) = (stream.own, &stream.copy);
+    let own = stream.own;
+    let copy = &stream.copy;
     let last = copy.state.last_seq + copy.reserve(stream.takes_from_outside());
     let open = async || copy.open(&own.sides, last).await;
     let opened = persist_aloud(&own.report, "the opening waits", open).await;
@@ -373,7 +374,9 @@ async fn undo(
 }
 
 fn tell_of_stream(stream: &Closing<'_>) {
-    let (report, name, state) = (&stream.own.report, stream.copy.name(), &stream.copy.state);
+    let report = &stream.own.report;
+    let name = stream.copy.name();
+    let state = &stream.copy.state;
     let text = format!(
         "{name}: moved with {} up to sequence {}, and {}",
         counted(state.messages, "message"),
@@ -409,7 +412,8 @@ fn tell_of_stream(stream: &Closing<'_>) {
             ),
         ] {
             if count > 0 {
-                let (messages, consumer) = (counted(count, "message"), &consumer.name);
+                let messages = counted(count, "message");
+                let consumer = &consumer.name;
                 report.tell_of(
                     "note",
                     name,

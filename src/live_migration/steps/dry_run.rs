@@ -50,7 +50,8 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
 async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
     let unacknowledged = find_core_publishers(own, &survey.movable).await?;
     for stream in &survey.movable {
-        let (name, state) = (stream.original.name(), &stream.original.state);
+        let name = stream.original.name();
+        let state = &stream.original.state;
         let consumers = stream.consumers.iter().filter(|it| it.moves()).count();
         let text = format!(
             "{name}: moves with {}, {} and {}",
@@ -97,10 +98,8 @@ fn differences(
     stream: &Movable,
     core_subject: Option<&String>,
 ) -> Vec<String> {
-    let (old, new) = (
-        &stream.original.config.known,
-        configs::of_copy(&stream.original, &own.sides),
-    );
+    let old = &stream.original.config.known;
+    let new = configs::of_copy(&stream.original, &own.sides);
     let mut notes = Vec::new();
     if let Some(subject) = core_subject {
         notes.push(format!(
@@ -172,7 +171,8 @@ async fn find_core_publishers(
     streams: &[Movable],
 ) -> Result<BTreeMap<String, String>> {
     let connection = own.sides.old.further_connection().await?;
-    let (found, mut subscriptions) = (Rc::new(RefCell::new(BTreeMap::new())), Vec::new());
+    let found = Rc::new(RefCell::new(BTreeMap::new()));
+    let mut subscriptions = Vec::new();
     for original in streams.iter().map(|it| &it.original) {
         // A subscription to all would take the requests and the deliveries of others for its own.
         for subject in original
@@ -182,7 +182,8 @@ async fn find_core_publishers(
             .iter()
             .filter(|it| !overlap(it, "$JS.API.>"))
         {
-            let (found, name) = (Rc::clone(&found), original.name().to_owned());
+            let found = Rc::clone(&found);
+            let name = original.name().to_owned();
             let note = move |_: &Connection, message: &Delivery<'_>| {
                 if message.reply.is_empty() {
                     let subject = String::from_utf8_lossy(message.subject).into_owned();

@@ -30,12 +30,12 @@ impl Flows {
         for (place, it) in streams.iter().enumerate() {
             by_name.entry(it.copy.name()).or_default().push(place);
         }
-        let (all, named) = (&*streams, |name: &str| {
-            by_name.get(name).into_iter().flatten().copied()
-        });
+        let all = &*streams;
+        let named = |name: &str| by_name.get(name).into_iter().flatten().copied();
         let is_near = |one: usize, other: usize| std::ptr::eq(all[one].own, all[other].own);
         let each = all.iter().enumerate().map(async |(place, stream)| {
-            let (mut certain, mut possible) = (BTreeMap::new(), BTreeSet::new());
+            let mut certain = BTreeMap::new();
+            let mut possible = BTreeSet::new();
             for origin in stream.copy.original.config.known.origins() {
                 let created = match origin.external {
                     Some(_) => Some(
@@ -81,10 +81,8 @@ impl Flows {
                     .filter(feeds),
             );
         }
-        let (mut upstream, mut unseen) = (
-            BTreeSet::new(),
-            Vec::from_iter(republishers.iter().copied()),
-        );
+        let mut upstream = BTreeSet::new();
+        let mut unseen = Vec::from_iter(republishers.iter().copied());
         while let Some(place) = unseen.pop() {
             unseen.extend(feeders[place].iter().filter(|_| !upstream.contains(&place)));
             upstream.insert(place);

@@ -118,10 +118,8 @@ impl<'a> Follower<'a> {
                 copy.verified = known;
             }
         }
-        let (streams, count) = (
-            follower.copies.len(),
-            counted(follower.copies.len(), "stream"),
-        );
+        let streams = follower.copies.len();
+        let count = counted(follower.copies.len(), "stream");
         own.report.tell(
             "copying",
             format!("Copying {count}"),
@@ -132,7 +130,8 @@ impl<'a> Follower<'a> {
 
     /// Returns when later runs have taken all its streams. It calls `note_level` once.
     async fn follow(&mut self, note_level: &dyn Fn()) -> Result<()> {
-        let (report, mut has_caught_up) = (&self.own.report, false);
+        let report = &self.own.report;
+        let mut has_caught_up = false;
         while !self.is_relieved() {
             match self.round_with_progress().await {
                 Ok(false) => continue,
@@ -194,10 +193,12 @@ impl<'a> Follower<'a> {
     pub(super) async fn round_with_progress(&mut self) -> Result<bool> {
         let own = self.own;
         let refreshed = self.refresh().await;
-        let (start, began) = (own.sides.copied.get(), Instant::now());
+        let start = own.sides.copied.get();
+        let began = Instant::now();
         let before = self.progress();
         let show = |known: Progress, since: (u64, u64)| {
-            let (now, millis) = (own.sides.copied.get(), began.elapsed().as_millis().max(500));
+            let now = own.sides.copied.get();
+            let millis = began.elapsed().as_millis().max(500);
             let rate = |amount: u64| u64::try_from(u128::from(amount) * 1000 / millis).unwrap_or(0);
             own.report.show_progress(&Progress {
                 copied: known.copied + (now.0 - since.0),

@@ -95,7 +95,8 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
     };
     staying.retain(|it| !own.selection.selects(it.name()));
     let each = survey.movable.iter().map(async |Movable { original, .. }| {
-        let (name, subjects) = (original.name(), configs::own_subjects(original));
+        let name = original.name();
+        let subjects = configs::own_subjects(original);
         let mut all = Vec::new();
         if let Some(origin) = drained_origin(own, original).await {
             all.push(format!(
@@ -130,7 +131,9 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
 
 /// Describes the difference, unless the copy has each message that the original had at the survey.
 async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String>> {
-    let (name, last, began) = (original.name(), original.state.last_seq, Instant::now());
+    let name = original.name();
+    let last = original.state.last_seq;
+    let began = Instant::now();
     let block = |why: String| Ok(Some(why));
     let copied = loop {
         match own

@@ -87,10 +87,8 @@ impl Migration {
         if let Some(own) = listener.as_ref().filter(|it| it.connection.check().is_ok()) {
             return Ok(Rc::clone(&own.connection));
         }
-        let (connection, acks) = (
-            self.sides.old.further_connection().await?,
-            Rc::clone(&self.acks),
-        );
+        let connection = self.sides.old.further_connection().await?;
+        let acks = Rc::clone(&self.acks);
         let note = move |_: &Connection, ack: &Delivery<'_>| {
             acks.borrow_mut().note(ack.subject, ack.payload, wall_nanos);
         };

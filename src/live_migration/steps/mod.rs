@@ -59,7 +59,8 @@ pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
 
 /// Returns whether nothing stands in the way, and nothing is left behind.
 async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
-    let (choices, moving) = (Rc::new(arguments.choices), Rc::default());
+    let choices = Rc::new(arguments.choices);
+    let moving = Rc::default();
     let requests = [(); 2].map(|()| Rc::new(Semaphore::new(REQUESTS_MAX)));
     let each = arguments.accounts.into_iter().map(async |account| {
         let Account {

@@ -56,10 +56,8 @@ async fn check_placements(own: &Migration, survey: &mut Survey) {
 async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
     let others = persist(async || own.sides.new.streams().await).await?;
     for stream in std::mem::take(&mut survey.movable) {
-        let (name, subjects) = (
-            stream.original.name(),
-            configs::own_subjects(&stream.original),
-        );
+        let name = stream.original.name();
+        let subjects = configs::own_subjects(&stream.original);
         let shares = |other: &&StreamConfig| {
             let mut theirs = other.subjects.iter().filter(|_| other.name != name);
             theirs.any(|theirs| subjects.iter().any(|it| overlap(it, theirs)))
@@ -134,10 +132,8 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
         }
     };
     let needs = || streams.iter().map(need);
-    let (all, largest) = (
-        needs().fold(0, u64::saturating_add),
-        needs().max().unwrap_or(0),
-    );
+    let all = needs().fold(0, u64::saturating_add);
+    let largest = needs().max().unwrap_or(0);
     let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
     // The record of the cut-over is a stream too.
     let record = persist(async || own.sides.new.stream(RECORD_NAME).await).await?;

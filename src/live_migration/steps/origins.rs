@@ -31,7 +31,8 @@ pub(super) fn id_of(name: &str, external: &Option<External>) -> OriginId {
 
 /// The origin as it is now. `None` if it is out of reach, or its account does not export that.
 pub(super) async fn look_up(own: &Migration, origin: &StreamSource) -> Option<StreamInfo> {
-    let (old, request) = (&own.sides.old, format!("STREAM.INFO.{}", origin.name));
+    let old = &own.sides.old;
+    let request = format!("STREAM.INFO.{}", origin.name);
     let subject = match &origin.external {
         Some(_) => origin.api_subject(&request),
         None => old.api_subject(&request),
@@ -121,7 +122,8 @@ pub(super) fn positions<'a>(
         .iter()
         .filter(|_| has_removed(later))
     {
-        let (key, after) = (source.key(), info_of(later, source));
+        let key = source.key();
+        let after = info_of(later, source);
         let shown = info_of(earlier, source).and_then(|info| {
             let has_stayed = is_still || after.is_some_and(|it| it.seq == info.seq);
             let end = end_of(info, ends).filter(|_| is_still && is_level(info, ends));

@@ -142,7 +142,8 @@ impl<'a> Hold<'a> {
             .map(|it| it.epoch);
         let epoch = (epochs.fold(fenced, u64::max) + 1).max(wall_nanos() / 1000);
         let decider = accounts[0].report.account().map(str::to_owned);
-        let (earlier, first) = (Cell::new(None), &accounts[0]);
+        let earlier = Cell::new(None);
+        let first = &accounts[0];
         let take = |own: &Migration, record: &mut Record| {
             if phase == Phase::Closing {
                 runs::begin_cut_over(own, record)?;

@@ -335,10 +335,8 @@ fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Opt
     if let Some(why) = &original.config.unknown {
         return Some(format!("Trunkline lacks one of its settings ({why})"));
     }
-    let (account, wanted) = (
-        AccountLimits::default(),
-        configs::of_copy(original, &own.sides),
-    );
+    let account = AccountLimits::default();
+    let wanted = configs::of_copy(original, &own.sides);
     let stream = match config::check(wanted, &account, &ServerLimits::default()) {
         Ok(stream) => stream,
         Err(error) => return Some(format!("Trunkline refuses it ({})", error.description)),

@@ -26,10 +26,8 @@ pub(super) fn check(command: &str) -> Result<()> {
 
 /// `word` may name a script, in the present directory or on the `PATH`.
 fn check_script(word: &str) -> Result<()> {
-    let (word, paths) = (
-        word.trim_matches(['"', '\'']),
-        std::env::var_os("PATH").unwrap_or_default(),
-    );
+    let word = word.trim_matches(['"', '\'']);
+    let paths = std::env::var_os("PATH").unwrap_or_default();
     let places = std::iter::once(PathBuf::new()).chain(std::env::split_paths(&paths));
     let mut head = Vec::new();
     let path = places.map(|it| it.join(word)).find(|it| it.is_file());

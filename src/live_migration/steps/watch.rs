@@ -119,7 +119,8 @@ impl<'a> Watch<'a> {
     fn remove(&mut self, name: &str) -> Option<Watched> {
         let stream = self.streams.remove(name)?;
         if stream.has_moved {
-            let (sum, own) = (&self.of_removed, &stream.left_behind);
+            let sum = &self.of_removed;
+            let own = &stream.left_behind;
             sum.messages.set(sum.messages.get() + own.messages.get());
             sum.changes.set(sum.changes.get() + own.changes.get());
         } else {
@@ -130,7 +131,8 @@ impl<'a> Watch<'a> {
     }
 
     async fn look(&mut self, is_last: bool) -> Result<()> {
-        let (own, epoch) = (self.own, self.epoch);
+        let own = self.own;
+        let epoch = self.epoch;
         let is_due = is_last || (self.listed_at).is_none_or(|it| it.elapsed() > CONSUMERS_EVERY);
         let listed = own.sides.old.streams().await?.into_iter();
         let listed = listed.filter(|it| own.selection.selects(it.name()) && !is_of_mqtt(it.name()));
@@ -209,7 +211,8 @@ pub(super) async fn run(
     let is_switched = Cell::new(false);
     let is_seen = Cell::new(true);
     let watch = async {
-        let (mut switch, mut until) = (switch, Instant::now() + choices.watch);
+        let mut switch = switch;
+        let mut until = Instant::now() + choices.watch;
         loop {
             if !matches!(switch, Ok(None)) {
                 match switch::result(&mut switch) {
@@ -324,11 +327,9 @@ impl Watched {
         own: &Migration,
     ) -> Result<()> {
         let left_behind = &self.left_behind;
-        let (name, config, state) = (
-            self.original.name(),
-            &self.original.config.known,
-            &self.original.state,
-        );
+        let name = self.original.name();
+        let config = &self.original.config.known;
+        let state = &self.original.state;
         // The clocks of the old side and of this machine may differ.
         let now = self
             .original
@@ -393,8 +394,10 @@ impl Watched {
     /// Puts the fence back, and names the messages that have come since the last look.
     async fn look(&mut self, own: &Migration, epoch: u64) -> Result<()> {
         let left_behind = &self.left_behind;
-        let (old, original) = (&own.sides.old, &self.original);
-        let (name, config) = (original.name(), &original.config.known);
+        let old = &own.sides.old;
+        let original = &self.original;
+        let name = original.name();
+        let config = &original.config.known;
         let is_open = configs::takes_publishes(original);
         if self.is_given_up {
             return Ok(());

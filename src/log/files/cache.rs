@@ -117,7 +117,8 @@ impl Cache {
 
     /// Nothing of these files is in memory any more.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(FileNumber) -> bool) {
-        let (mut place, unvisited) = (0, self.unvisited);
+        let mut place = 0;
+        let unvisited = self.unvisited;
         self.pieces.retain(|(number, range)| {
             let stays = !is_gone(*number);
             if !stays {
@@ -149,7 +150,8 @@ impl Cache {
     fn shrink(&mut self) {
         if self.pieces.is_empty() {
             self.pieces = VecDeque::new();
-            (self.written, self.written_bytes) = (VecDeque::new(), 0);
+            self.written = VecDeque::new();
+            self.written_bytes = 0;
             self.replays.take_if(|replays| !replays.has_reads_out());
         }
     }
@@ -182,9 +184,11 @@ impl Cache {
         // A round visits all pieces, not just the rest of a lap that has freed enough.
         let is_round = wanted == u64::MAX;
         if self.unvisited == 0 || is_round && !self.is_round {
-            (self.unvisited, self.is_round) = (self.pieces.len(), is_round);
+            self.unvisited = self.pieces.len();
+            self.is_round = is_round;
         }
-        let (goal, mut freed) = (self.bytes.checked_sub(wanted), 0);
+        let goal = self.bytes.checked_sub(wanted);
+        let mut freed = 0;
         for _ in 0..self.unvisited.min(VISITS_A_SLICE) {
             if freed == FREES_A_SLICE || goal.is_some_and(|goal| self.bytes <= goal) {
                 break;
@@ -288,7 +292,8 @@ impl LogCache<'_> {
     /// segments become cold.
     pub fn evict_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
-            (files.index.is_eager, files.index.is_often_cold) = (true, true);
+            files.index.is_eager = true;
+            files.index.is_often_cold = true;
         }
     }
 
@@ -320,11 +325,10 @@ impl LogCache<'_> {
         else {
             return;
         };
-        let (cache, segment) = (&mut files.cache, &mut self.messages.segments[index]);
-        let (number, offset) = (
-            segment.number(),
-            segment.entry(sequence).map(|it| it.offset),
-        );
+        let cache = &mut files.cache;
+        let segment = &mut self.messages.segments[index];
+        let number = segment.number();
+        let offset = segment.entry(sequence).map(|it| it.offset);
         let durable = segment.file.as_ref().map_or(0, |file| file.durable);
         let newest = cache.pieces.iter().enumerate().rev().take(FREES_A_SLICE);
         let mut own = newest.filter(|(_, (file, range))| *file == number && range.end <= durable);

@@ -312,7 +312,8 @@ impl Checkpointer<'_> {
         let files = self.files.as_mut()?;
         let has_all = files.writer.has_all(self.changes);
         files.checkpoints.is_waiting = can_write && kind.is_some();
-        let (kind, is_stopping) = (kind?, files.end_mark.is_wanted);
+        let kind = kind?;
+        let is_stopping = files.end_mark.is_wanted;
         let is_copied = |segment: &Segment| files.compactor.has(segment.number());
         let is_at_rest = || {
             let mut purposes = files.orders.purposes();
@@ -326,7 +327,8 @@ impl Checkpointer<'_> {
         if kind != Kind::Void && !can_begin() {
             return None;
         }
-        let (files, bytes) = (self.files.as_ref()?, self.messages.segments.bytes());
+        let files = self.files.as_ref()?;
+        let bytes = self.messages.segments.bytes();
         let named = self.messages.segments.iter().filter(|_| kind != Kind::Void);
         let named = named.map(|segment| (segment.number(), segment.content.end().into()));
         let mut head = Checkpoint::new(
@@ -343,8 +345,10 @@ impl Checkpointer<'_> {
         // One in the background leaves the reserved space, so the stop needs another.
         own.last = is_stopping.then_some((self.changes, bytes));
         own.last_bytes = 0;
-        (own.is_large, own.is_void) = (head.is_large, kind == Kind::Void);
-        (own.is_outdated, own.is_waiting) = (false, false);
+        own.is_large = head.is_large;
+        own.is_void = kind == Kind::Void;
+        own.is_outdated = false;
+        own.is_waiting = false;
         own.written_since = match kind {
             Kind::Whole => 0,
             Kind::Head | Kind::Void => bytes,

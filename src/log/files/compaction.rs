@@ -225,7 +225,8 @@ impl Compactor {
         let Some(present) = &mut self.present else {
             return true;
         };
-        let (old, new) = (present.old, present.new);
+        let old = present.old;
+        let new = present.new;
         match present.stage {
             Stage::Copying => {}
             Stage::Complete | Stage::Replacing if durable >= present.due => {
@@ -334,7 +335,8 @@ impl Compactor {
         let Some(file) = &segments[index].file else {
             return;
         };
-        let (old, salt) = (file.number, file.salt);
+        let old = file.number;
+        let salt = file.salt;
         if segments[index].is_evicted() {
             return messages.wanted.add(old, Part::Whole);
         }
@@ -480,7 +482,8 @@ impl Compactor {
 
 impl Compaction {
     fn read_next(&self, bytes: u32) -> (FileNumber, Work) {
-        let (offset, bytes) = (self.from, bytes.min(self.end - self.from));
+        let offset = self.from;
+        let bytes = bytes.min(self.end - self.from);
         (self.old, Work::Read { offset, bytes })
     }
 
@@ -493,7 +496,8 @@ impl Compaction {
         states: &StateLocations,
         first: Sequence,
     ) -> Option<Vec<(FileNumber, Work)>> {
-        let (start, mut rest) = (self.to, slice);
+        let start = self.to;
+        let mut rest = slice;
         let mut out = Vec::new();
         while let Some(bytes) = record::first(rest) {
             let offset = self.from;
@@ -560,7 +564,8 @@ impl Compaction {
             record::write(out, &Record::Commit(commit));
         });
         self.to += length(out.len());
-        let (offset, pieces) = (start, vec![Bytes::from(out)]);
+        let offset = start;
+        let pieces = vec![Bytes::from(out)];
         let mut works = vec![
             (self.new, Work::Write { offset, pieces }),
             (self.new, Work::Sync),

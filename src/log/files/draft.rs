@@ -70,7 +70,8 @@ impl Draft {
             &mut NamesWritten::default(),
             &mut open,
         );
-        let (mut places, mut manifest) = (Vec::new(), Vec::new());
+        let mut places = Vec::new();
+        let mut manifest = Vec::new();
         files.states.save(&mut places);
         if let Some(written) = &files.manifests.written {
             manifest.extend(written.file.0.to_le_bytes());

@@ -37,7 +37,8 @@ impl Packer {
         compactor: &mut Compactor,
         orders: &mut Orders,
     ) {
-        (compactor.packed, self.next) = (Some(file), FileNumber(file.0 + 1));
+        compactor.packed = Some(file);
+        self.next = FileNumber(file.0 + 1);
         orders.add(Purpose::Pack(file), vec![(file, Work::Pack)]);
     }
 

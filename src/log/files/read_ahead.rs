@@ -142,7 +142,8 @@ impl Files {
                 break;
             }
             let Some(offset) = segment.first_record_from(place) else {
-                (index, place) = (index + 1, 0);
+                index = index + 1;
+                place = 0;
                 continue;
             };
             place = match segment.content.end_of_piece(offset) {

@@ -216,7 +216,8 @@ impl Reader<'_> {
         mut range: Range<u32>,
         origin: Origin,
     ) -> Option<Range<u32>> {
-        let (number, offset) = (segment.number(), range.start);
+        let number = segment.number();
+        let offset = range.start;
         let has_failed = match origin {
             Origin::Ahead => self.reads.failures(number, offset) > 0,
             Origin::Random | Origin::Replay => self.reads.has_given_up(number, offset),
@@ -280,7 +281,8 @@ impl Reader<'_> {
             return;
         };
         self.reads.failed.remove(&(number, range.start));
-        let (bytes, mut marked) = (filled_up(bytes, wanted), None);
+        let bytes = filled_up(bytes, wanted);
+        let mut marked = None;
         for (sequence, entry) in messages {
             let start = (entry.offset - range.start) as usize;
             if let Some(rest) = bytes.get(start..)

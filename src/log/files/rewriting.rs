@@ -58,7 +58,8 @@ impl Files {
 
     /// Goes on with the copy of a segment, or begins one.
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
-        let (durable, leftovers) = (self.writer.durable(), &mut self.leftovers);
+        let durable = self.writer.durable();
+        let leftovers = &mut self.leftovers;
         if !self
             .compactor
             .advance(durable, &self.viewed, leftovers, &mut self.orders)
@@ -70,7 +71,8 @@ impl Files {
         let is_settled = |segment: &Segment| users.is_settled(segment);
         if let Some(index) = compactor.choose(&messages.segments, bytes_max, is_pending, is_settled)
         {
-            let (names, orders) = (&mut self.names, &mut self.orders);
+            let names = &mut self.names;
+            let orders = &mut self.orders;
             self.compactor
                 .begin(messages, index, bytes_max, names, orders);
         }

@@ -31,8 +31,10 @@ impl Upkeep<'_> {
     /// A state of which the value keeps space on the disk from being freed, until its owner puts it
     /// anew.
     pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
-        let (files, segments) = (self.files.as_mut()?, &mut self.messages.segments);
-        let (states, compactor) = (&mut files.states, &mut files.compactor);
+        let files = self.files.as_mut()?;
+        let segments = &mut self.messages.segments;
+        let states = &mut files.states;
+        let compactor = &mut files.compactor;
         let in_empty_file =
             states.in_empty_file(segments, &files.emptied, files.checkpoints.values.bytes());
         in_empty_file

@@ -186,7 +186,8 @@ impl<'a> LogViews<'a> {
         let files = self.files.expect("only files have runs");
         let index = self.messages.segments.with_file(*number);
         let file = index.and_then(|index| self.messages.segments[index].file.as_ref());
-        let (number, file) = (*number, file.expect("a file with a run stays"));
+        let number = *number;
+        let file = file.expect("a file with a run stays");
         if files.compactor.is_replacing(number) {
             return Lookup::Reading;
         }
@@ -267,7 +268,8 @@ impl Views {
     /// For each view, the files from its first run to its last one.
     fn files(&self) -> impl Iterator<Item = RangeInclusive<FileNumber>> {
         self.open.values().filter_map(|view| {
-            let (first, last) = (view.runs.keys().next()?, view.runs.keys().next_back()?);
+            let first = view.runs.keys().next()?;
+            let last = view.runs.keys().next_back()?;
             Some(first.0..=last.0)
         })
     }
@@ -295,11 +297,14 @@ impl Views {
         let Some(View { window, .. }) = self.open.get_mut(&id) else {
             return;
         };
-        (window.is_read_out, window.has_failed) = (false, result.is_err());
+        window.is_read_out = false;
+        window.has_failed = result.is_err();
         if let Ok(bytes) = result {
             // What a file lacks is damaged.
             let bytes = filled_up(bytes, range.len());
-            (window.file, window.start, window.bytes) = (file, range.start, bytes);
+            window.file = file;
+            window.start = range.start;
+            window.bytes = bytes;
         }
     }
 
@@ -325,7 +330,8 @@ impl View {
         let Some(entry) = segment.indexed_entry(sequence) else {
             return;
         };
-        let (offset, bytes) = (entry.offset, entry.record_bytes());
+        let offset = entry.offset;
+        let bytes = entry.record_bytes();
         let file = segment.file.as_ref().filter(|_| !entry.is_lost());
         // A batch that fails moves the records that are not durable, and leaves removed ones out.
         let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {

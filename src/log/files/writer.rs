@@ -151,7 +151,8 @@ impl CommitWriter {
 
     /// The files have all sequences before `next`.
     pub(super) fn begin_after(&mut self, next: Sequence, last_time: u64) {
-        (self.durable_next, self.durable_last_time) = (next, last_time);
+        self.durable_next = next;
+        self.durable_last_time = last_time;
     }
 
     /// The stream's directory is gone, or could not be removed.
@@ -244,7 +245,8 @@ impl CommitWriter {
         cache: &mut Cache,
         orders: &mut Orders,
     ) {
-        let (next, last_time) = (messages.next, messages.last_time);
+        let next = messages.next;
+        let last_time = messages.last_time;
         self.is_batch_early &= next - self.durable_next <= EARLY_BATCH_SEQUENCES_MAX;
         let previous = messages.segments.previous_of(messages.segments.len() - 1);
         let segment = messages.segments.back_mut().expect("one segment is open");
@@ -365,7 +367,8 @@ impl CommitWriter {
         self.failures += 1;
         // The first failure may be that of one file.
         self.fault = (self.failures > 1).then_some(error);
-        (self.is_flush_wanted, self.needs_flush) = (true, true);
+        self.is_flush_wanted = true;
+        self.needs_flush = true;
         self.submitted = self.durable;
         self.taken = self.durable;
         self.is_write_answered = false;

@@ -121,7 +121,8 @@ impl BodyReader {
         let bytes = Checkpoint::head_bytes(start).min(self.file_bytes.into());
         let bytes = self.peek(bytes)?;
         let head = Checkpoint::from_bytes(bytes, stream).ok_or(Lack::Invalid)?;
-        let (crc, used) = (bytes.last_chunk().ok_or(Lack::Invalid)?, bytes.len());
+        let crc = bytes.last_chunk().ok_or(Lack::Invalid)?;
+        let used = bytes.len();
         self.crc = u32::from_le_bytes(*crc);
         self.unused.advance(used);
         Ok(head)
@@ -184,7 +185,8 @@ mod tests {
 
     /// Reads three bytes at a time.
     fn read(file: &[u8]) -> Option<Vec<Bytes>> {
-        let (mut reader, mut parts) = (BodyReader::new(length(file.len())), None);
+        let mut reader = BodyReader::new(length(file.len()));
+        let mut parts = None;
         while parts.as_ref().map_or(0, Vec::len) < PARTS.len() {
             let result = match &mut parts {
                 None => reader.head(7).map(|_| parts = Some(Vec::new())),
@@ -206,7 +208,8 @@ mod tests {
     fn parts_come_back_and_each_byte_counts() {
         let mut head = Checkpoint::new(Vec::new(), LogState::default(), &BTreeMap::new());
         head.is_large = true;
-        let (mut writer, mut file) = (BodyWriter::after(head.to_bytes(7)), Vec::new());
+        let mut writer = BodyWriter::after(head.to_bytes(7));
+        let mut file = Vec::new();
         for part in PARTS {
             assert_eq!(writer.add(|out| out.extend(part)), part.len());
             let (offset, bytes) = writer.take().expect("it is short");

@@ -198,7 +198,8 @@ pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
         let bytes = first(records).expect("records are whole").len();
         let (record, later) = records.split_at_mut(bytes);
         seal(record, salt, offset);
-        (records, offset) = (later, offset + length(bytes));
+        records = later;
+        offset = offset + length(bytes);
     }
 }
 
@@ -384,8 +385,11 @@ mod tests {
 
     #[test]
     fn a_record_tells_its_salt_and_what_it_was_before_one_bit_changed() {
-        let (mut record, salt, offset) = (Vec::new(), Salt(0x8765_4321), 4711);
-        let (name, value) = (&b"c."[..], &b"a value"[..]);
+        let mut record = Vec::new();
+        let salt = Salt(0x8765_4321);
+        let offset = 4711;
+        let name = &b"c."[..];
+        let value = &b"a value"[..];
         write(&mut record, &Record::PutState { name, value });
         seal(&mut record, salt, offset);
         assert_eq!(salt_of(&record, offset), Some(salt));

@@ -185,7 +185,8 @@ impl Log {
     /// An order is done. Those that were linked to a failed one must be reported too, as failed.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
         let files = self.files.as_mut().expect("it has given the order");
-        let (messages, views) = (&mut self.messages, &mut self.views);
+        let messages = &mut self.messages;
+        let views = &mut self.views;
         if files.completed(ticket, result, messages, views, self.changes)
             && let Some(own) = &mut self.replication
         {
@@ -241,7 +242,8 @@ impl Log {
     /// The bytes of an end mark which says that the log has had `count` further messages. Unless
     /// it `is_damage`, the next opening reports nothing, and finds [`crate::LOSS_STATE`].
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
-        let (stream, messages) = (self.files.as_ref()?.orders.directory.number, &self.messages);
+        let stream = self.files.as_ref()?.orders.directory.number;
+        let messages = &self.messages;
         let end = (messages.next + count, messages.last_time);
         let mut mark = mark_of(stream, &messages.segments, end)?;
         if !is_damage {

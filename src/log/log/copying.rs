@@ -69,8 +69,8 @@ impl Log {
             *from = match self.messages.segments.index_of(next) {
                 Some(index) if next < end => {
                     let after = self.messages.segments.get(index + 1);
-                    let (segment, limit) =
-                        (&self.messages.segments[index], after.map(|next| next.base));
+                    let segment = &self.messages.segments[index];
+                    let limit = after.map(|next| next.base);
                     let limit = limit.unwrap_or(self.messages.next);
                     match segment.alive() as u64 == limit - segment.base {
                         true => limit,

@@ -91,7 +91,8 @@ impl<'a> Cursor<'a> {
         let later = self.entries.get(step..).unwrap_or_default();
         let first = self.segment.zip(later.first());
         let is_there = first.is_some_and(|(segment, entry)| segment.sequence_of(entry) == sequence);
-        (self.next, self.entries) = (sequence, if is_there { later } else { &[] });
+        self.next = sequence;
+        self.entries = if is_there { later } else { &[] };
     }
 
     /// Lets it compare each subject once, also across cursors. `verdicts` must be of its filter.
@@ -105,7 +106,8 @@ impl<'a> Cursor<'a> {
     /// Finds the next entries. Of an evicted segment it takes one at a time, because the block with
     /// the next one may be missing, and because they have no subjects.
     fn find_entries(&mut self) -> Option<()> {
-        let (messages, from) = (self.messages, self.next);
+        let messages = self.messages;
+        let from = self.next;
         let mut segments = messages.segments.from(from);
         let mut segment = segments.find(|segment| segment.may_have_from(from))?;
         self.entries = if segment.is_evicted() {
@@ -126,7 +128,8 @@ impl<'a> Cursor<'a> {
         };
         segment.need.set(Need::Used);
         if !self.segment.is_some_and(|own| std::ptr::eq(own, segment)) {
-            (self.segment, self.window) = (Some(segment), Window::default());
+            self.segment = Some(segment);
+            self.window = Window::default();
         }
         Some(())
     }
@@ -167,7 +170,8 @@ impl<'a> Iterator for Cursor<'a> {
                 continue;
             };
             if !self.wants(segment, entry) {
-                (self.next, self.entries) = (segment.sequence_of(entry) + 1, later);
+                self.next = segment.sequence_of(entry) + 1;
+                self.entries = later;
                 if self.sieve.as_ref().is_some_and(Sieve::is_over) {
                     break;
                 }
@@ -182,7 +186,8 @@ impl<'a> Iterator for Cursor<'a> {
                 self.next = segment.sequence_of(entry);
                 break;
             };
-            (self.next, self.entries) = (segment.sequence_of(entry) + 1, later);
+            self.next = segment.sequence_of(entry) + 1;
+            self.entries = later;
             if let Some(files) = self.files.filter(|_| !self.is_again) {
                 files.cache.note_found();
             }

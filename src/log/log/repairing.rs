@@ -323,7 +323,8 @@ impl Log {
         if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
             return false;
         }
-        let (file, has_new_messages) = (hole.file, !hole.is_indexed() && !records.is_empty());
+        let file = hole.file;
+        let has_new_messages = !hole.is_indexed() && !records.is_empty();
         let files = self.files.as_mut().expect("it has a hole");
         let Some(patches) = patches else {
             let mut hole = files.holes.advance();

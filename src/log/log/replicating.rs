@@ -30,7 +30,8 @@ impl Log {
     /// Begins to lead a log that has just become a replica, with all that it has as entry 1. That
     /// entry is committed when the group has begun. No batch may be out.
     pub fn lead_new_group(&mut self) {
-        let (durable, files) = (self.written(), self.files.as_ref());
+        let durable = self.written();
+        let files = self.files.as_ref();
         let (next, _) = files.map_or((self.messages.next, 0), |files| files.writer.durable_end());
         self.replicator().lead_with_first_entry(durable, next);
         self.hold_back_commit_batches(false);

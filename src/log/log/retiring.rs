@@ -95,7 +95,8 @@ impl Log {
                 Some(Hold::Removal(name)) => self.remove_state(&name),
             }
         }
-        let (files, segments) = (self.files.as_mut()?, &mut self.messages.segments);
+        let files = self.files.as_mut()?;
+        let segments = &mut self.messages.segments;
         if !is_oldest {
             for earlier in 0..index {
                 let end = segments[earlier + 1].base;

@@ -53,7 +53,8 @@ impl Rollback {
         assert!(old.files.is_none(), "files are opened again");
         let mut own = old.replication.take().expect("it is a replica");
         let lead = own.lead.take().expect("it leads");
-        let (mut states, mut removed) = (own.states.into_all(), BTreeMap::new());
+        let mut states = own.states.into_all();
+        let mut removed = BTreeMap::new();
         for (_, undo) in lead.undo.into_iter().rev() {
             match undo {
                 Undo::Message(sequence, bytes) => drop(removed.insert(sequence, bytes)),

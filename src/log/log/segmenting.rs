@@ -129,10 +129,8 @@ impl Log {
     /// Notes what to do with a segment that has lost a message, or that was closed.
     pub(crate) fn look_at(&mut self, index: usize) {
         let segment = &self.messages.segments[index];
-        let (is_empty, is_closed) = (
-            segment.alive() == 0,
-            index + 1 < self.messages.segments.len(),
-        );
+        let is_empty = segment.alive() == 0;
+        let is_closed = index + 1 < self.messages.segments.len();
         match &mut self.files {
             Some(files) if is_empty => {
                 files.emptied.add(segment.number());

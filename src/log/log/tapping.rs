@@ -28,7 +28,8 @@ impl Log {
         let Some(tap) = &self.tap else {
             return TapState::Detached;
         };
-        let (new, count) = (self.messages.next - tap.horizon, self.messages.len());
+        let new = self.messages.next - tap.horizon;
+        let count = self.messages.len();
         match new == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
             true => TapState::Unchanged,
             false => TapState::Changed(new.min(count) * (self.bytes() / count.max(1))),
@@ -143,13 +144,11 @@ impl Log {
     }
 
     fn scan(&self, mut from: Sequence, end: Sequence) -> Chunk {
-        let (mut chunk, mut holes) = (
-            Chunk {
-                next: from,
-                ..Chunk::default()
-            },
-            Vec::new(),
-        );
+        let mut chunk = Chunk {
+            next: from,
+            ..Chunk::default()
+        };
+        let mut holes = Vec::new();
         self.copy_holes(&mut chunk.next, end, &mut holes);
         chunk.next = chunk.next.min(end);
         let mut rest = &holes[..];
@@ -262,7 +261,8 @@ impl Log {
 impl Chunk {
     /// The answer to [`TapRequest::Peek`].
     pub fn of_checkpoint(checkpoint: &Checkpoint) -> Chunk {
-        let (mut chunk, state) = (Chunk::default(), checkpoint.state);
+        let mut chunk = Chunk::default();
+        let state = checkpoint.state;
         for (name, saved) in checkpoint
             .states()
             .iter()

@@ -192,7 +192,8 @@ impl Messages {
 
     /// The last message of a subject, if it has none from `gone` on.
     fn last_before(&mut self, id: SubjectId, gone: Sequence, cold: Option<Sequence>) -> Sequence {
-        let (index, mut visits) = (self.segments.nearest(gone), 0);
+        let index = self.segments.nearest(gone);
+        let mut visits = 0;
         let earlier = self.segments.range_mut(..=index).rev();
         let found = earlier
             .take_while(|it| cold.is_none_or(|cold| it.base > cold))
@@ -206,7 +207,8 @@ impl Messages {
 
     /// The first message of a subject that has no cold ones, and none before `from`.
     fn first_from(&mut self, id: SubjectId, from: Sequence) -> Sequence {
-        let (index, mut visits) = (self.segments.nearest(from), 0);
+        let index = self.segments.nearest(from);
+        let mut visits = 0;
         let mut later = self.segments.range_mut(index..).filter(|it| !it.is_cold());
         let found = later.find_map(|it| it.neighbour(id, Unknown::First, from - 1, &mut visits));
         self.meter.count(visits / super::search::VISITS_A_STEP);

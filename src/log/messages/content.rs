@@ -356,7 +356,8 @@ impl Content {
         let bytes = Bytes::from(std::mem::take(&mut self.tail));
         let removed = std::mem::take(&mut self.tail_removed) as usize;
         self.pieces.push(Piece::new(range.clone(), bytes, removed));
-        (self.tail_start, self.tail_sealed) = (range.end, 0);
+        self.tail_start = range.end;
+        self.tail_sealed = 0;
         Some(range)
     }
 

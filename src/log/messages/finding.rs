@@ -94,7 +94,8 @@ impl Messages {
             return Ok(None);
         };
 
-        let (mut side, mut waiting) = (Side::default(), None);
+        let mut side = Side::default();
+        let mut waiting = None;
         let subjects = ids.iter().filter_map(|id| self.cold.get(*id));
         for subject in subjects.filter(|it| it.last >= range.start.max(segment.base)) {
             let most = if let Question::Next(_) = question {
@@ -211,7 +212,8 @@ impl Messages {
             if let Some(summary) = segment.evicted() {
                 match self.ask((segment, summary), Question::Before(start), &mut matches) {
                     Ok(Some(side)) if side.count < *count => {
-                        (*before, *count) = (first, *count - side.count);
+                        *before = first;
+                        *count = *count - side.count;
                         continue;
                     }
                     Ok(Some(Side {
@@ -246,7 +248,8 @@ impl Messages {
 
     /// How many messages match. `None`: not all are counted yet.
     pub fn count(&self, count: &mut Count, filter: &Filter) -> Option<u64> {
-        let (from, segments) = (count.next, self.segments_from(count.next));
+        let from = count.next;
+        let segments = self.segments_from(count.next);
         if from == count.from
             && let Some(at_once) = self.count_at_once(from, filter)
         {

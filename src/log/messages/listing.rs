@@ -82,7 +82,8 @@ impl Messages {
     /// Whether a large share of the subjects seems to match.
     fn matches_many(&self, filter: &Filter) -> bool {
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
-        let (mut compared, mut matched) = (0, 0);
+        let mut compared = 0;
+        let mut matched = 0;
         for id in self.subjects.sample(SAMPLES) {
             if matches.is_over() {
                 break;
@@ -108,7 +109,8 @@ impl Messages {
     }
 
     fn walk_subjects(&self, filter: &Filter, walk: &mut Walk, found: &mut Vec<SubjectId>) -> bool {
-        let (mut visits, mut name) = (SUBJECTS_SLICE as usize, Vec::new());
+        let mut visits = SUBJECTS_SLICE as usize;
+        let mut name = Vec::new();
         for pattern in filter.patterns().skip(walk.passed) {
             let passed = walk.passed;
             // Patterns may overlap. A subject belongs to the first one that it matches.

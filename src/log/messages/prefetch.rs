@@ -63,7 +63,8 @@ impl Messages {
         if self.subjects.len() < SUBJECTS_MIN {
             return None;
         }
-        let (mut group, mut count) = ([&b""[..]; Messages::PREFETCH_GROUP], 0);
+        let mut group = [&b""[..]; Messages::PREFETCH_GROUP];
+        let mut count = 0;
         for (place, name) in group.iter_mut().zip(names) {
             *place = name;
             count += 1;

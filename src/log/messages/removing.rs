@@ -81,8 +81,10 @@ impl Messages {
         first: Sequence,
         last: Sequence,
     ) -> Sequence {
-        let (storage, segment) = (self.storage(), &self.segments[index]);
-        let (alive, bytes) = (segment.alive(), segment.counted_bytes(storage));
+        let storage = self.storage();
+        let segment = &self.segments[index];
+        let alive = segment.alive();
+        let bytes = segment.counted_bytes(storage);
         let mut next = first;
         while let Some((id, gone)) = self.segments[index].remove_alike(next, last) {
             let end = match gone.count {
@@ -131,7 +133,8 @@ impl Messages {
     /// Removes the messages of a closed segment from memory, unless it has too many subjects, or
     /// these are on the disk.
     pub(crate) fn clear_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
-        let (storage, end) = (self.storage(), self.segments[index + 1].base);
+        let storage = self.storage();
+        let end = self.segments[index + 1].base;
         let segment = &self.segments[index];
         let is_unread = segment.is_cold() && !self.has_entries(segment);
         if segment.has_many_subjects || is_unread || !self.can_remove_many(index) {

@@ -153,7 +153,8 @@ impl Messages {
     /// `None`: it does not fit, and the log is of no use any more. If the segment is cold,
     /// [`Messages::restore_postings`] must follow.
     pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
-        let (mut rest, segment) = (saved, self.segments.back_mut()?);
+        let mut rest = saved;
+        let segment = self.segments.back_mut()?;
         names.read(&mut rest, &mut self.subjects)?;
         match *rest.split_off_first()? {
             COLD => segment.restore_summary(rest, true, |_, _| None)?,
@@ -163,7 +164,8 @@ impl Messages {
                 self.subjects.add_many(id, state).then_some(id)
             })?,
             ENTRIES => {
-                let (mut sequence, mut entry) = (segment.base, Entry::ORIGIN);
+                let mut sequence = segment.base;
+                let mut entry = Entry::ORIGIN;
                 while !rest.is_empty() {
                     sequence = sequence.checked_add(rest.number()?)?;
                     entry = Entry::read(&mut rest, &entry)?;

@@ -64,7 +64,8 @@ impl Verdicts {
         if !self.hold_for(sequence) || number >= VERDICTS_MAX {
             return compare();
         }
-        let (index, shift) = (number / 4, number % 4 * 2);
+        let index = number / 4;
+        let shift = number % 4 * 2;
         if index >= self.bits.len() {
             self.bits.resize((index + 1).next_power_of_two(), 0);
         }
@@ -251,7 +252,8 @@ impl<'a> Matches<'a> {
 
     #[cold]
     fn ask_trie(&mut self) {
-        let (mut visits, mut found) = (NAMES_BEFORE_TRIE, Vec::new());
+        let mut visits = NAMES_BEFORE_TRIE;
+        let mut found = Vec::new();
         self.few = matching(self.subjects, self.filter, &mut visits, &mut found).then_some(found);
         self.compared = NAMES_BEFORE_TRIE;
         self.work += (NAMES_BEFORE_TRIE - visits) * price::NODE * VISITS_A_STEP;

@@ -34,7 +34,9 @@ impl Salvage {
         let Some(salt) = salt_in(file) else {
             return;
         };
-        let (mut at, mut work, mut removed) = (0, WORK_FACTOR * file.len(), Ranges::default());
+        let mut at = 0;
+        let mut work = WORK_FACTOR * file.len();
+        let mut removed = Ranges::default();
         while at < file.len() && work > 0 {
             let found = candidate(file, at).and_then(|bytes| {
                 work = work.saturating_sub(bytes.len());
@@ -75,7 +77,8 @@ impl Salvage {
     fn note(&mut self, record: &Record<'_>) {
         match *record {
             Record::PutState { name, value } => {
-                let (value, changes) = (value.to_vec(), Vec::new());
+                let value = value.to_vec();
+                let changes = Vec::new();
                 self.states
                     .insert(name.into(), SavedState { value, changes });
             }
@@ -118,7 +121,8 @@ fn candidate(file: &[u8], at: usize) -> Option<&[u8]> {
 }
 
 fn salt_in(file: &[u8]) -> Option<Salt> {
-    let (wanted, mut work) = (length(COMMIT_BYTES).to_le_bytes(), WORK_FACTOR * file.len());
+    let wanted = length(COMMIT_BYTES).to_le_bytes();
+    let mut work = WORK_FACTOR * file.len();
     let mut places = memmem::rfind_iter(file, &wanted);
     places.find_map(|at| {
         let commit = candidate(file, at)?;

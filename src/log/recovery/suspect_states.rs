@@ -126,7 +126,8 @@ impl SuspectStates {
             let later = &self.gaps[self.gaps.partition_point(|gap| gap < value)..];
             if let Some((first, last)) = later.first().zip(later.last()) {
                 let before = |gap: &FileOffset| changes.partition_point(|change| change < gap);
-                let (first, last) = (before(first), before(last));
+                let first = before(first);
+                let last = before(last);
                 doubts.insert(name.clone(), Doubt::Gaps { first, last });
             }
         }

@@ -329,7 +329,8 @@ impl Disk {
         self.files.retain(|_, file| file.is_there);
         for file in self.files.values_mut() {
             file.sync();
-            (file.is_there_after_crash, file.replaces) = (true, None);
+            file.is_there_after_crash = true;
+            file.replaces = None;
         }
     }
 

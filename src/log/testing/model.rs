@@ -130,7 +130,9 @@ impl Model {
         }
         let mut subjects: BTreeMap<&[u8], SubjectState> = BTreeMap::new();
         for message in &self.messages {
-            let (count, first, last) = (0, message.sequence, message.sequence);
+            let count = 0;
+            let first = message.sequence;
+            let last = message.sequence;
             let new = SubjectState { count, first, last };
             let state = subjects.entry(&message.subject).or_insert(new);
             state.count += 1;

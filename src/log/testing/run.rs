@@ -101,7 +101,8 @@ impl Run {
             }
             3 => self.remove_state(&name),
             _ => {
-                let (log, model) = (&mut self.log, &mut self.model);
+                let log = &mut self.log;
+                let model = &mut self.model;
                 let before = model.last;
                 change(log, model, &mut self.rng, removals, self.how, 5000);
                 if let Some(message) = model.messages.last().filter(|m| m.sequence > before) {
@@ -435,7 +436,8 @@ impl Run {
 
     /// Interrupts a replica in files, and opens it as a follower.
     pub fn reopen(&mut self) {
-        let (stored, group) = (self.log.stored(), self.log.applied().group);
+        let stored = self.log.stored();
+        let group = self.log.applied().group;
         self.interrupt();
         let opened = self.open();
         assert_eq!(opened.log.states(), &opened.states);

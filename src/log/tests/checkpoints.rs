@@ -58,7 +58,8 @@ fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
 fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
     for is_cut in [false, true] {
         let mut run = filled();
-        let (place, state) = (run.log.segments.durable_place(), run.log.state());
+        let place = run.log.segments.durable_place();
+        let state = run.log.state();
         assert!(write_slice(&mut run));
         run.remove(150);
         run.write_batch(&mut [0; 3]);
@@ -92,10 +93,8 @@ fn a_checkpoint_that_is_given_up_leaves_no_file() {
 #[test]
 fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
     let mut run = filled();
-    let (number, end) = (
-        run.log.segments[0].number(),
-        run.log.segments[0].content.end(),
-    );
+    let number = run.log.segments[0].number();
+    let end = run.log.segments[0].content.end();
     let next = run.log.segments[1].number();
     for sequence in run.log.segments[1].base..run.log.segments[2].base {
         run.remove(sequence);

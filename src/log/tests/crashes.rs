@@ -199,7 +199,8 @@ fn no_number_in_a_record_does_harm() {
         }
         run.settle();
         run.disk.kill();
-        let (record, word) = (run.rng.below(100), run.rng.below(12));
+        let record = run.rng.below(100);
+        let word = run.rng.below(12);
         run.disk
             .forge(record as usize, 4 * word as usize, &[0xff; 8]);
         let mut log = run.open().log;
@@ -263,7 +264,9 @@ fn erased_messages_leave_no_bytes() {
     let secrets = [&b"the first secret"[..], b"the second secret"];
     for secret in secrets {
         let subject = Subject::new(b"a").expect("a subject");
-        let (headers, payload, time) = (&b""[..], secret, 1);
+        let headers = &b""[..];
+        let payload = secret;
+        let time = 1;
         let message = NewMessage {
             subject,
             headers,
@@ -355,8 +358,11 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         let mut segments = run.log.segments.iter().rev();
         let newest = segments.find(|it| it.alive() > 0 || run.disk.content(it.number()).is_some());
         let newest = newest.expect("a segment");
-        let (file, length, last) = (newest.number(), newest.content.end(), run.model.last);
-        let (is_cut, at) = (run.rng.below(2) == 0, run.rng.below(length) as usize);
+        let file = newest.number();
+        let length = newest.content.end();
+        let last = run.model.last;
+        let is_cut = run.rng.below(2) == 0;
+        let at = run.rng.below(length) as usize;
         let is_harmless = !is_cut && is_erased_at(run.disk.content(file).expect("a file"), at);
         match is_cut {
             true => run.disk.cut(file, at),

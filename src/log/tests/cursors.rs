@@ -53,12 +53,14 @@ fn replay(
 fn a_cursor_in_memory_gives_all_that_match() {
     for seed in 0..20 {
         let mut rng = Rng::from_seed(seed);
-        let (mut log, mut model) = (Log::in_memory(1, seed), Model::default());
+        let mut log = Log::in_memory(1, seed);
+        let mut model = Model::default();
         log.set_segment_bytes_max(5000);
         for _ in 0..300 {
             change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 500);
             let pattern = PATTERNS[rng.below(8) as usize];
-            let (from, filter) = (rng.next_u64() % (model.last + 2), model::filter(pattern));
+            let from = rng.next_u64() % (model.last + 2);
+            let filter = model::filter(pattern);
             let given: Vec<_> = log.read_matching(from, &filter).map(Message::of).collect();
             assert_eq!(given, expected(&model, from, pattern), "seed {seed}");
             let mut again = log.read_again(1);
@@ -84,7 +86,8 @@ fn a_cursor_in_files_gives_all_that_match_in_runs_of_any_length() {
         for pattern in PATTERNS {
             run.cache_bytes_max = [10_000, u64::MAX][run.rng.below(2) as usize];
             let from = run.rng.next_u64() % (run.model.last + 2);
-            let (count, mut given) = (1 + run.rng.below(20) as usize, Vec::new());
+            let count = 1 + run.rng.below(20) as usize;
+            let mut given = Vec::new();
             replay(&mut run, (from, count), &model::filter(pattern), |it| {
                 given.push(it)
             });
@@ -125,7 +128,8 @@ fn a_long_replay_seldom_waits_and_keeps_little() {
 #[test]
 fn subjects_that_share_a_beginning_stay_apart() {
     const TOKENS: [&str; 5] = ["a", "ab", "abcdefgh", "abcdefghi", "b"];
-    let (mut rng, mut log) = (Rng::from_seed(1), Log::in_memory(1, 1));
+    let mut rng = Rng::from_seed(1);
+    let mut log = Log::in_memory(1, 1);
     let mut message = Message::random(&mut rng, 1, 0);
     for _ in 0..20_000 {
         let tokens: Vec<_> = (0..=rng.below(4))
@@ -144,7 +148,8 @@ fn subjects_that_share_a_beginning_stay_apart() {
 
 #[test]
 fn a_cursor_leaves_a_rare_match_among_many_subjects_to_a_search() {
-    let (mut rng, mut log) = (Rng::from_seed(1), Log::in_memory(1, 1));
+    let mut rng = Rng::from_seed(1);
+    let mut log = Log::in_memory(1, 1);
     let mut message = Message::random(&mut rng, 1, 0);
     for number in 0..10_000 {
         message.subject = format!("a.{number}").into_bytes();

@@ -11,7 +11,8 @@ fn an_erasure_is_done_whenever_the_server_is_killed() {
     for (is_in_same_batch, takes_checkpoints) in [(true, false), (false, false), (false, true)] {
         for results in 0..30 {
             let mut run = Run::new(1);
-            (run.how, run.takes_checkpoints) = (Removal::Erase, takes_checkpoints);
+            run.how = Removal::Erase;
+            run.takes_checkpoints = takes_checkpoints;
             let mut message = Message::random(&mut run.rng, 1, 0);
             message.payload = SECRET.to_vec();
             run.store(message);

@@ -15,7 +15,8 @@ impl Run {
         run.log.set_segment_bytes_max(segment_bytes);
         run.log.cache().evict_eagerly();
         run.log.cache().pin_index(Pinned::Nothing);
-        (run.cache_bytes_max, run.evicts) = (0, true);
+        run.cache_bytes_max = 0;
+        run.evicts = true;
         run
     }
 
@@ -52,7 +53,8 @@ impl Run {
             let time = self.model.last_time + u64::from(self.rng.below(2));
             let mut message = Message::random(&mut self.rng, time, length);
             message.sequence = self.log.append(&message.as_new());
-            (self.model.last, self.model.last_time) = (message.sequence, time);
+            self.model.last = message.sequence;
+            self.model.last_time = time;
             self.model.messages.push(message.into());
         }
         self.remember();
@@ -65,7 +67,8 @@ impl Run {
         let segment_bytes = self.log.segment_bytes_max;
         self.disk.crash();
         self.recover_and_compare();
-        (self.disk.failures, self.cache_bytes_max) = (failures, 0);
+        self.disk.failures = failures;
+        self.cache_bytes_max = 0;
         self.log.set_segment_bytes_max(segment_bytes);
         self.log.cache().evict_eagerly();
         self.log.cache().pin_index(Pinned::Nothing);
@@ -88,7 +91,8 @@ impl Run {
         let all = all.filter(|one| matches(pattern.as_bytes(), &one.subject));
         let all: Vec<Sequence> = all.map(|one| one.sequence).collect();
         let (earlier, later) = all.split_at(all.partition_point(|one| *one < from));
-        let (filter, mut next) = (filter(pattern), from);
+        let filter = filter(pattern);
+        let mut next = from;
         let found = self.wait(|log| match log.next(next, &filter) {
             Found::More(more) => {
                 next = more;
@@ -106,7 +110,8 @@ impl Run {
             later.len() as u64
         );
         let back = 1 + self.rng.below(3) as usize * self.rng.below(20) as usize;
-        let (mut before, mut left) = (from, back as u64);
+        let mut before = from;
+        let mut left = back as u64;
         self.wait(|log| log.go_back(&mut before, &mut left, &filter).then_some(()));
         let wanted = earlier.iter().rev().nth(back - 1).copied();
         assert_eq!(before, wanted.unwrap_or_else(|| self.log.state().first));
@@ -129,7 +134,8 @@ impl Run {
 
 #[test]
 fn a_log_with_evicted_entries_behaves_like_a_list() {
-    let (mut evicted, mut resumed) = (0, 0);
+    let mut evicted = 0;
+    let mut resumed = 0;
     for seed in seeds(36) {
         eprintln!("seed {seed}");
         let mut run = Run::evicting(seed, [1000, 5000, 100_000][(seed % 3) as usize]);

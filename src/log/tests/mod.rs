@@ -27,7 +27,9 @@ fn saved_messages_come_back() {
             number: 1,
         });
         let new = || Log::in_files(std::sync::Arc::clone(&directory), 1, seed);
-        let (mut log, mut restored, mut model) = (new(), new(), Model::default());
+        let mut log = new();
+        let mut restored = new();
+        let mut model = Model::default();
         for _ in 0..200 {
             change(&mut log, &mut model, &mut rng, 4, Removal::Plain, 1000);
         }
@@ -39,7 +41,8 @@ fn saved_messages_come_back() {
         };
         assert_eq!(restore(&mut new(), &saved[..saved.len() - 1]), None);
         assert_eq!(restore(&mut restored, &saved), Some(()));
-        (restored.messages.next, restored.messages.last_time) = (log.next, log.last_time);
+        restored.messages.next = log.next;
+        restored.messages.last_time = log.last_time;
         model.compare(&restored, &mut rng);
         let mut range = 20..=80;
         model.messages.retain(|one| !range.contains(&one.sequence));
@@ -151,7 +154,8 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
     for number in 0..100_000 {
         store_at(&mut log, &format!("a.{number}.x"));
     }
-    let (filter, mut next) = (model::filter("a.99999.*"), 0);
+    let filter = model::filter("a.99999.*");
+    let mut next = 0;
     for _ in 0..3 {
         match log.next(next, &filter) {
             Found::More(more) => next = more,
@@ -165,7 +169,8 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
 fn list(log: &Log, patterns: &[&str]) -> (Vec<Vec<u8>>, usize) {
     let pattern = |text| trunkline_base::subject::Pattern::new(str::as_bytes(text));
     let filter = Filter::new(patterns.iter().copied().filter_map(pattern));
-    let (mut at, mut found) = (Listing::default(), Vec::new());
+    let mut at = Listing::default();
+    let mut found = Vec::new();
     let slices = (1..).find(|_| log.subjects(&filter, &mut at, &mut found));
     let mut names = vec![Vec::new(); found.len()];
     for (id, name) in found.into_iter().zip(&mut names) {

@@ -24,7 +24,8 @@ fn on_disk() -> Run {
 
 /// How many reads these messages take, and their bytes.
 fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
-    let (mut run, mut reads) = (on_disk(), 0);
+    let mut run = on_disk();
+    let mut reads = 0;
     for sequence in sequences {
         reads += usize::from(matches!(run.log.get(sequence), Lookup::Reading));
         run.settle();
@@ -67,7 +68,8 @@ fn whole_pieces_are_read_for_consumers() {
 
 #[test]
 fn a_reader_that_does_not_come_back_leaves_one_piece() {
-    let (mut run, mut awaited) = (on_disk(), None);
+    let mut run = on_disk();
+    let mut awaited = None;
     for sequence in 1..=2000 {
         if matches!(run.log.get(sequence), Lookup::Reading) {
             awaited

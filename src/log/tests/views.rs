@@ -39,7 +39,8 @@ fn a_view_has_the_messages_of_its_moment() {
         let mut run = Run::new(seed);
         (0..1000).for_each(|_| step(&mut run, 2));
         run.disk.failures = [0, 0, 30][(seed % 3) as usize];
-        let (expected, view) = (run.model.messages.clone(), run.log.views().open());
+        let expected = run.model.messages.clone();
+        let view = run.log.views().open();
         for message in expected {
             let found = (0..1000).find_map(|_| {
                 (0..run.rng.below(8)).for_each(|_| step(&mut run, 6));

@@ -106,13 +106,16 @@ impl Export {
             left: BTreeMap::new(),
             notes: Vec::new(),
         };
-        let (mut last, mut last_time) = (0, 0);
+        let mut last = 0;
+        let mut last_time = 0;
         for (_, source) in logs {
             own.offsets.push(last);
-            (last, last_time) = (last + source.last, last_time.max(source.last_time));
+            last = last + source.last;
+            last_time = last_time.max(source.last_time);
         }
         if own.needs_messages() {
-            (own.stream.last, own.stream.last_time) = (last, last_time);
+            own.stream.last = last;
+            own.stream.last_time = last_time;
         }
         let by_id = |log| {
             sessions_of(log)
@@ -215,7 +218,8 @@ impl Export {
         (own_sequence, message): (Sequence, &NewMessage<'_>),
         each: &mut Each<'_, E>,
     ) -> Result<(), E> {
-        let (name, is_retained) = (message.subject.as_bytes(), self.part == Part::Retained);
+        let name = message.subject.as_bytes();
+        let is_retained = self.part == Part::Retained;
         let Some(subject) = name.strip_prefix(if is_retained { RETAINED } else { QUEUED }) else {
             return Ok(());
         };
@@ -234,7 +238,8 @@ impl Export {
             return Ok(());
         }
         let mut count = |what| *self.left.entry(what).or_default() += 1;
-        let (mut text, mut headers) = (Vec::new(), Vec::new());
+        let mut text = Vec::new();
+        let mut headers = Vec::new();
         if !topic::to_topic(subject, &mut text) || has_escape(subject) {
             count("messages with a topic that nats-server refuses");
             return Ok(());
@@ -294,7 +299,8 @@ impl Export {
             match self.part {
                 Part::Sessions => {
                     let dot = if self.domain.is_empty() { "" } else { "." };
-                    let (prefix, domain) = (self.part.prefix(), &self.domain);
+                    let prefix = self.part.prefix();
+                    let domain = &self.domain;
                     let subject = format!("{prefix}{domain}{dot}{}", client.hash);
                     self.add(
                         [subject.as_bytes(), b"", &json::write(&client.record)],
@@ -388,7 +394,8 @@ impl Client {
     ) {
         let consumers = 2 * session.subscriptions().count() + 1;
         for (own, next) in session.subscriptions() {
-            let (pattern, qos) = (own.pattern, SubscriptionOptions(own.options).qos());
+            let pattern = own.pattern;
+            let qos = SubscriptionOptions(own.options).qos();
             let text = String::from_utf8_lossy(pattern);
             if !own.group.is_empty() || has_escape(pattern) {
                 leave(&format!("the shared or refused subscription {text:?} of"));

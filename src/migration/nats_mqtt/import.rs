@@ -272,7 +272,8 @@ impl Import {
         message: &NewMessage<'_>,
     ) -> Option<()> {
         let (client, id) = std::str::from_utf8(rest).ok()?.rsplit_once('.')?;
-        let (id, (subject, is_retained)) = (packet_id(id.as_bytes())?, theirs::read_held(message)?);
+        let id = packet_id(id.as_bytes())?;
+        let (subject, is_retained) = theirs::read_held(message)?;
         Subject::new(subject).filter(|_| !has_white_space(subject))?;
         let Some(publisher) = self.clients.get_mut(&server_hash(client)) else {
             self.notes.push(format!(
@@ -372,7 +373,8 @@ impl Import {
         payload: &[u8],
         time: u64,
     ) -> u64 {
-        let (subject, mut headers) = (subject.concat(), Vec::new());
+        let subject = subject.concat();
+        let mut headers = Vec::new();
         let envelope = Envelope {
             qos,
             is_retained,
@@ -394,7 +396,8 @@ impl Import {
     /// Gives the new stream its sessions and its end. `now` is the time of day in nanoseconds.
     pub(super) fn finish(&mut self, stream: &mut PortableStream, now: u64) {
         // Of the copies in a cluster, the one with the highest last sequence is adopted.
-        (stream.last, stream.last_time) = (self.last.max(self.progress), self.last_time);
+        stream.last = self.last.max(self.progress);
+        stream.last_time = self.last_time;
         let clients = std::mem::take(&mut self.clients);
         for (client, number) in clients.values().zip(1..) {
             let (name, state) = session_state(number, &self.session_notes(client, now));

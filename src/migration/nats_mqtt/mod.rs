@@ -41,7 +41,8 @@ pub(crate) struct Split<'a> {
 
 /// Puts one entry in the place of the MQTT streams of each account.
 pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
-    let (mut others, mut parts) = (Vec::new(), BTreeMap::<String, Vec<Entry>>::new());
+    let mut others = Vec::new();
+    let mut parts = BTreeMap::<String, Vec<Entry>>::new();
     for entry in entries {
         match Part::named(&entry.name).is_some() || entry.name == STREAM {
             true => parts.entry(entry.account.clone()).or_default().push(entry),
@@ -153,7 +154,8 @@ impl<'a> Split<'a> {
         let Some(first) = store.open(entry, findings)? else {
             return Ok(None);
         };
-        let (layout, mut session_stores) = (layout_of(first.log()), vec![(0, first)]);
+        let layout = layout_of(first.log());
+        let mut session_stores = vec![(0, first)];
         for (index, name) in each(layout.all() & !1).map(|index| (index, stream_of(index))) {
             let origin = entry.origins.iter().find(|it| it.name == name);
             match origin
@@ -208,7 +210,8 @@ fn of_part<T>(
     findings: &mut Findings,
     work: impl FnOnce(&mut Findings) -> Result<T, Failure>,
 ) -> Result<T, Failure> {
-    let (before, name) = (findings.notes.len(), part.name());
+    let before = findings.notes.len();
+    let name = part.name();
     let result = work(findings);
     for note in &mut findings.notes[before..] {
         *note = format!("{name}: {note}");

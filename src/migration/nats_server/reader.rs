@@ -55,7 +55,8 @@ type Intact<T> = Result<T, String>;
 
 /// The streams of the store in `root`, and what else is there.
 pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
-    let (mut entries, mut others) = (Vec::new(), Vec::new());
+    let mut entries = Vec::new();
+    let mut others = Vec::new();
     for (account, path) in names_in(root)? {
         if account == "lost+found" {
             continue;
@@ -91,7 +92,8 @@ impl<'a> NatsReader<'a> {
         keys: &'a StoreKeys,
         findings: &mut Findings,
     ) -> Result<Option<NatsReader<'a>>, Failure> {
-        let (files, name) = (Files::find(entry, keys)?, &entry.name);
+        let files = Files::find(entry, keys)?;
+        let name = &entry.name;
         if files.blocks.is_empty() && !entry.path.join("meta.inf").exists() {
             findings.notes.push("it has no files".to_owned());
             return Ok(None);
@@ -162,7 +164,8 @@ impl<'a> NatsReader<'a> {
                 // Expiry removes a block without a write that would outdate the index.
                 continue;
             }
-            let (mut passed, mut why) = (Vec::new(), "it is damaged".to_owned());
+            let mut passed = Vec::new();
+            let mut why = "it is damaged".to_owned();
             let plain = self.files.read_block(*number)?;
             let plain = plain.map_err(|own| why = own).unwrap_or_default();
             for record in self.files.records(*number, &plain).intact() {
@@ -181,7 +184,8 @@ impl<'a> NatsReader<'a> {
                 ))?;
             }
         }
-        (self.stream.last, self.stream.last_time) = (index.last, index.last_time);
+        self.stream.last = index.last;
+        self.stream.last_time = index.last_time;
         Ok(())
     }
 
@@ -235,7 +239,8 @@ impl<'a> NatsReader<'a> {
                     _ => {}
                 }
             }
-            let (bad, last) = (records.bytes_left(), self.stream.last);
+            let bad = records.bytes_left();
+            let last = self.stream.last;
             if bad > 0 && blocks.last() == Some(number) && records.is_torn() {
                 findings.notes.push(format!(
                     "msgs/{number}.blk ends with {bad} bytes of a write that was not finished"
@@ -284,8 +289,10 @@ impl Reader for NatsReader<'_> {
                 self.read_by_survey(findings, each)?;
                 let found = self.stream.last;
                 if let Some(index) = index.filter(|index| index.last > found) {
-                    (self.stream.last, self.stream.last_time) = (index.last, index.last_time);
-                    let (first, last) = (found + 1, index.last);
+                    self.stream.last = index.last;
+                    self.stream.last_time = index.last_time;
+                    let first = found + 1;
+                    let last = index.last;
                     if index.blocks.values().any(|block| block.last > found) {
                         findings.lose(format_args!("messages {first} to {last} are missing"))?;
                     }

@@ -38,7 +38,8 @@ pub fn write(positions: &SourcePositions, last: Sequence) -> Vec<u8> {
 pub fn follow(positions: &mut SourcePositions, block: &[u8]) -> Option<()> {
     let (_, value) = headers::iter(block).find(|(name, _)| *name == b"Nats-Stream-Source")?;
     let mut words = value.split(|byte| *byte == b' ');
-    let (origin, position) = (words.next()?, words.next()?);
+    let origin = words.next()?;
+    let position = words.next()?;
     let key = [origin, words.next()?, words.next()?].join(&b' ');
     let position = std::str::from_utf8(position).ok()?.parse().ok()?;
     let identity = words.nth(1).unwrap_or_default();

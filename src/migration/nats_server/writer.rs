@@ -127,7 +127,8 @@ impl Writer for NatsWriter<'_> {
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure> {
         if stream.last > self.last {
             self.make_room(stream.last, 0)?;
-            let (last, time) = (stream.last, stream.last_time);
+            let last = stream.last;
+            let time = stream.last_time;
             block::write_gone(&mut self.block, &self.checksum, last, time).map_err(String::from)?;
         }
         self.close_block()?;

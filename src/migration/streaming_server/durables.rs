@@ -66,7 +66,8 @@ impl Durables {
         let mut records = Records::open(file, Framing::WithKinds, crc)?;
         let mut all = Durables::default();
         loop {
-            let (offset, bytes) = (records.offset(), records.bytes_left());
+            let offset = records.offset();
+            let bytes = records.bytes_left();
             let applied = match records.read_next()? {
                 Ok(Some(record)) => all.apply(record),
                 Ok(None) => return Ok((all, None)),

@@ -38,7 +38,8 @@ impl<'a> Slices<'a> {
         crc: &'a Crc,
         findings: &mut Findings,
     ) -> Result<Slices<'a>, Failure> {
-        let (mut numbers, mut indexes) = (BTreeSet::new(), BTreeSet::new());
+        let mut numbers = BTreeSet::new();
+        let mut indexes = BTreeSet::new();
         for (name, _) in names_in(directory)? {
             let parts = name
                 .strip_prefix("msgs.")
@@ -86,7 +87,8 @@ impl<'a> Slices<'a> {
         findings: &mut Findings,
         each: &mut EachStored<'_>,
     ) -> Result<(), Failure> {
-        let (next, name) = (self.first_behind(number)?, format!("msgs.{number}.dat"));
+        let next = self.first_behind(number)?;
+        let name = format!("msgs.{number}.dat");
         let (mut slice, path) = self.open(number)?;
         // After a crash, the server may have given a sequence to a message in the next slice.
         let is_reused = |sequence| next.is_some_and(|next| sequence >= next);
@@ -187,7 +189,9 @@ pub(crate) fn report_rest(
     may_be_torn: bool,
     findings: &mut Findings,
 ) -> Result<(), Failure> {
-    let (bytes, offset, flaw) = (rest.bytes, rest.offset, rest.flaw);
+    let bytes = rest.bytes;
+    let offset = rest.offset;
+    let flaw = rest.flaw;
     if flaw != Flaw::Unfinished || !may_be_torn {
         return findings.lose(format_args!("{file}, from byte {offset} on: {flaw}"));
     }

@@ -15,7 +15,8 @@ pub(crate) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 /// The `dir` of streaming, if it has channels of nats-streaming-server and the store has none.
 pub fn unconverted(options: &Options) -> Option<&Path> {
     let streaming = options.streaming.as_deref().filter(|it| !it.is_in_memory)?;
-    let (old, parent) = (streaming.directory.as_deref()?, options.jetstream.as_ref()?);
+    let old = streaming.directory.as_deref()?;
+    let parent = options.jetstream.as_ref()?;
     let is_channel = |path: PathBuf| path.join(SUBSCRIPTIONS_FILE).exists();
     let prefix = stream_name("");
     let is_ours = |name: String| name.starts_with(&prefix) || name == CLIENTS_STREAM;

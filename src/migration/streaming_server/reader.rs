@@ -88,7 +88,9 @@ impl<'a> ChannelReader<'a> {
             return Ok(Amount::default());
         };
         // The second one begins with the last message of the first slice.
-        let (mut all, mut newer, mut first_slice) = (Amount::default(), Amount::default(), None);
+        let mut all = Amount::default();
+        let mut newer = Amount::default();
+        let mut first_slice = None;
         // The next reading reports the damage.
         let unheard = &mut Findings::new(true);
         self.slices.read(unheard, &mut |_, _, bytes, slice| {
@@ -168,11 +170,14 @@ impl Reader for ChannelReader<'_> {
         let mut left = self.count(findings)?;
         let subject = Subject::new(self.stream.config.subjects[0].as_bytes());
         let subject = subject.expect("the configuration is checked");
-        let (mut moved, mut removed, mut times) = (Tally::default(), 0_u64, None);
+        let mut moved = Tally::default();
+        let mut removed = 0_u64;
+        let mut times = None;
         let last = self
             .slices
             .read(findings, &mut |findings, mut own, bytes, _| {
-                let (sequence, time) = (own.sequence, u64::try_from(own.timestamp).unwrap_or(0));
+                let sequence = own.sequence;
+                let time = u64::try_from(own.timestamp).unwrap_or(0);
                 times.get_or_insert((time, time)).1 = time;
                 if moved.first.is_none() && self.is_removed(left, time) {
                     left.remove(bytes);
@@ -207,7 +212,8 @@ impl Reader for ChannelReader<'_> {
         let first = moved.first.unwrap_or(last + 1);
         stream.consumers = durables.consumers(&stream.config, first, stream.created)?;
         if let Some((oldest, newest)) = times {
-            (stream.created, stream.last_time) = (Time::since_epoch(oldest), newest);
+            stream.created = Time::since_epoch(oldest);
+            stream.last_time = newest;
         }
         stream.fit_consumers();
         Ok(())
@@ -235,7 +241,8 @@ impl Amount {
 }
 
 fn headers_of(message: &Delivery, findings: &mut Findings) -> Result<String, Failure> {
-    let (reply, sequence) = (&message.reply, message.sequence);
+    let reply = &message.reply;
+    let sequence = message.sequence;
     if reply.contains(['\r', '\n']) {
         findings.lose(format_args!(
             "the reply subject of message {sequence} has a line break"

@@ -34,7 +34,8 @@ impl ChannelKey {
     /// `None` unless this key has sealed the payload.
     pub fn open(&self, payload: &[u8]) -> Option<Vec<u8>> {
         let (cipher, nonce, sealed) = parts(payload)?;
-        let (nonce, mut bytes) = (Nonce::assume_unique_for_key(nonce), sealed.to_vec());
+        let nonce = Nonce::assume_unique_for_key(nonce);
+        let mut bytes = sealed.to_vec();
         let plain = self.0[cipher].open_in_place(nonce, Aad::empty(), &mut bytes);
         let length = plain.ok()?.len();
         bytes.truncate(length);

@@ -82,7 +82,8 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
                 Err(flaw) => Item::Lost(sequence, flaw),
             });
         }
-        let (offset, bytes) = (self.records.offset(), self.records.bytes_left());
+        let offset = self.records.offset();
+        let bytes = self.records.bytes_left();
         let read = self.records.read_next()?;
         Ok(match read.and_then(|it| it.map(message).transpose()) {
             Ok(Some((own, bytes))) => Item::Message(own, bytes),
@@ -111,7 +112,9 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
         let (mut rest, sum) = bytes.split_last_chunk()?;
         let is_intact = self.crc.of(rest) == u32::from_le_bytes(*sum);
         let mut number = || take_array(&mut rest).map(u64::from_le_bytes);
-        let (sequence, offset, _time) = (number()?, number()?, number()?);
+        let sequence = number()?;
+        let offset = number()?;
+        let _time = number()?;
         let size = u32::from_le_bytes(take_array(&mut rest)?);
         let is_behind = offset >= self.records.offset().max(VERSION.len() as u64);
         (is_intact && is_behind && is_sequence(sequence)).then_some((sequence, offset, size))

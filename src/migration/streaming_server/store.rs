@@ -79,7 +79,8 @@ impl StreamingStore {
             let id = info.cluster_id;
             say(&format!("Its cluster id is {id:?}: start with -cid {id:?}"));
         }
-        let (channels, most) = (self.list()?.0.len() as u64, self.options.max_channels);
+        let channels = self.list()?.0.len() as u64;
+        let most = self.options.max_channels;
         if most > 0 && channels > most {
             say(&format!(
                 "It has {channels} channels, and all move. With max_channels {most}, clients \
@@ -91,7 +92,8 @@ impl StreamingStore {
 
     /// The channels, and the other directories.
     pub(crate) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
-        let (mut entries, mut others) = (Vec::new(), Vec::new());
+        let mut entries = Vec::new();
+        let mut others = Vec::new();
         for (name, path) in names_in(&self.root)? {
             if !path.is_dir() || name == "lost+found" {
                 continue;

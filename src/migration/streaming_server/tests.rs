@@ -48,7 +48,8 @@ impl Files {
 
     /// A word for each item.
     fn read(&self) -> String {
-        let (crc, mut words) = (crc(), Vec::new());
+        let crc = crc();
+        let mut words = Vec::new();
         let index = Some(Cursor::new(&self.1));
         let mut slice = Slice::open(Cursor::new(&self.0), index, &crc).unwrap();
         loop {

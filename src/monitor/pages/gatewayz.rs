@@ -22,7 +22,8 @@ const INTEREST_ONLY_THRESHOLD: u32 = 1000;
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let subscriptions = query.subscriptions()?;
     let with_accounts = query.boolean("accs")?;
-    let (state, account_name) = (&context.server_state, query.text("acc_name"));
+    let state = &context.server_state;
+    let account_name = query.text("acc_name");
     let account = state.accounts.named(account_name.as_bytes());
     let account = account.filter(|_| !account_name.is_empty());
     let detail = match subscriptions {
@@ -30,7 +31,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         Subscriptions::None => EdgeDetail::Counted,
         Subscriptions::Subjects | Subscriptions::Detail => EdgeDetail::Listed,
     };
-    let (own, mut edges) = (state.options.gateway.as_ref(), Vec::new());
+    let own = state.options.gateway.as_ref();
+    let mut edges = Vec::new();
     if own.is_some() {
         let wanted = WantedEdges {
             account,
@@ -176,7 +178,8 @@ impl<'a> GatewayEntry<'a> {
 
 impl<'a> Connection<'a> {
     fn new(context: &MonitorContext, link: &'a RouteRecord) -> Connection<'a> {
-        let (facts, now) = (&link.facts, context.clock());
+        let facts = &link.facts;
+        let now = context.clock();
         Connection {
             cid: facts.link.number.0,
             kind: "Gateway",

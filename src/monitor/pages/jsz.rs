@@ -462,10 +462,12 @@ impl<'a> AccountDetail<'a> {
         if context.server_state.options.is_replicated()
             && let Some(usage) = scan.usage_in_cluster(name, stats.api).await?
         {
-            (stats.memory, stats.storage, stats.api) =
-                (usage.memory, usage.storage, usage.requests);
+            stats.memory = usage.memory;
+            stats.storage = usage.storage;
+            stats.api = usage.requests;
         }
-        (stats.accounts, stats.api.level) = (0, 0);
+        stats.accounts = 0;
+        stats.api.level = 0;
         stats.reserved_memory = shown(limits.map(|limits| limits.max_memory));
         stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
         let mut stream_detail = Vec::new();

@@ -16,7 +16,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     let mut queues: BTreeMap<String, Queue> = BTreeMap::new();
     for shard in context.surveyor.counts().await? {
         for lane in shard.counts.lanes {
-            let (here, there) = (shard.shard, lane.peer);
+            let here = shard.shard;
+            let there = lane.peer;
             queues
                 .entry(format!("lane {there} to {here}"))
                 .or_default()

@@ -16,7 +16,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
         true => EdgeDetail::Listed,
         false => EdgeDetail::None,
     };
-    let (name, state) = (query.text("acc"), &context.server_state);
+    let name = query.text("acc");
+    let state = &context.server_state;
     let account = state.accounts.named(name.as_bytes());
     let mut edges = Vec::new();
     if state.options.leafnodes.is_some() && (name.is_empty() || account.is_some()) {
@@ -81,7 +82,8 @@ struct LeafEntry<'a> {
 
 impl<'a> LeafEntry<'a> {
     fn new(record: &'a EdgeRecord) -> LeafEntry<'a> {
-        let (link, facts) = (&record.link, &record.link.facts);
+        let link = &record.link;
+        let facts = &record.link.facts;
         let edge = facts.edge.as_deref();
         LeafEntry {
             id: facts.link.number.0,

@@ -106,7 +106,8 @@ impl<'a> Routez<'a> {
 
 impl<'a> RouteEntry<'a> {
     fn new(context: &MonitorContext, record: &'a RouteRecord) -> RouteEntry<'a> {
-        let (facts, now) = (&record.facts, context.server_state.clock.now());
+        let facts = &record.facts;
+        let now = context.server_state.clock.now();
         let ShardId(shard) = facts.link.shard;
         // As in nats-server, a configured route counts as dialled if the other side was first.
         let configured = &context.server_state.mesh.configured_ids;

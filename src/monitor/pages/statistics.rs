@@ -84,7 +84,8 @@ struct GatewayStatistics {
 impl GatewayStatistics {
     fn new(outbound: &RouteRecord, all: &[RouteRecord]) -> GatewayStatistics {
         let name = cluster_of(outbound);
-        let (mut received, mut inbound_connections) = (Traffic::default(), 0);
+        let mut received = Traffic::default();
+        let mut inbound_connections = 0;
         for inbound in all
             .iter()
             .filter(|one| !is_outbound(one) && cluster_of(one) == name)
@@ -143,10 +144,8 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
 /// The system account always counts, because the server itself is in it. `$G` also has the clients
 /// that have not logged in yet.
 fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
-    let (accounts, system) = (
-        &context.server_state.accounts,
-        context.server_state.options.system_account,
-    );
+    let accounts = &context.server_state.accounts;
+    let system = context.server_state.options.system_account;
     let counted = |account: &Account| u64::from(account.connections());
     let known: u64 = accounts.iter().map(|(_, account)| counted(account)).sum();
     let is_active = |(id, account): &(AccountId, &Account)| {

@@ -137,7 +137,8 @@ impl<'a> SubscriptionDetail<'a> {
         link: ClientNumber,
         one: &RemoteSubscription,
     ) -> SubscriptionDetail<'a> {
-        let (account, subject) = (context.account_name(one.account), text(&one.pattern));
+        let account = context.account_name(one.account);
+        let subject = text(&one.pattern);
         let qgroup = text(&one.queue);
         SubscriptionDetail {
             account: "",

@@ -36,7 +36,8 @@ impl Scan<'_> {
         account: AccountId,
         inboxes: Inboxes,
     ) -> Result<Vec<[String; 2]>, Refusal> {
-        let (inboxes, mut all) = (Arc::new(inboxes), Vec::new());
+        let inboxes = Arc::new(inboxes);
+        let mut all = Vec::new();
         for shard in self.surveyor.shards() {
             let mut from = Some(Default::default());
             while let Some(after) = from.take() {
@@ -90,7 +91,8 @@ impl Scan<'_> {
 
     /// The accounts and subjects for the dead letters of a whole cluster. Shard 0 has its catalog.
     pub(crate) async fn letter_subjects(&self) -> Result<BTreeSet<(String, String)>, Refusal> {
-        let (mut all, mut next) = (BTreeSet::new(), Some(Box::default()));
+        let mut all = BTreeSet::new();
+        let mut next = Some(Box::default());
         while let Some(from) = next.take() {
             let query = SurveyQuery::LetterSubjects { from };
             if let SurveyPage::LetterSubjects(page) = self.surveyor.ask(ShardId(0), query).await? {

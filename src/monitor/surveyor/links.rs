@@ -20,7 +20,8 @@ const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
 impl Surveyor {
     /// All routes, the oldest first.
     pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
-        let (mut all, mut left) = (Vec::new(), Vec::new());
+        let mut all = Vec::new();
+        let mut left = Vec::new();
         for shard in self.shards() {
             if let Outcome::Routes(own, gone) = self.run(shard, Command::Routes).await? {
                 all.extend(own);
@@ -67,7 +68,8 @@ impl Surveyor {
         wanted: WantedEdges,
         check: impl Fn(&EdgeRecord) -> Result<(), Refusal>,
     ) -> Result<Vec<EdgeRecord>, Refusal> {
-        let (wanted, mut all) = (Arc::new(wanted), Vec::<EdgeRecord>::new());
+        let wanted = Arc::new(wanted);
+        let mut all = Vec::<EdgeRecord>::new();
         let mut gone = Vec::new();
         for shard in self.shards() {
             let mut from = Some(EdgeCursor::default());

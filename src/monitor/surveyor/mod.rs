@@ -492,7 +492,8 @@ impl Scan<'_> {
         skip: usize,
         take: usize,
     ) -> Result<(Vec<SubscriptionRecord>, usize), Refusal> {
-        let (mut all, mut matching) = (Vec::new(), 0_usize);
+        let mut all = Vec::new();
+        let mut matching = 0_usize;
         let mut from = Some(0);
         while let Some(next) = from.take() {
             let survey_query = SurveyQuery::Subscriptions {

@@ -72,7 +72,8 @@ impl Scan<'_> {
     async fn totals_once(&self) -> Result<Vec<StreamTotals>, Refusal> {
         let mut shards = Vec::new();
         for shard in self.surveyor.shards() {
-            let (mut all, mut from) = (StreamTotals::default(), Some(AccountId::default()));
+            let mut all = StreamTotals::default();
+            let mut from = Some(AccountId::default());
             while let Some(next) = from.take() {
                 let query = SurveyQuery::StreamTotals { from: next };
                 let page = self.surveyor.ask(shard, query).await?;

@@ -50,7 +50,8 @@ impl Limit {
 
     /// The limit of an account, if it has one.
     pub fn of(self, account: &Account) -> Option<u64> {
-        let (own, jetstream) = (&account.limits, account.jetstream.as_ref());
+        let own = &account.limits;
+        let jetstream = account.jetstream.as_ref();
         let most = match self {
             Limit::Connections => own.connections_max?.into(),
             Limit::LeafNodes => own.leafnodes_max?.into(),
@@ -105,7 +106,8 @@ pub(crate) fn percents<'a>(
     context: &'a MonitorContext,
     census: &Census,
 ) -> Vec<(&'a Account, Limit, u64)> {
-    let (stored, mut all) = (stored(census), Vec::new());
+    let stored = stored(census);
+    let mut all = Vec::new();
     for (id, account) in context.accounts() {
         let own = stored.get(&*account.name).copied().unwrap_or_default();
         let [connections, leaf_nodes] = peers(context, id);

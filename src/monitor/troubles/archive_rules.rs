@@ -17,7 +17,8 @@ pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {
     let Some((status, options)) = state.archive.as_ref().zip(options) else {
         return Vec::new();
     };
-    let (status, mut all) = (status.borrow(), Vec::new());
+    let status = status.borrow();
+    let mut all = Vec::new();
     if let Some(why) = &status.unreachable {
         all.push(Trouble::critical(
             "archive_unreachable",

@@ -26,7 +26,8 @@ pub(super) struct Room {
 impl Room {
     /// `None` for a consumer that may fall behind without harm.
     pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Room> {
-        let (config, state) = (&stream.config, &stream.state);
+        let config = &stream.config;
+        let state = &stream.state;
         let limit = |limit: i64| u64::try_from(limit).ok().filter(|limit| *limit > 0);
         let size = state.bytes.checked_div(state.messages).unwrap_or(0);
         let fitting = limit(config.max_bytes).and_then(|bytes| bytes.checked_div(size));
@@ -45,8 +46,10 @@ pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble>
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
     let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
     let rises = rises.count();
-    let ([began, was], [ended, is]) = (trend.iter().rev().nth(rises)?, trend.back()?);
-    let (seconds, growth) = (ended - began, is - was);
+    let [began, was] = trend.iter().rev().nth(rises)?;
+    let [ended, is] = trend.back()?;
+    let seconds = ended - began;
+    let growth = is - was;
     if rises < RISES_MIN || growth < GROWTH_MIN {
         return None;
     }

@@ -163,7 +163,8 @@ impl Stream {
     }
 
     fn row(account: &str, info: &StreamInfo) -> Row<Stream> {
-        let (config, state) = (&info.config, &info.state);
+        let config = &info.config;
+        let state = &info.state;
         let subjects: Vec<String> = config
             .subjects
             .iter()
@@ -249,7 +250,8 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
     if is_due && context.server_state.options.jetstream.is_some() {
         let mut census = count(context).await?;
         census.follow(&last, context);
-        let (failed, now) = (failures::recent(context).await?, context.clock());
+        let failed = failures::recent(context).await?;
+        let now = context.clock();
         census.explain_lack_of_pulls(&failures::refused_pulls(&failed, now));
         let own = &context.server_state.info.server_name;
         let discards = event_rules::troubles(&context.events(), context.since_epoch());
@@ -265,7 +267,8 @@ pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Censu
 
 async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     let scan = context.surveyor.scan().await?;
-    let (mut census, server) = (Census::default(), &context.server_state.info.server_name);
+    let mut census = Census::default();
+    let server = &context.server_state.info.server_name;
     let of_cluster = match context.server_state.options.is_replicated() {
         true => scan.letter_subjects().await?,
         false => BTreeSet::new(),
@@ -297,7 +300,8 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
         .await?;
         let first_rows = (census.streams.len(), census.consumers.len());
         for info in counted {
-            let (name, mut row) = (&info.config.name, Stream::row(account, info));
+            let name = &info.config.name;
+            let mut row = Stream::row(account, info);
             let own = consumers.remove(name).unwrap_or_default();
             let why = unhealthy.remove(name);
             let why = why.map(|why| stream_rules::unhealthy(&why, server, Some(info)));
@@ -385,10 +389,8 @@ fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Ve
 }
 
 fn is_counted_here(context: &MonitorContext, info: &StreamInfo) -> bool {
-    let (state, own) = (
-        &context.server_state,
-        &context.server_state.info.server_name,
-    );
+    let state = &context.server_state;
+    let own = &context.server_state.info.server_name;
     match info
         .cluster
         .as_ref()

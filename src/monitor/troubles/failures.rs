@@ -88,7 +88,8 @@ pub(super) fn troubles(
 ) -> Vec<Trouble> {
     let mut groups: BTreeMap<(Reason, [&str; 3]), Recent> = BTreeMap::new();
     for row in rows {
-        let (reason, whom) = (row.failure.reason, &row.failure.whom);
+        let reason = row.failure.reason;
+        let whom = &row.failure.whom;
         if is_judged_by_client(reason.outcome) && !goes_on(row) {
             continue;
         }
@@ -148,8 +149,11 @@ pub(super) fn of_logins(
 }
 
 fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
-    let (failure, whom, quiet_for) = (&sum.failure, &sum.failure.whom, now.since(sum.last_at));
-    let (outcome, is_over) = (failure.reason.outcome, quiet_for >= OVER_AFTER);
+    let failure = &sum.failure;
+    let whom = &sum.failure.whom;
+    let quiet_for = now.since(sum.last_at);
+    let outcome = failure.reason.outcome;
+    let is_over = quiet_for >= OVER_AFTER;
     let (verb, things) = match outcome {
         Outcome::RefusedPublish => ("refused", "publishes"),
         Outcome::RefusedRequest => ("refused", "requests"),
@@ -166,7 +170,8 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         rate @ 1.0.. => format!("{rate:.0} a second"),
         rate => format!("{:.0} a minute", (rate * 60.0).max(1.0)),
     };
-    let (count, why) = (failure.count, &failure.text);
+    let count = failure.count;
+    let why = &failure.text;
     let text =
         format!("has {verb} {count} {things} in the last {RECENT_MINUTES} minutes, {pace}: {why}");
     let trouble = match outcome {
@@ -248,7 +253,9 @@ pub struct Listed<'a> {
 
 impl<'a> Listed<'a> {
     pub fn new(context: &'a MonitorContext, row: &'a Recent) -> Listed<'a> {
-        let (failure, whom, example) = (&row.failure, &row.failure.whom, &row.failure.example);
+        let failure = &row.failure;
+        let whom = &row.failure.whom;
+        let example = &row.failure.example;
         let name = name_of(failure.reason);
         let wider = failure.reason.wider.unwrap_or_default();
         Listed {

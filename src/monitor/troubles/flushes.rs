@@ -90,8 +90,9 @@ mod tests {
 
     /// Each sample has the milliseconds of its one write, or 0 while a write waits in vain.
     fn after(samples: &[u64]) -> Flushes {
-        let (mut flushes, mut figures, mut now) =
-            (Flushes::default(), Figures::default(), Now::ZERO);
+        let mut flushes = Flushes::default();
+        let mut figures = Figures::default();
+        let mut now = Now::ZERO;
         for millis in samples {
             let took = Duration::from_millis(*millis);
             figures.waiting_bytes = u64::from(took.is_zero());

@@ -47,7 +47,8 @@ pub struct History {
 pub struct Sample([u64; 8], [u64; 2]);
 
 pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
-    let (shards, now) = (context.surveyor.counts().await?, context.clock());
+    let shards = context.surveyor.counts().await?;
+    let now = context.clock();
     {
         let mut history = context.trends.history.borrow_mut();
         history.add(Sample::new(context, &shards));
@@ -67,10 +68,8 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
 
 /// Notes the servers that have come or left.
 pub async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
-    let (history, ids) = (
-        &context.trends.history,
-        &context.server_state.mesh.server_ids,
-    );
+    let history = &context.trends.history;
+    let ids = &context.server_state.mesh.server_ids;
     if history.borrow().ids != *ids {
         let names = context
             .links()
@@ -87,7 +86,8 @@ pub async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
 impl Sample {
     pub fn new(context: &MonitorContext, shards: &[ShardCounts]) -> Sample {
         let totals = Totals::of(shards);
-        let (received, sent) = (totals.all_received, totals.all_sent);
+        let received = totals.all_received;
+        let sent = totals.all_sent;
         let wide = |value: u128| u64::try_from(value).unwrap_or(u64::MAX);
         let time = wide(context.since_epoch().as_millis());
         let processor = wide(usage::processor_time().as_micros());

@@ -15,7 +15,8 @@ const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 /// What a consumer has lost within the last day, with one trouble for each kind.
 pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Trouble> {
     let lost = info.ledger.iter().flat_map(|it| recent(stream, &it.lost));
-    let (mut troubles, mut dropped) = (Vec::new(), Vec::new());
+    let mut troubles = Vec::new();
+    let mut dropped = Vec::new();
     for lost in lost.filter(|lost| lost.unfinished() > 0) {
         let lost = &LostTo {
             recent: lost.unfinished(),
@@ -23,7 +24,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
         };
         match lost.cause {
             Cause::MaxDeliver => {
-                let (count, max) = (some(lost.recent, "message"), info.config.max_deliver);
+                let count = some(lost.recent, "message");
+                let max = info.config.max_deliver;
                 let text = format!(
                     "has given up {count}, {}: no ack came, and its max_deliver is {max}",
                     last(stream, lost)
@@ -47,7 +49,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
 /// What a stream has skipped of its origins, and the jobs that none of its consumers has counted.
 pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
     let lost = stream.ledger.iter().flat_map(|it| recent(stream, &it.lost));
-    let (mut troubles, mut jobs) = (Vec::new(), Vec::new());
+    let mut troubles = Vec::new();
+    let mut jobs = Vec::new();
     for lost in lost {
         if lost.cause == Cause::Origin {
             let text = format!(
@@ -77,10 +80,8 @@ fn recent<'a>(
     stream: &StreamInfo,
     lost: &'a LostWork,
 ) -> impl Iterator<Item = &'a LostTo> + use<'a> {
-    let (are_meant, wall) = (
-        is_on(&stream.config.metadata, MEANT_LOSSES_KEY),
-        wall(stream),
-    );
+    let are_meant = is_on(&stream.config.metadata, MEANT_LOSSES_KEY);
+    let wall = wall(stream);
     let all = lost.all().iter();
     all.filter(move |lost| !are_meant && lost.age(wall) < LOSS_RECENT_FOR)
 }

@@ -65,7 +65,8 @@ fn places(
     if subjects.is_empty() {
         return places;
     }
-    let (mut patterns, meter) = (Patterns::default(), Meter::default());
+    let mut patterns = Patterns::default();
+    let meter = Meter::default();
     for (index, info) in (0..)
         .zip(counted)
         .filter(|(_, info)| info.state.messages > 0)

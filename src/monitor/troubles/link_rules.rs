@@ -22,7 +22,8 @@ use trunkline_routing::links::RouteFault;
 const NAMESAKE_FOR: Duration = Duration::from_secs(40);
 
 pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
-    let (mesh, now) = (&context.server_state.mesh, context.clock());
+    let mesh = &context.server_state.mesh;
+    let now = context.clock();
     let own = &context.server_state.info.server_name;
     note_servers(context).await?;
     let mut all = of_names(context);
@@ -125,7 +126,8 @@ async fn of_missing(
     if missing.is_empty() {
         return Ok(Vec::new());
     }
-    let (state, links) = (&context.server_state, context.links().await?);
+    let state = &context.server_state;
+    let links = context.links().await?;
     let troubles = missing.into_iter().map(|(name, noticed_at)| {
         let departure = state.mesh.departures.iter().find(|one| one.name == name);
         let mut reason = match departure {

@@ -310,7 +310,8 @@ async fn of_server(
     context: &MonitorContext,
     shards: &[ShardCounts],
 ) -> Result<Vec<Trouble>, Refusal> {
-    let (state, mut all) = (&context.server_state, Vec::new());
+    let state = &context.server_state;
+    let mut all = Vec::new();
     let server = format!("Server {}", state.info.server_name);
     if let Some(options) = &state.options.jetstream {
         if options.has_empty_key && options.keys.key.is_none() {

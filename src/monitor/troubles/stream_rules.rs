@@ -33,7 +33,8 @@ const COMPARISONS_MAX: usize = 10_000;
 
 /// The part of its nearest limit that a stream uses, in percent.
 pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
-    let (config, state) = (&info.config, &info.state);
+    let config = &info.config;
+    let state = &info.state;
     percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
 }
 
@@ -118,7 +119,8 @@ pub(super) fn unserved(count: u64, server: &str) -> Trouble {
 }
 
 fn lost(info: &StreamInfo) -> Option<Trouble> {
-    let (lost, all) = (info.state.lost.as_ref()?, info.state.losses.all());
+    let lost = info.state.lost.as_ref()?;
+    let all = info.state.losses.all();
     let wall = info.time.nanos().try_into().unwrap_or(0);
     // Damaged files stay a trouble until they are repaired or gone.
     let is_shown =
@@ -222,7 +224,8 @@ fn overtaking_by_age(info: &StreamInfo, consumer: &ConsumerInfo) -> Option<Troub
         return None;
     }
 
-    let (name, limit) = (&consumer.name, GoDuration(max_age));
+    let name = &consumer.name;
+    let limit = GoDuration(max_age);
     let text = format!(
         "is about to remove messages that consumer {name} has not processed: its max_age is {limit}"
     );
@@ -253,7 +256,8 @@ pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Troub
 
 /// A log at its limit, with a consumer that still needs the oldest tenth of it.
 fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
-    let (config, state) = (&info.config, &info.state);
+    let config = &info.config;
+    let state = &info.state;
     let is_dropping =
         config.discard != Discard::New && !config.sealed && fullness(info) >= Some(NEAR_PERCENT);
     let oldest = state
@@ -372,7 +376,8 @@ pub(super) fn unclaimed(sequence: u64) -> Trouble {
 }
 
 pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Trouble> {
-    let (left, unacked) = (info.num_pending, info.num_ack_pending);
+    let left = info.num_pending;
+    let unacked = info.num_ack_pending;
     let Some(stall) = &info.stall else {
         let of_settings = OF_CONSUMERS.warning(&info.config.metadata).map(of_metadata);
         return of_settings

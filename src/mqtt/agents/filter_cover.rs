@@ -70,7 +70,8 @@ impl FilterCover {
         if self.coarse_users > 0 {
             return Vec::new();
         }
-        (self.branches, self.coarse_weight) = (BTreeMap::new(), 0);
+        self.branches = BTreeMap::new();
+        self.coarse_weight = 0;
         std::mem::take(&mut self.coarse).into_iter().collect()
     }
 
@@ -111,7 +112,8 @@ mod tests {
 
     #[test]
     fn many_devices_share_one_coarse_pattern() {
-        let (mut cover, of) = (FilterCover::default(), |id: usize| format!("dev.{id}.cmd"));
+        let mut cover = FilterCover::default();
+        let of = |id: usize| format!("dev.{id}.cmd");
         let grown = (0..20_000).filter_map(|id| cover.add(of(id).as_bytes()));
         assert_eq!(grown.count(), EXACT_WEIGHT_MAX / 3 + 9);
         assert!(covers(&cover, &of(19_999)) && !covers(&cover, "dev.19999.state"));

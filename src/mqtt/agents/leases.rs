@@ -104,7 +104,8 @@ impl Leases {
     pub(crate) fn forget_channel(&mut self, agent: u64) {
         self.barriers.forget_channel(agent);
         if let Some(holder) = self.holders.get_mut(&agent) {
-            (holder.is_briefed, holder.owed) = (false, 0);
+            holder.is_briefed = false;
+            holder.owed = 0;
         }
     }
 
@@ -119,13 +120,15 @@ impl Leases {
         agents: &mut Agents,
         io: &Io<'_>,
     ) -> Vec<(Key, Vec<Reason>)> {
-        let (now, mut due) = (io.time.now, Vec::new());
+        let now = io.time.now;
+        let mut due = Vec::new();
         self.review_at = None;
         if self.waiting.is_empty() {
             return due;
         }
         io.log.meter.count(self.holders.len() + self.waiting.len());
-        let (confirmed, passed) = (self.confirmed(now), self.barriers.advance(agents));
+        let confirmed = self.confirmed(now);
+        let passed = self.barriers.advance(agents);
         self.waiting.retain(|key, waiting| {
             let is_due = waiting.version <= confirmed && waiting.barrier <= passed;
             due.extend(is_due.then(|| (*key, std::mem::take(&mut waiting.reasons))));
@@ -162,7 +165,8 @@ impl Leases {
     /// Notes whether the session stores of other JetStreams listen for copies. Their filters are
     /// unknown, so they need all messages.
     pub(crate) fn note_peers(&mut self, agents: &mut Agents, are_listening: bool, io: &Io<'_>) {
-        let (now, before) = (io.time.now, self.peers_until);
+        let now = io.time.now;
+        let before = self.peers_until;
         self.peers_until = match are_listening {
             true => Some(now.after(PEERS_KEPT_FOR)),
             false => before.filter(|until| *until > now),
@@ -183,7 +187,8 @@ impl Leases {
     ) {
         if let Some(added) = self.covers[usize::from(is_lasting)].add(pattern) {
             self.version += 1;
-            let (version, pattern) = (self.version, &added[..]);
+            let version = self.version;
+            let pattern = &added[..];
             let filter = QueuedFilter {
                 pattern,
                 is_lasting,
@@ -238,7 +243,8 @@ impl Leases {
         }
         let asked_at = asked_at.filter(|_| !is_too_early && version >= holder.owed);
         if asked_at.is_some() {
-            (holder.until, holder.owed) = (io.time.now.after(LEASE), self.version);
+            holder.until = io.time.now.after(LEASE);
+            holder.owed = self.version;
         }
         if !std::mem::replace(&mut holder.is_briefed, true) {
             let mut all = Vec::new();
@@ -252,7 +258,8 @@ impl Leases {
                 }
             }
             io.log.meter.count(all.len() / 4);
-            let (version, all) = (self.version, &all[..]);
+            let version = self.version;
+            let all = &all[..];
             agents.send(agent, &Briefing::Filters { version, all });
         }
         if let Some(asked_at) = asked_at {

@@ -110,7 +110,8 @@ impl Agents {
         if !agent.channel.receive(frame) || agent.channel.unread_bytes() > UNREAD_BYTES_MAX {
             return None;
         }
-        (agent.heard_at, agent.has_input) = (now, true);
+        agent.heard_at = now;
+        agent.has_input = true;
         // On a narrow link, the beats are behind the frames of a long record.
         agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
         // The answer to `Open` has no bytes, so that its loss costs the agent nothing.

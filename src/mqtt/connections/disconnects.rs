@@ -54,7 +54,8 @@ impl Connections {
     ) {
         io.log.meter.count(price::SESSION);
         self.detach(core, key);
-        let (id, token) = (core.sessions[key].id.clone(), core.sessions[key].token);
+        let id = core.sessions[key].id.clone();
+        let token = core.sessions[key].token;
         let left_at = io.time.wall.max(1);
         core.sessions.note(
             key,
@@ -116,7 +117,8 @@ impl Connections {
             // A client that resumes its session need not subscribe again.
             outgoing.scans.retain(|scan| scan.next.is_some());
             (outgoing.scans.iter_mut()).for_each(|scan| scan.is_inherited = true);
-            (outgoing.unmarked_bytes, outgoing.awaits_drain) = (0, false);
+            outgoing.unmarked_bytes = 0;
+            outgoing.awaits_drain = false;
         }
     }
 
@@ -150,7 +152,8 @@ impl Connections {
             } else if session.address.is_some() {
                 core.sessions.remind(key);
             } else if session.is_held() {
-                let (terms, will) = (session.terms, session.will.clone());
+                let terms = session.terms;
+                let will = session.will.clone();
                 let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
                 // The device may have gone on at a server that is cut off. Its later messages
                 // count, also from the time that it has taken to notice the silence.

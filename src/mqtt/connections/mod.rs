@@ -75,7 +75,8 @@ impl Connections {
             .will
             .take_if(|will| !core.partition.owns(will.content.subject));
         io.log.meter.count(price::SESSION);
-        let (handle, is_persistent) = (claim.handle, claim.terms.expiry_seconds > 0);
+        let handle = claim.handle;
+        let is_persistent = claim.terms.expiry_seconds > 0;
         let mut known = core.sessions.with_id(claim.id);
         let is_same = known.is_some_and(|key| core.sessions[key].token == claim.token);
         let is_kept = known.is_some_and(|key| core.sessions[key].durable.is_some());
@@ -184,7 +185,8 @@ impl Connections {
         for shared in core.sessions.partners(key).collect::<Vec<_>>() {
             greet_peers(core, shared, io);
         }
-        let (mut subscriptions, mut accepted) = (Vec::new(), Vec::new());
+        let mut subscriptions = Vec::new();
+        let mut accepted = Vec::new();
         let grant = Added(self.lag.pause(core, key, &mut accepted, io.time.now));
         let durable = core.sessions[key]
             .durable
@@ -265,7 +267,8 @@ fn attach(core: &mut Core, key: Key, address: (u64, u64)) {
     let agent = core.agents.by_id.get_mut(&address.0);
     agent.expect("it has sent the claim").sessions.insert(key);
     if let Some(outgoing) = &mut session.outgoing {
-        (outgoing.unsent, outgoing.is_reminding) = (outgoing.in_flight.len(), false);
+        outgoing.unsent = outgoing.in_flight.len();
+        outgoing.is_reminding = false;
     }
     core.sessions.wake_with_groups(key);
 }

@@ -67,7 +67,8 @@ impl Takeovers {
         (claim, join): (&Claim<'_>, Option<&Join<'_>>),
         now: Now,
     ) -> bool {
-        let (session, reason) = (&core.sessions[key], Reason::TAKEN_OVER.0);
+        let session = &core.sessions[key];
+        let reason = Reason::TAKEN_OVER.0;
         let deadline = if let Some(earlier) = self.remove(claim.id) {
             let handle = earlier.claim().handle;
             core.agents

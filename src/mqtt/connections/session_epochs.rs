@@ -54,7 +54,8 @@ pub(super) fn refuse_join(
     claim: &Claim<'_>,
     join: &Join<'_>,
 ) -> Option<News<'static>> {
-    let (handle, session) = (claim.handle, known.map(|key| &core.sessions[key]));
+    let handle = claim.handle;
+    let session = known.map(|key| &core.sessions[key]);
     let can_resume = |it: &Session| {
         let lasts = it.durable.is_some() && it.terms.expiry_seconds > 0;
         it.stamp.birth == join.stamp.birth && (lasts || it.token == claim.token)

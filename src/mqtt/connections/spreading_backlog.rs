@@ -49,11 +49,13 @@ impl LaggingSessions {
             .is_spread()
             .then_some(core.partition.index);
         let session = &mut core.sessions[key];
-        (session.store, session.is_paused) = (store, store.is_some());
+        session.store = store;
+        session.is_paused = store.is_some();
         store?;
         let ids = session.durable.iter().flat_map(|durable| &durable.accepted);
         ids.for_each(|id| id.write(accepted));
-        let (stamp, lag) = (session.stamp, lag_of(core, key));
+        let stamp = session.stamp;
+        let lag = lag_of(core, key);
         if lag != Lag::None {
             self.keys.insert(key);
             self.review_at = self.review_at.min(now.after(LAG_REVIEWED_EVERY));
@@ -95,7 +97,8 @@ impl LaggingSessions {
 }
 
 fn lag_of(core: &Core, key: Key) -> Lag {
-    let (session, since) = (&core.sessions[key], core.partition.state.since);
+    let session = &core.sessions[key];
+    let since = core.partition.state.since;
     let has_old_queue = |key: Key| {
         let durable = core.sessions[key].durable.iter();
         let mut firsts =

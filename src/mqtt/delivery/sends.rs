@@ -135,7 +135,9 @@ pub(super) fn send_queued(
         true => drop(core.messages.dequeue(&mut core.sessions, from)),
         false => core.sessions.note(from, Note::Retaken {}),
     }
-    let (origin, session, mut ids) = (&core.sessions[from], &core.sessions[to], Vec::new());
+    let origin = &core.sessions[from];
+    let session = &core.sessions[to];
+    let mut ids = Vec::new();
     let compared = session
         .durable
         .as_ref()
@@ -189,7 +191,8 @@ pub(super) fn send_queued(
 
 /// Sends a message for the first time. Returns its bytes.
 fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now) -> usize {
-    let (bytes, qos) = (delivery.content.bytes(), delivery.qos);
+    let bytes = delivery.content.bytes();
+    let qos = delivery.qos;
     let mut id = 0;
     if qos > 0 {
         id = core.sessions[key].new_id();
@@ -215,7 +218,8 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
 }
 
 fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
-    let (Moment { now, wall }, id) = (io.time, sent.id);
+    let Moment { now, wall } = io.time;
+    let id = sent.id;
     let message = match sent.is_released {
         true => None,
         false => match io.log.get(sent.sequence) {
@@ -242,7 +246,8 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
         .get(&sent.group)
         .copied()
         .unwrap_or(key);
-    let (origin, mut ids) = (&core.sessions[origin], Vec::new());
+    let origin = &core.sessions[origin];
+    let mut ids = Vec::new();
     let group = origin
         .as_group()
         .map(|(name, _)| name.to_vec())
@@ -272,7 +277,8 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
 
 /// Sends the next retained message, or looks for more.
 fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
-    let (has_window, Moment { now, wall }) = (core.sessions[key].has_window(), io.time);
+    let has_window = core.sessions[key].has_window();
+    let Moment { now, wall } = io.time;
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     let scan = outgoing.scans.front_mut().expect("the caller has looked");
     let Some((listed, subject)) = scan.found.last().copied() else {
@@ -325,7 +331,8 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
         retain: Retain::ForSubscription,
         ..Sent::default()
     };
-    let (bytes, qos) = (send(core, key, sent, delivery, now), delivery.qos);
+    let bytes = send(core, key, sent, delivery, now);
+    let qos = delivery.qos;
     io.log.meter.count(bytes / price::COPIED);
     if qos == 0 {
         count_unmarked(core, key, bytes);
@@ -340,7 +347,8 @@ fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     outgoing.unmarked_bytes += bytes;
     if outgoing.unmarked_bytes > max {
-        (outgoing.unmarked_bytes, outgoing.awaits_drain) = (0, true);
+        outgoing.unmarked_bytes = 0;
+        outgoing.awaits_drain = true;
         core.notify(key, |handle| News::Mark { handle });
     }
 }

@@ -186,9 +186,11 @@ impl Handovers {
             true => core.sessions.handover(shared).number,
             false => self.last_offer,
         };
-        let (id, wall) = (&core.sessions[shared].id, io.time.wall);
+        let id = &core.sessions[shared].id;
+        let wall = io.time.wall;
         let bytes_max = OFFERED_BYTES_MAX.min(io.payload_max / 2);
-        let (mut offered, mut messages) = (Vec::new(), Vec::new());
+        let mut offered = Vec::new();
+        let mut messages = Vec::new();
         for sequence in sequences {
             io.log.meter.count(price::STORED);
             let message = match io.log.get(sequence) {
@@ -224,15 +226,19 @@ impl Handovers {
         let message = packed(&PeerMessage::Offer { offer });
         send_to_peer(core, taker, &message, io);
         let handover = core.sessions.handover(shared);
-        (handover.offered, handover.awaits_receipt) = (offered, true);
-        (handover.offered_to, handover.number, handover.silences) = (taker, number, 0);
+        handover.offered = offered;
+        handover.awaits_receipt = true;
+        handover.offered_to = taker;
+        handover.number = number;
+        handover.silences = 0;
         core.sessions
             .set_due(shared, Some(io.time.now.nanos() + RECEIPT_WAIT));
         Step::Idle
     }
 
     fn take_offer(&mut self, core: &mut Core, from: u64, offer: &Offer<'_>, io: &mut Io<'_>) {
-        let (queue, number) = ((from, fnv_1a_64(offer.id)), offer.number);
+        let queue = (from, fnv_1a_64(offer.id));
+        let number = offer.number;
         let known = self.receipts.find(queue, number);
         let is_taken = known.unwrap_or_else(|| store_offer(core, offer, io));
         self.receipts.add(Receipt {
@@ -269,7 +275,8 @@ fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     if let Some(shared) = shared {
         io.room -= growth;
         for content in all {
-            let (name, before) = ([QUEUED, content.subject].concat(), io.log.bytes());
+            let name = [QUEUED, content.subject].concat();
+            let before = io.log.bytes();
             let expiry = Envelope::read(content.headers).expiry;
             let sequence = core.messages.append(&name, content, expiry, io);
             core.messages.enqueue(

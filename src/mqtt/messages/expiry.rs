@@ -126,7 +126,8 @@ impl Messages {
             false => Rest::Idle,
         };
         self.expiries.is_reading = false;
-        let (slice, mut name) = (io.log.slice(), Vec::new());
+        let slice = io.log.slice();
+        let mut name = Vec::new();
         while let Some(&(at, sequence)) = self.expiries.by_time.first()
             && at <= io.time.wall
         {

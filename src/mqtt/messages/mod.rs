@@ -201,7 +201,8 @@ impl Messages {
                     let Some((_, subject, _)) = io.log.sizes(*sequence).next() else {
                         return Rest::Reading;
                     };
-                    let (sequence, mut name) = (*sequence, Vec::new());
+                    let sequence = *sequence;
+                    let mut name = Vec::new();
                     if sequence < partition.state.since {
                         io.log.subject_name(subject, &mut name);
                     }
@@ -243,7 +244,8 @@ impl Messages {
             // These have no rule here.
             expiries: _,
         } = self;
-        let (mut users, mut pins) = (BTreeMap::<Sequence, u32>::new(), BTreeMap::new());
+        let mut users = BTreeMap::<Sequence, u32>::new();
+        let mut pins = BTreeMap::new();
         let mut count = |sequence: &Sequence| *users.entry(*sequence).or_default() += 1;
         for sent in sessions.iter().flat_map(|(_, it)| it.in_flight()) {
             if sent.needs_message() {

@@ -57,7 +57,8 @@ impl<'a> Loaded<'a> {
         all: impl Iterator<Item = Subscribed>,
         ids: &'a mut Vec<u8>,
     ) -> Option<Delivery<'a>> {
-        let (mut qos, mut is_retained) = (None, false);
+        let mut qos = None;
+        let mut is_retained = false;
         for own in all {
             qos = qos.max(Some(own.options.qos()));
             is_retained |= own.options.keeps_retain() && self.envelope.is_retained;

@@ -207,7 +207,9 @@ impl Session {
                 left_at,
                 will,
             } => {
-                (self.id, self.token, self.terms) = (id.into(), token, terms);
+                self.id = id.into();
+                self.token = token;
+                self.terms = terms;
                 self.will = will.as_ref().map(packed);
                 self.durable
                     .iter_mut()
@@ -292,7 +294,8 @@ impl Session {
         let stamp = Some(self.stamp).filter(|it| *it != Stamp::default());
         let stamped = stamp.map(|stamp| Addition::Stamped { stamp });
         for addition in scans.filter_map(RetainedScan::saved).chain(stamped) {
-            let (group, pattern) = (ADDITION, &*packed(&addition));
+            let group = ADDITION;
+            let pattern = &*packed(&addition);
             Note::Unsubscribed { group, pattern }.write(&mut state);
         }
         state
@@ -300,7 +303,8 @@ impl Session {
 
     /// An identifier that is not in use. There is one, as the window is smaller than their number.
     pub(crate) fn new_id(&self) -> u16 {
-        let (mut id, own) = (self.last_id, ids_of(self.store));
+        let mut id = self.last_id;
+        let own = ids_of(self.store);
         loop {
             id = id.wrapping_add(1);
             if !own.contains(&id) {

@@ -89,7 +89,8 @@ impl SessionTable {
             .as_mut()
             .filter(|outgoing| outgoing.unsent == 0)
         {
-            (outgoing.unsent, outgoing.is_reminding) = (outgoing.in_flight.len(), true);
+            outgoing.unsent = outgoing.in_flight.len();
+            outgoing.is_reminding = true;
             self.wake(key);
         }
     }

@@ -76,7 +76,8 @@ impl RetainedScan {
     pub(crate) fn search(&mut self, log: &Log) -> Rest {
         match self.search {
             Search::Subjects(ref mut at, ref mut subjects) => {
-                let (at, subjects) = (std::mem::take(at), std::mem::take(subjects));
+                let at = std::mem::take(at);
+                let subjects = std::mem::take(subjects);
                 self.search_subjects(at, subjects, log);
             }
             Search::Messages { from, end } => return self.search_messages(from, end, log),

@@ -116,10 +116,8 @@ impl SessionTable {
     }
 
     pub(crate) fn insert(&mut self, session: Session) -> Key {
-        let (hash, number) = (
-            self.hasher.hash_bytes(&session.id),
-            session.durable.as_ref().map(|it| it.number),
-        );
+        let hash = self.hasher.hash_bytes(&session.id);
+        let number = session.durable.as_ref().map(|it| it.number);
         let key = self.slab.insert(session);
         self.by_id.insert(hash, key);
         self.by_number.extend(number.map(|number| (number, key)));
@@ -166,7 +164,8 @@ impl SessionTable {
     }
 
     pub(crate) fn note_addition(&mut self, key: Key, addition: &Addition<'_>) {
-        let (group, pattern) = (ADDITION, &*packed(addition));
+        let group = ADDITION;
+        let pattern = &*packed(addition);
         self.note(key, Note::Unsubscribed { group, pattern });
     }
 
@@ -230,7 +229,9 @@ impl SessionTable {
             has_unreadable: _,
             notes: _,
         } = self;
-        let (mut connected, mut in_log, mut timers) = (0, 0, 0);
+        let mut connected = 0;
+        let mut in_log = 0;
+        let mut timers = 0;
         for (key, session) in self.iter() {
             session.check_invariants();
             assert_eq!(

@@ -109,7 +109,9 @@ impl Spreading {
             wish.creates_from = None;
         }
         if count >= wish.count {
-            (wish.count, wish.heard_at, self.has_news) = (count, now, true);
+            wish.count = count;
+            wish.heard_at = now;
+            self.has_news = true;
         }
     }
 
@@ -127,7 +129,8 @@ impl Spreading {
         now: Now,
     ) {
         let answer: Value = serde_json::from_slice(answer).unwrap_or_default();
-        let (error, code) = (&answer["error"], &answer["error"]["err_code"]);
+        let error = &answer["error"];
+        let code = &answer["error"]["err_code"];
         if answer["type"] == ACCOUNT_INFO {
             let tier = answer["tiers"].get(format!("R{replicas}"));
             self.take_limits(core, tier.unwrap_or(&answer), now);
@@ -151,7 +154,8 @@ impl Spreading {
 
     /// Creates no stream unless all fit, because a part of them would only use up the limit.
     fn take_limits(&mut self, core: &mut Core, tier: &Value, now: Now) {
-        let (count, leader) = (core.partition.state.count, &mut self.leader);
+        let count = core.partition.state.count;
+        let leader = &mut self.leader;
         let Some(wish) = leader.wish.as_mut().filter(|it| it.creates_from.is_some()) else {
             return;
         };
@@ -161,14 +165,16 @@ impl Spreading {
         if max.is_some_and(|max| max > 0 && needed > max) {
             self.put_wish_off(core, "maximum number of streams reached", now);
         } else {
-            (wish.creates_from, self.has_news) = (Some(now), true);
+            wish.creates_from = Some(now);
+            self.has_news = true;
         }
     }
 
     fn put_wish_off(&mut self, core: &mut Core, why: &str, now: Now) {
         let wish = self.leader.wish.as_mut();
         if let Some(wish) = wish.filter(|it| it.paused_until <= now) {
-            (wish.holds_until, wish.paused_until) = (now, now.after(PAUSE_AFTER_REFUSAL));
+            wish.holds_until = now;
+            wish.paused_until = now.after(PAUSE_AFTER_REFUSAL);
             wish.creates_from = None;
             let count = wish.count;
             core.output.warn(format!(
@@ -214,7 +220,8 @@ impl Spreading {
         plan: Plan,
         io: &mut Io<'_>,
     ) {
-        let (state, count) = (core.partition.state, plan.target);
+        let state = core.partition.state;
+        let count = plan.target;
         if plan.target > state.target {
             (core.output.notices).push_back(format!("is being spread over {count} session stores"));
         } else if plan.count > state.count {
@@ -233,14 +240,17 @@ impl Spreading {
         is_repeat: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let (state, now) = (core.partition.state, io.time.now);
+        let state = core.partition.state;
+        let now = io.time.now;
         if state.count == state.target {
             return self.prepare(core, connections, is_repeat, io);
         }
-        let (plan, leader) = (self.plan(core, true), &self.leader);
+        let plan = self.plan(core, true);
+        let leader = &self.leader;
         match leader.lacking(&state).map(|it| each(it).next()) {
             Some(None) => {
-                let (count, sender) = (plan.target, NO_SENDER);
+                let count = plan.target;
+                let sender = NO_SENDER;
                 self.decide(
                     core,
                     connections,
@@ -273,13 +283,15 @@ impl Spreading {
         is_repeat: bool,
         io: &mut Io<'_>,
     ) -> Option<Duration> {
-        let (leader, now) = (&mut self.leader, io.time.now);
+        let leader = &mut self.leader;
+        let now = io.time.now;
         leader
             .wish
             .take_if(|it| now.since(it.heard_at) > WISH_LASTS);
         let silent = leader.silent(leader.wish.as_ref()?.count, now);
         let wish = leader.wish.as_mut()?;
-        let (target, is_allowed) = (wish.count, wish.is_allowed);
+        let target = wish.count;
+        let is_allowed = wish.is_allowed;
         if now < wish.paused_until {
             return Some(WISH_LASTS);
         } else if !io.may_grow || io.room < io.log.bytes() {
@@ -297,7 +309,8 @@ impl Spreading {
                 io,
             );
         } else if wish.creates_from.is_none() {
-            (wish.creates_from, leader.wants_limits) = (Some(now.after(LIMITS_WAIT)), true);
+            wish.creates_from = Some(now.after(LIMITS_WAIT));
+            leader.wants_limits = true;
             // Streams that exist already report, and need no further room.
             self.send_plan(core, before(target), true, io);
         } else {
@@ -314,7 +327,8 @@ impl Spreading {
     fn create(&mut self, streams: Stores, now: Now) {
         let leader = &mut self.leader;
         if streams != 0 && leader.may_create_at <= now {
-            (leader.to_create, leader.may_create_at) = (streams, now.after(CREATE_EVERY));
+            leader.to_create = streams;
+            leader.may_create_at = now.after(CREATE_EVERY);
         }
     }
 }

@@ -84,7 +84,8 @@ impl Spreading {
 
     /// Whether an agent that asks for a channel may have it. The first store tells it the layout.
     pub(crate) fn admits(&mut self, core: &mut Core, frame: &Frame<'_>, io: &mut Io<'_>) -> bool {
-        let (layout, now) = (core.partition.layout(), io.time.now);
+        let layout = core.partition.layout();
+        let now = io.time.now;
         let known = match frame.kind {
             Kind::Open => Some(Layout::ONE),
             _ => frame.record(),
@@ -135,7 +136,8 @@ impl Spreading {
             .count(price::LOOK_UP + bytes.len() / price::COPIED);
         match Sibling::read(&mut &bytes[..]) {
             Some(Sibling::Plan { plan }) if core.partition.index > 0 => {
-                (self.plan, self.has_news) = (Some(plan), true);
+                self.plan = Some(plan);
+                self.has_news = true;
             }
             Some(Sibling::Report { report }) if core.partition.index == 0 => {
                 self.take_report(core, report, io);
@@ -214,9 +216,12 @@ impl Spreading {
             connections.lose_all_agents(core, io);
             self.transfer = None;
             let state = &mut core.partition.state;
-            (state.count, state.target, state.received) = (plan.count, plan.target, 0);
+            state.count = plan.count;
+            state.target = plan.target;
+            state.received = 0;
             if plan.count > before.count && index < before.count {
-                (state.since, self.sweep_from) = (io.log.next_sequence(), Some(1));
+                state.since = io.log.next_sequence();
+                self.sweep_from = Some(1);
             }
             core.partition.save(&mut io.log);
             if plan.count > before.count && index < plan.count {
@@ -256,7 +261,8 @@ impl Spreading {
             family,
             ..PartitionState::default()
         };
-        (self.transfer, self.sweep_from) = (None, None);
+        self.transfer = None;
+        self.sweep_from = None;
         core.partition.adopt_id();
     }
 

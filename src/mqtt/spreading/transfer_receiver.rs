@@ -64,7 +64,8 @@ pub(crate) fn take_session(
             .iter()
             .flat_map(|outgoing| &outgoing.scans);
         if !begun.any(|scan| *scan.pattern == *subscription.pattern) {
-            let (since, next) = (io.log.next_sequence(), 0);
+            let since = io.log.next_sequence();
+            let next = 0;
             core.sessions.note_addition(
                 key,
                 &Addition::ScanBegun {
@@ -127,7 +128,8 @@ pub(crate) fn finish_transfer(core: &mut Core, from: u8, io: &mut Io<'_>) {
 }
 
 pub(super) fn send_report(core: &mut Core, wants_plan: bool, io: &Io<'_>) {
-    let (index, state) = (core.partition.index, core.partition.state);
+    let index = core.partition.index;
+    let state = core.partition.state;
     let report = Report {
         index,
         family: state.family,

@@ -90,7 +90,8 @@ impl Spreading {
             transfer.has_failed = true;
             return;
         }
-        (own.is_open, own.heard_at) = (true, now);
+        own.is_open = true;
+        own.heard_at = now;
         let mut input = own.channel.lend_input();
         while input.next_record().is_some() {}
         own.channel.give_back(input);
@@ -104,7 +105,9 @@ impl Spreading {
             self.begin_transfer(core, io);
             return Rest::More;
         }
-        let (slice, filter, mut rest) = (io.log.slice(), all_retained(), Rest::Idle);
+        let slice = io.log.slice();
+        let filter = all_retained();
+        let mut rest = Rest::Idle;
         while let Some(from) = transfer.next
             && rest == Rest::Idle
             && !transfer
@@ -146,7 +149,9 @@ impl Spreading {
         if self.sweep_from.is_none() {
             return Rest::Idle;
         }
-        let (filter, slice, mut name) = (all_retained(), io.log.slice(), Vec::new());
+        let filter = all_retained();
+        let slice = io.log.slice();
+        let mut name = Vec::new();
         while let Some(from) = self.sweep_from {
             if io.log.meter.has_reached(slice) {
                 return Rest::More;
@@ -177,8 +182,10 @@ impl Spreading {
 }
 
 fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>) {
-    let (session, from) = (&core.sessions[key], core.partition.index);
-    let (mut subscriptions, mut scans) = (Vec::new(), Vec::new());
+    let session = &core.sessions[key];
+    let from = core.partition.index;
+    let mut subscriptions = Vec::new();
+    let mut scans = Vec::new();
     let durable = session.durable.iter().filter(|_| from == 0);
     for (subscription, _) in durable.flat_map(|durable| durable.subscriptions()) {
         subscription.write(&mut subscriptions);
@@ -218,7 +225,8 @@ fn transfer_retained(
     transfer: &mut Transfer,
     io: &mut Io<'_>,
 ) -> Rest {
-    let (from, wall) = (core.partition.index, io.time.wall);
+    let from = core.partition.index;
+    let wall = io.time.wall;
     let sequence = match io.log.next(next, filter) {
         Found::Message(sequence) => sequence,
         Found::More(next) => {

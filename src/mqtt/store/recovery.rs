@@ -50,7 +50,8 @@ impl SessionStore {
     }
 
     fn load_session(&mut self, name: &[u8], io: &mut Io<'_>) {
-        let (number, saved) = (number_in(name).unwrap_or(0), io.log.states().get(name));
+        let number = number_in(name).unwrap_or(0);
+        let saved = io.log.states().get(name);
         let session = saved.and_then(|saved| Session::read(number, saved));
         io.log.meter.count(price::SESSION);
         self.core.sessions.last_number = self.core.sessions.last_number.max(number);
@@ -112,8 +113,9 @@ impl SessionStore {
 
     fn load_queues(&mut self, next: &mut Sequence, io: &mut Io<'_>) -> Rest {
         let all = [QUEUED, b">"].concat();
-        let (filter, slice, mut name) =
-            (Filter::new(Pattern::new(&all)), io.log.slice(), Vec::new());
+        let filter = Filter::new(Pattern::new(&all));
+        let slice = io.log.slice();
+        let mut name = Vec::new();
         while !io.log.meter.has_reached(slice) {
             let sequence = match io.log.next(*next, &filter) {
                 Found::Message(sequence) => sequence,

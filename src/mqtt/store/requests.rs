@@ -48,14 +48,16 @@ impl SessionStore {
     }
 
     fn take_frame(&mut self, frame: Frame<'_>, io: &mut Io<'_>) {
-        let (id, now) = (frame.agent, io.time.now);
+        let id = frame.agent;
+        let now = io.time.now;
         let known = self.core.agents.generation_of(id);
         if frame.kind == Kind::Open && known.is_none_or(|own| own < frame.generation) {
             self.connections.lose_agent(&mut self.core, id, io);
             self.core.agents.open(id, frame.generation, now);
         }
         if self.core.agents.generation_of(id) == Some(frame.generation) {
-            let (store_id, witness) = (self.core.partition.id, self.core.leases.witness);
+            let store_id = self.core.partition.id;
+            let witness = self.core.leases.witness;
             let welcome = Briefing::Welcome { store_id, witness };
             match self.core.agents.receive(&frame, &welcome, now) {
                 Some(with_credit) => {
@@ -83,7 +85,8 @@ impl SessionStore {
             else {
                 continue;
             };
-            let (mut input, slice) = (agent.channel.lend_input(), io.log.slice());
+            let mut input = agent.channel.lend_input();
+            let slice = io.log.slice();
             let mut has_input = true;
             while has_input && !io.log.meter.has_reached(slice) {
                 let record = input.next_record();

@@ -94,9 +94,12 @@ struct MqttService {
 
 impl Service for MqttService {
     fn run(&mut self, _account: &str, context: ServiceContext<'_>) -> Rest {
-        let (server, config, index) = (context.server, context.config, self.index);
+        let server = context.server;
+        let config = context.config;
+        let index = self.index;
         let store = self.store.get_or_insert_with(|| {
-            let (created, seed) = (context.created.nanos(), context.random.next_u64());
+            let created = context.created.nanos();
+            let seed = context.random.next_u64();
             let mut store = SessionStore::with_index(index, &context.log, created, seed);
             server.site.into_iter().for_each(|site| store.join(site));
             store
@@ -201,8 +204,10 @@ impl Service for MqttService {
     }
 
     fn stop(&mut self) {
-        (self.store, self.is_listening) = (None, false);
-        (self.hears_siblings, self.peer_id) = (false, 0);
+        self.store = None;
+        self.is_listening = false;
+        self.hears_siblings = false;
+        self.peer_id = 0;
         let all = [
             AGENTS,
             AGENTS_OF_DOMAIN,

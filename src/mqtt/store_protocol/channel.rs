@@ -325,8 +325,10 @@ mod tests {
 
     #[test]
     fn records_cross_frames_and_a_lost_frame_is_noticed() {
-        let (mut near, mut far) = (Channel::new(1, 2), Channel::new(1, 2));
-        let (group, pattern) = (&b"a group"[..], &[b'x'; 30][..]);
+        let mut near = Channel::new(1, 2);
+        let mut far = Channel::new(1, 2);
+        let group = &b"a group"[..];
+        let pattern = &[b'x'; 30][..];
         let record = Request::Unsubscribe {
             token: 7,
             group,

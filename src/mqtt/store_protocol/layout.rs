@@ -82,7 +82,8 @@ pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
         .strip_prefix(sparkplug::CERTIFICATES)
         .unwrap_or(subject);
     let hash = fnv_1a_64(subject);
-    let (mut state, mut index) = (hash ^ hash >> 32, 0);
+    let mut state = hash ^ hash >> 32;
+    let mut index = 0;
     loop {
         state = state.wrapping_mul(0x9e37_79b9_7f4a_7c15).wrapping_add(1);
         state ^= state >> 29;

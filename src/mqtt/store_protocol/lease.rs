@@ -91,16 +91,19 @@ impl Lease {
     pub fn handle_briefing(&mut self, briefing: Briefing<'_>) {
         match briefing {
             Briefing::Welcome { store_id, witness } => {
-                (self.store_id, self.witness) = (store_id, witness_subject(witness));
+                self.store_id = store_id;
+                self.witness = witness_subject(witness);
                 self.owes_confirmation = true;
             }
             Briefing::Filters { version, all } => {
-                (self.filters, self.version) = (Some(Filters::read(all)), version);
+                self.filters = Some(Filters::read(all));
+                self.version = version;
                 self.owes_confirmation = true;
             }
             Briefing::Added { version, filter } => {
                 self.filters.iter_mut().for_each(|all| all.add(filter));
-                (self.version, self.owes_confirmation) = (version, true);
+                self.version = version;
+                self.owes_confirmation = true;
             }
             Briefing::Removed { filter } => {
                 self.filters.iter_mut().for_each(|all| all.remove(filter));
@@ -115,7 +118,9 @@ impl Lease {
 
     /// Ends the lease with its channel.
     pub fn end(&mut self) {
-        (self.until, self.version, self.owes_confirmation) = (Now::ZERO, 0, false);
+        self.until = Now::ZERO;
+        self.version = 0;
+        self.owes_confirmation = false;
         self.witness.clear();
     }
 
@@ -179,7 +184,8 @@ impl Lease {
     /// Takes the filters of another agent, if it has none. They give no lease.
     pub fn adopt(&mut self, store_id: u64, all: &[u8]) {
         if self.filters.is_none() {
-            (self.store_id, self.filters) = (store_id, Some(Filters::read(all)));
+            self.store_id = store_id;
+            self.filters = Some(Filters::read(all));
         }
     }
 }

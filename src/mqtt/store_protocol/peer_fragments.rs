@@ -55,7 +55,8 @@ mod tests {
 
     #[test]
     fn the_words_of_several_stores_may_be_mixed_up_to_a_limit() {
-        let (mut reassembly, last) = (Reassembly::default(), UNFINISHED_MAX as u64);
+        let mut reassembly = Reassembly::default();
+        let last = UNFINISHED_MAX as u64;
         for from in 0..=last {
             assert_eq!(reassembly.add(&part(from, 0, false)), None);
         }

@@ -285,7 +285,8 @@ impl Subscriptions {
     pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let is_empty = core.sessions.waiting(shared).next().is_none();
         let handover = core.sessions.handover(shared);
-        (handover.awaits_receipt, handover.taker) = (false, None);
+        handover.awaits_receipt = false;
+        handover.taker = None;
         handover.silences = handover.silences.saturating_add(1);
         let is_over = is_empty || handover.questions == QUESTIONS_MAX;
         if !is_over || !core.sessions.is_deserted(shared) {

@@ -8,7 +8,8 @@ use crate::store_protocol::records::{Addition, News, Subscription};
 
 /// Begins a scan. It replaces those for the same pattern that an earlier connection has left.
 pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
-    let (session, since) = (&mut core.sessions[key], io.log.next_sequence());
+    let session = &mut core.sessions[key];
+    let since = io.log.next_sequence();
     let is_persistent = session.durable.is_some() && session.terms.expiry_seconds > 0;
     let scans = &mut session.outgoing.get_or_insert_default().scans;
     let inherited = scans.iter().take_while(|scan| scan.is_inherited);

@@ -224,7 +224,8 @@ impl LogFile {
         let backups = match self.backups(folder) {
             Ok(backups) => backups,
             Err(error) => {
-                let (folder, why) = (go_quote(&folder.to_string_lossy()), go_error(&error));
+                let folder = go_quote(&folder.to_string_lossy());
+                let why = go_error(&error);
                 let text = format!(
                     "Unable to read directory {folder} for log purge ({why}), will attempt next rotation"
                 );

@@ -157,7 +157,8 @@ fn levels_filter_and_can_be_changed() {
 #[test]
 fn a_file_that_was_moved_is_opened_again_by_its_name() {
     let directory = directory("reopen");
-    let (path, aside) = (directory.join("log"), directory.join("aside"));
+    let path = directory.join("log");
+    let aside = directory.join("aside");
     fs::write(&path, "kept\n").unwrap();
     let logger = Logger::start(&options(&path)).unwrap();
     info(&logger, "first");

@@ -119,7 +119,8 @@ impl Hierarchy {
     fn mount(self, line: &str) -> Option<(String, String)> {
         let (places, file_system) = line.split_once(" - ")?;
         let mut file_system = file_system.split(' ');
-        let (kind, options) = (file_system.next()?, file_system.nth(1)?);
+        let kind = file_system.next()?;
+        let options = file_system.nth(1)?;
         let is_meant = match self {
             Hierarchy::V1(name) => kind == "cgroup" && options.split(',').any(|one| one == name),
             Hierarchy::V2 => kind == "cgroup2",
@@ -163,7 +164,8 @@ mod tests {
 
     /// The limits of memory and cores that these files give, in a scratch directory.
     fn limits(own: &str, mounts: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<usize>) {
-        let (process, thread) = (std::process::id(), std::thread::current().id());
+        let process = std::process::id();
+        let thread = std::thread::current().id();
         let root = std::env::temp_dir().join(format!("trunkline-cgroups-{process}-{thread:?}"));
         let of_process = [("proc/self/cgroup", own), ("proc/self/mountinfo", mounts)];
         for (path, text) in files.iter().chain(&of_process) {

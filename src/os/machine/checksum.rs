@@ -33,10 +33,12 @@ fn with_sse(crc: u32, bytes: &[u8]) -> u32 {
     }
     let mut crc = wide as u32;
     if let Some((part, behind)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u32(crc, u32::from_le_bytes(*part)), behind);
+        crc = _mm_crc32_u32(crc, u32::from_le_bytes(*part));
+        rest = behind;
     }
     if let Some((part, behind)) = rest.split_first_chunk() {
-        (crc, rest) = (_mm_crc32_u16(crc, u16::from_le_bytes(*part)), behind);
+        crc = _mm_crc32_u16(crc, u16::from_le_bytes(*part));
+        rest = behind;
     }
     if let Some(byte) = rest.first() {
         crc = _mm_crc32_u8(crc, *byte);

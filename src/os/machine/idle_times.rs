@@ -24,8 +24,11 @@ impl IdleTimes {
             let mut words = line.strip_prefix("cpu")?.split(' ');
             let core = Core::numbered(words.next()?.parse().ok()?);
             let mut next = || words.next()?.parse::<u64>().ok();
-            let (_user, nice, _system, idle, iowait) =
-                (next()?, next()?, next()?, next()?, next()?);
+            let _user = next()?;
+            let nice = next()?;
+            let _system = next()?;
+            let idle = next()?;
+            let iowait = next()?;
             let seconds = Duration::from_secs(nice.saturating_add(idle).saturating_add(iowait));
             Some((core, seconds.checked_div(ticks)?))
         };

@@ -147,10 +147,12 @@ impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
 
     #[inline(always)]
     fn next(&mut self) -> Option<(Message<'a>, Place)> {
-        let (bytes, limits) = (self.bytes, &self.limits);
+        let bytes = self.bytes;
+        let limits = &self.limits;
         let (subject, has_headers) = self.verbs.subject_at(&bytes[self.at..])?;
         let line = Line::find(bytes, self.at + subject, has_headers)?;
-        let (tail, end) = (line.subject_end + 1, line.body + line.size);
+        let tail = line.subject_end + 1;
+        let end = line.body + line.size;
         let is_usual = line.is_allowed(limits)
             && (limits.headers || !has_headers)
             && end + 2 - tail < SHARED_TAIL_BYTES
@@ -166,7 +168,8 @@ impl<'a, V: Verbs> Iterator for PublishBatchReader<'a, V> {
             reply_len: narrow(line.reply_len),
             header_len: has_headers.then_some(narrow(line.header_len)),
         };
-        let (reply_end, payload) = (tail + line.reply_len, line.body + line.header_len);
+        let reply_end = tail + line.reply_len;
+        let payload = line.body + line.header_len;
         let all = [line.subject, tail, reply_end, line.body, payload, end];
         let mut place = Place::default();
         for (two, offset) in place.as_chunks_mut::<2>().0.iter_mut().zip(all) {
@@ -223,7 +226,8 @@ mod tests {
             let bytes = wire(&mut Rng::from_seed(seed), words, is_damaged);
             let mut reader = PublishBatchReader::new(&bytes, verbs, LIMITS);
             let (read, places): (Vec<_>, Vec<_>) = reader.by_ref().unzip();
-            let (batch, mut at) = (reader.batch(&places), 0);
+            let batch = reader.batch(&places);
+            let mut at = 0;
             for message in &read {
                 let (expected, len) = parse(&bytes[at..]).expect("it is in the usual form");
                 assert_eq!(*message, expected, "seed {seed}");

@@ -126,10 +126,8 @@ mod tests {
 
     #[test]
     fn a_name_is_one_line_of_ascii() {
-        let (user, block) = (
-            "a b\r\n%é",
-            "NATS/1.0\r\nNats-Sender: a%20b%0D%0A%25%C3%A9\r\n\r\n",
-        );
+        let user = "a b\r\n%é";
+        let block = "NATS/1.0\r\nNats-Sender: a%20b%0D%0A%25%C3%A9\r\n\r\n";
         assert_eq!(stamped("", user), block);
         assert_eq!(growth(user), block.len());
     }

@@ -159,8 +159,10 @@ mod tests {
         let bytes = [b'x'; 1100];
         for len in 0..bytes.len() {
             for (reply, headers) in [("", ""), ("r", ""), ("", "head"), ("r.s", "head")] {
-                let (reply, headers) = (reply.as_bytes(), headers.as_bytes());
-                let (payload, mut expected) = (&bytes[..len], Vec::new());
+                let reply = reply.as_bytes();
+                let headers = headers.as_bytes();
+                let payload = &bytes[..len];
+                let mut expected = Vec::new();
                 let message = Message::write(b"a", reply, headers, payload, &mut expected);
                 let parts = Parts {
                     reply,

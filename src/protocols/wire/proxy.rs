@@ -74,7 +74,8 @@ pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
         let shown = bytes.len().min(DETECTED_BY);
         bytes[..shown] == text[..shown]
     };
-    let (is_text, is_binary) = (begins(V1_PREFIX), begins(V2_SIGNATURE));
+    let is_text = begins(V1_PREFIX);
+    let is_binary = begins(V2_SIGNATURE);
     if !is_text && !is_binary {
         return Ok(Header::Absent);
     }

@@ -84,7 +84,8 @@ impl Accounts {
     /// export any more.
     pub fn with(&self, changes: &[(AccountId, &model::Account)]) -> Result<Accounts, AccountError> {
         let mut next = self.clone();
-        (next.version, next.coming) = (self.version.wrapping_add(1), Arc::default());
+        next.version = self.version.wrapping_add(1);
+        next.coming = Arc::default();
         let changed: BTreeSet<AccountId> = changes.iter().map(|(id, _)| *id).collect();
         let mut to_link = changed.clone();
         for (id, model) in changes {
@@ -111,7 +112,8 @@ impl Accounts {
             let model = Arc::clone(&account.model);
             let (streams, services) = next.compile_imports(id, &model)?;
             if let Some(account) = next.accounts.get_mut(id.index()) {
-                (account.streams, account.services) = (streams, Arc::new(services));
+                account.streams = streams;
+                account.services = Arc::new(services);
             }
         }
         relink(
@@ -175,7 +177,8 @@ impl Accounts {
         importer: AccountId,
         account: &model::Account,
     ) -> Result<(Vec<Arc<StreamImport>>, ServiceImports), AccountError> {
-        let (mut streams, mut services) = (Vec::new(), ServiceImports::default());
+        let mut streams = Vec::new();
+        let mut services = ServiceImports::default();
         let mut add = |import: &model::Import| {
             let refused = |why: &str| AccountError::new(account, import, why);
             let exporter = self.get(import.from);

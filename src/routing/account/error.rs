@@ -10,7 +10,8 @@ pub struct AccountError(String);
 
 impl AccountError {
     pub(super) fn new(account: &model::Account, import: &Import, why: &str) -> AccountError {
-        let (name, subject) = (&account.name, &import.subject);
+        let name = &account.name;
+        let subject = &import.subject;
         AccountError(format!("account {name:?} cannot import {subject:?}: {why}"))
     }
 

@@ -144,7 +144,9 @@ impl CalloutRules {
         claim: &Claim<'_>,
     ) -> Result<Identity, Refusal> {
         let user = &grant.user;
-        let (expected, got, name) = (&self.callout.issuer, &user.base.issuer, &user.base.audience);
+        let expected = &self.callout.issuer;
+        let got = &user.base.issuer;
+        let name = &user.base.audience;
         let why = if !grant.is_encrypted && grant.signer != *expected {
             let got = &grant.signer;
             format!("Wrong issuer for auth callout response, expected {expected:?} got {got:?}")
@@ -160,7 +162,8 @@ impl CalloutRules {
                 claim,
                 delegation.is_proxied,
             )?;
-            (shown.account, shown.signer) = (name.as_str().into(), Some(got.as_str().into()));
+            shown.account = name.as_str().into();
+            shown.signer = Some(got.as_str().into());
             let shown = shown.delegated(delegation.shown_user(claim.connect));
             return Ok(account.identity(shown, own));
         } else {

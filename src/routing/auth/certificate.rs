@@ -137,7 +137,8 @@ impl CertificateFacts {
         let domain = self.domain();
         if !domain.is_empty() {
             let text = format!("{subject},{domain}");
-            let (user, text) = (by_text(&text), go_quote(&text));
+            let user = by_text(&text);
+            let text = go_quote(&text);
             tell(match user {
                 Some(_) => format!("Using RDNSequence for auth [{text}]"),
                 None => format!("RDNSequence could not be used for auth [{text}]"),

@@ -656,7 +656,8 @@ impl LoginRules {
                 password: Password::new(password),
             },
             Auth::Users(users) => {
-                let (mut by_name, mut by_key) = (HashMap::new(), HashMap::new());
+                let mut by_name = HashMap::new();
+                let mut by_key = HashMap::new();
                 let mut by_peer = Vec::new();
                 for user in users {
                     let name: Arc<str> = user.name().into();

@@ -101,7 +101,8 @@ impl Explanation {
     /// Sets verdict, reason and notes. Returns the rule as
     /// [`trunkline_configuration::model::Places`] names it.
     fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
-        let (subject, written) = (operation.subject.as_bytes(), permissions.written());
+        let subject = operation.subject.as_bytes();
+        let written = permissions.written();
         let queue = operation.queue.as_deref().unwrap_or_default().as_bytes();
         let (verb, rules, allowed) = match operation.queue {
             None => (
@@ -205,7 +206,8 @@ impl Explanation {
                     ),
                 };
                 if issuer.is_some() {
-                    (self.place, self.issuer) = (Some(place), issuer);
+                    self.place = Some(place);
+                    self.issuer = issuer;
                     return;
                 }
                 account.default_permissions.as_ref()

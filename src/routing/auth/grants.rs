@@ -207,7 +207,8 @@ impl AckStem {
         };
         let mut parts = rest.splitn(skipped + 3, |byte| *byte == b'.').skip(skipped);
         let mut name = || std::str::from_utf8(parts.next()?).ok();
-        let (stream, consumer) = (name()?, name()?);
+        let stream = name()?;
+        let consumer = name()?;
         let behind = parts.next()?.len();
         let stem = AckStem {
             text: subject[..subject.len() - behind].into(),

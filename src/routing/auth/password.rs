@@ -56,7 +56,8 @@ impl Password {
     pub(super) fn compare(&self, given: &Secret) -> Compared {
         match self {
             Password::Plain(secret) => {
-                let (secret, given) = (secret.expose_bytes(), given.expose_bytes());
+                let secret = secret.expose_bytes();
+                let given = given.expose_bytes();
                 if secret.ct_eq(given).into() {
                     Compared::Same
                 } else {

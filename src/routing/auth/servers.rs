@@ -108,7 +108,8 @@ mod tests {
     }
 
     fn login(user: &str, password: &str) -> Option<Login> {
-        let (user, password) = (user.to_owned(), Secret::new(password));
+        let user = user.to_owned();
+        let password = Secret::new(password);
         Some(Login { user, password })
     }
 

@@ -162,7 +162,8 @@ fn bcrypt_is_left_to_whoever_has_the_time() {
 
 #[test]
 fn an_nkey_user_signs_the_nonce() {
-    let (key, other) = (KeyPair::new_user(), KeyPair::new_user());
+    let key = KeyPair::new_user();
+    let other = KeyPair::new_user();
     let users = directory(|options| options.auth = Auth::Users(vec![nkey_user(&key)]));
     let nonce = users.nonce(CLIENT).expect("a nonce");
     assert_eq!(nonce.as_str().len(), 15);
@@ -216,7 +217,8 @@ fn a_user_for_those_who_say_nothing() {
 
 #[test]
 fn a_key_for_strangers_frees_no_other_key_from_signing() {
-    let (guest, owner) = (KeyPair::new_user(), KeyPair::new_user());
+    let guest = KeyPair::new_user();
+    let owner = KeyPair::new_user();
     let keyed = directory(|options| {
         options.auth = Auth::Users(vec![nkey_user(&guest), nkey_user(&owner)]);
         options.no_auth_user = Some(guest.public_key());
@@ -254,7 +256,8 @@ fn some_users_may_only_come_by_certain_ways() {
 
 #[test]
 fn a_proxy_vouches_for_some_users() {
-    let (proxy, stranger) = (KeyPair::new_user(), KeyPair::new_user());
+    let proxy = KeyPair::new_user();
+    let stranger = KeyPair::new_user();
     let users = directory(|options| {
         let proxied = User {
             proxy_required: true,
@@ -306,7 +309,8 @@ fn whoever_says_nothing_has_come_through_no_proxy() {
 /// Judges Bob, who is connected, by a new configuration.
 #[test]
 fn who_has_not_come_as_is_wanted_now_is_asked_again() {
-    let (proxy, other) = (KeyPair::new_user(), KeyPair::new_user());
+    let proxy = KeyPair::new_user();
+    let other = KeyPair::new_user();
     let options = |bob: User, proxies: &[&KeyPair]| Options {
         auth: Auth::Users(vec![bob]),
         trusted_proxies: proxies.iter().map(|key| key.public_key()).collect(),
@@ -530,8 +534,10 @@ fn processes_are_users_by_the_kernels_word() {
             _ => "-".to_owned(),
         }
     };
-    let (root, both) = (peer(0, 0, &[]), peer(1000, 7, &[20, 50]));
-    let (half, stranger) = (peer(1000, 20, &[]), peer(1001, 7, &[]));
+    let root = peer(0, 0, &[]);
+    let both = peer(1000, 7, &[20, 50]);
+    let half = peer(1000, 20, &[]);
+    let stranger = peer(1001, 7, &[]);
     for (json, from, wanted) in [
         ("{}", Some(&root), "admin"),
         ("{}", Some(&both), "dba"),

@@ -195,7 +195,8 @@ impl TokenRules {
                 "Auth callout signing key is unknown".to_owned(),
             ));
         }
-        let (user, key) = (&grant.user, grant.user.account());
+        let user = &grant.user;
+        let key = grant.user.account();
         let mut allowed = service.claims.claims.authorization.allowed_accounts.iter();
         if key != service.key() && !allowed.any(|allowed| allowed == key || allowed == "*") {
             let why =

@@ -135,7 +135,8 @@ impl Interest {
     /// Denied subjects are not considered, so the branch is of no use for an answer that is
     /// filtered.
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
-        let (account, checked) = (scope.account(), Subject::new(subject)?);
+        let account = scope.account();
+        let checked = Subject::new(subject)?;
         let mut depth = self.hashed_depths.of(account, subject, &self.hasher);
         let walk = &mut self.scratch.walk;
         let before = walk.visited;
@@ -152,10 +153,8 @@ impl Interest {
         if self.routed_replies.has_any(account) || self.may_import(account, prefix) {
             return None;
         }
-        let (own, open_from) = (
-            dots.count(),
-            depth.open_from.saturating_sub(depth.named + 1),
-        );
+        let own = dots.count();
+        let open_from = depth.open_from.saturating_sub(depth.named + 1);
         let (dots_min, dots_max) = match own >= open_from {
             true => (open_from, usize::MAX),
             false => (own, own),

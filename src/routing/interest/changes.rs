@@ -133,7 +133,9 @@ impl Interest {
 
     /// Notes what another shard wants from now on.
     pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
-        let (layer, queue, weight) = (wants.layer, wants.queue, wants.weight);
+        let layer = wants.layer;
+        let queue = wants.queue;
+        let weight = wants.weight;
         if layer.is_links() && !queue.is_empty() {
             return self.peer_link_wants(peer, wants);
         }

@@ -73,7 +73,8 @@ impl GrantedStreams {
             return !reply.starts_with(b"$JS.ACK.");
         };
         let scope = Scope::of(grants, stream, &[Right::Read, Right::Consume]);
-        let (is_covered, mut remembered) = (scope.covers(shown), self.remembered.borrow_mut());
+        let is_covered = scope.covers(shown);
+        let mut remembered = self.remembered.borrow_mut();
         remembered.truncate(REMEMBERED_MAX - 1);
         remembered.insert(0, (stem, scope));
         is_covered

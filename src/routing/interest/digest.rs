@@ -49,7 +49,8 @@ impl Hashes {
     }
 
     pub(super) fn find(&self, hash: u64) -> ShardSet {
-        let (key, mut shards) = (key_of(hash), ShardSet::EMPTY);
+        let key = key_of(hash);
+        let mut shards = ShardSet::EMPTY;
         self.0.find(hash, |entry| {
             if entry >> SHARD_BITS == key >> SHARD_BITS {
                 shards.insert(ShardId((entry ^ key).to_le_bytes()[0]));
@@ -146,7 +147,8 @@ mod tests {
             words.collect::<Vec<_>>().join(".")
         };
         let layer = |rng: &mut Rng| Layer::links(AccountId(rng.below(2)));
-        let (mut digest, mut list) = (Digest::new(Keyed::with_seed(1)), Vec::new());
+        let mut digest = Digest::new(Keyed::with_seed(1));
+        let mut list = Vec::new();
         for _ in 0..5000 {
             if rng.below(40) as usize >= list.len() {
                 let text = words(&mut rng) + ["", ".*", ".>"][rng.below(3) as usize];
@@ -159,7 +161,8 @@ mod tests {
                 let (layer, text, shard) = list.remove(0);
                 assert!(digest.remove(layer, prefixed(&text).unwrap(), shard));
             }
-            let (asked, subject) = (layer(&mut rng), words(&mut rng));
+            let asked = layer(&mut rng);
+            let subject = words(&mut rng);
             let mut expected = ShardSet::EMPTY;
             for (layer, text, shard) in &list {
                 if *layer == asked && matches(text.as_bytes(), subject.as_bytes()) {

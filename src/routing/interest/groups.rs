@@ -137,7 +137,8 @@ impl Groups {
         if !group.members.is_empty() || !group.elsewhere.is_empty() || is_linked {
             return;
         }
-        let (pattern, index) = (group.pattern, group.index);
+        let pattern = group.pattern;
+        let index = group.index;
         self.named.remove(self.hash(pattern, &group.name), id);
         self.all.remove(id);
         let Some(ids) = self.of.get_mut(pattern) else {

@@ -173,7 +173,8 @@ impl Interest {
         let bytes = subject.as_bytes();
         let account = scope.account();
         let visited = scratch.walk.visited;
-        (scratch.walk.names_last, scratch.walk.reaches_last) = (false, false);
+        scratch.walk.names_last = false;
+        scratch.walk.reaches_last = false;
         scratch.patterns.clear();
         scratch.plain.clear();
         scratch.links.clear();
@@ -211,7 +212,8 @@ impl Interest {
             shards = shards.union(route.shards);
         }
         let visited = usize::try_from(scratch.walk.visited - visited).unwrap_or(usize::MAX);
-        let (mut has_groups, mut remote_stream) = (false, RemoteStream::None);
+        let mut has_groups = false;
+        let mut remote_stream = RemoteStream::None;
         for id in &scratch.patterns {
             let wanted = &patterns[*id];
             shards = shards.union(remote.counting(wanted.layer(), wanted.shards));

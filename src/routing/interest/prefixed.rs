@@ -45,7 +45,8 @@ impl<'a> Prefixed<'a> {
 
     /// The pattern that is equal to a subject.
     pub(super) fn literal(subject: &'a [u8]) -> Prefixed<'a> {
-        let (prefix, end) = (subject, End::Nothing);
+        let prefix = subject;
+        let end = End::Nothing;
         Prefixed { prefix, end }
     }
 

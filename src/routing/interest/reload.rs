@@ -62,7 +62,8 @@ impl Interest {
         let pattern = pattern.to_vec();
         let queue = self.queue_of(id).to_vec();
         let subscription = self.subscription(id);
-        let (slot, sid) = (subscription.slot, subscription.sid.clone());
+        let slot = subscription.slot;
+        let sid = subscription.sid.clone();
         let wish = NewSubscription {
             account,
             slot,

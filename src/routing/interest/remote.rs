@@ -166,7 +166,8 @@ impl Remote {
 
     /// Takes a link out of the list that begins at `first`. Returns the new beginning.
     fn unlist(&mut self, first: u32, link: Slot) -> u32 {
-        let (mut before, mut at) = (NONE, first);
+        let mut before = NONE;
+        let mut at = first;
         while let Some(&(listed, next)) = self.entries.get(at) {
             if listed == link {
                 self.entries.remove(at);
@@ -176,7 +177,8 @@ impl Remote {
                 }
                 break;
             }
-            (before, at) = (at, next);
+            before = at;
+            at = next;
         }
         first
     }
@@ -374,7 +376,8 @@ impl LinkInterest {
         count: u32,
         mut found: impl FnMut(AccountId, &[u8], &[u8]),
     ) -> Option<u32> {
-        let (bound, end) = (interest.patterns.bound(), from.saturating_add(count));
+        let bound = interest.patterns.bound();
+        let end = from.saturating_add(count);
         let mut groups = 0;
         for id in from..end.min(bound) {
             if groups >= count as usize {

@@ -91,11 +91,13 @@ impl Interest {
             if groups_left.is_none() && (wanted.plain != NONE || !wanted.shards.is_empty()) {
                 found(plain, 1);
             }
-            let (groups, mut bytes) = (self.own.groups.ids_of(id), 0);
+            let groups = self.own.groups.ids_of(id);
+            let mut bytes = 0;
             let left = groups_left.unwrap_or(usize::MAX).min(groups.len());
             for (place, group) in groups[..left].iter().enumerate().rev() {
                 if bytes >= STEP_BYTES {
-                    (cursor.pattern, cursor.groups_left) = (id, Some(place + 1));
+                    cursor.pattern = id;
+                    cursor.groups_left = Some(place + 1);
                     break;
                 }
                 let queue = &*self.own.groups.get(*group).name;

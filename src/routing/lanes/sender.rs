@@ -52,7 +52,8 @@ impl Sender {
 
     /// The server itself, on one of its shards. It has no subscriptions, and cannot be paused.
     pub const fn server(shard: ShardId) -> Sender {
-        let (slot, reuse) = (Slot(SLOT_MAX), u32::MAX);
+        let slot = Slot(SLOT_MAX);
+        let reuse = u32::MAX;
         Sender::of(Origin::Server, shard, ConnectionId { slot, reuse })
     }
 
@@ -85,7 +86,8 @@ impl Sender {
 
     /// `None` for the server.
     pub fn connection(self) -> Option<ConnectionId> {
-        let (slot, reuse) = (self.slot(), self.connection.reuse);
+        let slot = self.slot();
+        let reuse = self.connection.reuse;
         (self.origin() != Origin::Server).then_some(ConnectionId { slot, reuse })
     }
 
@@ -115,7 +117,8 @@ mod tests {
 
     #[test]
     fn a_sender_keeps_its_origin_and_its_connection() {
-        let (shard, slot) = (ShardId(2), Slot(3));
+        let shard = ShardId(2);
+        let slot = Slot(3);
         let id = ConnectionId { slot, reuse: 1 };
         for (sender, origin) in [
             (Sender::new(shard, id), Origin::Client),

@@ -90,8 +90,12 @@ proptest! {
         operations in prop::collection::vec(operation(), 0..200),
     ) {
         let mut ends = build_with(shards, capacity, capacity + small);
-        let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
-        let (mut words, mut sent, mut received, mut now) = (0u32, 0u32, 0u32, 0u64);
+        let mut right = ends.pop().expect("two");
+        let mut left = ends.pop().expect("two");
+        let mut words = 0u32;
+        let mut sent = 0u32;
+        let mut received = 0u32;
+        let mut now = 0u64;
         let mut said: HashMap<u8, u32> = HashMap::new();
         let mut heard: HashMap<u8, u32> = HashMap::new();
         // For each message: the latest announcements when it was sent.
@@ -147,7 +151,8 @@ proptest! {
 #[test]
 fn a_push_has_only_the_latest_announcement_for_a_pattern() {
     let mut ends = build(2, 1);
-    let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
+    let mut right = ends.pop().expect("two");
+    let mut left = ends.pop().expect("two");
     let mut told = |left: &mut Lanes, now: u64| {
         left.push(|| at(now));
         right.begin_drain(|| at(now + 1));
@@ -208,7 +213,8 @@ fn no_message_leaves_for_any_shard_while_an_announcement_waits() {
 #[test]
 fn announcements_overtake_messages_that_wait() {
     let mut ends = build(2, 1);
-    let (mut right, mut left) = (ends.pop().expect("two"), ends.pop().expect("two"));
+    let mut right = ends.pop().expect("two");
+    let mut left = ends.pop().expect("two");
     for now in 1..4 {
         send(&mut left, right.shard(), b"x");
         left.push(|| at(now));
@@ -404,7 +410,8 @@ fn drains_and_pushes_may_interleave_anywhere() {
     let [cause, effect, reader] = &mut ends[..] else {
         panic!("three")
     };
-    let (ticks, told) = (AtomicU64::new(1), AtomicU64::new(0));
+    let ticks = AtomicU64::new(1);
+    let told = AtomicU64::new(0);
     let now = || at(ticks.fetch_add(1, Ordering::SeqCst));
     let to = reader.shard();
     std::thread::scope(|scope| {
@@ -434,7 +441,8 @@ fn drains_and_pushes_may_interleave_anywhere() {
                 effect.push(now);
             }
         });
-        let (mut causes, mut effects) = (0, 0);
+        let mut causes = 0;
+        let mut effects = 0;
         while effects < ROUNDS {
             reader.begin_drain(now);
             while let Some((from, parcel)) = reader.next_arrival() {

@@ -219,7 +219,8 @@ impl Dials {
             let presence = target.server.as_deref().map(&presence_of);
             match (&target.state, presence) {
                 (State::Due(_), Some(Presence::All)) => {
-                    (target.state, target.failures) = (State::Idle, None);
+                    target.state = State::Idle;
+                    target.failures = None;
                 }
                 (State::Idle, Some(Presence::Some)) if target.origin == Origin::Accepted => {
                     target.state = State::Due(now.after(PATIENCE));
@@ -270,7 +271,8 @@ impl Dials {
     /// A dial has made a link. The next one follows at once.
     pub(super) fn succeeded(&mut self, id: DialId, address: SocketAddr, now: Now) {
         if let Some(target) = self.get(id) {
-            (target.address, target.failures) = (Some(address), None);
+            target.address = Some(address);
+            target.failures = None;
             target.state = State::Due(now);
         }
     }
@@ -297,7 +299,8 @@ impl Dials {
                 // A name may get further addresses.
                 let is_name = target.url.host.parse::<IpAddr>().is_err();
                 let again = is_name.then(|| State::Due(now.after(PAUSE_MAX)));
-                (target.server, target.failures) = (None, None);
+                target.server = None;
+                target.failures = None;
                 target.state = again.unwrap_or(State::Idle);
                 return None;
             }
@@ -334,7 +337,8 @@ impl Dials {
         if level == Level::Error {
             failures.logged_at = Some(now);
         }
-        let (count, url) = (failures.count, &target.url);
+        let count = failures.count;
+        let url = &target.url;
         let text = format!("Error trying to connect to route {url} (attempt {count}): {why}");
         let is_over = match options.connect_retries {
             0 => failing_for >= LEARNT_FOR,

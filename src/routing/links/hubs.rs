@@ -62,7 +62,8 @@ pub struct HubDial {
 impl HubDial {
     /// Goes on with one of the candidates.
     pub fn choose(&mut self, index: usize) {
-        (self.url, self.passed) = (self.candidates[index].clone(), index);
+        self.url = self.candidates[index].clone();
+        self.passed = index;
     }
 }
 
@@ -210,7 +211,8 @@ impl Hubs {
         remote.tried = 0;
         remote.useless.clear();
         remote.discover(&met.info, &mut self.rng);
-        let (options, info) = (&remote.options, &met.info);
+        let options = &remote.options;
+        let info = &met.info;
         let kind = match options.is_hub {
             true => LinkKind::Spoke,
             false => LinkKind::Hub,
@@ -230,7 +232,8 @@ impl Hubs {
             deny_exports: options.deny_exports.clone(),
             ..EdgeFacts::new(kind, info.cluster.clone())
         };
-        let (import, export) = (info.import.clone(), info.export.clone());
+        let import = info.import.clone();
+        let export = info.export.clone();
         Some(LinkFacts {
             share: Share::only(options.account.clone()),
             is_dialled: true,
@@ -409,7 +412,8 @@ impl Remote {
 
     /// The line in the log for a dial that has failed.
     fn report(&self, dial: &HubDial, level: Level, why: &str, now: Now) -> Effect {
-        let (url, attempts) = (&dial.url, self.retries.attempts);
+        let url = &dial.url;
+        let attempts = self.retries.attempts;
         let pause = self.retries.due_at().unwrap_or(now).since(now);
         let text = format!(
             "Error trying to connect as leafnode to remote server \"{url}\" (attempt {attempts}): \
@@ -522,7 +526,8 @@ mod tests {
     #[test]
     fn an_absent_hub_is_dialled_at_the_configured_interval() {
         for (seconds, waited) in [(1, Duration::ZERO), (1, SECOND), (60, SECOND)] {
-            let (mut hubs, reconnect) = (hubs(&["nats://a"]), seconds * SECOND);
+            let mut hubs = hubs(&["nats://a"]);
+            let reconnect = seconds * SECOND;
             let options = Leafnodes {
                 reconnect,
                 ..block(&["nats://a"], |_| {})
@@ -612,7 +617,8 @@ mod tests {
         hubs.dial_failed(&dial, "remote leafnode has same cluster name", at);
         assert_eq!(hubs.deadline(), Some(at.after(30 * SECOND)));
         let (number, at) = link(&mut hubs, RouteInfo::default());
-        let (why, wait) = ("a loop".to_owned(), 40 * SECOND);
+        let why = "a loop".to_owned();
+        let wait = 40 * SECOND;
         hubs.hear(number, &LinkNews::Refused { why, wait }, at);
         hubs.hear(number, &ENDED, at);
         assert_eq!(hubs.deadline(), Some(at.after(wait)));

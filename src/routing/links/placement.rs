@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn the_links_of_one_account_to_eight_servers_get_eight_shards() {
-        let (mut placement, mut shards) = (Placement::new(8), BTreeSet::new());
+        let mut placement = Placement::new(8);
+        let mut shards = BTreeSet::new();
         for number in 0..32_u16 {
             let slot = RouteSlot::Pooled(number % 4);
             let shard = placement.place_as(ClientNumber(number.into()), LinkKind::Route, &slot);
@@ -72,7 +73,8 @@ mod tests {
 
     #[test]
     fn a_new_link_takes_the_shard_of_one_that_has_ended() {
-        let (mut placement, slot) = (Placement::new(3), RouteSlot::Pooled(0));
+        let mut placement = Placement::new(3);
+        let slot = RouteSlot::Pooled(0);
         let place = |placement: &mut Placement, number| {
             placement.place_as(ClientNumber(number), LinkKind::GatewayOut, &slot)
         };

@@ -95,7 +95,9 @@ impl Retries {
 
     pub(super) fn mark_up(&mut self, link: Link, now: Now) {
         self.phase = Phase::Up { link, since: now };
-        (self.attempts, self.last_error, self.logged_at) = (0, None, None);
+        self.attempts = 0;
+        self.last_error = None;
+        self.logged_at = None;
     }
 
     /// Notes why there is no link. No dial follows within `wait`.
@@ -145,7 +147,8 @@ impl Retries {
     /// Something has changed that may let the next dial succeed.
     pub(super) fn hasten(&mut self, now: Now) {
         if self.due_at().is_some() {
-            (self.phase, self.logged_at) = (Phase::Due(now), None);
+            self.phase = Phase::Due(now);
+            self.logged_at = None;
         }
     }
 

@@ -111,8 +111,10 @@ fn a_refusal_and_a_lost_server_are_errors_at_once() {
 
 #[test]
 fn of_two_crossing_dials_that_of_the_lower_id_wins() {
-    let (mut low, mut high) = (server("a", &["b"]), server("b", &["a"]));
-    let (of_low, of_high) = (ask(&mut low, &info("b")), ask(&mut high, &info("a")));
+    let mut low = server("a", &["b"]);
+    let mut high = server("b", &["a"]);
+    let of_low = ask(&mut low, &info("b"));
+    let of_high = ask(&mut high, &info("a"));
     assert_eq!(
         low.accepted(met(info("b")), Now::ZERO),
         Err(Refusal::Duplicate)

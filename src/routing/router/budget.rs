@@ -137,7 +137,8 @@ impl<W: Watch> Delivering<'_, W> {
             );
             return (usize::from(reached) * count, count);
         }
-        let (mut reached, mut done) = (0, 0);
+        let mut reached = 0;
+        let mut done = 0;
         for one in uniform.singly() {
             if let Recipients::Many(fanout) = answer.recipients() {
                 budget.charge(price_of_many(fanout, tail_len) + self.price_of_refusals(fanout));

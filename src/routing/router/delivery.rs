@@ -197,7 +197,9 @@ impl<W: Watch> Delivering<'_, W> {
             }
             let rendered = is_shared.then_some(&text[..]);
             for target in alike {
-                let (slot, id, head) = (target.slot, target.subscription, fanout.head(target));
+                let slot = target.slot;
+                let id = target.subscription;
+                let head = fanout.head(target);
                 reached |= self.deliver_uniform(copy, slot, id, head, rendered);
             }
         }
@@ -328,7 +330,8 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> bool {
-        let (message, (subject, sid)) = (&copy.uniform.first, client::split_head(head));
+        let message = &copy.uniform.first;
+        let (subject, sid) = client::split_head(head);
         let is_status = || {
             let begins = |it: &&[u8; 12]| message.headers().starts_with(*it);
             message.payload().is_empty() && [b"NATS/1.0 100", b"NATS/1.0 409"].iter().any(begins)
@@ -405,7 +408,8 @@ impl<W: Watch> Delivering<'_, W> {
         id: SubscriptionId,
         head: &[u8],
     ) -> Delivered {
-        let (message, publisher) = (&copy.uniform.first, copy.routing.publisher);
+        let message = &copy.uniform.first;
+        let publisher = copy.routing.publisher;
         if self.outboxes.dialect(slot) != Dialect::Mqtt {
             return self.outboxes.deliver_rewritten(slot, head, message);
         }
@@ -466,7 +470,8 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let import = self.subscribers.import_of(id);
         let may_be_shown = import.is_none_or(|(_, import)| import.allow_trace);
-        let (outboxes, mut is_taken) = (&mut *self.outboxes, true);
+        let outboxes = &mut *self.outboxes;
+        let mut is_taken = true;
         self.watch.reach_streams(id, may_be_shown, &mut |trace| {
             is_taken = outboxes.deliver_to_sink(slot, incoming(copy, head, trace));
             is_taken

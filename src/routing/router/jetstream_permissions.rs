@@ -30,7 +30,8 @@ impl Router {
         }
         let mut reached = false;
         if is_filtered {
-            let (scope, subject) = (copy.routing.scope, copy.uniform.first.subject);
+            let scope = copy.routing.scope;
+            let subject = copy.uniform.first.subject;
             let (left_out, delivery_counts, subscribers) = self.interest.left_out(scope, subject);
             let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, watch);
             let mut head = Vec::new();

@@ -97,7 +97,8 @@ impl Router {
             shared,
             routing,
         };
-        let (mut named, mut gone) = (Vec::new(), Vec::new());
+        let mut named = Vec::new();
+        let mut gone = Vec::new();
         for name in groups.names() {
             budget.charge(price::PICK);
             match subscribers.index_of_group_in(answer, name) {
@@ -432,7 +433,8 @@ impl<W: Watch> Delivering<'_, W> {
         if self.links.relays() {
             return self.relay_to_link(copy, slot, names);
         }
-        let (account, subject) = (copy.routing.scope.account(), copy.uniform.first.subject);
+        let account = copy.routing.scope.account();
+        let subject = copy.uniform.first.subject;
         let is_exported = |link: &OpenLink| link.terms.exports(account, subject, b"");
         (names.len() > 0 || self.links.get(slot).is_some_and(is_exported))
             && self.write_to_link(copy, slot, names, b"")
@@ -447,7 +449,8 @@ impl<W: Watch> Delivering<'_, W> {
         names: impl ExactSizeIterator<Item = &'p [u8]> + Clone,
         origin: &[u8],
     ) -> bool {
-        let (mut copy, has_groups) = (*copy, names.len() > 0);
+        let mut copy = *copy;
+        let has_groups = names.len() > 0;
         let first = &copy.uniform.first;
         let Some(mut link) = self.links.get_mut(slot) else {
             return false;
@@ -459,21 +462,26 @@ impl<W: Watch> Delivering<'_, W> {
                 let reply = shown.and_then(|shown| delivery::join_reply(first.reply(), shown));
                 if let Some(reply) = reply {
                     tail = Vec::new();
-                    let (subject, headers, body) =
-                        (first.subject, first.headers(), first.payload());
+                    let subject = first.subject;
+                    let headers = first.headers();
+                    let body = first.payload();
                     rewritten = UniformBatch::of_one(Message::write(
                         subject, &reply, headers, body, &mut tail,
                     ));
-                    (copy.uniform, copy.shared) = (&rewritten, None);
+                    copy.uniform = &rewritten;
+                    copy.shared = None;
                 }
             }
             Onward::With(headers) => {
                 tail = Vec::new();
-                let (subject, reply, payload) = (first.subject, first.reply(), first.payload());
+                let subject = first.subject;
+                let reply = first.reply();
+                let payload = first.payload();
                 rewritten = UniformBatch::of_one(Message::write(
                     subject, reply, &headers, payload, &mut tail,
                 ));
-                (copy.uniform, copy.shared) = (&rewritten, None);
+                copy.uniform = &rewritten;
+                copy.shared = None;
             }
             Onward::Nothing => return true,
         }
@@ -481,7 +489,9 @@ impl<W: Watch> Delivering<'_, W> {
         let whole = copy.uniform;
         let limit = link.terms.border.as_ref().map(|border| border.size_limit);
         if let Some(limit) = limit.filter(|limit| !limit.admits(&whole.first)) {
-            let (id, has_headers, message) = (link.id, link.has_headers, &whole.first);
+            let id = link.id;
+            let has_headers = link.has_headers;
+            let message = &whole.first;
             self.counters.dropped_link_payload += whole.count as u64;
             let earlier = self.links.oversized.as_ref().map_or(0, |it| it.count);
             self.links.oversized = Some(Box::new(Oversized {
@@ -497,12 +507,15 @@ impl<W: Watch> Delivering<'_, W> {
                 return true;
             }
             error_tail = Vec::new();
-            let (to, status) = (message.subject, TOO_LARGE_FOR_LINK);
+            let to = message.subject;
+            let status = TOO_LARGE_FOR_LINK;
             error = UniformBatch::of_one(Message::write(to, b"", status, b"", &mut error_tail));
-            (copy.uniform, copy.shared) = (&error, None);
+            copy.uniform = &error;
+            copy.shared = None;
             link = self.links.get_mut(slot).expect("it was there before");
         }
-        let (uniform, message) = (copy.uniform, &copy.uniform.first);
+        let uniform = copy.uniform;
+        let message = &copy.uniform.first;
         let head = &mut self.scratch.link_head;
         head.clear();
         let account = link.name_of(copy.routing.scope.account(), self.subscribers.accounts());

@@ -243,7 +243,8 @@ pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> Mo
 
 /// All messages have come that this shard gives to a link.
 pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkInterest) -> LinkRest {
-    let (slot, links) = (moved.old_id.slot, &mut router.links);
+    let slot = moved.old_id.slot;
+    let links = &mut router.links;
     let mut own = links.moving.take(slot).expect("it has departed");
     links.touch_fading(&mut own);
     let touched = own.touched;
@@ -253,15 +254,14 @@ pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkIntere
     } else {
         ShardSet::EMPTY
     };
-    (*shards, *until) = (
-        lately.union(ShardSet::only(moved.to)),
-        router.now.after(HEARD_AFTER),
-    );
+    *shards = lately.union(ShardSet::only(moved.to));
+    *until = router.now.after(HEARD_AFTER);
     let dropped = links.get(slot).map_or(0, |link| link.dropped);
     if let Some(name) = relay::remove_link(router, slot) {
         reply_routes::renew_reply_routes_on(router, name);
     }
-    let (interest, lanes) = (&mut router.interest, &mut router.lanes);
+    let interest = &mut router.interest;
+    let lanes = &mut router.lanes;
     while wanted.end_one(interest, &mut plain_only(|wants| lanes.announce(wants))) {}
     LinkRest { touched, dropped }
 }
@@ -306,7 +306,8 @@ impl Router {
             implicit,
         } = arrival;
         let (old, LinkPlace { slot, .. }) = places_of(moved);
-        (link.id, link.dropped) = (moved.new_id, 0);
+        link.id = moved.new_id;
+        link.dropped = 0;
         let shared = link.for_directory();
         self.add_listed_link(link, renew);
         self.links.begin_move(&shared, false);
@@ -320,7 +321,8 @@ impl Router {
             self.links.awaited.put_link(slot, awaited);
         }
         let mut wanted = LinkInterest::new(slot, layer);
-        let (interest, lanes) = (&mut self.interest, &mut self.lanes);
+        let interest = &mut self.interest;
+        let lanes = &mut self.lanes;
         for wish in &wishes {
             wanted.adopt(interest, wish, &mut plain_only(|it| lanes.announce(it)));
         }

@@ -108,7 +108,8 @@ impl LinkTerms {
     /// Whether the other server may send the messages of a subject, or of a whole pattern.
     #[inline]
     pub fn imports(&self, account: AccountId, pattern: &[u8]) -> bool {
-        let (permissions, border) = (self.permissions.as_ref(), self.border.as_ref());
+        let permissions = self.permissions.as_ref();
+        let border = self.border.as_ref();
         !border.is_some_and(|border| border.withholds(pattern))
             && (permissions.is_none_or(|permissions| permissions.may_publish(pattern))
                 || border.is_some() && is_response(pattern)
@@ -140,7 +141,8 @@ impl LinkTerms {
     /// Whether the other server may get the messages of a pattern or a subject.
     #[inline]
     pub fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8]) -> bool {
-        let (permissions, border) = (self.permissions.as_ref(), self.border.as_ref());
+        let permissions = self.permissions.as_ref();
+        let border = self.border.as_ref();
         !border.is_some_and(|border| border.keeps(pattern))
             && (permissions.is_none_or(|permissions| permissions.may_subscribe(pattern, queue))
                 || border.is_some_and(|border| border.is_dialled) && is_response(pattern)

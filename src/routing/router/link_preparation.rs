@@ -115,7 +115,8 @@ impl Links {
 /// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
 pub fn do_without_names(router: &mut Router) {
     router.interest.do_without_names();
-    let (own, preparation) = (router.links.shard, &mut router.links.preparation);
+    let own = router.links.shard;
+    let preparation = &mut router.links.preparation;
     preparation.stage = Stage::Unprepared;
     preparation.readers.remove(own);
     preparation.prepared.remove(own);
@@ -124,7 +125,8 @@ pub fn do_without_names(router: &mut Router) {
 /// Begins to prepare this shard, unless it has.
 pub fn prepare(router: &mut Router) {
     standby::leave(router);
-    let (own, preparation) = (router.links.shard, &mut router.links.preparation);
+    let own = router.links.shard;
+    let preparation = &mut router.links.preparation;
     if !matches!(preparation.stage, Stage::Unprepared) {
         return;
     }

@@ -237,7 +237,8 @@ impl Router {
         &mut self,
         act: impl FnOnce(&mut Interest, &mut dyn FnMut(&InterestUpdate<'_>)) -> T,
     ) -> T {
-        let (lanes, links) = (&mut self.lanes, &mut self.links);
+        let lanes = &mut self.lanes;
+        let links = &mut self.links;
         let result = act(&mut self.interest, &mut |wants| {
             lanes.announce(wants);
             links.note(wants);
@@ -286,7 +287,8 @@ impl Router {
     /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
     /// `services`, which may await responses for it.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
-        let (lanes, links) = (&mut self.lanes, &mut self.links);
+        let lanes = &mut self.lanes;
+        let links = &mut self.links;
         self.interest.unsubscribe(id, &mut |wants| {
             lanes.announce(wants);
             // That fewer plain subscriptions are left concerns the shards only.
@@ -351,7 +353,8 @@ impl Router {
     /// with `prefix` are responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.interest.expect_responses(account, prefix);
-        let (pattern, queue) = (&[prefix, b">"].concat(), b"");
+        let pattern = &[prefix, b">"].concat();
+        let queue = b"";
         self.lanes
             .announce(&InterestUpdate::new(Layer::own(account), pattern, queue, 1));
         let entry = Entry {
@@ -379,7 +382,8 @@ impl Router {
     /// Notes an announcement that is of no subscription.
     #[inline(never)]
     fn note_special(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
-        let (layer, account) = (wants.layer, wants.layer.account());
+        let layer = wants.layer;
+        let account = wants.layer.account();
         if layer == Layer::pulls(account) {
             imported_pulls::note_pull(self, wants);
         } else if layer == Layer::interest_table(account) {

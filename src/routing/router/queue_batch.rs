@@ -49,7 +49,8 @@ impl Shares {
         // Until all messages are sorted, a share ends where its next message goes.
         let len = uniform.first.tail.len();
         self.tails.resize(uniform.count * len, 0);
-        let (ends, tails) = (&mut self.ends[..], &mut self.tails[..]);
+        let ends = &mut self.ends[..];
+        let tails = &mut self.tails[..];
         for (tail, share) in uniform.tails().zip(&self.drawn) {
             let end = &mut ends[*share];
             tails[*end * len..][..len].copy_from_slice(tail);
@@ -111,7 +112,8 @@ impl<W: Watch> Delivering<'_, W> {
     ) -> bool {
         group.members.iter().enumerate().all(|(place, member)| {
             let head = fanout.head(member);
-            let (slot, id) = (member.slot, member.subscription);
+            let slot = member.slot;
+            let id = member.subscription;
             shares
                 .get(place, uniform)
                 .is_none_or(|share| !head.is_empty() && self.takes_all(&share, slot, id, head))

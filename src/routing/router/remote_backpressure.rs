@@ -70,8 +70,10 @@ impl Router {
     /// Begins, renews or ends a hold.
     pub fn hold_for_far_stream(&mut self, notice: HoldNotice) {
         self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_A_STEP);
-        let (holds, outboxes) = (&mut self.links.holds, &mut self.outboxes);
-        let (now, duration) = (outboxes.now(), Pause::Held.duration());
+        let holds = &mut self.links.holds;
+        let outboxes = &mut self.outboxes;
+        let now = outboxes.now();
+        let duration = Pause::Held.duration();
         holds.all.retain(|it| it.until > now);
         let is_it = |it: &RemoteHold| it.account == notice.account && it.pattern == notice.pattern;
         let mut hold = match holds.all.iter().position(is_it) {
@@ -89,7 +91,8 @@ impl Router {
         if credit == 0 || hold.until < now.after(duration / 4 * 3) {
             let held = hold.feeders.paused();
             held.for_each(|sender| outboxes.pause(sender, Pause::Held));
-            (hold.until, holds.until) = (now.after(duration), now.after(duration));
+            hold.until = now.after(duration);
+            holds.until = now.after(duration);
         }
         hold.credit = credit;
         let place = holds.all.partition_point(|it| it.key() < hold.key());

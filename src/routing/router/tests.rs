@@ -379,7 +379,8 @@ fn check_uniform_for_group(limit: Option<u64>) {
 fn a_run_stops_where_an_outbox_is_full() {
     let mut tail = Vec::new();
     let line_len = u32::try_from(write_tail(&mut tail, b"", b"", b"hi").len()).expect("short");
-    let (tails, stride) = (tail.repeat(100), tail.len());
+    let tails = tail.repeat(100);
+    let stride = tail.len();
     let first = Message {
         subject: b"a",
         tail: &tails[..stride],
@@ -475,7 +476,8 @@ fn subscriptions_behind_links_count_on_each_shard() {
         ] {
             all.iter_mut()
                 .for_each(|router| router.interest.watches.set(account, true));
-            let (text, queue) = (pattern.as_bytes(), queue.as_bytes());
+            let text = pattern.as_bytes();
+            let queue = queue.as_bytes();
             let pattern = Pattern::new(text).expect("valid");
             let wish = RemoteSubscription {
                 account,
@@ -516,7 +518,9 @@ fn subscriptions_behind_links_count_on_each_shard() {
 #[test]
 fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
     use crate::interest::LinkPlace;
-    let (account, shard, slot) = (AccountId::GLOBAL, ShardId(1), Slot(2));
+    let account = AccountId::GLOBAL;
+    let shard = ShardId(1);
+    let slot = Slot(2);
     let mut router = routers(2, 1 << 30).swap_remove(0);
     for pattern in ["a", "*.b"] {
         let wants = InterestUpdate::new(Layer::links(account), pattern.as_bytes(), b"", 1);
@@ -536,7 +540,8 @@ fn what_the_last_route_of_another_shard_has_wanted_ends_with_it_at_once() {
 fn a_direct_get_without_a_replica_is_lost_at_once() {
     let mut router = routers(1, 1 << 20).remove(0);
     for (subject, lost) in [("$JS.API.DIRECT.GET.S", 1), ("$JS.API.INFO", 0)] {
-        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        let mut tail = Vec::new();
+        let mut memo = Memo::default();
         let message = Message::write(subject.as_bytes(), b"inbox", b"", b"", &mut tail);
         let copy = Copy {
             uniform: &UniformBatch::of_one(message),

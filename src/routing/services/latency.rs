@@ -123,7 +123,8 @@ impl Measured {
             total: 0,
         };
         if let Outcome::Answered(answered, at) = outcome {
-            let (responder, took) = (&answered.responder, nanos(at.since(self.started)));
+            let responder = &answered.responder;
+            let took = nanos(at.since(self.started));
             let inside = took.saturating_sub(responder.round_trip_nanos);
             metric.responder = Some(responder);
             metric.service = answered.service.unwrap_or(inside);

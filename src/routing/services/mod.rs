@@ -235,7 +235,8 @@ impl Services {
         let scope = Scope::published(account);
         let mut import_path = ImportPath::new(account, sender, true, describe);
         import_path.delivered = Some(is_reached);
-        (import_path.shown, import_path.journal) = (shown, journal);
+        import_path.shown = shown;
+        import_path.journal = journal;
         self.travel(router, scope, message, None, &mut import_path);
     }
 
@@ -248,9 +249,8 @@ impl Services {
         message: &Message<'_>,
     ) {
         router.charge(price::IMPORT);
-        let (sender, describe) = (Sender::server(router.lanes.shard()), |_| {
-            ClientInfo::default()
-        });
+        let sender = Sender::server(router.lanes.shard());
+        let describe = |_| ClientInfo::default();
         let mut import_path = ImportPath::new(account, sender, true, &describe);
         self.travel(
             router,

@@ -62,7 +62,8 @@ mod tests {
 
     #[test]
     fn the_oldest_entries_are_dropped() {
-        let (mut recent, account) = (Recent::new(), AccountId::GLOBAL);
+        let mut recent = Recent::new();
+        let account = AccountId::GLOBAL;
         for number in 0..5 {
             recent.insert(account, &[number], number, GENERATION_BYTES_MAX / 2);
         }

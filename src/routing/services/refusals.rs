@@ -101,7 +101,8 @@ impl Services {
             return self.refusals.insert(account, &request, refusals, bytes);
         }
         if let Some(reply) = self.mapped(router, account, reply) {
-            let (headers, mut tail) = (no_responders_headers(subject), Vec::new());
+            let headers = no_responders_headers(subject);
+            let mut tail = Vec::new();
             let message = Message::write(&reply, b"", &headers, b"", &mut tail);
             let sender = Sender::server(router.lanes.shard());
             self.publish_shown(router, account, sender, &message, None);

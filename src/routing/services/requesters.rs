@@ -44,7 +44,8 @@ impl Services {
 
     /// Remembers a requester of any shard.
     pub fn note_requester(&mut self, account: AccountId, requester: Requester) {
-        let (name, bytes) = (name_of(requester.sender), bytes_of(&requester.info));
+        let name = name_of(requester.sender);
+        let bytes = bytes_of(&requester.info);
         self.requesters
             .insert(account, &name, requester.info, bytes);
     }

@@ -318,7 +318,8 @@ fn introduce(
     }
     if !shares && (for_system || !is_first && import.share) {
         let full = (import_path.describe)(Detail::Full);
-        (requester.server, requester.cluster) = (full.server, full.cluster);
+        requester.server = full.server;
+        requester.cluster = full.cluster;
         requester.alternates = full.alternates;
     }
     import_path.shares_requester = import.share;

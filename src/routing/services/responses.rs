@@ -144,7 +144,9 @@ impl Services {
         let Some(awaited) = self.replies.get_mut(key) else {
             return false;
         };
-        let (importer, kind, export) = (awaited.importer, awaited.kind, awaited.export);
+        let importer = awaited.importer;
+        let kind = awaited.kind;
+        let export = awaited.export;
         if import_path.passed.contains(&export) {
             return false;
         }
@@ -158,7 +160,8 @@ impl Services {
             }
             return true;
         }
-        let (reply, threshold) = (awaited.reply.clone(), awaited.threshold);
+        let reply = awaited.reply.clone();
+        let threshold = awaited.threshold;
         let measured = awaited.measured.take();
         // A response may want an answer itself. The requester answers in the same way.
         let wants_answer = message.reply_len > 0 && !is_ack(message.reply());
@@ -187,7 +190,8 @@ impl Services {
         };
         let crossing = import_path.cross(importer, message.subject, to.as_deref(), false);
         let mut tail = Vec::new();
-        let (mut moved, mut shared) = (*message, shared);
+        let mut moved = *message;
+        let mut shared = shared;
         let answer = answer.map(|key| self.replies.subject(key));
         let changed = crossing.headers(message.headers(), None);
         if answer.is_some() || changed.is_some() {

@@ -181,10 +181,12 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
 fn one_message_crosses_only_so_often() {
     let most = CROSSINGS_STEPS_MAX / price::IMPORT;
     for (services, refused) in [(most, 0), (most + 1, 1)] {
-        let (mut list, model) = (model::predefined(), chain_of(1, ResponseKind::Singleton));
+        let mut list = model::predefined();
+        let model = chain_of(1, ResponseKind::Singleton);
         list.truncate(1);
         for index in 1..=services {
-            let (name, from) = (format!("A{index}"), account_id(index));
+            let name = format!("A{index}");
+            let from = account_id(index);
             list.push(model::Account {
                 name,
                 ..model[1].clone()

@@ -156,7 +156,8 @@ impl Traces {
         } else {
             journal::LEAST
         };
-        let (account, only) = (traced.account, traced.only);
+        let account = traced.account;
+        let only = traced.only;
         let began = self.wall.at(now);
         let number = self.waiting.insert(Trace {
             traced,

@@ -140,7 +140,8 @@ fn may_have_context(block: &[u8]) -> bool {
 fn entries(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let next = move || {
         let colon = memchr::memchr(b':', rest)?;
-        let (name, behind) = (&rest[..colon], &rest[colon + 1..]);
+        let name = &rest[..colon];
+        let behind = &rest[colon + 1..];
         let start = behind.iter().position(|byte| !is_blank(*byte))?;
         let behind = &behind[start..];
         let len = memchr::memmem::find(behind, b"\r\n")?;
@@ -223,7 +224,8 @@ mod tests {
     fn a_long_block_is_read_up_to_a_limit() {
         let filler = |count: usize| "a:b\n".repeat(count);
         // The first line of the block, its last line, and the header that asks.
-        let (ask, ends) = ("Nats-Trace-Dest: t", FIRST_LINE.len() + 2);
+        let ask = "Nats-Trace-Dest: t";
+        let ends = FIRST_LINE.len() + 2;
         let room = TRACE_HEADERS_BYTES_MAX - ask.len() - ends;
         let request = read(&format!("{}{ask}", filler(room / 5))).expect("asked");
         assert_eq!(request.headers["a"].len(), room / 5);

@@ -42,7 +42,8 @@ impl Plan {
         // Shards with very little load are filled in their order. If each got a little, they would
         // soon merge again.
         others.sort_cold_by_key(|(other, load)| ((*load).max(EASY / 2), *other));
-        let (mut targets, mut sum) = (Vec::new(), here);
+        let mut targets = Vec::new();
+        let mut sum = here;
         for ((other, load), sharing) in others.into_iter().zip(2..) {
             targets.push(Target::new(other, load));
             sum += load;
@@ -78,7 +79,9 @@ impl Plan {
         pays: impl Fn(u64, u64) -> bool,
     ) -> Plan {
         let mut moves = Vec::new();
-        let (mut given, mut subscriptions, mut refusals) = (0, 0, 0);
+        let mut given = 0;
+        let mut subscriptions = 0;
+        let mut refusals = 0;
         for (id, part) in parts {
             let has_enough = moves.len() == MOVES_MAX || refusals == REFUSALS_MAX;
             let emptiest = targets.iter_mut().min_by_key(|it| it.load + it.given);

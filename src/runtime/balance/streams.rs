@@ -84,7 +84,8 @@ impl StreamBalance {
         let window = now.since(self.began);
         let micros = u64::try_from(window.as_micros()).unwrap_or(u64::MAX);
         let load = load_of(std::mem::take(&mut self.worked), window);
-        (self.began, self.is_due) = (now, false);
+        self.began = now;
+        self.is_due = false;
         let steps: u64 = streams.iter().map(|(_, steps)| steps).sum();
         // In steps for 100 µs, so that a full core has about 15,000.
         self.loads
@@ -120,11 +121,14 @@ impl StreamBalance {
         let Some(((to, rate), _)) = emptiest else {
             return Vec::new();
         };
-        let (mut here, mut there, mut moves) = (steps, rate * micros / 100, Vec::new());
+        let mut here = steps;
+        let mut there = rate * micros / 100;
+        let mut moves = Vec::new();
         for (stream, part) in streams {
             if moves.len() < MOVES_MAX && there + part + steps / GAIN_PART <= here {
                 moves.push((stream, to));
-                (here, there) = (here - part, there + part);
+                here = here - part;
+                there = there + part;
             }
         }
         if !moves.is_empty() {
@@ -148,13 +152,15 @@ mod tests {
         let mut balances: Vec<_> = (0..shards)
             .map(|shard| StreamBalance::new(ShardId(shard), loads.clone()))
             .collect();
-        let (mut streams, mut moved) = (streams.to_vec(), 0);
+        let mut streams = streams.to_vec();
+        let mut moved = 0;
         let load_of = |streams: &[(u8, u64)], shard: u8| -> u64 {
             let here = streams.iter().filter(|(place, _)| *place == shard);
             here.map(|(_, load)| load).sum::<u64>().min(1000)
         };
         for window in 1..=100 {
-            let (now, before) = (Now::ZERO.after(WINDOW * window), streams.clone());
+            let now = Now::ZERO.after(WINDOW * window);
+            let before = streams.clone();
             for shard in 0..shards {
                 loads
                     .shards

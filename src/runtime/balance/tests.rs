@@ -139,7 +139,8 @@ impl Model {
                     false => balance.heard(id(slot), bytes),
                 }
             }
-            let (mut moves, end) = (Vec::new(), Now::ZERO.after(length * window));
+            let mut moves = Vec::new();
+            let end = Now::ZERO.after(length * window);
             for (balance, load) in balances.iter_mut().zip(self.loads()) {
                 let work = length * u32::try_from(load).unwrap() / 1000;
                 USED.set(balance.used + work);
@@ -151,7 +152,8 @@ impl Model {
                 assert!(!client.is_immovable);
                 client.shard = to.0;
                 balances[to.index()].settles(end);
-                (self.moves, self.moved_last) = (self.moves + 1, window);
+                self.moves = self.moves + 1;
+                self.moved_last = window;
             }
         }
         self.loads()

@@ -212,7 +212,8 @@ impl Epoll {
     ) {
         self.watch(socket, id);
         if let Some(watched) = watched(&mut self.connections, id) {
-            (watched.is_receiving, watched.once_bytes_max) = (true, once_bytes_max);
+            watched.is_receiving = true;
+            watched.once_bytes_max = once_bytes_max;
             watched.queue_if_ready(&mut self.ready);
         }
     }
@@ -344,7 +345,8 @@ impl Watched {
             match buffers.fill(into) {
                 Ok(Some(bytes)) => {
                     self.is_readable = buffers.bytes(&bytes).len() == wanted || self.is_unusual;
-                    let (id, is_last) = (self.id, self.once_bytes_max.is_some());
+                    let id = self.id;
+                    let is_last = self.once_bytes_max.is_some();
                     self.is_receiving = !is_last;
                     events.push(Event::Received { id, bytes, is_last });
                 }

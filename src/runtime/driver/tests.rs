@@ -41,7 +41,8 @@ fn events_within(driver: &mut Driver, turns: usize) -> Vec<Event> {
 
 /// The bytes of a receive up to its end, and why it has ended. The buffers are not given back.
 fn receive_to_end(driver: &mut Driver) -> (Vec<Lent>, Vec<u8>, Option<Errno>) {
-    let (mut lent, mut all) = (Vec::new(), Vec::new());
+    let mut lent = Vec::new();
+    let mut all = Vec::new();
     loop {
         let events = events_within(driver, 5000);
         assert!(!events.is_empty(), "the receive ends");

@@ -329,7 +329,9 @@ impl ShardIo {
             return;
         }
         let free = usize::from(BUFFERS) - self.inbox.lent();
-        let (sockets, driver, now) = (&mut self.sockets, &mut self.driver, self.now);
+        let sockets = &mut self.sockets;
+        let driver = &mut self.driver;
+        let now = self.now;
         self.unarmed.arm(free, |id| {
             let needs_it = |socket: &&mut Socket| {
                 let has_been_read = socket.waiting.is_empty();

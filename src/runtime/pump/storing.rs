@@ -114,7 +114,8 @@ impl Pump {
         if let Some(room) = existing(&mut self.store).wal.disk_room() {
             self.io.shard.set_wal_disk_room(room);
         }
-        let (figures, fault) = (self.io.shard.wal_figures(), self.io.shard.wal_fault());
+        let figures = self.io.shard.wal_figures();
+        let fault = self.io.shard.wal_fault();
         existing(&mut self.store).wal.show(figures, fault);
     }
 }

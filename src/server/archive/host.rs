@@ -59,7 +59,8 @@ impl ShardHost {
     }
 
     pub(super) fn census(&mut self) -> Census {
-        let (time, known) = (self.time_of_day(), self.known_catalog);
+        let time = self.time_of_day();
+        let known = self.known_catalog;
         let streams = self.list();
         let catalog = self.call(ShardId(0), move |shard| {
             shard.coordinator()?.catalog_for_archive(known)
@@ -77,7 +78,8 @@ impl ShardHost {
     }
 
     fn list(&mut self) -> Vec<TappedStream> {
-        let (mut all, mut places) = (Vec::new(), BTreeMap::new());
+        let mut all = Vec::new();
+        let mut places = BTreeMap::new();
         for shard in self.shards() {
             let mut from = TapCursor::default();
             while let Some(Some(page)) = self.call(shard, move |shard| shard.list_for_archive(from))

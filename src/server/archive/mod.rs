@@ -164,8 +164,11 @@ impl Driver {
         self.host.known_catalog = None;
         let mut deletions = self.host.saved_deletions();
         archiver.follow_deletions(&deletions, self.host.now());
-        let (mut list_at, mut status_at) = (Now::ZERO, Now::ZERO);
-        let (mut stop, mut has_last_list, mut is_outdated) = (None, false, false);
+        let mut list_at = Now::ZERO;
+        let mut status_at = Now::ZERO;
+        let mut stop = None;
+        let mut has_last_list = false;
+        let mut is_outdated = false;
         loop {
             let now = self.host.now();
             let takes_last_list = stop.is_some() && !has_last_list && !archiver.has_jobs_out();
@@ -177,10 +180,8 @@ impl Driver {
                     archiver.ask_for_checkpoint();
                 }
                 status_at = now;
-                (list_at, has_last_list) = (
-                    now.after(self.settings.interval),
-                    has_last_list || takes_last_list,
-                );
+                list_at = now.after(self.settings.interval);
+                has_last_list = has_last_list || takes_last_list;
             } else if archiver.wants_list() {
                 archiver.close_round(self.host.census());
             }
@@ -217,7 +218,8 @@ impl Driver {
     }
 
     fn spawn(&self, mut job: Job) {
-        let (host, events) = (self.host.clone(), self.events.0.clone());
+        let host = self.host.clone();
+        let events = self.events.0.clone();
         // The job follows its thread, so that it is not lost if there is none.
         let (sender, jobs) = mpsc::channel::<Job>();
         let started = thread::Builder::new()

@@ -200,7 +200,8 @@ impl S3Bucket {
 
     fn try_once(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Failure> {
         let request = self.signed(call).map_err(Failure::Silent)?;
-        let (kind, clock) = (call.kind, Clock::start());
+        let kind = call.kind;
+        let clock = Clock::start();
         let result = self.send(kind, request, call.body);
         let (status, bytes) = result.as_ref().map_or((0, 0), |(status, answer)| {
             (*status, call.body.len() + answer.len())
@@ -314,7 +315,8 @@ impl S3Bucket {
             }
             _ => self.agent.run(request)?,
         };
-        let (status, body) = (response.status().as_u16(), response.body_mut());
+        let status = response.status().as_u16();
+        let body = response.body_mut();
         let expected = body.content_length().unwrap_or(0).min(2 * ANSWER_BYTES_MAX);
         let mut answer = Vec::with_capacity(usize::try_from(expected).unwrap_or(0));
         let limit = if matches!((kind, status), ("GET", 200 | 206)) {
@@ -338,12 +340,13 @@ impl S3Bucket {
     ) -> Result<(), Error> {
         let prefix = format!("{}{folder}", self.prefix);
         let first = format!("prefix={}&{options}", escaped(&prefix));
-        let (mut query, no_list) = (first.clone(), || {
+        let mut query = first.clone();
+        let no_list = || {
             Error::Unavailable(format!(
                 "{} answers with something that is no list of S3",
                 self.url
             ))
-        });
+        };
         loop {
             let (_, answer) = self.request(&Call {
                 kind: "LIST",
@@ -381,7 +384,8 @@ impl S3Bucket {
                     continue;
                 };
                 let known = all.get(name).map(|it| it.0.modified());
-                let (time, is_newest) = (object.modified(), object.is_latest);
+                let time = object.modified();
+                let is_newest = object.is_latest;
                 let is_shown = match self.view {
                     View::Current => is_newest,
                     View::Undeleted => !is_marker && known.is_none_or(|it| time <= it),

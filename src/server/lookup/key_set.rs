@@ -128,7 +128,8 @@ impl KeySet {
         rules.set_issuer(&[&provider.issuer]);
         rules.set_audience(&provider.audiences);
         rules.set_required_spec_claims(&["iss", "aud", "exp"]);
-        (rules.validate_nbf, rules.leeway) = (true, LEEWAY_SECONDS);
+        rules.validate_nbf = true;
+        rules.leeway = LEEWAY_SECONDS;
         let may_fit = |key: &&Key| {
             let WebKey { id, algorithms, .. } = &key.written;
             algorithms.contains(&header.alg.as_str())

@@ -120,7 +120,8 @@ impl Lookups {
             });
             spawn_local(Rc::clone(&lookup).serve(lookup_jobs));
             while let Some(order) = orders.recv().await {
-                let (lookup, done) = (Rc::clone(&lookup), done.clone());
+                let lookup = Rc::clone(&lookup);
+                let done = done.clone();
                 match order {
                     Order::Fetch(source, fetch) => {
                         spawn_local(async move { done(lookup.fetch(source, fetch).await) });
@@ -245,7 +246,8 @@ impl Lookup {
     }
 
     async fn fetch(&self, source: Arc<TokenSource>, fetch: Fetch) -> Fetched {
-        let (reader, key) = (Arc::clone(&source), fetch.key.clone());
+        let reader = Arc::clone(&source);
+        let key = fetch.key.clone();
         let result = spawn_blocking(move || reader.read(&key)).await;
         let result = result.unwrap_or_else(|error| Err(error.to_string()));
         let holds = result

@@ -95,7 +95,8 @@ impl Providers {
             ..State::default()
         };
         let watched = all.entry(Arc::clone(provider)).or_insert_with(|| {
-            let ((sender, state), wanted) = (watch::channel(known), Rc::new(Notify::new()));
+            let (sender, state) = watch::channel(known);
+            let wanted = Rc::new(Notify::new());
             let reloaded = Rc::new(Notify::new());
             let fetching = keep_fetching(
                 Arc::clone(provider),

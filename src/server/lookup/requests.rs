@@ -105,7 +105,8 @@ impl Requesters {
         self.by_account
             .borrow_mut()
             .insert(account, Rc::clone(&requester));
-        let (served, bells) = (Rc::clone(&requester), self.bells.clone());
+        let served = Rc::clone(&requester);
+        let bells = self.bells.clone();
         spawn_local(async move {
             // The requests that wait report the loss, and the next one connects again.
             let _ = served.serve(&bells, account, to_write).await;
@@ -168,7 +169,8 @@ impl Request {
         headers: Vec<u8>,
         body: Vec<u8>,
     ) -> Result<(), &'static str> {
-        let (subject, reply) = (subject.to_owned(), self.reply.clone());
+        let subject = subject.to_owned();
+        let reply = self.reply.clone();
         let outgoing = Outgoing {
             subject,
             reply,

@@ -121,7 +121,8 @@ impl TokenSource {
         let directory = self.trust.resolver.directory();
         let stored = directory.and_then(|_| self.read(token.key()).ok());
         stored.is_none_or(|stored| {
-            let (new, old) = (&token.claims.base, &stored.claims.base);
+            let new = &token.claims.base;
+            let old = &stored.claims.base;
             new.id != old.id && new.issued_at >= old.issued_at
         })
     }

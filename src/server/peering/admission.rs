@@ -65,7 +65,8 @@ impl Shared {
         for credentials in all {
             let why = if credentials.is_pinned(&rules) {
                 // Not behind `passwords`: the guesses of strangers must not delay this.
-                let (judged, rules) = (credentials.clone(), Arc::clone(&rules));
+                let judged = credentials.clone();
+                let rules = Arc::clone(&rules);
                 let is_admitted = spawn_blocking(move || judged.is_admitted(&rules)).await;
                 (!is_admitted.unwrap_or(false)).then_some(Dismissal::Unauthorized)
             } else {

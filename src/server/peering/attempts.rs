@@ -26,7 +26,8 @@ pub(super) async fn first_of<T>(
     assert!(count > 0, "a dial has a place to go");
     let head_start = HEAD_START_MAX.min(BEGUN_WITHIN / count);
     let mut waiting = attempts.map(Box::pin).enumerate();
-    let (mut running, mut failures) = (Vec::new(), Vec::new());
+    let mut running = Vec::new();
+    let mut failures = Vec::new();
     loop {
         running.extend(waiting.next());
         if running.is_empty() {

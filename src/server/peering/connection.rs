@@ -195,7 +195,8 @@ impl Connection {
     }
 
     pub(super) async fn send(&mut self, line: &[u8]) -> Result<(), Broken> {
-        let (slices, mut sealed) = (std::iter::once(line), Vec::new());
+        let slices = std::iter::once(line);
+        let mut sealed = Vec::new();
         let done = self
             .stages
             .seal(slices, line.len(), &mut self.codec, &mut sealed);

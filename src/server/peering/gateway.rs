@@ -61,7 +61,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
         Some(tls) => connection.accept_tls(&tls.acceptor, WHAT).await?,
         None => None,
     };
-    let (greeting, began) = (shared.gateways().borrow().own_info(), shared.clock.now());
+    let greeting = shared.gateways().borrow().own_info();
+    let began = shared.clock.now();
     let login = async {
         connection.send(&greeting.line()).await?;
         connection.expect_connect().await
@@ -98,7 +99,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
 /// Makes the link to another cluster.
 pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
     // A server that has answered says more than one that is down.
-    let (mut failure, mut has_answer) = (String::new(), false);
+    let mut failure = String::new();
+    let mut has_answer = false;
     let mut left: Vec<&RouteUrl> = dial.urls.iter().collect();
     while !left.is_empty() {
         let count = left.len().min(CANDIDATES_MAX);
@@ -108,7 +110,8 @@ pub(super) async fn dial(shared: Rc<Shared>, dial: GatewayDial) {
             shared.connect(&url.host, url.port, CONNECT_WITHIN)
         });
         let (index, connected) = attempts::first_of(each).await;
-        let (url, is_answer) = (left[index], connected.is_ok());
+        let url = left[index];
+        let is_answer = connected.is_ok();
         left.drain(if is_answer {
             index..index + 1
         } else {

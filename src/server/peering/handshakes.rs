@@ -96,7 +96,8 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<Welcome
     let credentials = ServerCredentials { login, certificate };
     let rest = async {
         check_login(shared, &connect, credentials.clone()).await?;
-        let (name, is_dynamic) = (&connect.cluster, connect.cluster_dynamic);
+        let name = &connect.cluster;
+        let is_dynamic = connect.cluster_dynamic;
         shared.change(|membership, now| membership.agree_on_name(name, is_dynamic, now))?;
         let mut info = connection.expect_info().await?;
         let from = connection.address;
@@ -139,7 +140,8 @@ async fn read_login(
     shared: &Shared,
     connection: &mut Connection,
 ) -> Result<(RouteConnect, Duration), Failure> {
-    let (greeting, began) = (shared.membership().borrow().own_info(), shared.clock.now());
+    let greeting = shared.membership().borrow().own_info();
+    let began = shared.clock.now();
     connection.send(&greeting.line()).await?;
     let connect = match connection.expect_connect().await {
         Err(Broken::Unexpected) if greeting.auth_required => {
@@ -197,7 +199,8 @@ async fn addresses(shared: &Shared, dial: &Dial) -> Result<Vec<SocketAddr>, Stri
     if let Some(address) = dial.address {
         return Ok(vec![address]);
     }
-    let (host, port) = (&dial.url.host, dial.url.port);
+    let host = &dial.url.host;
+    let port = dial.url.port;
     shared.names.resolve(host, port, shared.clock).await
 }
 

@@ -108,7 +108,8 @@ async fn greet(
     connector: Option<Arc<Connector>>,
     connection: &mut Connection,
 ) -> Result<(RouteInfo, Option<PeerCertificate>), Broken> {
-    let (remote, url) = (&dial.remote, &dial.url);
+    let remote = &dial.remote;
+    let url = &dial.url;
     let wants_tls = url.is_secure || connector.is_some();
     let is_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
     let has_tls = wants_tls && (url.is_websocket || remote.tls.as_ref().is_some_and(is_first));
@@ -188,7 +189,8 @@ async fn log_in(
     mut info: RouteInfo,
     round_trip: Duration,
 ) -> Result<Introduction, Broken> {
-    let (own, remote) = (shared.own.borrow().clone(), &dial.remote);
+    let own = shared.own.borrow().clone();
+    let remote = &dial.remote;
     let unknown = || Broken::Unwanted("unsupported leafnode compression mode".to_owned());
     let theirs = Compression::named(&info.compression).ok_or_else(unknown)?;
     let compression = remote.compression.agreed(theirs, round_trip);
@@ -227,7 +229,8 @@ async fn log_in(
 }
 
 fn login(own: &RouteInfo, dial: &HubDial, compression: Compression) -> LeafConnect {
-    let (remote, login) = (&dial.remote, dial.url.login.clone().unwrap_or_default());
+    let remote = &dial.remote;
+    let login = dial.url.login.clone().unwrap_or_default();
     // A name without a password may be a token.
     let token = Some(login.user.clone()).filter(|_| login.password.is_empty());
     LeafConnect {

@@ -223,7 +223,8 @@ impl Shared {
         clock: Clock,
         logger: Logger,
     ) -> Shared {
-        let (now, mut seed) = (clock.now(), || secrets.next_u64());
+        let now = clock.now();
+        let mut seed = || secrets.next_u64();
         let membership = setup.cluster.map(|own| Membership::new(own, seed(), now));
         let gateways = setup.gateway.map(|own| Gateways::new(own, seed(), now));
         let mut hubs = Hubs::new(setup.topology.cluster.clone(), seed());

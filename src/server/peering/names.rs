@@ -69,7 +69,8 @@ impl Names {
     }
 
     fn join_or_begin(&self, host: &str, clock: Clock) -> Result<LookUp, String> {
-        let (mut all, now) = (self.0.borrow_mut(), clock.now());
+        let mut all = self.0.borrow_mut();
+        let now = clock.now();
         all.retain(|_, look_up| {
             let answer = look_up.borrow();
             answer
@@ -82,7 +83,8 @@ impl Names {
         if all.values().filter(|one| one.borrow().is_none()).count() >= THREADS_MAX {
             return Err(format!("{THREADS_MAX} other names have no answer yet"));
         }
-        let ((sender, look_up), name) = (watch::channel(None), host.to_owned());
+        let (sender, look_up) = watch::channel(None);
+        let name = host.to_owned();
         let thread = std::thread::Builder::new().name("dns".to_owned());
         let started = thread.spawn(move || {
             let found = ask_system(&name);

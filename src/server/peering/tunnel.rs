@@ -41,10 +41,8 @@ pub(super) async fn open(
         let failed = |why| Broken::Failed(format!("proxy TLS handshake failed: {why}"));
         connection = secured.map_err(failed)?;
     }
-    let (request, began) = (
-        tunnel_request(url, proxy.login.as_ref()),
-        shared.clock.now(),
-    );
+    let request = tunnel_request(url, proxy.login.as_ref());
+    let began = shared.clock.now();
     let exchange = async {
         connection.send(request.as_bytes()).await?;
         connection.expect_head().await
@@ -62,16 +60,15 @@ pub(super) async fn open(
 async fn relay(outer: Connection, connector: &Connector, host: &str) -> Result<Connection, Broken> {
     let name = ServerName::try_from(host.to_owned());
     let name = name.map_err(|error| Broken::Failed(error.to_string()))?;
-    let (address, client) = (outer.address, Arc::clone(&connector.config));
+    let address = outer.address;
+    let client = Arc::clone(&connector.config);
     let secured = TlsConnector::from(client).connect(name, outer.into_socket());
     let (mut from_proxy, mut to_proxy) = split(secured.await?);
     let (mut ours, theirs) = UnixStream::pair()?;
     spawn_local(async move {
         let (mut from_link, mut to_link) = ours.split();
-        let (inwards, outwards) = (
-            copy(&mut from_proxy, &mut to_link),
-            copy(&mut from_link, &mut to_proxy),
-        );
+        let inwards = copy(&mut from_proxy, &mut to_link);
+        let outwards = copy(&mut from_link, &mut to_proxy);
         // The link notices the end of its socket, and logs it.
         let _ = or(inwards, outwards).await;
     });

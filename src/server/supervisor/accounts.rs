@@ -432,7 +432,8 @@ impl OperatorMode {
             }
         };
         let directory = self.source.trust.resolver.directory();
-        let (mut count, mut failures) = (0, Vec::new());
+        let mut count = 0;
+        let mut failures = Vec::new();
         let now = unix_seconds();
         self.deleted_at.retain(|_, at| now - *at < DELETION_SECONDS);
         for account in accounts {

@@ -57,11 +57,13 @@ impl ServerPorts {
     pub(super) fn open(options: &Options) -> Result<ServerPorts, String> {
         let open = |what: &str, host: &str, port: u16| {
             listener::open(host, port).map_err(|error| {
-                let (wanted, why) = (host_port(host, port), go_error(&error));
+                let wanted = host_port(host, port);
+                let why = go_error(&error);
                 format!("Error listening on {what} port: {port} - listen tcp {wanted}: bind: {why}")
             })
         };
-        let (cluster, gateway) = (options.cluster.as_ref(), options.gateway.as_ref());
+        let cluster = options.cluster.as_ref();
+        let gateway = options.gateway.as_ref();
         let routes = cluster.map(|own| open("router", &own.host, own.port));
         let gateways = gateway.map(|own| open("gateway", &own.host, own.port));
         Ok(ServerPorts {
@@ -144,7 +146,8 @@ impl Broker<'_> {
     }
 
     fn announce_ports(&self) {
-        let (settings, ports) = (&self.running.settings, &self.peers.ports);
+        let settings = &self.running.settings;
+        let ports = &self.peers.ports;
         let shown = |host, address: SocketAddr| host_port(listening_host(host), address.port());
         if let Some((gateway, address)) = settings.options.gateway.as_ref().zip(ports.gateways) {
             self.info(format!("Gateway name is {}", gateway.name));
@@ -169,7 +172,8 @@ impl Broker<'_> {
     /// # Errors
     /// When the thread cannot be started.
     pub(super) fn follow_peers(&mut self) -> Result<(), String> {
-        let (settings, peers) = (&self.running.settings, &mut self.peers);
+        let settings = &self.running.settings;
+        let peers = &mut self.peers;
         if !settings.options.has_peers() {
             return Ok(());
         }

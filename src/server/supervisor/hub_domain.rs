@@ -25,7 +25,8 @@ impl Broker<'_> {
     }
 
     pub(super) fn advance_hub_domain(&mut self) {
-        let (settings, now) = (&self.running.settings, self.clock.now());
+        let settings = &self.running.settings;
+        let now = self.clock.now();
         let facts = &settings.capacity.domain;
         if self.hub_domain_due_in().is_none() || !facts.is_that_of_hub.load(Relaxed) {
             return;

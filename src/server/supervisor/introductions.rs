@@ -22,7 +22,8 @@ pub(super) struct Ports {
 
 /// The setup of the thread that makes links.
 pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Certificates) -> Setup {
-    let (options, own) = (&settings.options, own_info(settings));
+    let options = &settings.options;
+    let own = own_info(settings);
     let gateway = options.gateway.as_ref().zip(ports.gateways);
     let gateway = gateway.map(|(options, address)| GatewaySetup {
         own: gateway_info(&own, options, address),
@@ -116,7 +117,8 @@ fn route_info(
     address: SocketAddr,
     ports: &Ports,
 ) -> RouteInfo {
-    let (topology, options) = (&settings.info.topology, &settings.options);
+    let topology = &settings.info.topology;
+    let options = &settings.options;
     let advertised = cluster.advertise.as_ref();
     let host = advertised.map_or_else(|| listening_host(&cluster.host), |at| &at.host);
     let port = advertised.and_then(|at| at.port);

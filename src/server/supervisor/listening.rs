@@ -345,7 +345,8 @@ impl OpenListeners {
         options: &Options,
         start: &Start,
     ) -> Result<(ListeningSockets, OpenListeners), String> {
-        let (mut sockets, mut opened) = (Vec::new(), Vec::new());
+        let mut sockets = Vec::new();
+        let mut opened = Vec::new();
         for listener in listeners(options, &TlsBlocks::default()) {
             let name = listener.ports.0;
             let (mut socket, one) = match listener.address {

@@ -97,7 +97,8 @@ impl ProcessFileError {
     fn new(what: &str, path: &Path, error: &io::Error) -> ProcessFileError {
         // Both files are written under another name, so their folder decides.
         let advice = ownership::advice(path.parent().unwrap_or(path), error);
-        let (path, error) = (path.display(), go_error(error));
+        let path = path.display();
+        let error = go_error(error);
         ProcessFileError(format!("{what} {path}: {error}{advice}"))
     }
 }

@@ -27,8 +27,10 @@ impl Broker<'_> {
         if self.certificates_due_in() != Some(Duration::ZERO) {
             return;
         }
-        let (now, running) = (self.clock.now(), &mut self.running);
-        let (mut lines, mut is_renewed) = (Vec::new(), false);
+        let now = self.clock.now();
+        let running = &mut self.running;
+        let mut lines = Vec::new();
+        let mut is_renewed = false;
         // Several blocks may name the same files.
         let mut say = |level: Level, text: String| {
             let line = (level, text);
@@ -78,10 +80,8 @@ impl Broker<'_> {
 
     /// Gives the certificates to all threads that make handshakes.
     fn distribute_certificates(&mut self) {
-        let (blocks, settings) = (
-            self.running.blocks.clone(),
-            Arc::clone(&self.running.settings),
-        );
+        let blocks = self.running.blocks.clone();
+        let settings = Arc::clone(&self.running.settings);
         self.running.listener_policies = listening::policies(&settings.options, &blocks);
         self.running.certificate_ends = blocks.ends();
         self.running.tls.clone_from(&blocks.clients);

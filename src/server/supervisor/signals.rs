@@ -77,7 +77,8 @@ impl Inbox {
         let real_time = libc::SIGRTMIN()..=libc::SIGRTMAX();
         let caught = HEEDED.into_iter().chain(HARMLESS).chain(real_time);
         let mut signals = held_back(|| Signals::new(caught))?;
-        let (to, at) = (sender.clone(), Arc::clone(&start));
+        let to = sender.clone();
+        let at = Arc::clone(&start);
         std::thread::Builder::new()
             .name("signals".to_owned())
             .spawn(move || {

@@ -219,7 +219,8 @@ impl<'a> Broker<'a> {
             broker
                 .info("Monitoring is off: `-m 8222` turns it on, and `--console 8280` the console");
         }
-        let (resolved, bells) = (&broker.running.settings.options, broker.bells.clone());
+        let resolved = &broker.running.settings.options;
+        let bells = broker.bells.clone();
         broker.archive = bucket
             .map(|bucket| RunningArchive::start(bucket, resolved, bells, clock, logger))
             .transpose()?;
@@ -459,7 +460,8 @@ fn open_monitor(
     let Some(port) = monitor::Port::open(options, tls)? else {
         return Ok(None);
     };
-    let (scheme, address) = (port.scheme(), port.address);
+    let scheme = port.scheme();
+    let address = port.address;
     let shown = host_port(options.monitor_host(), address.port());
     let text = format!("Starting {scheme} monitor on {shown}");
     logger.log(Record::new(Level::Info, text));

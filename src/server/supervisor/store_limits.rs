@@ -54,7 +54,8 @@ pub(super) fn find(options: &mut Options) -> Result<(), String> {
 
 /// What the log says about the limit of memory that [`find`] has found.
 pub(super) fn memory_records(options: &Options) -> Vec<Record> {
-    let (budget, available) = (options.memory, memory::available());
+    let budget = options.memory;
+    let available = memory::available();
     let too_high = (options.memory_limit.is_some() && budget.bytes > available.bytes).then(|| {
         let available = available.described();
         format!("memory_limit is more than the process may have: {available}")

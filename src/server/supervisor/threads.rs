@@ -164,10 +164,14 @@ pub(super) fn spawn(
         .zip(mailboxes)
         .enumerate()
     {
-        let (settings, secrets) = (Arc::clone(settings), process::secrets()?);
-        let (id, events) = (lanes.shard(), events.clone());
-        let (streams, found) = (std::mem::take(&mut streams[index]), for_coordinator.take());
-        let (wal, shared_interest) = (wals.next(), shared_interest.clone());
+        let settings = Arc::clone(settings);
+        let secrets = process::secrets()?;
+        let id = lanes.shard();
+        let events = events.clone();
+        let streams = std::mem::take(&mut streams[index]);
+        let found = for_coordinator.take();
+        let wal = wals.next();
+        let shared_interest = shared_interest.clone();
         let begin = move || {
             let mut shard = Shard::new(settings, lanes, secrets).standing_by(shared_interest);
             shard.set_wall_clock(clock.wall());
@@ -254,7 +258,8 @@ impl OpenStore {
         settings: &Settings,
         logger: &Logger,
     ) -> Result<(StoreWorkers, (Vec<Recovered>, Replay)), String> {
-        let (directory, streams) = (Arc::new(self.directory), self.streams.iter());
+        let directory = Arc::new(self.directory);
+        let streams = self.streams.iter();
         let unlisted = streams.filter(|one| matches!(one.restored, Restored::Unlisted));
         let unlisted = unlisted.map(|one| one.directory.account.clone()).collect();
         let seed = process::secrets()?.next_u64();

@@ -39,7 +39,9 @@ pub(super) fn list_later(
     if accounts.is_empty() {
         return Ok(());
     }
-    let (store, bells, logger) = (Arc::clone(store), bells.clone(), logger.clone());
+    let store = Arc::clone(store);
+    let bells = bells.clone();
+    let logger = logger.clone();
     let mut rng = Rng::from_seed(seed);
     let thread = thread::Builder::new().name("store-list".to_owned());
     let thread = thread.spawn(move || {
@@ -63,10 +65,8 @@ fn adopt(
     let recovered = recover_listed(store, listed, seed, logger).ok()?;
     let found = recovered.into_iter();
     let found = found.map(|one| (one.directory, one.restored)).collect();
-    let (front, placed) = (
-        front_shard_of(account, bells.shards()),
-        place(found, bells.shards()),
-    );
+    let front = front_shard_of(account, bells.shards());
+    let placed = place(found, bells.shards());
     let mut parts: Vec<_> = (0..).map(ShardId).zip(placed).collect();
     // The catalog knows a stream before its host does, and requests are refused until all do.
     parts.swap(0, front.index());

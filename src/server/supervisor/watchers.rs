@@ -133,7 +133,8 @@ impl Watcher {
 impl WatcherThread {
     /// The thread makes its first look at once.
     fn start(mut block: WatchedBlock, options: Arc<Options>) -> io::Result<WatcherThread> {
-        let ((looks, asked), (answer, answers)) = (channel(), channel());
+        let (looks, asked) = channel();
+        let (answer, answers) = channel();
         let builder = std::thread::Builder::new().name("tls-files".to_owned());
         builder.spawn(move || {
             while answer.send(read_changed(&mut block, &options)).is_ok() && asked.recv().is_ok() {}
@@ -148,7 +149,8 @@ fn read_changed(block: &mut WatchedBlock, options: &Options) -> Option<Reading> 
     if !block.look() {
         return None;
     }
-    let (mut renewed, warnings) = (Box::<TlsBlocks>::default(), RefCell::new(Vec::new()));
+    let mut renewed = Box::<TlsBlocks>::default();
+    let warnings = RefCell::new(Vec::new());
     let is_due = |tls: &Tls| *tls == block.tls;
     let warn = |text: String| warnings.borrow_mut().push(text);
     let outcome = renewed.read(options, &is_due, &warn);

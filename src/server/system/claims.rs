@@ -136,7 +136,8 @@ impl ClaimsAnswer {
             code: u16,
             description: &'a str,
         }
-        let (account, message) = (&*self.account, &*self.message);
+        let account = &*self.account;
+        let message = &*self.message;
         match &self.error {
             None => (
                 "data",

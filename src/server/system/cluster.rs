@@ -115,7 +115,8 @@ impl Cluster {
 
     /// The server has a new state, perhaps with other links or accounts.
     pub(super) fn refresh(&mut self, before: &MonitorContext, context: &MonitorContext) {
-        let (old, state) = (&before.server_state().accounts, context.server_state());
+        let old = &before.server_state().accounts;
+        let state = context.server_state();
         if state.options.trust().is_some() && !std::sync::Arc::ptr_eq(old, &state.accounts) {
             self.find_crowded(old, &state.accounts);
         }
@@ -204,7 +205,8 @@ impl Cluster {
         conversation: &mut Conversation,
     ) -> DueEvents {
         let context = &*handler.context;
-        let (now, state) = (context.clock(), context.server_state());
+        let now = context.clock();
+        let state = context.server_state();
         while let Some(sum) = self.sums.expired(now) {
             publish(Some(answer_of(sum)), conversation);
         }
@@ -216,7 +218,8 @@ impl Cluster {
         }
         let greets = self.has_newcomer && now >= self.greets_from;
         if greets {
-            (self.has_newcomer, self.greets_from) = (false, now.after(GREETINGS_APART));
+            self.has_newcomer = false;
+            self.greets_from = now.after(GREETINGS_APART);
             for (id, account) in state.accounts.iter() {
                 self.to_tell.insert(id);
                 if state.options.gateway.is_some() && account.leafnodes() > 0 {

@@ -536,7 +536,8 @@ impl SystemService {
         let is_busy = &mut self.is_busy[Asker::TokenSync as usize];
         if !*is_busy && let Some(step) = self.token_sync.next_step(&self.handler) {
             *is_busy = true;
-            let (handler, answered) = (Rc::clone(&self.handler), self.answered.clone());
+            let handler = Rc::clone(&self.handler);
+            let answered = self.answered.clone();
             // The services may have stopped.
             spawn_local(async move { answered.send((Asker::TokenSync, step.run(&handler).await)) });
         }
@@ -554,7 +555,8 @@ impl SystemService {
             return;
         }
         self.is_busy[Asker::Flush as usize] = true;
-        let (context, answered) = (Rc::clone(&self.handler.context), self.answered.clone());
+        let context = Rc::clone(&self.handler.context);
+        let answered = self.answered.clone();
         spawn_local(async move {
             let is_flushed = timeout(FLUSH_WITHIN, context.flush_links()).await == Ok(Ok(()));
             for (_, message) in requests {
@@ -578,7 +580,8 @@ impl SystemService {
         if to_all.is_some() {
             self.cadence.published(self.handler.context.clock());
         }
-        let (handler, answered) = (Rc::clone(&self.handler), self.answered.clone());
+        let handler = Rc::clone(&self.handler);
+        let answered = self.answered.clone();
         spawn_local(async move {
             let publication = match to_all {
                 Some(subject) => handler.statistics(&subject, &message.body).await,

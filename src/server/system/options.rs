@@ -82,7 +82,8 @@ impl Form {
             Written::Object(fields) => fields,
             Written::Scalar(Value::Null) => return Ok(options),
             other => {
-                let (kind, name) = (go_kind(&other.into()), self.name);
+                let kind = go_kind(&other.into());
+                let name = self.name;
                 return Err(format!(
                     "json: cannot unmarshal {kind} into Go value of type server.{name}"
                 ));
@@ -104,7 +105,8 @@ impl Form {
     /// The options among the fields, by their own names. As in Go, the last of equal keys counts,
     /// and `null` changes nothing but a list. A value of the wrong type is refused.
     fn known(&self, fields: Vec<(String, Written)>) -> Result<Map<String, Value>, String> {
-        let (form, mut object) = (self.name, Map::new());
+        let form = self.name;
+        let mut object = Map::new();
         for (key, written) in fields {
             let key = fold(&key);
             let mut known = self.fields.iter().chain(FILTER).chain(OWN);

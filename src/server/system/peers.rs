@@ -229,7 +229,8 @@ mod tests {
 
     #[test]
     fn leaf_nodes_count_without_clients() {
-        let (mut peers, leafs) = (with_counts(&[("x", 2), ("y", 0)]), 3);
+        let mut peers = with_counts(&[("x", 2), ("y", 0)]);
+        let leafs = 3;
         peers.count("y", A, Counts { clients: 0, leafs });
         assert_eq!(peers.take_changed(), [(A, Counts { clients: 2, leafs })]);
         peers.depart("y");

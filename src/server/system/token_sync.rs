@@ -68,10 +68,8 @@ impl TokenSync {
     }
 
     pub(super) fn next_step(&mut self, handler: &RequestHandler) -> Option<Step> {
-        let (now, options) = (
-            handler.context.clock(),
-            &handler.context.server_state().options,
-        );
+        let now = handler.context.clock();
+        let options = &handler.context.server_state().options;
         if now < self.next_at() {
             return None;
         }
@@ -119,10 +117,8 @@ mod tests {
 
     #[test]
     fn offers_are_valid_and_limited() {
-        let (mut sync, key) = (
-            TokenSync::default(),
-            nkeys::KeyPair::new_account().public_key(),
-        );
+        let mut sync = TokenSync::default();
+        let key = nkeys::KeyPair::new_account().public_key();
         for wrong in ["", "token", "../a|token", &key] {
             sync.offer(wrong.as_bytes());
         }

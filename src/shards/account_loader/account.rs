@@ -85,7 +85,9 @@ impl Maker<'_> {
     /// Adds the imports. Returns when they may have another outcome.
     pub(super) fn add_imports(&mut self, imports: &mut Imports, options: &Options) -> Option<i64> {
         self.crossings.renew_effort();
-        let (mut resolved, mut refused, mut times) = (Vec::new(), Vec::new(), Vec::new());
+        let mut resolved = Vec::new();
+        let mut refused = Vec::new();
+        let mut times = Vec::new();
         for import in &self.token.claims.claims.imports {
             match self.import(import, &mut times) {
                 Ok(one) => resolved.push((import, one)),
@@ -95,7 +97,8 @@ impl Maker<'_> {
         refused.extend(imports.replace(self.accounts, self.id, resolved));
         for (import, why) in refused {
             let kind = import.kind.map(|kind| kind.to_string()).unwrap_or_default();
-            let (subject, from) = (shown(&import.subject), &import.account);
+            let subject = shown(&import.subject);
+            let from = &import.account;
             self.omit(&format!("{kind} import {subject} from [{from}]"), &why);
         }
         let account = self.account();

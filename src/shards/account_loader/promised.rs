@@ -26,7 +26,8 @@ impl Promised {
         now: Option<JetstreamLimits>,
         server: Option<&Jetstream>,
     ) -> Result<(), String> {
-        let (before, now) = (bytes(before), bytes(now));
+        let before = bytes(before);
+        let now = bytes(now);
         let sums = [0, 1].map(|kind| self.0[kind].saturating_sub(before[kind]) + now[kind]);
         let has = server.map_or([u64::MAX; 2], |has| {
             [has.promisable_memory(), has.file_store()]

@@ -116,7 +116,8 @@ impl World {
     }
 
     fn account(&self, number: usize) -> Option<&Account> {
-        let (key, accounts) = (key(number), self.settings.accounts.iter());
+        let key = key(number);
+        let accounts = self.settings.accounts.iter();
         accounts
             .map(|(_, account)| account.model())
             .find(|account| account.name == key && !account.is_former)

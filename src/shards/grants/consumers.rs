@@ -84,7 +84,8 @@ impl<'a> Judge<'a> {
     pub(super) fn acknowledge(&self, subject: &[u8]) -> Option<Judged> {
         let address = address_in(subject)?;
         let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
-        let (stream, name) = (stream.ok()?, name.ok()?);
+        let stream = stream.ok()?;
+        let name = name.ok()?;
         let pass = match AckStem::of(subject) {
             Some((stem, ..)) => Pass::Acks(stem),
             None => Pass::Exactly(subject.into()),
@@ -99,7 +100,8 @@ impl<'a> Judge<'a> {
 
     /// Shows, deletes, pauses, unpins or resets a consumer.
     pub(super) fn tend_consumer(&self, call: &Call<'_>) -> Judged {
-        let (stream, name) = (call.stream, call.consumer);
+        let stream = call.stream;
+        let name = call.consumer;
         if self.scope(stream, &[Manage]).is_whole {
             return Ok(Ruling::Route);
         }
@@ -129,9 +131,11 @@ impl<'a> Judge<'a> {
         };
         let read = json::read::<ConsumerRequest>(body, unknown_fields);
         let mut request = read.map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))?;
-        let (name, config) = (name_of(call, &request.config)?, &mut request.config);
+        let name = name_of(call, &request.config)?;
+        let config = &mut request.config;
         let is_within = |rights: &[Right]| self.scope(stream, rights).covers_all(config.filters());
-        let (manages, rights) = (is_within(&[Manage]), right_for(config.is_durable()));
+        let manages = is_within(&[Manage]);
+        let rights = right_for(config.is_durable());
         self.require(manages || is_within(&rights), &rights, stream)?;
         self.check_outlets(stream, config)?;
         if !(manages || self.is_configured && self.has_local_jetstream()) {
@@ -168,7 +172,8 @@ impl<'a> Judge<'a> {
                             return Err(self.shared(stream, &name));
                         }
                         // Workers repeat the definition. It succeeds if it changes nothing.
-                        (request.action, is_own) = (Action::Create, false);
+                        request.action = Action::Create;
+                        is_own = false;
                     }
                 }
             }

@@ -79,7 +79,8 @@ impl Judge<'_> {
         if !self.has_local_jetstream() {
             AckRoute::Remote(api_of(self.account))
         } else if self.options.has_peers() || self.may_be_imported(b"$JS.>") {
-            let (domain, hash) = (self.domain(), server_hash(&self.account.name));
+            let domain = self.domain();
+            let hash = server_hash(&self.account.name);
             let domain = if domain.is_empty() { "_" } else { &domain };
             AckRoute::WithOrigin(format!("{domain}.{hash}.").into_bytes().into())
         } else {

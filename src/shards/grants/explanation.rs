@@ -29,10 +29,8 @@ pub fn explain(
     let mapped = mapped_subjects(account, subject)
         .into_iter()
         .map(|subject| {
-            let (mut one, subject) = (
-                of(&operation.on(&subject)),
-                String::from_utf8_lossy(&subject),
-            );
+            let mut one = of(&operation.on(&subject));
+            let subject = String::from_utf8_lossy(&subject);
             one.notes
                 .push(format!("a mapping changes the subject to {subject:?}"));
             one
@@ -89,7 +87,8 @@ fn explain_mapped(
             let reason = error
                 .description
                 .trim_start_matches("permissions violation: ");
-            (explanation.allowed, explanation.reason) = (false, reason.to_owned());
+            explanation.allowed = false;
+            explanation.reason = reason.to_owned();
         }
         Ok(()) | Err(Stop::Ask(_)) => {
             explanation.allowed = true;

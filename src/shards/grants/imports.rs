@@ -43,7 +43,8 @@ impl Judge<'_> {
         crossings_of: fn(&Account, &[u8]) -> Vec<Crossing>,
         is_closed: impl Fn(&[u8]) -> bool,
     ) -> bool {
-        let (mut all, mut followed) = (crossings_of(self.account, start), 0);
+        let mut all = crossings_of(self.account, start);
+        let mut followed = 0;
         while let Some((exporter, there)) = all.get(followed) {
             if is_closed(there) || all.len() > CROSSINGS_MAX {
                 return true;

@@ -78,7 +78,8 @@ impl<'a> Listing<'a> {
             Value::Array(entries) => entries,
             _ => Vec::new(),
         };
-        let (entries, missing) = (list(self.key()), list("missing"));
+        let entries = list(self.key());
+        let missing = list("missing");
         for entry in entries {
             self.add(entry);
         }
@@ -95,7 +96,8 @@ impl<'a> Listing<'a> {
 
     /// The answer for the client.
     pub fn finish(self) -> Finding {
-        let (offset, key) = (self.offset().min(self.total), self.key());
+        let offset = self.offset().min(self.total);
+        let key = self.key();
         let is_cut = self.page.len() < self.total - offset;
         let limit = if is_cut {
             self.page.len()

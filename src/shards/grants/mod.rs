@@ -222,7 +222,9 @@ impl<'a> Judge<'a> {
     fn lacks(&self, rights: &[Right], stream: &str) -> Stop {
         let (kind, name) = AssetKind::of(stream);
         let verbs: Vec<&str> = rights.iter().map(|right| right.name()).collect();
-        let (user, verbs, noun) = (&self.grants.user, verbs.join(" or "), kind.noun());
+        let user = &self.grants.user;
+        let verbs = verbs.join(" or ");
+        let noun = kind.noun();
         match &self.scope(stream, rights).patterns[..] {
             [] => refuse(format_args!(
                 "user {user:?} has no grant to {verbs} the {noun} {name:?}"

@@ -120,7 +120,8 @@ mod tests {
             pattern in r"([ab*]\.){0,2}[ab*>]",
             subject in r"([ab]\.){0,3}(a|b|aaaaaaaaa|\*|>)",
         ) {
-            let (pattern, subject) = (pattern.as_bytes(), subject.as_bytes());
+            let pattern = pattern.as_bytes();
+            let subject = subject.as_bytes();
             prop_assert_eq!(Pass::of_pattern(pattern).admits(subject), covers(pattern, subject));
         }
     }

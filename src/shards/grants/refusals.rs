@@ -21,7 +21,8 @@ impl Refusal {
     pub fn new(subject: &[u8], account: &Account, error: ApiError) -> Refusal {
         let plain = without_domain(subject, account);
         let subject = plain.as_deref().unwrap_or(subject);
-        let (code, is_forbidden) = (error.code, error.code == 403);
+        let code = error.code;
+        let is_forbidden = error.code == 403;
         let text = error
             .description
             .replace(|it: char| !it.is_ascii() || it.is_control(), "?");
@@ -39,7 +40,8 @@ impl Refusal {
             Some(call) => answer.body = refusal(&call, error),
             // Clients take any other answer to an ack for its confirmation.
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
-                (answer.headers, answer.needs_error_line) = (NO_RESPONDERS.to_vec(), is_forbidden);
+                answer.headers = NO_RESPONDERS.to_vec();
+                answer.needs_error_line = is_forbidden;
             }
             None => {
                 let lines =

@@ -24,7 +24,8 @@ pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
 
 impl Judge<'_> {
     pub(super) fn request(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
-        let (rights, stream) = (rights_for(call), call.stream);
+        let rights = rights_for(call);
+        let stream = call.stream;
         let has_one = rights.is_empty() || !self.scope(stream, rights).is_empty();
         self.require(has_one, rights, stream)?;
         match call.kind {

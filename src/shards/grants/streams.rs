@@ -34,10 +34,8 @@ impl<'a> Judge<'a> {
 
     /// The names of subjects are data too: they are the keys of a bucket.
     pub(super) fn show_stream(&self, stream: &str, body: &[u8]) -> Judged {
-        let (filter, rights) = (
-            options::<InfoRequest>(body)?.subjects_filter,
-            [Read, Consume, Manage],
-        );
+        let filter = options::<InfoRequest>(body)?.subjects_filter;
+        let rights = [Read, Consume, Manage];
         let may_see = filter.is_empty() || self.scope(stream, &rights).covers(filter.as_bytes());
         self.require(may_see, &rights, stream)
             .map(|()| Ruling::Route)
@@ -62,10 +60,8 @@ impl<'a> Judge<'a> {
     }
 
     pub(super) fn get_last(&self, call: &Call<'_>, subject: &[u8]) -> Judged {
-        let (scope, head) = (
-            self.readable(call.stream),
-            &subject[..subject.len() - call.rest.len()],
-        );
+        let scope = self.readable(call.stream);
+        let head = &subject[..subject.len() - call.rest.len()];
         let mut patterns = scope.patterns.iter().map(String::as_bytes);
         let pattern = match scope.is_whole {
             true => Some(&b">"[..]),

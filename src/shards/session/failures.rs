@@ -93,7 +93,8 @@ pub(super) fn of_error(error: &ErrorReply<'_>) -> Option<Failure> {
 /// `None` if the end of a connection is no failure, or is counted elsewhere.
 fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     use CloseReason as C;
-    let (is_link, is_stranger) = (!peer.is_client(), !peer.is_known());
+    let is_link = !peer.is_client();
+    let is_stranger = !peer.is_known();
     let (name, is_expected) = match reason {
         C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown => return None,
         // Another link to the same server stays.
@@ -173,7 +174,8 @@ impl Endpoint {
         let whom = &mut failure.whom;
         if let Some(party) = &self.party {
             whom.account = party.account().to_owned();
-            (whom.user, whom.client) = (kept(party.user()), kept(party.program()));
+            whom.user = kept(party.user());
+            whom.client = kept(party.program());
         }
         if whom.client.is_empty() {
             whom.client = self.address.host();

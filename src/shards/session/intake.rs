@@ -122,7 +122,8 @@ impl Intake {
     pub fn resume(&mut self) -> bool {
         let can_go_on = matches!(self.state, State::Paused { .. } | State::Behind);
         if can_go_on {
-            (self.state, self.is_held) = (State::Open, false);
+            self.state = State::Open;
+            self.is_held = false;
         }
         can_go_on
     }

@@ -360,7 +360,8 @@ mod tests {
         let mut granted = granted(&["a.*", "b"], None);
         for _ in 0..2 {
             for number in 0..REMEMBERED_SUBJECTS_MAX * 2 + 3 {
-                let (yes, no) = (format!("a.{number}"), format!("c.{number}"));
+                let yes = format!("a.{number}");
+                let no = format!("c.{number}");
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(granted.may_always_publish(yes.as_bytes()));
                 assert!(!granted.may_always_publish(no.as_bytes()));
@@ -378,7 +379,8 @@ mod tests {
         for len in [10, 200, 1_000, 4_000, 60_000] {
             for number in 0..REMEMBERED_SUBJECTS_MAX * 2 {
                 let end = "x".repeat(len);
-                let (yes, no) = (format!("a.{number}.{end}"), format!("b.{number}.{end}"));
+                let yes = format!("a.{number}.{end}");
+                let no = format!("b.{number}.{end}");
                 for _ in 0..2 {
                     assert!(granted.may_always_publish(yes.as_bytes()));
                     assert!(!granted.may_always_publish(no.as_bytes()));

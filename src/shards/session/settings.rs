@@ -100,7 +100,8 @@ impl RouteSettings {
     }
 
     fn of_gateways(options: &Options) -> RouteSettings {
-        let (mut routes, own) = (RouteSettings::new(options), options.gateway.as_ref());
+        let mut routes = RouteSettings::new(options);
+        let own = options.gateway.as_ref();
         routes.terms.permissions = None;
         RouteSettings {
             ping_interval: options.ping_interval.min(ROUTE_PING_INTERVAL),

@@ -104,7 +104,8 @@ impl Subscriptions {
             return;
         };
         let interest = &context.router.interest;
-        let (delivered, is_spent) = (interest.delivered(id), interest.is_spent(id));
+        let delivered = interest.delivered(id);
+        let is_spent = interest.is_spent(id);
         match max {
             Some(max) if max > delivered && !is_spent => {
                 context.router.interest.limit_deliveries(id, max)

@@ -98,15 +98,15 @@ impl Limiters {
         if throttle.connection.as_ref().map(rate) != connection.as_ref().map(rate) {
             throttle.own = Buckets::default();
         }
-        let (old, new) = (
-            throttle.connection.iter().chain(&throttle.shared),
-            connection.iter().chain(&shared),
-        );
+        let old = throttle.connection.iter().chain(&throttle.shared);
+        let new = connection.iter().chain(&shared);
         if !old.map(rate).eq(new.map(rate)) {
             // A raised limit holds at once.
-            (throttle.paid, throttle.due) = (0, Now::ZERO);
+            throttle.paid = 0;
+            throttle.due = Now::ZERO;
         }
-        (throttle.connection, throttle.shared) = (connection, shared);
+        throttle.connection = connection;
+        throttle.shared = shared;
         Some(throttle)
     }
 }
@@ -224,8 +224,10 @@ mod tests {
             messages: NonZeroU64::new(10),
             bytes: None,
         });
-        let (mut first, mut second) = (throttle(&limiters), throttle(&limiters));
-        let (now, step) = (Now::ZERO.after(LATER), Duration::from_millis(100));
+        let mut first = throttle(&limiters);
+        let mut second = throttle(&limiters);
+        let now = Now::ZERO.after(LATER);
+        let step = Duration::from_millis(100);
         assert_eq!(flood(&mut first, 1, now), (10, step));
         assert_eq!(flood(&mut first, 1, now), (0, step), "it has paid once");
         assert_eq!(flood(&mut second, 1, now), (0, step * 2));

@@ -36,7 +36,8 @@ impl Sessions {
         let has_more =
             !self.hand_out_news(account) | self.renew_some(account) | self.show_rivals(account);
         let uplink = self.uplink(account).expect("only its agent ends it");
-        (uplink.agent, uplink.is_due) = (Some(agent), false);
+        uplink.agent = Some(agent);
+        uplink.is_due = false;
         self.step(agent, |session, context| {
             if let Session::Agent(agent) = session {
                 agent.send(context);
@@ -69,7 +70,8 @@ impl Sessions {
         let Some(store) = store.filter(|store| store.has_news) else {
             return true;
         };
-        let (mut input, mut is_all) = (store.channel.lend_input(), true);
+        let mut input = store.channel.lend_input();
+        let mut is_all = true;
         while let Some(mut bytes) = input.next_record() {
             self.router
                 .charge(price::STORED / 2 + bytes.len() / price::COPIED);

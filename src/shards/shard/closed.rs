@@ -164,7 +164,8 @@ impl Sessions {
         let Some(link) = self.router.links.get(id.slot) else {
             return;
         };
-        let (history, family) = (&mut self.history, link.kind.family() as usize);
+        let history = &mut self.history;
+        let family = link.kind.family() as usize;
         let is_slow = reason.is_slowness();
         history.tally.slow_links[family] += u64::from(is_slow);
         history.tally.stale_links[family] += u64::from(reason == CloseReason::StaleConnection);

@@ -350,8 +350,10 @@ impl Sessions {
     /// The next messages of a shard are for the new shard of a connection.
     #[cold]
     pub(super) fn note_move(&mut self, peer: ShardId, moved: Move) {
-        let (this_shard, all) = (self.router.lanes.shard(), self.all_shards());
-        let (outboxes, lanes) = (&mut self.router.outboxes, &mut self.router.lanes);
+        let this_shard = self.router.lanes.shard();
+        let all = self.all_shards();
+        let outboxes = &mut self.router.outboxes;
+        let lanes = &mut self.router.lanes;
         let is_news = moved.to == peer;
         if is_news {
             for shard in [moved.from, moved.to] {
@@ -487,7 +489,8 @@ impl Sessions {
             self.router.count_earlier(subscription, id.slot, deliveries);
         }
         self.router.add_rest(id.slot, rest.outbox);
-        let (news, link) = (rest.news, rest.link);
+        let news = rest.news;
+        let link = rest.link;
         self.step(id, |session, context| {
             for asked in &news.requests {
                 session.note_request(asked, context);

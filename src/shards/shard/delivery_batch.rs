@@ -20,7 +20,8 @@ impl Sessions {
         mut items: Items<'p>,
         memo: &mut Memo,
     ) -> Items<'p> {
-        let (router, services) = (&mut self.router, &mut self.services);
+        let router = &mut self.router;
+        let services = &mut self.services;
         let (mut shown, mut carried) = first;
         let mut batch = DeliveryBatch::new(carried.scope, carried.publisher);
         loop {

@@ -178,7 +178,8 @@ impl Sessions {
 
     /// The last records of the links that have just left this shard, and are still open.
     pub(super) fn links_just_left(&self, family: Family) -> impl Iterator<Item = &RouteRecord> {
-        let (links, left) = (&self.router.links, self.waiting.links.left.iter());
+        let links = &self.router.links;
+        let left = self.waiting.links.left.iter();
         let recent = left.filter(|(at, _)| self.now.since(*at) < SHOWN_FOR);
         recent.map(|(_, record)| record).filter(move |record| {
             let name = record.facts.name();

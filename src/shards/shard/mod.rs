@@ -451,7 +451,8 @@ impl Shard {
     /// The check of a connection has ended.
     pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
         if let CheckResult::Inquiry(answered) = &result {
-            let ((inquiry, finding), now) = (&**answered, self.sessions.now);
+            let (inquiry, finding) = &**answered;
+            let now = self.sessions.now;
             (self.sessions.requests.recent_facts).learn(inquiry, finding, now);
             if inquiry.purpose == Purpose::Renewal {
                 return;

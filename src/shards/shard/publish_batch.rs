@@ -18,7 +18,8 @@ impl Sessions {
         let Sessions {
             router, services, ..
         } = self;
-        let (mut tries, mut done) = (PublishBatchTries::default(), 0);
+        let mut tries = PublishBatchTries::default();
+        let mut done = 0;
         loop {
             let together = router.receive_publish_batch(&all.behind(done), memo);
             done += together;

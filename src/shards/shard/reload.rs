@@ -77,7 +77,8 @@ impl Reloading {
         sessions.settings_number = sessions.settings_number.wrapping_add(1);
         let changed = settings.accounts.changed_since(&before_accounts);
         let options = &settings.options;
-        (sessions.log.debug, sessions.log.trace) = (options.debug, options.trace);
+        sessions.log.debug = options.debug;
+        sessions.log.trace = options.trace;
         let router = &mut sessions.router;
         let streams = router.reload(&settings.accounts, settings.outbox, options.trace);
         super::routes::relay_if_needed(settings, router);

@@ -85,7 +85,8 @@ impl Shard {
     #[inline(never)]
     fn read_heavy_sink(&mut self, slot: Slot) {
         let router = &mut self.sessions.router;
-        let (mut budget, credit) = (router.budget(), router.outboxes.take_credit(slot));
+        let mut budget = router.budget();
+        let credit = router.outboxes.take_credit(slot);
         router.grant(Budget::of(credit));
         self.sessions.hand_in(slot);
         let used = self.sessions.router.budget().used_of(credit);

@@ -117,7 +117,8 @@ impl Sessions {
         let id = self.slots.next_id();
         self.router.outboxes.open(id.slot);
         let session = begin(id, &mut self.context());
-        let (client, tally) = (session.describe(), &mut self.history.tally);
+        let client = session.describe();
+        let tally = &mut self.history.tally;
         tally.connected += u64::from(client.is_some());
         tally.connected_as_leafs += u64::from(client.is_some_and(|client| client.is_leaf()));
         self.timers.set(id, session.deadline());
@@ -372,7 +373,8 @@ impl Sessions {
                 route.map(|route| route.in_trace()).unwrap_or_default()
             }
         };
-        let (router, server) = (&mut self.router, &self.settings.info);
+        let router = &mut self.router;
+        let server = &self.settings.info;
         for journal in self.traces.take_journals() {
             let event = self.traces.write_up(&journal, router, server, &connection);
             if let Some(event) = event {

@@ -65,7 +65,8 @@ impl Sessions {
     /// Fits the outboxes into their part of `memory_limit`.
     #[cold]
     pub(super) fn count_backlogs(&mut self) {
-        let (settings, slots) = (&self.settings, &self.slots);
+        let settings = &self.settings;
+        let slots = &self.slots;
         let limits = BacklogLimits {
             total: settings.options.backlogs_max(),
             shards: self.router.lanes.peers().count() as u64 + 1,

@@ -56,7 +56,8 @@ impl EarlyFiles {
     /// The records that count, in their order. Each has the number that the WAL's next batch has
     /// had then, and its stream.
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64, Record<'_>)> {
-        let (mut gapless, mut counted) = (0..0, 0..0);
+        let mut gapless = 0..0;
+        let mut counted = 0..0;
         for (&number, found) in &self.batches {
             gapless = if number == gapless.end {
                 gapless.start

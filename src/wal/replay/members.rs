@@ -75,7 +75,8 @@ impl<'a> Histories<'a> {
             after: state.base,
             entries: entries.iter().map(|it| (it.term, &it.data[..])).collect(),
         };
-        let (stamp, state) = (0, state.clone());
+        let stamp = 0;
+        let state = state.clone();
         for record in [entries, Record::State { stamp, state, last }] {
             self.add(stream, (0, 0, 0), record);
         }

@@ -167,7 +167,8 @@ impl Reader {
             read.early.add_marks(bytes);
             return Ok(());
         }
-        let (mut at, mut newest) = (0, 0);
+        let mut at = 0;
+        let mut newest = 0;
         let is_whole = bytes.len() as u64 >= name.bytes();
         let has_head = name.kib == 0 || bytes.starts_with(&BLANK_FILE_HEAD);
         let bytes = if name.kib == 0 { &[] } else { bytes };
@@ -312,7 +313,8 @@ impl Read {
             }
             return damage;
         };
-        let (mut expected, mut forgotten_in) = (newest.oldest, BTreeMap::new());
+        let mut expected = newest.oldest;
+        let mut forgotten_in = BTreeMap::new();
         for (&number, found) in self.batches.range(newest.oldest..) {
             let Some(content) = found.content() else {
                 continue;
@@ -394,7 +396,8 @@ impl Damage {
 
 impl std::fmt::Display for Damage {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let (run, wal) = (self.run, self.wal);
+        let run = self.run;
+        let wal = self.wal;
         write!(
             f,
             "the write-ahead log {run}-{wal:016x} is damaged: the last writes of "

@@ -143,7 +143,8 @@ fn a_failing_wal_tells_members_and_lets_commit_batches_go_to_their_segments() {
     }
     assert!(world.voters[&0].has_fault && world.wals[0].fault().is_some());
     assert_eq!(world.streams[&PLAIN].acknowledged.len(), 300);
-    (world.disk.files, world.disk.bytes_max) = (files, None);
+    world.disk.files = files;
+    world.disk.bytes_max = None;
     world.come_to_rest();
 }
 
@@ -216,7 +217,8 @@ fn an_overwrite_waits_until_the_wal_has_no_trace() {
 fn erased_ended_and_moved_entries_leave_no_trace() {
     for way in 0..5 {
         let mut world = busy();
-        let (kept, secret) = (world.append(1, 100), world.append(0, 100));
+        let kept = world.append(1, 100);
+        let secret = world.append(0, 100);
         let secret = if way < 3 {
             secret
         } else {
@@ -247,7 +249,8 @@ fn erased_ended_and_moved_entries_leave_no_trace() {
 /// A WAL that is about to zero some 10 MiB for a deleted stream, and has a plain stream.
 fn erasing_much() -> World {
     let mut world = World::new(1, 1, |settings| {
-        (settings.bytes_max, settings.file_bytes_min) = (20 << 20, 4 << 20);
+        settings.bytes_max = 20 << 20;
+        settings.file_bytes_min = 4 << 20;
     });
     world.commit(PLAIN, 100);
     world.settle();
@@ -264,7 +267,8 @@ fn erasing_much() -> World {
 
 #[test]
 fn files_are_zeroed_one_at_a_time() {
-    let (mut world, mut zeroed) = (erasing_much(), 0);
+    let mut world = erasing_much();
+    let mut zeroed = 0;
     let is_zero = |task: &Task| matches!(task, Task::Job(Job::Chore(_, Chore::Zero { .. })));
     world.turn();
     while !world.tasks.is_empty() {
@@ -411,7 +415,8 @@ fn files_grow_with_the_count_of_streams_that_they_hurry() {
 #[test]
 fn files_do_not_grow_into_the_last_room_of_a_disk() {
     let mut world = World::new(1, 1, |settings| {
-        (settings.bytes_max, settings.wals) = (128 << 20, 16);
+        settings.bytes_max = 128 << 20;
+        settings.wals = 16;
     });
     world.wals[0].set_disk_room(64 << 20);
     for round in 0..1500 {

@@ -65,7 +65,8 @@ pub(super) fn directory(number: u64) -> Arc<StreamDirectory> {
 
 /// Only a log makes tickets.
 pub(super) fn tickets() -> Vec<Ticket> {
-    let (mut log, mut orders) = (Log::in_files(directory(0), 1, 1), Vec::new());
+    let mut log = Log::in_files(directory(0), 1, 1);
+    let mut orders = Vec::new();
     log.put_state(b".", b"{}");
     log.flush();
     log.take_orders(&mut orders);
@@ -89,7 +90,9 @@ impl Voter {
 
     pub(super) fn is_durable(&mut self, number: u64, receipt: Receipt) {
         assert!(self.durable < number && number <= self.number);
-        (self.durable, self.receipt, self.has_fault) = (number, Some(receipt), false);
+        self.durable = number;
+        self.receipt = Some(receipt);
+        self.has_fault = false;
         self.possible.retain(|(own, _)| *own >= number);
     }
 
@@ -138,7 +141,8 @@ impl Voter {
             member.state.base = (member.state.base.0 + 1, entry.term);
         }
         member.state.head = member.state.base.0.to_string().into();
-        let (base, head) = (member.state.base, member.state.head.clone());
+        let base = member.state.base;
+        let head = member.state.head.clone();
         self.is_asked = false;
         Some(self.update(stream, Change::Stored { base, head, erases }))
     }

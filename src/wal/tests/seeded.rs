@@ -20,13 +20,15 @@ fn world(seed: u64) -> World {
 
 /// One event of an owner, of the disk, or of the clock.
 fn step(world: &mut World) {
-    let (voter, plain) = (world.below(5) as u64, PLAIN + world.below(3) as u64);
+    let voter = world.below(5) as u64;
+    let plain = PLAIN + world.below(3) as u64;
     let bytes = match world.below(40) {
         0 => 33_000 + world.below(20_000),
         1..5 => 40 + world.below(9000),
         _ => 40 + world.below(300),
     };
-    let (count, shard) = (world.below(4), world.below(world.wals.len()));
+    let count = world.below(4);
+    let shard = world.below(world.wals.len());
     let length = world
         .streams
         .get(&plain)
@@ -74,7 +76,8 @@ fn a_crash_at_any_step_loses_nothing() {
 
 #[test]
 fn only_a_power_cut_takes_what_was_written_early_and_its_streams_are_named() {
-    let (mut news, mut losses) = (0, 0);
+    let mut news = 0;
+    let mut losses = 0;
     for seed in seeds(8) {
         let mut world = world(seed);
         world.writes_early = true;
@@ -88,7 +91,8 @@ fn only_a_power_cut_takes_what_was_written_early_and_its_streams_are_named() {
         world.come_to_rest();
         let mut names = world.disk.files.keys();
         assert!(!names.any(|it| it.is_early_log() || it.is_marks()));
-        (news, losses) = (news + world.written_news, losses + world.losses.get());
+        news = news + world.written_news;
+        losses = losses + world.losses.get();
     }
     assert!(news > 0 && losses > 0, "{news} {losses}");
 }
@@ -99,7 +103,8 @@ fn starts_follow_each_other_with_failures_and_any_count_of_shards() {
         let mut world = world(seed);
         world.writes_early = seed % 5 < 2;
         for _ in 0..8 {
-            let (steps, from) = ([5, 30, 200, 600][world.below(4)], world.below(200) as u64);
+            let steps = [5, 30, 200, 600][world.below(4)];
+            let from = world.below(200) as u64;
             world.failing = world.done + from..world.done + from + world.below(30) as u64;
             for count in 0..steps {
                 step(&mut world);
@@ -239,7 +244,8 @@ fn the_files_stay_within_their_limit() {
         let mut world = World::new(seed, 1, |settings| settings.bytes_max = 1 << 20);
         let mut most = 0;
         for _ in 0..4000 {
-            let (voter, bytes) = (world.below(20) as u64, 40 + world.below(2000));
+            let voter = world.below(20) as u64;
+            let bytes = 40 + world.below(2000);
             world.append(voter, bytes);
             world.commit(PLAIN + voter % 3, bytes);
             // Some owners store only when they are asked, and one keeps its last entries for ever.

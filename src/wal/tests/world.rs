@@ -96,7 +96,8 @@ impl World {
     /// The disk after a power cut or a kill at this moment.
     pub(super) fn crashed(&mut self) -> Disk {
         let mut disk = Disk::default();
-        (disk.files, disk.marker) = (self.disk.files.clone(), self.disk.marker);
+        disk.files = self.disk.files.clone();
+        disk.marker = self.disk.marker;
         disk.bytes_max = self.disk.bytes_max;
         let has_power = self.below(2) == 0;
         for (_, task) in &self.tasks {
@@ -251,7 +252,8 @@ impl World {
     pub(super) fn move_voter(&mut self, stream: u64, shard: usize) {
         self.voter(stream, |voter| {
             if voter.is_idle() && voter.shard != shard {
-                (voter.shard, voter.must_be_whole) = (shard, true);
+                voter.shard = shard;
+                voter.must_be_whole = true;
             }
             None
         });
@@ -294,7 +296,8 @@ impl World {
     fn has_left(&mut self, number: u64) {
         let stream = self.streams.get_mut(&number).unwrap();
         assert!(stream.segment.starts_with(&stream.acknowledged));
-        (stream.shard, stream.doing) = ((stream.shard + 1) % self.wals.len(), None);
+        stream.shard = (stream.shard + 1) % self.wals.len();
+        stream.doing = None;
     }
 
     /// Ends the turn of all shards.
@@ -358,7 +361,8 @@ impl World {
         let fails = self.failing.contains(&self.done);
         let error = (fails || self.are_segments_failing).then_some(FileError::Failed);
         self.done += 1;
-        let (wal, now) = (&mut self.wals[shard], self.now);
+        let wal = &mut self.wals[shard];
+        let now = self.now;
         match task {
             Task::Note(note) => wal.hear(note, now),
             Task::Job(Job::Chore(

@@ -41,7 +41,8 @@ impl<O: Copy + Ord> Wal<O> {
 
     /// When the next erasure begins.
     fn erase_at(&self) -> Now {
-        let (members, write_behind) = (&self.members, &self.write_behind);
+        let members = &self.members;
+        let write_behind = &self.write_behind;
         let deleted = members.erase_deleted_at.min(write_behind.erase_deleted_at);
         let deleted = deleted.max(self.ring.erasure_pause_end);
         match members.erase_at.min(write_behind.erase_at).min(deleted) {
@@ -80,7 +81,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.flush_at = Now::NEVER;
         self.write_behind.tick(&self.view(), &mut self.outputs);
         if matches!(self.earlier, EarlierRuns::RemoveAt(at) if at <= self.now) {
-            let (run, outputs) = (self.settings.run, &mut self.outputs);
+            let run = self.settings.run;
+            let outputs = &mut self.outputs;
             outputs.chore(Purpose::RemoveEarlier, Chore::RemoveEarlier { run });
             self.earlier = EarlierRuns::BeingRemoved;
         }
@@ -143,14 +145,16 @@ impl<O: Copy + Ord> Wal<O> {
         }
         loop {
             if self.erase_at() <= self.now {
-                (self.members.erase_at, self.write_behind.erase_at) = (Now::NEVER, Now::NEVER);
+                self.members.erase_at = Now::NEVER;
+                self.write_behind.erase_at = Now::NEVER;
                 self.members.erase_deleted_at = Now::NEVER;
                 self.write_behind.erase_deleted_at = Now::NEVER;
                 self.ring.begin_erasure(self.now);
                 self.early.close();
                 self.erases_early_log = true;
             }
-            let (demand, was_erasing) = (self.demand(), self.is_erasing());
+            let demand = self.demand();
+            let was_erasing = self.is_erasing();
             let unflushed = &self.write_behind.unflushed;
             self.early.maintain(unflushed, self.now, &mut self.outputs);
             self.erases_early_log &= self.early.is_closing();
@@ -246,7 +250,8 @@ impl<O: Copy + Ord> Wal<O> {
         if self.idle_at <= self.now {
             self.idle_at = Now::NEVER;
         }
-        let (number, room) = (self.next_number(), self.ring.room());
+        let number = self.next_number();
+        let room = self.ring.room();
         let batch = self.has_records().then(|| self.fill(number, room));
         self.ring.unfit = batch.as_ref().map_or(0, |batch| batch.unfit as u64);
         let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
@@ -337,7 +342,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.early.note_flushed(batch.flushes_early);
         self.figures.batches += 1;
         self.figures.written_bytes += write.bytes().len() as u64;
-        (self.buffer, self.fault) = (write.buffer, None);
+        self.buffer = write.buffer;
+        self.fault = None;
         self.idle_at = self.now.after(IDLE_AFTER);
         self.ring.written(self.durable.oldest);
         self.members.written(&mut self.outputs);
@@ -355,7 +361,8 @@ impl<O: Copy + Ord> Wal<O> {
     /// if there is one.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
         let in_flight = self.in_flight.as_mut().expect("a batch is out");
-        let (number, bytes) = (in_flight.head.number, write.bytes().len() as u64);
+        let number = in_flight.head.number;
+        let bytes = write.bytes().len() as u64;
         if let Some(place) = self.ring.replace(number, bytes, self.now) {
             (write.file, write.offset) = place;
         }

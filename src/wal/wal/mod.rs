@@ -146,10 +146,8 @@ impl<O: Copy + Ord> Wal<O> {
     pub fn submit(&mut self, owner: O, order: FileOp, deferral: Deferral, now: Now) {
         self.set_time(now);
         self.ring.own_rotations = 0;
-        let (view, early) = (
-            self.view(),
-            self.may_write_early().then_some(&mut self.early),
-        );
+        let view = self.view();
+        let early = self.may_write_early().then_some(&mut self.early);
         self.has_news |=
             self.write_behind
                 .submit((owner, order), deferral, early, &view, &mut self.outputs);

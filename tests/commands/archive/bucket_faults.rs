@@ -9,7 +9,8 @@ use std::time::Duration;
 #[test]
 fn a_bad_bucket_is_a_trouble_that_holds_up_nothing() {
     let mock = Mock::start();
-    let (archive, stall) = (Archive::at(mock.address, KEY), mock.state());
+    let archive = Archive::at(mock.address, KEY);
+    let stall = mock.state();
     let server = archive.server();
     let mut client = server.client();
     client.add_stream("S", r#""subjects":["s"]"#);

@@ -23,7 +23,8 @@ fn payload(sequence: u64) -> Vec<u8> {
 pub(super) fn cluster_for(archive: &Archive) -> Cluster {
     let mut cluster = Cluster::plan(archive.launch.clone(), 3);
     for member in &mut cluster.members {
-        (member.jetstream, member.accounts) = (Some(archive.block.clone()), String::new());
+        member.jetstream = Some(archive.block.clone());
+        member.accounts = String::new();
         // It makes the segments small.
         member.lines = "memory_limit: 128MB".to_owned();
     }
@@ -32,7 +33,8 @@ pub(super) fn cluster_for(archive: &Archive) -> Cluster {
 
 /// Publishes until the archive has 60 new messages of each stream. Returns how far it has each.
 fn work(client: &mut ApiClient, last: &mut u64) -> [u64; 3] {
-    let (goal, mut deadline) = (*last + 60, None);
+    let goal = *last + 60;
+    let mut deadline = None;
     loop {
         *last += 1;
         let archived = STREAMS.map(|(name, _)| {
@@ -78,7 +80,8 @@ fn await_replicas(client: &mut ApiClient, count: usize) {
 }
 
 pub(super) fn all_disks_are_lost(archive: &Archive) {
-    let (mut cluster, mut last) = (cluster_for(archive), 0);
+    let mut cluster = cluster_for(archive);
+    let mut last = 0;
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
     for (name, rule) in STREAMS {

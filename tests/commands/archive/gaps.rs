@@ -14,7 +14,8 @@ const BEYOND_SLACK: Duration = Duration::from_millis(4500);
 
 /// Three servers with the tags `n0` to `n2`. The last one reaches the bucket through the gate.
 fn cluster_with_gate(mock: &Mock) -> (Cluster, Gate) {
-    let (mut cluster, gate) = (cluster_for(&Archive::at(mock.address, "")), mock.gate());
+    let mut cluster = cluster_for(&Archive::at(mock.address, ""));
+    let gate = mock.gate();
     cluster[2].jetstream = Some(Archive::at(gate.address, "").block);
     for (place, member) in cluster.members.iter_mut().enumerate() {
         member.lines = format!("server_tags: [n{place}]");
@@ -44,7 +45,8 @@ fn await_last(client: &mut ApiClient, stream: &str, last: u64) {
 #[test]
 fn the_stream_of_a_server_that_has_never_reached_the_bucket_is_missing() {
     let mock = Mock::start();
-    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    let (mut cluster, gate) = cluster_with_gate(&mock);
+    let archive = Archive::at(mock.address, "");
     gate.cut();
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
@@ -105,7 +107,8 @@ fn a_leader_without_the_block_is_a_trouble_and_a_gap() {
 
 #[test]
 fn a_first_upload_that_has_not_ended_names_the_other_streams() {
-    let (old, new) = (Mock::start(), Mock::start());
+    let old = Mock::start();
+    let new = Mock::start();
     let mut server = Archive::at(old.address, "").server();
     for number in 0..6 {
         server
@@ -126,7 +129,8 @@ fn a_first_upload_that_has_not_ended_names_the_other_streams() {
     });
     server.stop("KILL");
     // The server is lost after its first checkpoint and two manifests.
-    let (mut checkpoints, manifests) = (new.names("checkpoints/"), new.names("manifests/"));
+    let mut checkpoints = new.names("checkpoints/");
+    let manifests = new.names("manifests/");
     checkpoints.pop();
     for name in checkpoints.iter().chain(&manifests[2..]) {
         new.state().objects.remove(name);
@@ -207,7 +211,8 @@ fn a_time_within_an_outage_of_the_bucket_is_a_gap() {
 #[test]
 fn streams_that_are_ahead_of_their_origin_keep_their_messages() {
     let mock = Mock::start();
-    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    let (mut cluster, gate) = cluster_with_gate(&mock);
+    let archive = Archive::at(mock.address, "");
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
     add_stream_on(&mut client, 2, "ORIGIN", "");
@@ -234,7 +239,8 @@ fn streams_that_are_ahead_of_their_origin_keep_their_messages() {
 #[test]
 fn jobs_come_back_whose_results_are_not_in_the_archive() {
     let mock = Mock::start();
-    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    let (mut cluster, gate) = cluster_with_gate(&mock);
+    let archive = Archive::at(mock.address, "");
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
     for queue in ["DRAINED", "JOBS"] {
@@ -290,7 +296,8 @@ fn jobs_come_back_whose_results_are_not_in_the_archive() {
 #[test]
 fn jobs_come_back_that_were_keys_or_purged_subjects() {
     let mock = Mock::start();
-    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    let (mut cluster, gate) = cluster_with_gate(&mock);
+    let archive = Archive::at(mock.address, "");
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
     add_stream_on(&mut client, 2, "RESULTS", "");
@@ -340,7 +347,8 @@ fn jobs_come_back_that_were_keys_or_purged_subjects() {
 #[test]
 fn jobs_come_back_to_full_queues_new_consumers_and_deleted_queues() {
     let mock = Mock::start();
-    let ((mut cluster, gate), archive) = (cluster_with_gate(&mock), Archive::at(mock.address, ""));
+    let (mut cluster, gate) = cluster_with_gate(&mock);
+    let archive = Archive::at(mock.address, "");
     cluster.start_all();
     let mut client = ApiClient::join(cluster[0].server(), "");
     add_stream_on(&mut client, 2, "RESULTS", "");

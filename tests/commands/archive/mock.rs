@@ -89,7 +89,8 @@ fn listen(state: &Arc<Mutex<State>>) -> Gate {
     let shared = (Arc::clone(state), Arc::clone(&gate.is_cut));
     thread::spawn(move || {
         for socket in listener.incoming().flatten() {
-            let ((state, is_cut), mut socket) = (shared.clone(), BufReader::new(socket));
+            let (state, is_cut) = shared.clone();
+            let mut socket = BufReader::new(socket);
             thread::spawn(move || while serve(&mut socket, &state, &is_cut).is_some() {});
         }
     });
@@ -110,8 +111,10 @@ fn serve(
     let is_delayed = |it: &mut (String, Duration)| head.contains(&it.0);
     let delay = state.lock().ok()?.delay.take_if(is_delayed);
     thread::sleep(delay.map_or(Duration::ZERO, |it| it.1));
-    let (mut words, mut state) = (head.split(' '), state.lock().ok()?);
-    let (method, target) = (words.next()?, words.next()?);
+    let mut words = head.split(' ');
+    let mut state = state.lock().ok()?;
+    let method = words.next()?;
+    let target = words.next()?;
     (!is_cut.load(Ordering::SeqCst)).then_some(())?;
     state
         .requests

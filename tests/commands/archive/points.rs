@@ -43,7 +43,8 @@ fn a_restore_reaches_the_end_or_a_chosen_time() {
     client.add_stream("GONE", r#""subjects":["gone"]"#);
     client.add_stream("OUT", r#""metadata":{"trunkline.archive":"false"}"#);
     client.add_stream("RAM", r#""storage":"memory""#);
-    let (time, before) = (fill(&mut client), content(&mut client, "S"));
+    let time = fill(&mut client);
+    let before = content(&mut client, "S");
     await_checkpoint(&archive);
     client.must("STREAM.DELETE.GONE", "");
     client.must("STREAM.PURGE.S", "");
@@ -97,10 +98,8 @@ fn an_export_undoes_a_purge(target: Launch) {
     let mock = Mock::start();
     let archive = Archive::at(mock.address, "");
     let mut server = archive.server();
-    let (time, before) = (
-        fill(&mut server.client()),
-        content(&mut server.client(), "S"),
-    );
+    let time = fill(&mut server.client());
+    let before = content(&mut server.client(), "S");
     server.client().must("STREAM.PURGE.S", "");
     server.stop("TERM");
     archive.expect(
@@ -110,10 +109,8 @@ fn an_export_undoes_a_purge(target: Launch) {
     );
     archive.expect("archive export S out", 2, "not empty");
 
-    let (target, folder) = (
-        StoringServer::start(target),
-        archive.folder.path().join("out"),
-    );
+    let target = StoringServer::start(target);
+    let folder = archive.folder.path().join("out");
     let mut client = target.client();
     let answer = client.must(
         "STREAM.RESTORE.S",

@@ -27,7 +27,8 @@ impl Drop for RealServer {
 
 impl RealServer {
     fn start(name: &str) -> RealServer {
-        let (port, folder) = (ClosedPort::reserve(), Folder::create().expect("a folder"));
+        let port = ClosedPort::reserve();
+        let folder = Folder::create().expect("a folder");
         let mut command = Command::new(SCRIPT);
         command
             .arg(name)

@@ -86,7 +86,8 @@ fn check(sample: &Path, has_checkpoints: bool) {
         .unpack(folder.path())
         .expect("a sample");
     for (kind, key) in KINDS {
-        let (mock, own) = (Mock::start(), folder.path().join(kind));
+        let mock = Mock::start();
+        let own = folder.path().join(kind);
         let archive = with_mqtt(&mock, key);
         let mut server = archive.server();
         server.stop("TERM");

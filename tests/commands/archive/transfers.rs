@@ -82,7 +82,8 @@ fn passing_errors_do_not_end_a_restore() {
 #[test]
 fn a_restore_goes_on_with_its_downloads_after_a_break() {
     let mock = Mock::start();
-    let (archive, to) = (with_two_segments(&mock), Folder::create().unwrap());
+    let archive = with_two_segments(&mock);
+    let to = Folder::create().unwrap();
     // The verdict comes last, and needs the claims.
     mock.refuse("claims%2F", (403, "AccessDenied"), 1);
     let words = format!("archive restore {}", to.path().display());

@@ -387,7 +387,8 @@ fn examples_in_the_documentation_are_valid() {
 /// The README, and the pages in `docs` and in its folders.
 fn pages() -> Vec<PathBuf> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let (mut pages, mut folders) = (vec![root.join("README.md")], vec![root.join("docs")]);
+    let mut pages = vec![root.join("README.md")];
+    let mut folders = vec![root.join("docs")];
     while let Some(folder) = folders.pop() {
         for entry in fs::read_dir(folder).expect("a folder of pages") {
             let path = entry.expect("an entry").path();
@@ -433,7 +434,8 @@ fn the_generated_tables_have_every_flag() {
 fn the_page_about_tls_explains_every_key() {
     let docs = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs");
     let page = |name| fs::read_to_string(docs.join(name)).expect("a readable page");
-    let (reference, explained) = (page("reference/configuration.md"), page("operating/tls.md"));
+    let reference = page("reference/configuration.md");
+    let explained = page("operating/tls.md");
     let (_, table) = reference
         .split_once("### TLS, in `tls`\n")
         .expect("a table of the keys of `tls`");

@@ -145,7 +145,9 @@ fn a_snapshot_has_the_traffic_of_clients() {
             let line = lines.iter().find(|line| line.contains(name));
             cells(line.unwrap_or_else(|| panic!("no {name} in {text}")))
         };
-        let (titles, ann, bob) = (cells(lines[7]), of("ann"), of("bob"));
+        let titles = cells(lines[7]);
+        let ann = of("ann");
+        let bob = of("bob");
         assert_eq!(titles[..3], ["HOST", "CID", "NAME"]);
         assert!(ann[0].starts_with("127.0.0.1:"), "{ann:?}");
         // From SUBS on: subscriptions, pending, messages to and from, bytes to and from, rates.

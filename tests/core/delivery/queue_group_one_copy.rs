@@ -101,12 +101,14 @@ fn each_message_goes_to_one_steady_member(shards: u32) {
         .start()
         .expect("the server starts");
     let address = server.address();
-    let (seen, stop) = (Seen::new(), AtomicBool::new(false));
+    let seen = Seen::new();
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
         for _ in 0..6 {
             let mut member = join(address);
             subscribe(&mut member, "work.* crew 1");
-            let (seen, stop) = (&seen, &stop);
+            let seen = &seen;
+            let stop = &stop;
             scope.spawn(move || collect(&mut member, seen, stop));
         }
         let _stop_also_on_panic = StopAtEnd(&stop);
@@ -122,9 +124,11 @@ fn each_message_goes_to_one_member_while_others_come_and_go(shards: u32) {
         .start()
         .expect("the server starts");
     let address = server.address();
-    let (seen, stop) = (Seen::new(), AtomicBool::new(false));
+    let seen = Seen::new();
+    let stop = AtomicBool::new(false);
     thread::scope(|scope| {
-        let (seen, stop) = (&seen, &stop);
+        let seen = &seen;
+        let stop = &stop;
         // The member that stays joins first. Additional connections before it put it on each shard
         // in turn.
         let mut steady = join(address);

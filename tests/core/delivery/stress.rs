@@ -37,7 +37,8 @@ fn everything_at_once(shards: u32) {
     println!("{shards} shards, seed {seed}");
     thread::scope(|scope| {
         for number in 0..4 {
-            let (stop, acts) = (&stop, &acts);
+            let stop = &stop;
+            let acts = &acts;
             scope.spawn(move || {
                 let mut rng = Rng::new(u64::from(seed) << 8 | number);
                 while !stop.load(Ordering::Relaxed) {

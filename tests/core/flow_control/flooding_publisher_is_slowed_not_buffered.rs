@@ -51,13 +51,15 @@ fn flood(shards: u32, payload: usize) {
     let bound_kib = bound_kib(shards);
     let enough = usize::try_from(3 * bound_kib * 1024).expect("fits");
     let stop = AtomicBool::new(false);
-    let (published, received) = (AtomicUsize::new(0), AtomicUsize::new(0));
+    let published = AtomicUsize::new(0);
+    let received = AtomicUsize::new(0);
     let mut peak_kib = 0;
     thread::scope(|scope| {
         let _stop_also_on_panic = StopAtEnd(&stop);
         for _ in 0..3 {
             let mut publisher = join(server.address());
-            let (stop, published) = (&stop, &published);
+            let stop = &stop;
+            let published = &published;
             scope.spawn(move || {
                 let mut bytes = Vec::new();
                 while bytes.len() < 256 << 10 {
@@ -72,7 +74,8 @@ fn flood(shards: u32, payload: usize) {
         for _ in 0..FAST {
             let mut reader = listening(server.address());
             let address = server.address();
-            let (stop, received) = (&stop, &received);
+            let stop = &stop;
+            let received = &received;
             scope.spawn(move || {
                 while !stop.load(Ordering::Relaxed) {
                     match reader.exactly(64 << 10) {

@@ -21,7 +21,8 @@ fn flood(server: &Server) {
         } else {
             number % 3
         };
-        let (mut bytes, payload) = (Vec::new(), format!("{number:<PAYLOAD$}"));
+        let mut bytes = Vec::new();
+        let payload = format!("{number:<PAYLOAD$}");
         write_publish(&mut bytes, &format!("a.{subject}"), payload.as_bytes());
         publisher.send(&bytes).expect("the server reads");
     }
@@ -46,7 +47,8 @@ fn the_newest_messages_arrive_and_drops_are_counted(shards: u32) {
         slow.patience(TEST_TIMEOUT).subscribe("a.*");
         flood(&server);
 
-        let (mut last, mut received) = (BTreeMap::new(), 0);
+        let mut last = BTreeMap::new();
+        let mut received = 0;
         while last
             .values()
             .filter(|number| **number >= MESSAGES - 3)

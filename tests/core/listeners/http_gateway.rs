@@ -129,10 +129,8 @@ fn messages_pass_in_both_directions(shards: u32) {
         ("Nats-Service-Error", 502, "nats-service-error"),
     ] {
         http.send("POST /v1/request/a.b?timeout=5m", "");
-        let (reply, block) = (
-            client.message().expect("a request").reply,
-            format!("NATS/1.0\r\n{name}: v\r\n\r\n"),
-        );
+        let reply = client.message().expect("a request").reply;
+        let block = format!("NATS/1.0\r\n{name}: v\r\n\r\n");
         client.publish(&late, b"late");
         let answer = format!(
             "HPUB {reply} {} {}\r\n{block}ok\r\n",
@@ -527,12 +525,15 @@ fn tokens_log_in() {
         [204, 401]
     );
 
-    let (mut realm, account, user) = (Realm::new(), KeyPair::new_account(), KeyPair::new_user());
+    let mut realm = Realm::new();
+    let account = KeyPair::new_account();
+    let user = KeyPair::new_user();
     realm.add(again(&account), "shop", json!({}), json!({}));
     let server = start(1, &realm.config());
     let with = |is_bearer: bool, source: &str| {
         let mut claims = free();
-        (claims["bearer_token"], claims["src"]) = (json!(is_bearer), json!([source]));
+        claims["bearer_token"] = json!(is_bearer);
+        claims["src"] = json!([source]);
         token(&account, &user, "user", claims, json!({}))
     };
     let tokens = [

@@ -20,7 +20,8 @@ fn warnings(server: &Server) -> String {
 
 #[test]
 fn a_server_starts_and_warns() {
-    let (certificates, store) = (Certificates::create(), Folder::create().expect("a folder"));
+    let certificates = Certificates::create();
+    let store = Folder::create().expect("a folder");
     let operator = operator();
     let jetstream = format!(
         "jetstream {{ store_dir: '{}', max_outstanding_catchup: 64MB }}",

@@ -224,10 +224,12 @@ fn tls_and_large_messages_go_on(shards: u32) {
     reader.patience(TEST_TIMEOUT);
     subscribe(&mut reader, "large 1");
     let mut writer = tls_carries_everything::join(&server, &config);
-    let (stop, read_count) = (AtomicBool::new(false), AtomicUsize::new(0));
+    let stop = AtomicBool::new(false);
+    let read_count = AtomicUsize::new(0);
     thread::scope(|scope| {
         let stop_at_end = StopAtEnd(&stop);
-        let (stop, read_count) = (&stop, &read_count);
+        let stop = &stop;
+        let read_count = &read_count;
         let written = scope.spawn(move || {
             let mut rng = Rng::new(7);
             let mut count = 0;

@@ -40,7 +40,8 @@ fn a_spin_that_paid_found_something() {
         .text();
     for shard in 0..2 {
         let of = |name: &str| figure(&metrics, name, shard);
-        let (paid, busy) = (of("spins_paid_total"), of("turn_seconds_count"));
+        let paid = of("spins_paid_total");
+        let busy = of("turn_seconds_count");
         assert!(
             paid <= busy + SLACK,
             "shard {shard}: {paid} spins paid, but {busy} turns had something to do"

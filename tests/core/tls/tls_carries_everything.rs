@@ -174,7 +174,8 @@ fn keys_change_in_the_middle(shards: u32) {
     let certificates = Certificates::create();
     let server = start(shards, &certificates, "");
     let config = certificates.client_of(&[&TLS13], None);
-    let (mut reader, mut writer) = (join(&server, &config), join(&server, &config));
+    let mut reader = join(&server, &config);
+    let mut writer = join(&server, &config);
     subscribe(&mut reader, "keys 1");
     for round in 0..20u8 {
         writer.tls().refresh_traffic_keys().expect("new keys");

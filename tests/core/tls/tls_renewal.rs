@@ -52,7 +52,8 @@ fn await_renewal(server: &Server, certificates: &Certificates, count: usize, fil
 #[test]
 fn only_the_watched_blocks_follow_their_files() {
     let certificates = Certificates::create();
-    let (watched, unwatched) = (certificates.block(WATCH), certificates.block("timeout: 20"));
+    let watched = certificates.block(WATCH);
+    let unwatched = certificates.block("timeout: 20");
     let config = format!(
         "{watched}\nhttp_gateway {{ {LISTEN}\n{watched} }}\nwebsocket {{ {LISTEN}\n{unwatched} }}"
     );

@@ -114,7 +114,8 @@ fn a_watched_list_closes_the_clients_of_every_listener() {
         Connection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\
         Sec-WebSocket-Version: 13\r\n\r\n";
     const MQTT_CONNECT: &[u8] = b"\x10\x0d\x00\x04MQTT\x04\x02\x00\x00\x00\x01a";
-    let (certificates, store) = (authority(), Folder::create().expect("a folder"));
+    let certificates = authority();
+    let store = Folder::create().expect("a folder");
     let tls = block(&certificates, "watch_files: true");
     let server = start(&format!(
         "server_name: a\njetstream {{ store_dir: {:?} }}\n{tls}\n\
@@ -160,7 +161,8 @@ fn the_ports_for_http_word_a_refusal_as_the_client_port_does() {
         parts.map(|(_, reason)| reason.to_owned()).collect()
     };
     for (shown, wanted) in [(Some("alice"), REFUSED), (None, "provide a certificate")] {
-        let (before, config) = (reasons().len(), certificates.client_of(&[&TLS13], shown));
+        let before = reasons().len();
+        let config = certificates.client_of(&[&TLS13], shown);
         assert!(!gets_in(&server, &config));
         for name in ["http_gateway", "console"] {
             let mut client = RawClient::connect(server.listener(name)).expect("a connection");
@@ -211,7 +213,8 @@ fn an_authority_without_a_list_counts_until_it_is_revoked() {
         .expect("signed")
         .pem();
     certificates.replace("carol.key", key.serialize_pem().as_bytes());
-    let (root, middle) = (read("ca.pem"), read("middle.pem"));
+    let root = read("ca.pem");
+    let middle = read("middle.pem");
     // Either the client shows the authority in the middle, or the server has it.
     for (chain, trusted) in [
         (format!("{own}{middle}"), root.clone()),
@@ -305,7 +308,8 @@ fn link_count(server: &Server) -> usize {
     let length = |list: &Value| list.as_array().map_or(0, Vec::len);
     let gateways = page(server, "/gatewayz");
     let of = |side: &str| gateways[side].as_object().cloned().unwrap_or_default();
-    let (outbound, inbound) = (of("outbound_gateways"), of("inbound_gateways"));
+    let outbound = of("outbound_gateways");
+    let inbound = of("inbound_gateways");
     let dialled = outbound.values().filter(|it| it["connection"].is_object());
     length(&page(server, "/routez")["routes"])
         + length(&page(server, "/leafz")["leafs"])

@@ -11,7 +11,8 @@ use trunkline_archive::format::names::CheckpointName;
 use trunkline_archive::format::points::{Delta, Point};
 
 fuzz_target!(|input: (u16, &[u8], &[u8])| {
-    let ((place, other, content), key) = (input, MasterKey::default());
+    let (place, other, content) = input;
+    let key = MasterKey::default();
     let mut object = seal(&key, "name", content);
     assert_eq!(open(&key, "name", object.clone()).as_deref(), Ok(content));
     let changed = object

@@ -169,7 +169,8 @@ fn read_durables(records: &[u8]) {
 
 /// The entries and files of an archive that comes in pieces, and whether it is whole.
 fn entries(archive: &[u8], piece: usize) -> (Vec<String>, bool) {
-    let (mut reader, mut pieces) = (snapshot::Reader::default(), archive.chunks(piece));
+    let mut reader = snapshot::Reader::default();
+    let mut pieces = archive.chunks(piece);
     let mut all = Vec::new();
     loop {
         match reader.next(1 << 20) {

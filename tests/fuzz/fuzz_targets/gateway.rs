@@ -33,7 +33,8 @@ const CLIENT: &str = "CONNECT {\"verbose\":false,\"headers\":true}\r\nSUB > 1\r\
 const PUBLISHES: &str = "PUB a 1\r\nx\r\nHPUB a.b a 12 12\r\nNATS/1.0\r\n\r\n\r\n";
 
 fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
-    let (cut, parts) = (usize::from(input.0) + 1, input.1);
+    let cut = usize::from(input.0) + 1;
+    let parts = input.1;
     let marked = MARKS.map(|(cluster, server)| Mark::new(cluster, server).before(b"a"));
     let marked = marked.iter().map(|it| str::from_utf8(it).expect("letters"));
     let words: Vec<&str> = marked.chain(WORDS).collect();

@@ -58,7 +58,8 @@ const CLIENT: &str = concat!(
 const PUBLISHES: &str = "PUB secret 0\r\n\r\nHPUB a.b a 12 12\r\nNATS/1.0\r\n\r\n\r\n";
 
 fuzz_target!(|input: (u8, Vec<(u8, Part<'_>)>)| {
-    let (cut, parts) = (usize::from(input.0) + 1, input.1);
+    let cut = usize::from(input.0) + 1;
+    let parts = input.1;
     let mut server = Server::new(&options(), CLIENT);
     let route = server.link(Share::everything(), None, true);
     server.receive(route, b"RS+ $G >\r\nRS+ $G a q 2\r\n", cut);

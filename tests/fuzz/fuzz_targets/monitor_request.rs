@@ -50,7 +50,8 @@ fn page(path: &str) -> Option<&'static str> {
 
 fuzz_target!(|input: (Vec<Part<'_>>, Vec<Part<'_>>, &str, i64, bool)| {
     let (path, base, arguments, number, is_plain) = input;
-    let (path, base) = (text(&path), base_path(&text(&base)));
+    let path = text(&path);
+    let base = base_path(&text(&base));
     assert_eq!(base_path(&base), base);
     assert!(base == "/" || base.starts_with('/') && !base.ends_with('/'));
     match resolve(&path, &base, page) {

@@ -56,7 +56,8 @@ fn check_head(bytes: &[u8]) {
 }
 
 fn check_topic(bytes: &[u8]) {
-    let (mut subject, mut back) = (Vec::new(), Vec::new());
+    let mut subject = Vec::new();
+    let mut back = Vec::new();
     if topic::to_subject(bytes, &mut subject).is_ok() {
         assert!(Pattern::new(&subject).is_some_and(Pattern::is_literal));
         assert!(!has_white_space(&subject));
@@ -76,7 +77,8 @@ fn bytes_of(properties: Properties<'_>) -> Vec<u8> {
 
 fn fields_of(it: &Publish<'_>) -> Fields {
     let flags = vec![it.qos, it.is_retained.into()];
-    let (topic, payload) = (it.topic.to_vec(), it.payload.to_vec());
+    let topic = it.topic.to_vec();
+    let payload = it.payload.to_vec();
     vec![
         topic,
         flags,
@@ -181,7 +183,9 @@ fn is_stricter(first: u8, body: &[u8], version: Version, theirs: &Fields) -> boo
 
 /// The message goes through NATS headers to a subscriber, where the oracle reads it.
 fn deliver(sent: &Publish<'_>, version: Version) {
-    let (mut subject, mut headers, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+    let mut subject = Vec::new();
+    let mut headers = Vec::new();
+    let mut bytes = Vec::new();
     if topic::to_subject(sent.topic, &mut subject).is_err() {
         return;
     }

@@ -165,7 +165,8 @@ fn see(op: Op<'_>) -> Seen {
         Op::PublishLoose(loose) => loose.tighten(&mut scratch),
         other => return Seen::Other(format!("{other:?}")),
     };
-    let (headers, payload) = (message.headers(), message.payload());
+    let headers = message.headers();
+    let payload = message.payload();
     assert_eq!(headers.len() + payload.len(), message.size());
     Seen::Message {
         subject: message.subject.to_vec(),

@@ -70,7 +70,8 @@ fuzz_target!(|input: (u8, Vec<(bool, Part<'_>)>, &[u8])| {
 /// Takes bytes as plain ones, as chunks, and as a compressed block.
 fn through_s2(bytes: &[u8], cut: usize) {
     let open = |framed: &[u8]| {
-        let (mut s2, mut plain) = (S2::new(true), Plain::default());
+        let mut s2 = S2::new(true);
+        let mut plain = Plain::default();
         framed
             .chunks(cut)
             .any(|piece| s2.open(piece, &mut plain).end.is_some());

@@ -187,7 +187,8 @@ impl World {
                 queue,
                 sid,
             } => {
-                let (pattern, queue) = (word(&PATTERNS, *pattern), word(&QUEUES, *queue));
+                let pattern = word(&PATTERNS, *pattern);
+                let queue = word(&QUEUES, *queue);
                 let line = format!("SUB {pattern} {queue} {}\r\n", sid % 8);
                 self.say(*who, line.as_bytes());
             }

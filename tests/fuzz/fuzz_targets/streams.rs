@@ -150,7 +150,8 @@ impl World {
                 times,
             } => {
                 let reply = fast.map_or_else(|| "in.x".to_owned(), words::fast_reply);
-                let (headers, payload) = (words::headers(headers), vec![b'x'; (*bytes).into()]);
+                let headers = words::headers(headers);
+                let payload = vec![b'x'; (*bytes).into()];
                 for _ in 0..=times % 8 {
                     self.publish(words::subject(*subject), &reply, &headers, &payload);
                 }
@@ -184,7 +185,8 @@ impl World {
     }
 
     fn publish(&mut self, subject: &str, reply: &str, headers: &str, payload: &[u8]) {
-        let (head, total) = (headers.len(), headers.len() + payload.len());
+        let head = headers.len();
+        let total = headers.len() + payload.len();
         let line = match head {
             0 => format!("PUB {subject} {reply} {total}\r\n"),
             _ => format!("HPUB {subject} {reply} {head} {total}\r\n{headers}"),

@@ -70,7 +70,8 @@ fuzz_target!(|input: Input<'_>| {
 
     let Pair { client, mut stream } = pair;
     let mut sealer = Sealer::new(client);
-    let (mut bytes, mut data) = (Vec::new(), Vec::new());
+    let mut bytes = Vec::new();
+    let mut data = Vec::new();
     // The data before the first other record must arrive.
     let mut certain = None;
     for step in &input.free {

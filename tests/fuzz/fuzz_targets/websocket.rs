@@ -118,7 +118,8 @@ fn write(part: &Part<'_>, into: &mut Vec<u8>) {
 
 /// What the session gets of bytes that arrive in pieces, and how the stream ends.
 fn read(mut framing: Framing, bytes: &[u8], cuts: &[u8]) -> (Vec<u8>, Option<StreamEnd>) {
-    let (mut session, mut codec) = (Session::default(), Codec::default());
+    let mut session = Session::default();
+    let mut codec = Codec::default();
     let mut bytes = bytes.to_vec();
     let mut left = &mut bytes[..];
     let mut cuts = cuts.iter().cycle();

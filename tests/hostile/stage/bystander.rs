@@ -85,7 +85,8 @@ impl Drop for Bystander {
 }
 
 fn await_both(client: &mut RawClient) -> io::Result<()> {
-    let (mut has_message, mut has_pong) = (false, false);
+    let mut has_message = false;
+    let mut has_pong = false;
     while !has_message || !has_pong {
         match &client.line()?[..] {
             b"hi\r\n" => has_message = true,

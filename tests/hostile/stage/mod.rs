@@ -124,7 +124,8 @@ impl Attack {
 
     /// Checks the limits that do not depend on the load of the machine.
     fn check(&self, figures: &Figures) {
-        let (name, memory) = (self.name, figures.memory);
+        let name = self.name;
+        let memory = figures.memory;
         let growth_mib = memory.peak.saturating_sub(memory.before) >> 10;
         let max = self.growth_max_mib;
         assert!(

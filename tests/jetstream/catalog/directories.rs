@@ -165,7 +165,8 @@ fn a_new_relative_directory_has_the_limit_of_its_disk() {
 fn all_directories_that_lead_to_a_new_store_are_synced() {
     require("strace");
     let folder = Folder::create().expect("a folder");
-    let (trace, store) = (folder.path().join("trace"), folder.path().join("a/b/c"));
+    let trace = folder.path().join("trace");
+    let store = folder.path().join("a/b/c");
     let traced = format!(r#"exec strace -D -y -e trace=fsync -o {trace:?} "$0" "$@""#);
     let _server = start_in(Launch::trunkline(1).prelude(&traced), &store);
     let calls = || fs::read_to_string(&trace).unwrap_or_default();

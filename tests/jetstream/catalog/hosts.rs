@@ -31,7 +31,8 @@ fn lists_and_pages_show_the_streams_of_all_shards() {
         fill(&mut client, name, &format!("to.{name}"), count);
         client.add_consumer(name, "c", r#""ack_policy":"explicit""#);
     }
-    let (names, counts) = (["A", "B", "C", "D", "E", "F"], [2, 4, 6, 5, 3, 1]);
+    let names = ["A", "B", "C", "D", "E", "F"];
+    let counts = [2, 4, 6, 5, 3, 1];
     for restart in [None, Some("INT"), Some("KILL")] {
         if let Some(signal) = restart {
             server.restart(signal);
@@ -100,7 +101,8 @@ fn streams_on_all_shards_fill_the_limit_of_their_account_exactly() {
 #[test]
 fn requests_for_streams_on_all_shards_are_counted_and_reported() {
     let server = StoringServer::start(Launch::trunkline(4));
-    let (mut client, mut listener) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut listener = server.client();
     listener.listen("$JS.EVENT.ADVISORY.>");
     // Its subscription is there when this is answered.
     assert_eq!(listener.request("none", &[], b"").status(), Some(503));
@@ -179,7 +181,8 @@ fn streams_with_light_load_gather_and_busy_ones_part() {
     let is_over = AtomicBool::new(false);
     let has_parted = thread::scope(|scope| {
         for (name, stored) in names.into_iter().zip(&mut stored) {
-            let (mut client, is_over) = (server.client(), &is_over);
+            let mut client = server.client();
+            let is_over = &is_over;
             let burst = format!("PUB {name} 4\r\nbusy\r\n").repeat(20_000);
             scope.spawn(move || {
                 while !is_over.load(Relaxed) {

@@ -53,10 +53,8 @@ fn the_metrics_say_which_accounts_have_jetstream() {
     let launch = Launch::trunkline(1).config_line("accounts { A { jetstream: enabled }, B {} }");
     let server = StoringServer::start(launch);
     for (account, expected) in [("A", 1.0), ("B", 0.0)] {
-        let (name, label) = (
-            "gnatsd_accountz_jetstream_enabled",
-            format!("account_id={account:?}"),
-        );
+        let name = "gnatsd_accountz_jetstream_enabled";
+        let label = format!("account_id={account:?}");
         assert_eq!(metric(server.server(), name, &label), expected);
     }
 }
@@ -89,7 +87,8 @@ fn a_check_and_a_reload_refuse_limits_with_which_a_start_fails() {
         ];
         assert!(parts.iter().all(|part| text.contains(part)), "{text}");
     };
-    let (fits, too_much) = (config(1000, 400), config(1000, 401));
+    let fits = config(1000, 400);
+    let too_much = config(1000, 401);
     assert!(check(&fits).0);
     let (is_valid, text) = check(&too_much);
     assert!(!is_valid);
@@ -116,7 +115,8 @@ fn a_token_gets_no_more_than_the_server_has(launch: Launch) {
     let account_token = |account: &KeyPair, disk: i64| {
         let mut limits = unlimited();
         if disk > 0 {
-            (limits["disk_storage"], limits["streams"]) = (json!(disk), json!(-1));
+            limits["disk_storage"] = json!(disk);
+            limits["streams"] = json!(-1);
         }
         token(
             &operator,

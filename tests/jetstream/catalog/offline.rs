@@ -107,10 +107,8 @@ fn a_stream_that_wakes_without_descriptors_comes_back() {
 fn a_stream_whose_file_is_away_for_a_while_comes_back() {
     for is_away_at_start in [false, true] {
         let mut server = stopped(true);
-        let (file, away) = (
-            only_stream(&server).join(SEGMENT),
-            server.store().join("away"),
-        );
+        let file = only_stream(&server).join(SEGMENT);
+        let away = server.store().join("away");
         if !is_away_at_start {
             server.start_again();
         }
@@ -129,7 +127,8 @@ fn a_stream_whose_file_is_away_for_a_while_comes_back() {
 #[test]
 fn a_stream_whose_directory_cannot_be_listed_comes_back() {
     let mut server = stopped(false);
-    let (stream, volume) = (only_stream(&server), server.store().join("volume"));
+    let stream = only_stream(&server);
+    let volume = server.store().join("volume");
     fs::rename(&stream, server.store().join("away")).expect("a stream");
     symlink(&volume, &stream).expect("a link");
     server.start_again();
@@ -198,7 +197,8 @@ fn an_offline_stream_can_be_deleted_and_others_go_on() {
 #[test]
 fn a_backup_beside_a_new_stream_is_set_aside() {
     let mut server = stopped(true);
-    let (old, backup) = (only_stream(&server), server.store().join("backup"));
+    let old = only_stream(&server);
+    let backup = server.store().join("backup");
     fs::rename(&old, &backup).expect("a stream");
     server.start_again();
     fill(&mut server.client(), "S", "s", 1);
@@ -221,10 +221,8 @@ fn a_backup_beside_a_new_stream_is_set_aside() {
 #[test]
 fn an_account_whose_directory_cannot_be_listed_has_no_empty_catalog() {
     let mut server = stopped(false);
-    let (account, volume) = (
-        server.store().join("jetstream/$G"),
-        server.store().join("volume"),
-    );
+    let account = server.store().join("jetstream/$G");
+    let volume = server.store().join("volume");
     fs::rename(&account, server.store().join("away")).expect("an account");
     symlink(&volume, &account).expect("a link");
     server.start_again();

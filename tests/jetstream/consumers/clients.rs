@@ -16,7 +16,8 @@ const STREAM: &str = r#""subjects":["s"],"storage":"memory""#;
 
 fn a_deliver_subject_can_change_once_its_subscriber_has_left(launch: Launch) {
     let server = StoringServer::start(launch);
-    let (mut client, mut subscriber) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut subscriber = server.client();
     let to = |subject: &str| format!(r#"{EXPLICIT},"deliver_subject":"{subject}""#);
     client.add_stream("S", STREAM);
     subscriber.raw.subscribe("old");
@@ -35,7 +36,8 @@ fn a_deliver_subject_can_change_once_its_subscriber_has_left(launch: Launch) {
 
 fn the_pull_of_a_client_that_has_left_does_not_count(launch: Launch) {
     let server = StoringServer::start(launch);
-    let (mut client, mut leaving) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut leaving = server.client();
     client.add_stream("S", STREAM);
     client.add_consumer("S", "C", &format!(r#"{EXPLICIT},"max_waiting":1"#));
     let mut pull_and_leave = |client: &mut _| {
@@ -86,7 +88,8 @@ fn a_rate_limit_allows_a_burst(launch: Launch) {
 
 fn pulls_of_all_forms_take_turns(launch: Launch) {
     let server = StoringServer::start(launch);
-    let (mut first, mut second) = (server.client(), server.client());
+    let mut first = server.client();
+    let mut second = server.client();
     first.add_stream("S", STREAM);
     first.add_consumer("S", "C", EXPLICIT);
     first.pull("S", "C", r#"{"batch":100}"#);

@@ -46,7 +46,8 @@ fn payloads(messages: &[Message]) -> Vec<String> {
 /// has answered.
 #[track_caller]
 fn expect_soon(client: &mut ApiClient, request: &str, field: &str, value: impl Into<Value>) {
-    let (value, mut answer) = (value.into(), Value::Null);
+    let value = value.into();
+    let mut answer = Value::Null;
     let is_reached = wait_until(LONG, || {
         answer = client.api(request, "");
         answer.pointer(field) == Some(&value)

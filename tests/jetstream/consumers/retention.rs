@@ -42,7 +42,8 @@ fn a_consumer_without_acks_gets_what_is_kept_for_it(launch: Launch) {
 
 fn an_ack_of_another_consumer_takes_no_message_away(launch: Launch) {
     let server = StoringServer::start(launch);
-    let (mut client, mut worker) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut worker = server.client();
     client.add_stream("S", INTEREST);
     client.add_consumer("S", "C", r#""ack_policy":"all""#);
     client.add_consumer("S", "ONE", r#""ack_policy":"none""#);

@@ -23,7 +23,8 @@ fn stream_with_messages(server: &StoringServer, storage: &str) -> ApiClient {
 /// subscription.
 #[track_caller]
 fn expect_delivery(client: &mut ApiClient, sequences: &[u64], index: usize) -> String {
-    let (message, sequence) = (client.next(), sequences[index]);
+    let message = client.next();
+    let sequence = sequences[index];
     assert_eq!(message.subject, format!("s.{}", sequence % 7));
     assert_eq!(message.payload(), sequence.to_string().as_bytes());
     let start = format!("$JS.ACK.S.C.1.{sequence}.{}.", index + 1);

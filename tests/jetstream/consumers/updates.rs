@@ -9,7 +9,8 @@ on_both_servers!(pins_begin_and_end_with_an_update);
 fn pins_begin_and_end_with_an_update(launch: Launch) {
     const PULL: &str = r#"{"batch":5,"group":"G"}"#;
     let server = StoringServer::start(launch);
-    let (mut first, mut second) = (server.client(), server.client());
+    let mut first = server.client();
+    let mut second = server.client();
     let policy =
         |name: &str| format!(r#"{EXPLICIT},"priority_groups":["G"],"priority_policy":"{name}""#);
     first.add_stream("S", r#""subjects":["s"]"#);

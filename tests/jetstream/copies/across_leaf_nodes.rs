@@ -38,7 +38,8 @@ fn copy_a_slow_message(brands: [Brand; 2]) {
     each(&["limits", "workqueue"], |retention| {
         let is_slower = brands[1] == OURS && retention == "workqueue";
         let (hub, leaf, link) = domains(brands, "");
-        let (mut origin, mut copy) = (hub.client(), leaf.client());
+        let mut origin = hub.client();
+        let mut copy = leaf.client();
         let config = json!({"subjects": ["o"], "retention": retention});
         add(&mut origin, "O", config);
         store(&mut origin, "o", &[], &"x".repeat(900_000));
@@ -69,7 +70,8 @@ fn a_mirror_waits_for_a_slow_message_with_nats_server() {
 #[test]
 fn a_mirror_replaces_a_durable_consumer_that_is_gone() {
     let (hub, leaf, _link) = domains([OURS; 2], "");
-    let (mut origin, mut copy) = (hub.client(), leaf.client());
+    let mut origin = hub.client();
+    let mut copy = leaf.client();
     let config = json!({"subjects": ["o"], "retention": "workqueue", "storage": "memory"});
     add(&mut origin, "O", config.clone());
     store(&mut origin, "o", &[], "1");
@@ -90,7 +92,8 @@ fn a_mirror_replaces_a_durable_consumer_that_is_gone() {
 fn copy_over_a_long_way(hub: Brand) {
     each(&["limits", "workqueue"], |retention| {
         let (hub, leaf, link) = domains([hub, OURS], "");
-        let (mut origin, mut copy) = (hub.client(), leaf.client());
+        let mut origin = hub.client();
+        let mut copy = leaf.client();
         let config = json!({"subjects": ["o"], "retention": retention});
         add(&mut origin, "O", config);
         store(&mut origin, "o", &[], "1");
@@ -116,7 +119,8 @@ fn a_source_takes_a_late_answer_of_nats_server() {
 
 fn answer_a_direct_get_once(brand: Brand) {
     let (hub, leaf, _link) = domains([brand; 2], "");
-    let (mut origin, mut copy) = (hub.client(), leaf.client());
+    let mut origin = hub.client();
+    let mut copy = leaf.client();
     let config = json!({"subjects": ["o"], "allow_direct": true});
     add(&mut origin, "O", config);
     store(&mut origin, "o", &[], "1");
@@ -153,7 +157,8 @@ fn with_small_messages() -> (Node, Node, NarrowLink) {
 #[test]
 fn messages_that_a_stream_has_grown_cross_the_link() {
     let (hub, leaf, link) = with_small_messages();
-    let (mut origin, mut far) = (hub.client(), leaf.client());
+    let mut origin = hub.client();
+    let mut far = leaf.client();
     let republish = json!({"src": "o", "dest": "again"});
     let config = json!({"subjects": ["o"], "allow_direct": true, "republish": republish});
     add(&mut origin, "O", config);
@@ -178,7 +183,8 @@ fn messages_that_a_stream_has_grown_cross_the_link() {
 fn a_direct_get_that_outgrows_a_link_to_nats_server_gets_an_error() {
     let limit = format!("max_payload: {MAX_PAYLOAD}");
     let (hub, leaf, link) = domains([OURS, Brand::NatsServer], &limit);
-    let (mut origin, mut far) = (hub.client(), leaf.client());
+    let mut origin = hub.client();
+    let mut far = leaf.client();
     let republish = json!({"src": "o", "dest": "again"});
     let config = json!({"subjects": ["o"], "allow_direct": true, "republish": republish});
     add(&mut origin, "O", config);
@@ -197,13 +203,15 @@ fn a_direct_get_that_outgrows_a_link_to_nats_server_gets_an_error() {
 #[test]
 fn a_dead_letter_that_outgrows_the_link_is_reported() {
     let (hub, leaf, link) = with_small_messages();
-    let (mut keeper, mut worker) = (hub.client(), leaf.client());
+    let mut keeper = hub.client();
+    let mut worker = leaf.client();
     add(&mut keeper, "DEAD", json!({"subjects": ["dead"]}));
     add(&mut worker, "JOBS", json!({"subjects": ["job"]}));
     worker.add_consumer("JOBS", "C", WITH_LETTERS);
     settle_all(&[&hub, &leaf]);
     // The letter renames each of these headers, and so outgrows all room that a link leaves.
-    let (headers, body) = (["Nats-A: b"; 2_000], "x".repeat(MAX_PAYLOAD - 22_100));
+    let headers = ["Nats-A: b"; 2_000];
+    let body = "x".repeat(MAX_PAYLOAD - 22_100);
     store(&mut worker, "job", &headers, &body);
     store(&mut worker, "job", &[], "small");
     let jobs = worker.fetch("JOBS", "C", 2, Duration::from_secs(20));
@@ -223,7 +231,8 @@ fn a_dead_letter_that_outgrows_the_link_is_reported() {
 #[test]
 fn a_message_that_the_link_does_not_take_is_reported() {
     let (hub, leaf, link) = with_small_messages();
-    let (mut origin, mut copy) = (hub.client(), leaf.client());
+    let mut origin = hub.client();
+    let mut copy = leaf.client();
     add(&mut origin, "O", json!({"subjects": ["o.*"]}));
     // The header of a source names its transforms, which here take 20 kB.
     let long = "y".repeat(2_000);

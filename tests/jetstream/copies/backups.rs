@@ -146,7 +146,8 @@ fn picture(client: &mut ApiClient) -> (Vec<super::Stored>, Vec<Value>) {
 fn a_backup_comes_back(launch: Launch) {
     let (mut server, mut client) = start(launch, json!({}));
     fill(&mut client);
-    let (before, (request, archive)) = (picture(&mut client), back_up(&mut client, "O"));
+    let before = picture(&mut client);
+    let (request, archive) = back_up(&mut client, "O");
     client.must("STREAM.DELETE.O", "");
     let answer = restore(&mut client, &request, &archive);
     assert_eq!(
@@ -187,7 +188,8 @@ fn mistaken_requests_are_refused(launch: Launch) {
 fn an_archive_of_either_brand_restores_on_the_other() {
     let (_first, mut client) = start(Launch::trunkline(2), json!({}));
     fill(&mut client);
-    let (before, (mut request, mut archive)) = (picture(&mut client), back_up(&mut client, "O"));
+    let before = picture(&mut client);
+    let (mut request, mut archive) = back_up(&mut client, "O");
     for launch in [
         Launch::nats_server().expect("nats-server is installed"),
         Launch::trunkline(2),

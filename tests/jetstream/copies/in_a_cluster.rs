@@ -47,7 +47,8 @@ fn copies_notice_an_origin_that_starts_again_empty() {
         add(&mut client, name, config);
         store_each(&mut client, name, 0..3);
     }
-    let (present, late) = ([("A", "L"), ("B", "W")], [("C", "L"), ("D", "Q")]);
+    let present = [("A", "L"), ("B", "W")];
+    let late = [("C", "L"), ("D", "Q")];
     for (copy, origin) in [present, late].concat() {
         add(&mut client, copy, from(origin));
         await_count(&mut client, copy, 3);

@@ -53,7 +53,8 @@ fn a_mirror_keeps_sequences_times_and_gaps(launch: Launch) {
         "107",
     );
     await_count(&mut client, "M", 105);
-    let (mut copies, mut originals) = (messages(&mut client, "M"), messages(&mut client, "O"));
+    let mut copies = messages(&mut client, "M");
+    let mut originals = messages(&mut client, "O");
     assert_eq!(copies.pop().map(|it| it.headers).as_deref(), Some(""));
     originals.pop();
     assert_eq!(copies, originals);
@@ -127,7 +128,8 @@ const ACCOUNTS: &str = r#"accounts {
 
 fn a_mirror_reads_another_account(launch: Launch) {
     let server = StoringServer::start(launch.config_line(ACCOUNTS));
-    let (mut owner, mut guest) = (server.client_of("a"), server.client_of("b"));
+    let mut owner = server.client_of("a");
+    let mut guest = server.client_of("b");
     add(&mut owner, "O", json!({"subjects": ["o.*"]}));
     store_numbers(&mut owner, "o.a", 1..101, 60_000);
     let origin = json!({"name": "O", "external": {"api": "a.api", "deliver": "to.b"}});

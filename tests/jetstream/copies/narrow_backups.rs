@@ -27,7 +27,8 @@ fn scene(launch: Launch) -> (StoringServer, NarrowLink, [ApiClient; 2]) {
 }
 
 fn back_up_slowly(launch: Launch, sizes: [usize; 2]) {
-    let ((_server, _link, [mut near, mut far]), began) = (scene(launch), Instant::now());
+    let (_server, _link, [mut near, mut far]) = scene(launch);
+    let began = Instant::now();
     let (request, archive) = back_up_with(&mut far, "O", sizes, || {});
     assert!(began.elapsed().as_secs() >= 5 && archive.len() > LARGE_CHUNK);
     near.must("STREAM.DELETE.O", "");
@@ -37,7 +38,8 @@ fn back_up_slowly(launch: Launch, sizes: [usize; 2]) {
 
 fn restore_slowly(launch: Launch, chunk_bytes: usize) {
     let (_server, _link, [mut near, mut far]) = scene(launch);
-    let ((request, archive), began) = (back_up(&mut near, "O"), Instant::now());
+    let (request, archive) = back_up(&mut near, "O");
+    let began = Instant::now();
     near.must("STREAM.DELETE.O", "");
     let answer = restore_in_chunks(&mut far, &request, &archive, chunk_bytes);
     assert_eq!(answer["state"]["messages"], MESSAGES, "{answer}");

@@ -14,7 +14,8 @@ fn mistakes_get_their_codes(launch: Launch) {
             .as_u64()
             .unwrap_or_else(|| panic!("{answer}"))
     };
-    let (origin, all) = (json!({"name": "O"}), json!({"src": "o.*", "dest": ""}));
+    let origin = json!({"name": "O"});
+    let all = json!({"src": "o.*", "dest": ""});
     for (key, value, code) in [
         ("subjects", json!(["x"]), 10034),
         ("sources", json!([origin]), 10031),

@@ -168,10 +168,8 @@ fn install_filter() -> OwnedFd {
         filter: steps.as_mut_ptr(),
     };
     rustix::thread::set_no_new_privs(true).expect("any thread may ask for it");
-    let (mode, flags) = (
-        libc::SECCOMP_SET_MODE_FILTER,
-        libc::SECCOMP_FILTER_FLAG_NEW_LISTENER,
-    );
+    let mode = libc::SECCOMP_SET_MODE_FILTER;
+    let flags = libc::SECCOMP_FILTER_FLAG_NEW_LISTENER;
     // SAFETY: the kernel copies the program, whose steps outlive the call.
     let listener = unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, &raw const program) };
     assert!(listener >= 0, "seccomp: {}", io::Error::last_os_error());
@@ -216,7 +214,8 @@ fn answer(listener: &OwnedFd, id: u64, error: Option<i32>) {
 
 /// `None` for calls of the test itself, and for other files.
 fn call_on_store(stopped: &libc::seccomp_notif) -> Option<Call> {
-    let (thread, arguments) = (stopped.pid, stopped.data.args);
+    let thread = stopped.pid;
+    let arguments = stopped.data.args;
     if Path::new(&format!("/proc/self/task/{thread}")).exists() {
         return None;
     }

@@ -10,7 +10,8 @@ use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 #[test]
 fn a_creation_that_was_not_answered_vanishes_quietly() {
     for (lines, bytes_left) in [("", 0), ("", 100), (KEY, 100)] {
-        let (is_armed, is_flushing) = (AtomicBool::new(true), AtomicBool::new(false));
+        let is_armed = AtomicBool::new(true);
+        let is_flushing = AtomicBool::new(false);
         let must_wait = |call: &Call| {
             let is_it = is_armed.load(SeqCst) && call.kind == Kind::Flush && call.is_on_segment();
             is_flushing.fetch_or(is_it, SeqCst);

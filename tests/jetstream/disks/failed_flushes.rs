@@ -39,7 +39,8 @@ impl Sequel {
 /// Linux reports the error once, and takes the pages for written.
 #[test]
 fn a_file_is_written_again_after_a_late_flush_has_failed() {
-    let (sequel, is_armed) = (Sequel::default(), AtomicBool::new(false));
+    let sequel = Sequel::default();
+    let is_armed = AtomicBool::new(false);
     let decide = |call: &Call| {
         let is_flush = call.kind == Kind::Flush && call.is_on_segment();
         sequel.fail_once(call, is_flush && is_armed.load(SeqCst))

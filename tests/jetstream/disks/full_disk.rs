@@ -28,7 +28,8 @@ impl SmallVolume {
         server.stop("INT");
         let path = CString::new(server.store().as_os_str().as_bytes()).expect("a path");
         let size = CString::new(format!("size={megabytes}m")).expect("a text");
-        let (tmpfs, private) = (c"tmpfs".as_ptr(), libc::MS_REC | libc::MS_PRIVATE);
+        let tmpfs = c"tmpfs".as_ptr();
+        let private = libc::MS_REC | libc::MS_PRIVATE;
         // SAFETY: the calls read texts that end with a zero, and outlive them.
         let is_mounted = unsafe {
             libc::unshare(libc::CLONE_NEWNS) == 0

@@ -31,7 +31,8 @@ fn filled() -> StoringServer {
     let fields = r#""subjects":["s.*"],"max_bytes":16000000,"allow_direct":true"#;
     client.add_stream("S", fields);
     for sequence in 1..=MESSAGES {
-        let (subject, payload) = (subject_of(sequence), format!("{sequence:1000}"));
+        let subject = subject_of(sequence);
+        let payload = format!("{sequence:1000}");
         match sequence % 200 {
             0 => assert_eq!(client.store(&subject, payload.as_bytes())["seq"], sequence),
             _ => client.send(&subject, "", &[], payload.as_bytes()),
@@ -93,7 +94,8 @@ fn index_files_that_are_missing_damaged_or_of_another_segment_are_made_anew() {
 fn deletions_in_old_segments_outlast_a_crash_and_a_purge_leaves_no_index_file() {
     let mut server = filled();
     server.restart("INT");
-    let (mut client, deleted) = (server.client(), [2, 2500, 5000]);
+    let mut client = server.client();
+    let deleted = [2, 2500, 5000];
     for sequence in deleted {
         client.must("STREAM.MSG.DELETE.S", &format!(r#"{{"seq":{sequence}}}"#));
     }

@@ -145,10 +145,8 @@ fn closed_segments_of_a_compressed_stream_shrink_and_still_erase() {
     let mut server = StoringServer::start_with(Launch::trunkline(2), SMALL);
     let mut client = server.client();
     fill(&mut client, "");
-    let (plain, counted) = (
-        bytes_on_disk(server.store(), "S"),
-        client.state("S")["bytes"].take(),
-    );
+    let plain = bytes_on_disk(server.store(), "S");
+    let counted = client.state("S")["bytes"].take();
     assert!(!format(server.store()).contains("+layers\n"));
     client.must(
         "STREAM.UPDATE.S",
@@ -187,10 +185,8 @@ fn a_store_of_format_5_is_read() {
         assert!(status.expect("tar runs").success());
     };
     server.stop("INT");
-    let (sample, folder) = (
-        Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/5.tar.gz"),
-        Folder::create().expect("a folder"),
-    );
+    let sample = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/store/5.tar.gz");
+    let folder = Folder::create().expect("a folder");
     fs::rename(server.store().join("jetstream"), folder.path().join("new")).expect("a store");
     tar("-xzf", &sample, server.store(), &[]);
     assert_eq!(

@@ -20,7 +20,8 @@ fn change(server: &StoringServer, change: impl FnOnce(&mut [u8])) {
 
 /// The offset and the length of each record of this kind and name.
 fn records(bytes: &[u8], kind: u8, name: &str) -> Vec<(usize, usize)> {
-    let (mut found, mut at) = (Vec::new(), 64);
+    let mut found = Vec::new();
+    let mut at = 64;
     while let Some(length) = bytes[at..].first_chunk().map(|le| u32::from_le_bytes(*le))
         && length > 0
     {

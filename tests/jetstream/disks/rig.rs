@@ -45,7 +45,8 @@ impl Plan {
         let mut rng = Rng::from_seed(seed.into());
         let mut faults = BTreeMap::new();
         for _ in 0..PLACES_A_SEED {
-            let (first, error) = (rng.below(calls), ERRORS[rng.below(4) as usize]);
+            let first = rng.below(calls);
+            let error = ERRORS[rng.below(4) as usize];
             let count = [1, 1, 1, 2, 3, 5][rng.below(6) as usize];
             faults.extend((first..first + count).map(|call| (call, error)));
         }
@@ -68,7 +69,9 @@ impl Plan {
 
     /// Returns the number of calls, or those that have failed before a check did.
     fn run(&self) -> Result<u32, String> {
-        let (mut count, mut hit, faults) = (0, String::new(), AtomicUsize::new(0));
+        let mut count = 0;
+        let mut hit = String::new();
+        let faults = AtomicUsize::new(0);
         let decide = |call: &Call| {
             count += 1;
             let error = *self.faults.get(&(count - 1))?;
@@ -119,7 +122,8 @@ fn every_file_operation_may_fail() {
             .collect(),
     };
     eprintln!("{} runs of about {calls} calls", plans.len());
-    let (next, failed) = (AtomicUsize::new(0), Mutex::new(Vec::new()));
+    let next = AtomicUsize::new(0);
+    let failed = Mutex::new(Vec::new());
     thread::scope(|scope| {
         for _ in 0..THREADS {
             scope.spawn(|| {

@@ -107,7 +107,8 @@ fn start(shards: u32, config: &str) -> StoringServer {
 
 /// Waits until the server has stopped reading, or has read all that the floods send.
 fn await_standstill(server: &StoringServer, floods: &[Flood]) {
-    let (mut last, mut unchanged) = (Value::Null, 0);
+    let mut last = Value::Null;
+    let mut unchanged = 0;
     let stands_still = wait_until(PATIENCE, || {
         thread::sleep(Duration::from_millis(50));
         let page = http::get(server.server().monitor(), "/varz");

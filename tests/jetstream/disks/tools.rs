@@ -47,7 +47,8 @@ pub(super) fn bytes_on_disk(store: &Path, stream: &str) -> u64 {
 /// Waits until the segments of a stream take no more than this.
 pub(super) fn await_shrinking(store: &Path, stream: &str, bytes_max: u64) {
     let has_shrunk = wait_until(PATIENCE, || bytes_on_disk(store, stream) <= bytes_max);
-    let (bytes, found) = (bytes_on_disk(store, stream), segments(store, stream));
+    let bytes = bytes_on_disk(store, stream);
+    let found = segments(store, stream);
     assert!(has_shrunk, "{bytes} bytes, not {bytes_max}: {found:?}");
 }
 

@@ -66,9 +66,11 @@ fn requests_get_errors_while_writes_fail() {
 
 #[test]
 fn a_deletion_gets_one_error_while_the_files_cannot_be_removed() {
-    let (is_failing, has_renamed) = (AtomicBool::new(false), AtomicBool::new(false));
+    let is_failing = AtomicBool::new(false);
+    let has_renamed = AtomicBool::new(false);
     let decide = |call: &Call| {
-        let (is_rename, fails) = (call.kind == Kind::Rename, is_failing.load(SeqCst));
+        let is_rename = call.kind == Kind::Rename;
+        let fails = is_failing.load(SeqCst);
         has_renamed.fetch_or(is_rename && !fails, SeqCst);
         (is_rename && fails).then_some(libc::EROFS)
     };

@@ -224,7 +224,8 @@ impl<'a> Workload<'a> {
     }
 
     fn publish(&mut self, stream: &str, token: &str, headers: &[&str], bytes: usize) {
-        let (subject, sequence) = (format!("{stream}.{token}"), self.model(stream).last + 1);
+        let subject = format!("{stream}.{token}");
+        let sequence = self.model(stream).last + 1;
         let ack = self.request(&subject, headers, &body(sequence, bytes));
         assert_eq!(ack.json()["seq"], sequence, "{subject}");
         let model = self.model(stream);

@@ -91,7 +91,8 @@ fn publish_until_the_end(ledger: &mut Ledger, client: &mut RawClient, has_begun:
         for _ in 0..WINDOW {
             let number = ledger.add();
             let body = ledger.payload(number);
-            let (part, length) = (number % 7, body.len());
+            let part = number % 7;
+            let length = body.len();
             let _ = write!(
                 batch,
                 "PUB orders.{part} _INBOX.acks.{number} {length}\r\n{body}\r\n"

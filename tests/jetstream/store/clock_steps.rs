@@ -69,7 +69,8 @@ fn times_ascend_and_ack_waits_end_after_a_step_backwards() {
 #[test]
 fn a_pause_ends_at_its_date_and_an_open_batch_goes_on() {
     let (clock, server) = start();
-    let (mut client, mut worker) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut worker = server.client();
     let created = client.add_stream("S", r#""allow_atomic":true"#);
     let now: Timestamp = created["created"]
         .as_str()

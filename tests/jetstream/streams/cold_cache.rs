@@ -89,7 +89,8 @@ fn cold_bucket(launch: Launch, keys: usize) -> StoringServer {
     let bucket = r#""max_msgs_per_subject":1,"allow_direct":true"#;
     client.add_stream("B", &format!(r#""subjects":["b.*"],{bucket},{WINDOW}"#));
     for key in 0..keys {
-        let (subject, value) = (format!("b.{key}"), format!("{key:0480}"));
+        let subject = format!("b.{key}");
+        let value = format!("{key:0480}");
         match key % 1000 {
             999 => assert_stored(&client.store(&subject, value.as_bytes())),
             _ => client.send(&subject, "", &[], value.as_bytes()),

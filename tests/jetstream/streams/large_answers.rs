@@ -36,7 +36,8 @@ fn an_advisory_stays_within_max_payload(shards: u32) {
     const MAX: usize = 10_000;
     let launch = Launch::trunkline(shards).config_line(&format!("max_payload: {MAX}"));
     let server = StoringServer::start(launch);
-    let (mut client, mut listener) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut listener = server.client();
     client.add_stream("S", r#""storage":"memory""#);
     client.add_consumer("S", "C", r#""ack_policy":"explicit""#);
     client.store("S", b"job");

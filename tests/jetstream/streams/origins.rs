@@ -10,7 +10,8 @@ on_1_2_and_4_shards!(
 
 fn a_report_names_the_client_and_leaves_its_request_alone(shards: u32) {
     let server = StoringServer::start(Launch::trunkline(shards));
-    let (mut auditor, mut listener) = (server.client(), server.client());
+    let mut auditor = server.client();
+    let mut listener = server.client();
     auditor.raw.subscribe("$JS.EVENT.ADVISORY.API");
     listener.raw.subscribe("$JS.API.INFO");
     for name in ["a", "b", "c", "d"] {
@@ -36,7 +37,8 @@ fn what_a_stream_says_is_no_request_in_another_account(shards: u32) {
         }
     }"#;
     let server = StoringServer::start(Launch::trunkline(shards).config_line(ACCOUNTS));
-    let (mut sender, mut owner) = (server.client_of("a"), server.client_of("b"));
+    let mut sender = server.client_of("a");
+    let mut owner = server.client_of("b");
     owner.add_stream("KEPT", r#""subjects":["k"]"#);
     owner.raw.subscribe("$JS.API.STREAM.DELETE.KEPT");
     let republish = r#""republish":{"src":"s","dest":"out.STREAM.DELETE.KEPT"}"#;

@@ -67,7 +67,9 @@ fn a_first_time_that_passes_during_a_stop_is_made_up_for(launch: Launch) {
     let now = || SystemTime::UNIX_EPOCH.elapsed().expect("a time").as_secs();
     let due = loop {
         let due = now() + 4;
-        let (hour, minute, second) = (due / 3600 % 24, due / 60 % 60, due % 60);
+        let hour = due / 3600 % 24;
+        let minute = due / 60 % 60;
+        let second = due % 60;
         let daily = format!("{second} {minute} {hour} * * *");
         schedule(&mut client, "f.daily", &daily, "f.report");
         // On a very slow machine, the schedule may be one for tomorrow.

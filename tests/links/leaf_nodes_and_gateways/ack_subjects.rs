@@ -39,7 +39,8 @@ fn check_acks_cross([hub, leaf]: [Brand; 2]) {
         "leaf",
         &(remote + "jetstream { @store, domain: leaf }"),
     );
-    let (mut owner, mut worker) = (hub.client(), leaf.subscriber(&["pulled"]));
+    let mut owner = hub.client();
+    let mut worker = leaf.subscriber(&["pulled"]);
     owner.add_stream("DEAD", r#""subjects":["dead"]"#);
     owner.add_stream("JOBS", r#""subjects":["job@a.b"],"retention":"workqueue""#);
     owner.add_stream("COPIED", r#""subjects":["copied"],"retention":"workqueue""#);

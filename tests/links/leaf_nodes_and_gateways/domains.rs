@@ -99,7 +99,8 @@ pub(super) fn use_streams(
 
     // Clients give keys the prefix of a domain, and the chunks of objects none.
     for (stream, prefix, subject) in [("KV", keys, "$KV"), ("OBJ", "", "$O")] {
-        let (stream, subject) = (format!("{stream}_{name}"), format!("{subject}.{name}.key"));
+        let stream = format!("{stream}_{name}");
+        let subject = format!("{subject}.{name}.key");
         assert_eq!(
             client.store(&format!("{prefix}{subject}"), b"value")["stream"],
             stream
@@ -114,7 +115,8 @@ fn each_side_uses_the_streams_of_the_other_domain() {
     each(&PAIRS, |brands| {
         let (hub, edge, _link) = domains(brands);
         for (near, far) in [(&edge, &hub), (&hub, &edge)] {
-            let (api, name) = (format!("$JS.{}.API", far.name), far.name.to_uppercase());
+            let api = format!("$JS.{}.API", far.name);
+            let name = far.name.to_uppercase();
             use_streams(near.client(), &api, &format!("{api}."), &name, || {
                 settle_all(&[near, far])
             });
@@ -185,7 +187,8 @@ pub(super) fn await_copy(node: &Node, stream: &str, count: u64) {
 #[test]
 fn a_mirror_at_the_edge_does_not_answer_for_an_origin_with_consistent_reads() {
     let (hub, edge, link) = domains([Brand::Trunkline(2); 2]);
-    let (mut at_hub, mut at_edge) = (hub.client(), edge.client());
+    let mut at_hub = hub.client();
+    let mut at_edge = edge.client();
     at_hub.add_stream("O", r#""allow_direct":true"#);
     at_hub.store("O", b"0");
     let origin = json!({"name": "O", "external": {"api": "$JS.hub.API"}});
@@ -224,7 +227,8 @@ fn mirrors_and_sources_go_on_after_an_outage() {
             client.add_stream("SOURCED", &format!(r#""sources":[{origin}]"#));
         }
         let store = |node: &Node, numbers: std::ops::Range<u64>| {
-            let (mut client, subject) = (node.client(), format!("{}.x", node.name));
+            let mut client = node.client();
+            let subject = format!("{}.x", node.name);
             for number in numbers {
                 assert_eq!(
                     client.store(&subject, number.to_string().as_bytes())["seq"],

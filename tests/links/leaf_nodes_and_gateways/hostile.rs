@@ -76,7 +76,8 @@ fn nothing_counts_before_connect() {
 
 #[test]
 fn a_malformed_line_ends_its_link() {
-    let (node, back) = (with_all_ports(SYSTEM), ClosedPort::take());
+    let node = with_all_ports(SYSTEM);
+    let back = ClosedPort::take();
     let mut bystander = node.subscriber(&[">"]);
     let long = "x".repeat(100_000);
     let of_both = |message: &str, headers: &str| {
@@ -200,7 +201,8 @@ fn a_forged_mark_opens_no_way() {
             &trunkline::events::server_hash(cluster)[..6]
         )
     };
-    let (own, other) = (mark("near"), mark("far"));
+    let own = mark("near");
+    let other = mark("far");
 
     // A mark does not hide a subject from the permissions.
     for subject in [format!("{own}.secret"), format!("{own}.{own}.secret")] {
@@ -264,7 +266,8 @@ fn a_link_that_does_not_read_holds_up_nobody() {
             _ => (far.accept_gateway(), "RS+ $G x\r\n"),
         };
         stalled.tell(line);
-        let (mut publisher, mut bystander) = (node.client(), node.subscriber(&["x"]));
+        let mut publisher = node.client();
+        let mut bystander = node.subscriber(&["x"]);
         let body = vec![b'x'; 1 << 19];
         for _ in 0..40 {
             publisher.raw.publish("x", &body);
@@ -278,10 +281,8 @@ fn a_link_that_does_not_read_holds_up_nobody() {
 fn a_silent_peer_is_closed() {
     let back = ClosedPort::take();
     let hasty = "ping_interval: 200ms, ping_max: 2";
-    let (node, brief) = (
-        with_all_ports(&format!("{SYSTEM}{hasty}")),
-        "authorization { timeout: 0.2 }",
-    );
+    let node = with_all_ports(&format!("{SYSTEM}{hasty}"));
+    let brief = "authorization { timeout: 0.2 }";
     let peers = [leaf(&node, "shop", ""), inbound_gateway(&node, &back)];
     for Peer(mut socket) in peers {
         assert!(last_words(socket.leave_pings()).contains("Stale Connection"));
@@ -363,7 +364,8 @@ fn each_port_refuses_the_connect_of_each_other_kind() {
             Port::Leaf => "LMSG x 0\r\n\r\n",
             _ => "RMSG $G x 0\r\n\r\n",
         };
-        let (before, said) = (complaints(&node), connect(kind) + message);
+        let before = complaints(&node);
+        let said = connect(kind) + message;
         let answer = refused(greeted(node.address(port)), said);
         assert!(answer.contains("-ERR"), "{answer}");
         await_complaint(&node, before);

@@ -91,9 +91,11 @@ fn the_system_user_of_a_hub_reaches_the_catalog_of_a_leaf_cluster_by_its_domain(
     let hub = Node::hub(Trunkline(1), ACCOUNTS);
     let remote = dialling(&hub.url(Port::Leaf, "sys:p@"), r#"account: "$SYS""#);
     let cluster = Cluster::start_with(Launch::trunkline(1), 3, |_, member| {
-        (member.lines, member.jetstream) = (remote.clone(), Some("domain: E".to_owned()));
+        member.lines = remote.clone();
+        member.jetstream = Some("domain: E".to_owned());
     });
-    let (before, mut system) = (cluster.catalog_leader(), hub.client_of("sys"));
+    let before = cluster.catalog_leader();
+    let mut system = hub.client_of("sys");
     eventually("the catalog has another leader", || {
         let answer =
             system.try_request("$JS.E.API.META.LEADER.STEPDOWN", Duration::from_secs(5))?;

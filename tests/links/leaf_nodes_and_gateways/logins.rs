@@ -63,8 +63,9 @@ fn with_an_nkey() {
 #[test]
 fn with_a_file_of_credentials() {
     each(&PAIRS, |[hub, leaf]| {
-        let (mut realm, account, user) =
-            (Realm::new(), KeyPair::new_account(), KeyPair::new_user());
+        let mut realm = Realm::new();
+        let account = KeyPair::new_account();
+        let user = KeyPair::new_user();
         realm.add(again(&account), "A", json!({}), json!({}));
         let issue = |field: &str, value| {
             let mut claims = free();
@@ -75,10 +76,8 @@ fn with_a_file_of_credentials() {
         hub.login = format!(r#","jwt":"{}""#, issue("bearer_token", json!(true)));
         let folder = Folder::create().expect("a folder");
         let [right, wrong] = ["LEAFNODE", "STANDARD"].map(|kind| {
-            let (path, text) = (
-                folder.path().join(kind),
-                issue("allowed_connection_types", json!([kind])),
-            );
+            let path = folder.path().join(kind);
+            let text = issue("allowed_connection_types", json!([kind]));
             std::fs::write(&path, credentials(&text, &user)).expect("a file");
             format!("credentials: {path:?}")
         });
@@ -136,10 +135,8 @@ fn through_a_callout() {
         let user = KeyPair::from_public_key(request["user_nkey"].as_str().expect("a key"));
         let user = user.expect("a key");
         let granted = token(&issuer, &user, "user", free(), json!({"aud": "A"}));
-        let (claims, base) = (
-            json!({"jwt": granted}),
-            json!({"aud": request["server_id"]["id"]}),
-        );
+        let claims = json!({"jwt": granted});
+        let base = json!({"aud": request["server_id"]["id"]});
         let response = token(&issuer, &user, "authorization_response", claims, base);
         service.raw.publish(&message.reply, response.as_bytes());
         settle_all(&[&hub, &leaf]);

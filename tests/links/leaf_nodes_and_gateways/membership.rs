@@ -142,7 +142,8 @@ fn a_gateway_fails_over_to_a_server_that_it_has_been_told_of() {
 #[test]
 fn an_unknown_cluster_can_be_rejected() {
     each(&PAIRS, |[east, other]| {
-        let (mut east, mut west) = (Node::plan(east, "e"), Node::plan(other, "w"));
+        let mut east = Node::plan(east, "e");
+        let mut west = Node::plan(other, "w");
         east.run(&gateway(
             "east",
             &[("west", &west)],

@@ -17,7 +17,8 @@ const IMPATIENT: &str = "write_deadline: 3s, ping_interval: 1s\n";
 fn start(port: Port) -> (Node, NarrowLink, Node) {
     let mut receiver = Node::plan(Trunkline(1), "receiver");
     let link = NarrowLink::to(receiver.address(port));
-    let (address, url) = (link.address, format!("nats://{}", link.address));
+    let address = link.address;
+    let url = format!("nats://{}", link.address);
     let (of_receiver, of_sender) = match port {
         Port::Leaf => (
             format!("leafnodes {{ @leaf, advertise: \"{address}\" }}"),
@@ -69,7 +70,8 @@ fn a_link_that_takes_nothing_is_closed() {
     let _subscriber = receiver.subscriber(&["burst"]);
     settle(&sender, &receiver);
     link.hold();
-    let (mut publisher, body) = (sender.client(), vec![b'x'; MESSAGE_BYTES]);
+    let mut publisher = sender.client();
+    let body = vec![b'x'; MESSAGE_BYTES];
     (0..MESSAGES).for_each(|_| publisher.raw.publish("burst", &body));
     sender.await_log("Leafnode connection closed");
 }

@@ -124,7 +124,8 @@ fn the_system_account_reaches_all_clusters() {
 /// `kind` is the number by which events name the link.
 fn check_trace(from: &Node, to: &Node, kind: u8) {
     let subject = format!("to.{}", to.name);
-    let (mut tracer, mut subscriber) = (from.subscriber(&["trace"]), to.subscriber(&[&subject]));
+    let mut tracer = from.subscriber(&["trace"]);
+    let mut subscriber = to.subscriber(&[&subject]);
     settle_all(&[from, to]);
     tracer.send(
         &subject,
@@ -140,7 +141,8 @@ fn check_trace(from: &Node, to: &Node, kind: u8) {
             .cloned()
             .unwrap_or_default()
     };
-    let (egress, ingress) = (step(&events[0], "eg"), step(&events[1], "in"));
+    let egress = step(&events[0], "eg");
+    let ingress = step(&events[1], "in");
     assert!(
         events[0]["hops"] == 1 && egress["kind"] == kind,
         "{}",
@@ -193,7 +195,8 @@ fn a_reply_finds_an_inbox_that_the_other_cluster_does_not_know_yet() {
             (&nodes[1], &leaf),
         ] {
             let subject = format!("help.{}", to.name);
-            let (mut requester, mut service) = (from.client(), to.subscriber(&[&subject]));
+            let mut requester = from.client();
+            let mut service = to.subscriber(&[&subject]);
             settle_all(&[from, to]);
             for round in 0..20 {
                 let inbox = format!("new.{}.{round}", to.name);
@@ -212,9 +215,11 @@ fn a_reply_finds_an_inbox_that_the_other_cluster_does_not_know_yet() {
 #[test]
 fn replies_are_marked_on_gateways_and_plain_for_clients() {
     each(&[Trunkline(2), NatsServer], |brand| {
-        let (far, back) = (Dialled::open(), ClosedPort::take());
+        let far = Dialled::open();
+        let back = ClosedPort::take();
         let node = Node::start(brand, "near", &far.gateway_block());
-        let (mut outbound, mut inbound) = (far.accept_gateway(), inbound_gateway(&node, &back));
+        let mut outbound = far.accept_gateway();
+        let mut inbound = inbound_gateway(&node, &back);
         // The list of `$G` begins and ends.
         let step = |it| {
             format!(r#"INFO {{"gateway":"far","gateway_cmd":{it},"gateway_cmd_payload":"JEc="}}"#)

@@ -48,7 +48,8 @@ fn planned(names: [&str; 2], brands: [Brand; 2]) -> [Node; 2] {
 
 #[test]
 fn a_cluster_of_leaf_nodes_on_a_cluster() {
-    let (own, mixed) = ([Trunkline(2), Trunkline(1)], [Trunkline(1), NatsServer]);
+    let own = [Trunkline(2), Trunkline(1)];
+    let mixed = [Trunkline(1), NatsServer];
     let cases = [
         (own, own),
         (own, [NatsServer; 2]),
@@ -56,8 +57,10 @@ fn a_cluster_of_leaf_nodes_on_a_cluster() {
         (mixed, mixed),
     ];
     each(&cases, |(hubs, leafs)| {
-        let (mut hubs, mut leafs) = (planned(["h0", "h1"], hubs), planned(["l0", "l1"], leafs));
-        let (above, below) = (cluster("hub", &hubs), cluster("shop", &leafs));
+        let mut hubs = planned(["h0", "h1"], hubs);
+        let mut leafs = planned(["l0", "l1"], leafs);
+        let above = cluster("hub", &hubs);
+        let below = cluster("shop", &leafs);
         for (hub, leaf) in hubs.iter_mut().zip(&mut leafs) {
             hub.run(&format!("{above}leafnodes {{ @leaf }}"));
             leaf.run(&(dialling(&hub.url(Port::Leaf, ""), "") + &below));
@@ -88,7 +91,8 @@ fn three_clusters_find_each_other() {
                 &(gateway(name, &[("a", &seeds[0])], "") + SYSTEM),
             )
         };
-        let (second, leaf) = (start(second, "b"), Node::leaf(third, "leaf", &seeds[1]));
+        let second = start(second, "b");
+        let leaf = Node::leaf(third, "leaf", &seeds[1]);
         settle_all(&[&seeds[0], &seeds[1], &second]);
         check(&[&leaf, &seeds[0], &seeds[1], &second, &start(third, "c")]);
     });

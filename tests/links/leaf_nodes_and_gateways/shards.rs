@@ -80,7 +80,8 @@ fn a_queue_group_behind_leaf_nodes_gets_each_message_once() {
 /// Each request leaves in one write with the subscription for its reply.
 fn check_fresh_inboxes(asker: &Node, helper: &Node, round: usize) {
     let subject = format!("help.{}.{round}", helper.name);
-    let (mut client, mut service) = (asker.client(), helper.subscriber(&[&subject]));
+    let mut client = asker.client();
+    let mut service = helper.subscriber(&[&subject]);
     settle_all(&[asker, helper]);
     for number in 0..50 {
         let inbox = format!("answer.{subject}.{number}");
@@ -162,7 +163,8 @@ fn the_first_link_of_a_shard_hears_of_earlier_subscriptions() {
 fn a_leaf_node_that_dials_again_replaces_its_link_on_another_shard() {
     let (hub, mut operator) = hub(3, ACCOUNTS);
     let mut client = hub.subscriber(&["up"]);
-    let (mut old, mut has_changed_shards) = (leaf(&hub, "shop", &member_of("shop")), false);
+    let mut old = leaf(&hub, "shop", &member_of("shop"));
+    let mut has_changed_shards = false;
     for shard in SHARDS_OF_OLD_LINK {
         old.tell("LS+ old\r\n");
         operator.spread(1, shard);

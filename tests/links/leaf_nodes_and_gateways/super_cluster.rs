@@ -66,10 +66,8 @@ fn await_place(client: &mut ApiClient, stream: &str, name: &str, replicas: usize
 /// Each cluster alone is a majority of its routes and URLs.
 #[test]
 fn clusters_that_start_apart_found_one_catalog() {
-    let (mut east, mut west) = (
-        planned::<2>(Trunkline(1), "e"),
-        planned::<2>(Trunkline(1), "w"),
-    );
+    let mut east = planned::<2>(Trunkline(1), "e");
+    let mut west = planned::<2>(Trunkline(1), "w");
     let founds_nothing = |nodes: &[Node; 2]| {
         settle_all(&nodes.each_ref());
         // Founders need half a second.
@@ -87,10 +85,8 @@ fn clusters_that_start_apart_found_one_catalog() {
 
 #[test]
 fn streams_are_placed_and_moved_by_cluster() {
-    let (mut east, mut west) = (
-        planned::<3>(Trunkline(1), "e"),
-        planned::<3>(Trunkline(1), "w"),
-    );
+    let mut east = planned::<3>(Trunkline(1), "e");
+    let mut west = planned::<3>(Trunkline(1), "w");
     run("east", &mut east, ("west", &west[0]), "leafnodes { @leaf }");
     run(
         "west",
@@ -100,7 +96,8 @@ fn streams_are_placed_and_moved_by_cluster() {
     );
     let all: Vec<&Node> = east.iter().chain(&west).collect();
     await_catalog(&all);
-    let (mut near, mut far) = (east[1].client(), west[1].client());
+    let mut near = east[1].client();
+    let mut far = west[1].client();
     let orders = |replicas: u8, placement: Value| {
         json!({"name": "S", "subjects": ["s"], "num_replicas": replicas, "placement": placement})
             .to_string()
@@ -148,7 +145,8 @@ fn streams_are_placed_and_moved_by_cluster() {
     far.add_stream("M", r#""mirror":{"name":"S"}"#);
     await_copy(&west[1], "M", 10);
     let alternate = |name, cluster| json!({"name": name, "domain": "world", "cluster": cluster});
-    let (origin, mirror) = (alternate("S", "east"), alternate("M", "west"));
+    let origin = alternate("S", "east");
+    let mirror = alternate("M", "west");
     assert_eq!(
         near.must("STREAM.INFO.S", "")["alternates"],
         json!([origin, mirror])
@@ -204,7 +202,8 @@ fn streams_are_placed_and_moved_by_cluster() {
 fn a_cluster_without_jetstream_uses_the_streams_of_another_one() {
     const ACCOUNTS: &str = "accounts { \"$SYS\" { users: [{ user: sys, password: p }] } }";
     each(&PAIRS, |[storing, plain]| {
-        let (mut east, mut west) = (planned::<2>(storing, "e"), Node::plan(plain, "w"));
+        let mut east = planned::<2>(storing, "e");
+        let mut west = Node::plan(plain, "w");
         run("east", &mut east, ("west", &west), "");
         west.run(&(gateway("west", &[("east", &east[0])], "") + ACCOUNTS));
         let wait = || east.iter().for_each(|node| settle_all(&[node, &west]));
@@ -224,10 +223,8 @@ fn a_cluster_without_jetstream_uses_the_streams_of_another_one() {
 
 #[test]
 fn the_log_tells_of_the_other_brand_with_jetstream_behind_a_gateway() {
-    let (mut east, mut west) = (
-        planned::<2>(Trunkline(1), "e"),
-        planned::<2>(NatsServer, "w"),
-    );
+    let mut east = planned::<2>(Trunkline(1), "e");
+    let mut west = planned::<2>(NatsServer, "w");
     run("east", &mut east, ("west", &west[0]), "");
     run("west", &mut west, ("east", &east[0]), "");
     east[0].await_log("A nats-server with JetStream is behind this gateway");
@@ -251,10 +248,8 @@ fn jetstream_with_a_gateway_needs_routes() {
 /// Those that are up are more than the routes of one cluster.
 #[test]
 fn the_adoption_of_a_stream_waits_for_the_servers_of_all_clusters() {
-    let (mut east, mut west) = (
-        planned::<2>(Trunkline(1), "e"),
-        planned::<2>(Trunkline(1), "w"),
-    );
+    let mut east = planned::<2>(Trunkline(1), "e");
+    let mut west = planned::<2>(Trunkline(1), "w");
     for (node, count) in west.iter_mut().zip([2, 5]) {
         node.run(JETSTREAM);
         let mut client = node.client();

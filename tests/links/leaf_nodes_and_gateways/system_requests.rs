@@ -111,7 +111,8 @@ fn a_cluster_serves_a_leaf_node_of_trunkline_or_nats_server() {
 #[test]
 fn other_leaf_nodes_of_trunkline_and_nats_server_have_no_responder() {
     each(&[Trunkline(1), NatsServer], |brand| {
-        let (plain, named) = (hub(Trunkline(1), ""), hub(Trunkline(1), "hub"));
+        let plain = hub(Trunkline(1), "");
+        let named = hub(Trunkline(1), "hub");
         // No hint, another domain, and a link that the hub binds to an ordinary account.
         for (hub, system, hint) in [
             (&plain, "sys", ""),

@@ -25,7 +25,8 @@ fn tls_begins_behind_the_info_or_before_it() {
 
 #[test]
 fn a_leaf_node_does_not_trust_another_authority() {
-    let (own, other) = (certificates(), certificates());
+    let own = certificates();
+    let other = certificates();
     each(&PAIRS[..1], |[hub, leaf]| {
         let hub = Node::start(
             hub,
@@ -96,7 +97,8 @@ fn s2_makes_messages_smaller_if_both_sides_want_it() {
                 for (from, to) in [(&hub, &leaf), (&leaf, &hub)] {
                     let mut subscriber = to.subscriber(&[&to.name]);
                     settle(from, to);
-                    let (before, body) = (link.bytes(), vec![b'x'; BYTES]);
+                    let before = link.bytes();
+                    let body = vec![b'x'; BYTES];
                     from.client().raw.publish_and_sync(&to.name, &body);
                     assert!(subscriber.next().body == body);
                     assert_eq!(link.bytes() - before < BYTES / 2, is_compressed);

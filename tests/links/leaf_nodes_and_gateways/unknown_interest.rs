@@ -11,13 +11,11 @@ use std::time::Duration;
 #[test]
 fn a_gateway_speaks_for_accounts_without_a_client_as_in_nats_server() {
     each(&[Trunkline(2), NatsServer], |brand| {
-        let (keys, rules) = (
-            Keys::new(),
-            Rules {
-                has_tokens: true,
-                ..Rules::default()
-            },
-        );
+        let keys = Keys::new();
+        let rules = Rules {
+            has_tokens: true,
+            ..Rules::default()
+        };
         let mut far = ["dialled", "behind"].map(|name| Node::plan(brand, name));
         let of_far = cluster("far", &far) + &gateway("far", &[], "");
         let await_outbound = |node: &Node, name: &str| {

@@ -26,8 +26,10 @@ impl SelfSigned {
         let mut params = CertificateParams::new([name.to_owned()]).expect("a name");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         change(&mut params);
-        let (pair, folder) = (rcgen::KeyPair::generate(), Folder::create());
-        let (pair, folder) = (pair.expect("a key"), folder.expect("a folder"));
+        let pair = rcgen::KeyPair::generate();
+        let folder = Folder::create();
+        let pair = pair.expect("a key");
+        let folder = folder.expect("a folder");
         let [certificate, key] = ["own.pem", "own.key"].map(|file| folder.path().join(file));
         let signed = params.self_signed(&pair).expect("a certificate");
         fs::write(&certificate, signed.pem()).expect("a file");
@@ -134,7 +136,8 @@ fn provider() -> Arc<rustls::crypto::CryptoProvider> {
 }
 
 fn a_client_shows_the_certificate_in_ca_file(launch: Launch) {
-    let (issued, trusted) = (Certificates::create(), SelfSigned::usual());
+    let issued = Certificates::create();
+    let trusted = SelfSigned::usual();
     let more = format!(
         "verify: true, timeout: 20, ca_file: {:?}",
         trusted.certificate
@@ -188,7 +191,8 @@ fn serve_https(own: &SelfSigned, body: String) -> u16 {
 }
 
 fn a_resolver_shows_the_certificate_in_ca_file(launch: Launch) {
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let limits = json!({ "limits": unlimited() });
     let own = SelfSigned::usual();
     let port = serve_https(

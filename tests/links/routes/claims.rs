@@ -11,7 +11,8 @@ use std::path::PathBuf;
 
 /// A new user of an account, if the server takes it.
 pub(crate) fn try_join(server: &Server, account: &KeyPair) -> Option<RawClient> {
-    let (user, mut client) = (KeyPair::new_user(), server.connect());
+    let user = KeyPair::new_user();
+    let mut client = server.connect();
     let info = next_info(client.patience(LONG));
     let nonce = info["nonce"].as_str().expect("a nonce");
     let signature = BASE64URL_NOPAD.encode(&user.sign(nonce.as_bytes()).expect("the key signs"));
@@ -38,14 +39,16 @@ impl Operator {
     pub(crate) fn token_of(&self, account: &KeyPair, connections: i64, issued_at: i64) -> String {
         let mut limits = unlimited();
         limits["conn"] = json!(connections);
-        let (nats, base) = (json!({"limits": limits}), json!({"iat": issued_at}));
+        let nats = json!({"limits": limits});
+        let base = json!({"iat": issued_at});
         token(&self.key, account, "account", nats, base)
     }
 
     /// The configuration of a server with a resolver. `resolver` are its keys but for `dir`.
     pub(crate) fn config(&self, resolver: &str, folder: &Folder) -> String {
         let root = token(&self.key, &self.key, "operator", json!({}), json!({}));
-        let (key, of_system) = (self.system.public_key(), self.token_of(&self.system, -1, 1));
+        let key = self.system.public_key();
+        let of_system = self.token_of(&self.system, -1, 1);
         format!(
             "operator: {root}\nsystem_account: {key}\nresolver_preload: {{ {key}: {of_system} }}\n\
              authorization {{ timeout: 30 }}\nresolver {{ {resolver}, dir: {:?} }}",
@@ -60,7 +63,8 @@ pub(crate) fn file_of(account: &KeyPair, folder: &Folder) -> PathBuf {
 
 #[test]
 fn a_cache_gets_tokens_and_updates_from_another_server() {
-    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let operator = Operator::new();
+    let account = KeyPair::new_account();
     for kinds in PAIRS {
         let folders = [0, 1].map(|_| Folder::create().expect("a folder"));
         let first = operator.token_of(&account, -1, 1);

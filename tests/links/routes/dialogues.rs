@@ -164,10 +164,8 @@ fn a_message_whose_group_has_left_is_handed_on_without_a_second_copy() {
     for shards in [1, 4] {
         let mesh = Mesh::start(&[Trunkline(shards)], |_| Config::default());
         let server = &mesh.servers[0];
-        let (mut nats, mut ours) = (
-            Peer::new(server.route_port(), "N"),
-            Peer::with(server.route_port(), "T", r#","trunkline":"1""#),
-        );
+        let mut nats = Peer::new(server.route_port(), "N");
+        let mut ours = Peer::with(server.route_port(), "T", r#","trunkline":"1""#);
         nats.tell("RS+ $G a\r\nRS+ $G * q 1\r\n");
         ours.tell("RS+ $G a\r\nRS+ $G a q 1\r\n");
         let mut sender = Peer::new(server.route_port(), "S");

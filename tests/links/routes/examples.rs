@@ -56,7 +56,8 @@ fn value_of(key: &str) -> &'static str {
 /// Each server starts with routes to the earlier ones. A reload then gives it routes to all three,
 /// itself included, and ends no link.
 fn start_and_reload(config: fn(&str, &[u16]) -> String) -> Mesh {
-    let (mut mesh, mut ports) = (Mesh::default(), Vec::new());
+    let mut mesh = Mesh::default();
+    let mut ports = Vec::new();
     let names = ["trunkline-0", "trunkline-1", "trunkline-2"];
     for name in names {
         let launch = Trunkline(1).launch();

@@ -220,7 +220,8 @@ fn a_server_that_does_not_read_loses_its_own_messages_only() {
     let mut deaf = Peer::new(server.route_port(), "P");
     deaf.tell("RS+ $G a\r\n");
     let mut subscriber = mesh.subscriber(0, QUIET, &["a"]);
-    let (mut publisher, body) = (server.join(QUIET), vec![b'x'; 10_000]);
+    let mut publisher = server.join(QUIET);
+    let body = vec![b'x'; 10_000];
     for _ in 0..COUNT {
         publisher.publish("a", &body);
         subscriber.message().expect("the message");
@@ -254,7 +255,8 @@ fn a_server_that_reads_nothing_at_all_is_closed_after_the_write_deadline() {
     ));
     let mut deaf = Peer::new(mesh.servers[0].route_port(), "P");
     deaf.tell("RS+ $G a\r\n");
-    let (mut publisher, body) = (mesh.subscriber(0, QUIET, &[]), vec![b'x'; 1_000_000]);
+    let mut publisher = mesh.subscriber(0, QUIET, &[]);
+    let body = vec![b'x'; 1_000_000];
     assert!(poll(|| {
         publisher.publish("a", &body);
         links(&mesh.servers[0]).is_empty()

@@ -104,7 +104,8 @@ fn deliveries_of(message: &Message) -> &str {
 /// Lets `leave` end the subscription of a pull that waits. The next message stays for another pull.
 fn pull_is_left(server: &StoringServer, user: &str, leave: impl FnOnce(ApiClient, ApiClient)) {
     let mut store = server.client_of("store");
-    let (mut subscriber, mut puller) = (server.client_of(user), server.client_of(user));
+    let mut subscriber = server.client_of(user);
+    let mut puller = server.client_of(user);
     subscriber.raw.subscribe("inbox.*");
     puller.send("next", "inbox.1", &[], WAITING_PULL);
     assert!(poll(|| store.consumer("S", "C")["num_waiting"] == 1));

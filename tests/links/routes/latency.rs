@@ -71,7 +71,8 @@ fn the_halves_may_come_in_any_order() {
                 half.len()
             )
         };
-        let (response, too_long) = (format!("RMSG B {reply} 0\r\n\r\n"), "x".repeat(70_000));
+        let response = format!("RMSG B {reply} 0\r\n\r\n");
+        let too_long = "x".repeat(70_000);
         let mut all = [response, half(&too_long), half("r")];
         if !is_response_first {
             all.rotate_left(1);

@@ -102,7 +102,8 @@ fn new_rules_for_certificates_lock_out_a_linked_server(launch: Launch) {
             tls("verify_and_map: true")
         )
     };
-    let (own, other) = (pinned(&Sha256::digest(key)), pinned(&[0; 32]));
+    let own = pinned(&Sha256::digest(key));
+    let other = pinned(&[0; 32]);
     for (index, before, after) in [
         (0, &own, &other),
         (1, &own, &other),
@@ -121,7 +122,8 @@ fn new_rules_for_certificates_lock_out_a_linked_server(launch: Launch) {
 /// Two of the servers know each other by gossip only.
 #[test]
 fn a_mesh_is_whole_again_when_all_servers_have_the_new_password() {
-    let (old, new) = (login("old"), login("new"));
+    let old = login("old");
+    let new = login("new");
     let config = Config {
         cluster: &old,
         more: "",

@@ -293,7 +293,8 @@ fn a_link_that_is_given_up_ends_with_a_reset() {
             peer.write_all(said.as_bytes()).expect("the server reads");
             peer
         };
-        let (peer, mut later) = (dial(), Vec::new());
+        let peer = dial();
+        let mut later = Vec::new();
         assert!(poll(|| server.log().contains("Route connection created")));
         assert!(poll(|| {
             later.extend((reason == "Duplicate Route").then(dial));
@@ -311,7 +312,8 @@ fn a_replaced_link_does_not_wait_for_its_full_socket() {
     let server = Trunkline(1).start("s0", Config::cluster("ping_max: 9"), &[]);
     let mut old = Peer::new(server.route_port(), "P");
     old.tell("RS+ $G a\r\n");
-    let (mut publisher, body) = (server.join(QUIET), vec![b'x'; 1_000_000]);
+    let mut publisher = server.join(QUIET);
+    let body = vec![b'x'; 1_000_000];
     (0..40).for_each(|_| publisher.publish("a", &body));
     publisher.sync().expect("the server answers");
     let mut later = Vec::new();
@@ -363,7 +365,8 @@ fn reload(mesh: &Mesh, index: usize, cluster: &str) {
 /// Each server gets one copy of each other server's message in the account `A`.
 fn assert_delivers_once(mesh: &Mesh, links_each: usize) {
     mesh.await_links(links_each);
-    let (login, all) = (user("a"), 0..mesh.servers.len());
+    let login = user("a");
+    let all = 0..mesh.servers.len();
     let subscribe = |index| mesh.subscriber(index, &login, &["once"]);
     let mut clients: Vec<_> = all.map(subscribe).collect();
     mesh.settle(&login);
@@ -412,7 +415,8 @@ fn s2_auto_follows_the_round_trip() {
     };
     let near = config("20s");
     let mesh = Mesh::new(&[Trunkline(2), NatsServer], Config::cluster(&near));
-    let (far, server) = (config("1ns"), &mesh.servers[0]);
+    let far = config("1ns");
+    let server = &mesh.servers[0];
     for (lines, mode) in [(&far, "s2_fast"), (&near, "s2_uncompressed")] {
         assert_eq!(
             server.reload(&Config::cluster(lines).text("s0", &[])),

@@ -55,9 +55,11 @@ fn messages_keep_their_order_and_their_bytes() {
             let mut subscriber = mesh.subscriber(to, QUIET, &["data.*"]);
             mesh.settle(QUIET);
             let mut publisher = mesh.servers[from].join(QUIET);
-            let (mut bytes, mut expected) = (String::new(), Vec::new());
+            let mut bytes = String::new();
+            let mut expected = Vec::new();
             for number in 0..3000 {
-                let (subject, body) = (format!("data.{}", number / 50), body(number));
+                let subject = format!("data.{}", number / 50);
+                let body = body(number);
                 let reply = if number % 7 == 0 { "back" } else { "" };
                 let whole = if number % 11 == 0 {
                     let sizes = format!("{} {}", head.len(), head.len() + body.len());
@@ -139,7 +141,8 @@ fn a_reply_never_misses_its_new_subscription() {
             mesh.settle(QUIET);
             let mut requesters = [(); 3].map(|()| mesh.servers[from].join(QUIET));
             for number in 0..300 {
-                let (requester, inbox) = (&mut requesters[number % 3], format!("inbox.{number}"));
+                let requester = &mut requesters[number % 3];
+                let inbox = format!("inbox.{number}");
                 let subscribe = format!("SUB {inbox} {number}\r\nUNSUB {number} 1\r\n");
                 say(
                     requester,

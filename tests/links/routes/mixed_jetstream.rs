@@ -29,7 +29,8 @@ const WITHIN: Duration = Duration::from_secs(30);
 
 /// Two nats-servers with JetStream, then a server without. Also the folder of the stores.
 fn cluster(kind: Kind, accounts: &str) -> (Mesh, Folder) {
-    let (mut mesh, stores) = (Mesh::default(), Folder::create().expect("a folder"));
+    let mut mesh = Mesh::default();
+    let stores = Folder::create().expect("a folder");
     // A server with JetStream must have a route. The first one's leads to a port that says nothing.
     let silent = TcpListener::bind("127.0.0.1:0").expect("a port");
     let silent = silent.local_addr().map(|address| (address, silent));

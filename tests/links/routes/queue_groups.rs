@@ -63,7 +63,8 @@ fn a_member_that_has_had_its_last_message_loses_none_beside_nats_server() {
 #[test]
 fn members_that_are_denied_a_subject_leave_it_to_another_server() {
     let mesh = Mesh::new(&[Trunkline(2), Trunkline(3)], Config::more(USERS));
-    let (free, denied) = (user("free"), user("denied"));
+    let free = user("free");
+    let denied = user("denied");
     let mut members = vec![mesh.subscriber(0, &free, &["jobs.* q"])];
     members.extend((0..3).map(|_| mesh.subscriber(1, &denied, &["jobs.* q"])));
     let mut observer = [mesh.subscriber(1, &free, &["jobs.*"])];

@@ -90,7 +90,8 @@ fn pushes_and_deletions_reach_all_and_a_missing_token_is_looked_up() {
 
 #[test]
 fn a_server_that_deletes_later_does_not_bring_an_account_back() {
-    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let operator = Operator::new();
+    let account = KeyPair::new_account();
     let folders = [(); 3].map(|()| Folder::create().expect("a folder"));
     let resolver = r#"type: full, allow_delete: true, interval: "1h""#;
     let configs = folders.each_ref().map(|one| operator.config(resolver, one));

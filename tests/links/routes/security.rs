@@ -98,7 +98,8 @@ fn links_are_encrypted_and_compressed() {
 
 #[test]
 fn a_certificate_of_another_authority_gets_no_link() {
-    let (own, other) = (Certificates::create(), Certificates::create());
+    let own = Certificates::create();
+    let other = Certificates::create();
     let trusted = tls(&own, "route");
     // It trusts the cluster's authority, so only its own certificate is at fault.
     let stranger = tls(&other, "route").replace(&other.path("ca.pem"), &own.path("ca.pem"));
@@ -172,11 +173,9 @@ fn permissions_limit_what_a_server_imports_and_exports_and_are_reloaded() {
 /// Trunkline loads an account with its first client, when the other server has long announced it.
 #[test]
 fn accounts_of_an_operator_span_the_cluster() {
-    let (operator, system, account) = (
-        KeyPair::new_operator(),
-        KeyPair::new_account(),
-        KeyPair::new_account(),
-    );
+    let operator = KeyPair::new_operator();
+    let system = KeyPair::new_account();
+    let account = KeyPair::new_account();
     let preload = |key: &KeyPair| {
         let claims = json!({"limits": unlimited()});
         format!(

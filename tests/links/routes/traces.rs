@@ -52,7 +52,8 @@ fn each_server_reports_its_part_of_a_trace() {
                 let link = links.iter().find(is_to_it).expect("a step for the server");
                 assert!(link["kind"] == 1 && link["hop"].is_string(), "{link}");
                 assert_eq!(link["hop"], event["request"]["header"]["Nats-Trace-Hop"][0]);
-                let (ingress, egress) = (steps(event, "in")[0], steps(event, "eg"));
+                let ingress = steps(event, "in")[0];
+                let egress = steps(event, "eg");
                 assert!(ingress["kind"] == 1 && ingress["name"] == "s0", "{event}");
                 assert!(egress.len() == 1 && egress[0]["sub"] == "x", "{event}");
                 assert_eq!(egress[0]["queue"].as_str(), queue);

@@ -79,7 +79,8 @@ fn a_stalled_cut_over_says_so_and_can_be_undone() {
     store(&mut old, "S", &[], "pending");
     old.fetch("S", "C", 1, PATIENCE);
     let link = NarrowLink::to(pair.new.server().address());
-    let (from, to) = (pair.old.server().url(), link.address.to_string());
+    let from = pair.old.server().url();
+    let to = link.address.to_string();
     let mut run = Run::begin(&from, &to, &["--cut-over", "--ack-wait", "3s"]);
     run.await_event("pausing");
     link.hold();

@@ -108,7 +108,8 @@ fn while_working(
         let _stop = Stop(&is_over);
         for _ in 0..workers {
             let mut client = pair.old.client();
-            let (work, is_over) = (&work, &is_over);
+            let work = &work;
+            let is_over = &is_over;
             scope.spawn(move || {
                 for round in (0..).take_while(|_| !is_over.load(Relaxed)) {
                     work(&mut client, round);

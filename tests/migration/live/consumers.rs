@@ -185,7 +185,8 @@ fn a_replicated_consumer_of_2_10_keeps_its_start_at_the_last_message() {
     (1..=50).for_each(|it| store(&mut old, "S", &[], &it.to_string()));
     old.add_consumer("S", "C", &format!(r#"{EXPLICIT},"deliver_policy":"last""#));
     store(&mut old, "S", &[], "51");
-    let (from, to) = (cluster[0].server().url(), new.server().url());
+    let from = cluster[0].server().url();
+    let to = new.server().url();
     let events = Run::begin(&from, &to, &["--cut-over"]).end(0);
     assert!(events.named("repeats").is_empty());
     assert_eq!(rest_of(&mut new.client()), [50, 51]);

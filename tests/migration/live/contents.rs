@@ -34,7 +34,8 @@ from_versions! {
 
 fn all_kinds_of_streams_move(minor: u32) {
     let sites = [Site::new(""), Site::new("")];
-    let (old, new) = (sites[0].start(nats(minor)), sites[1].start(trunkline()));
+    let old = sites[0].start(nats(minor));
+    let new = sites[1].start(trunkline());
     let url = |server: &Server, user: &str| format!("nats://{user}:p@{}", server.address());
     let begin = |user, words| Run::begin(&url(&old, user), &url(&new, user), words);
     fill(&old, minor);
@@ -203,10 +204,8 @@ fn a_bucket_with_very_many_holes_is_compared_by_its_subjects() {
 
 #[test]
 fn replicas_are_filled_through_a_failover() {
-    let (old, mut new) = (
-        Cluster::start(nats(LATEST), 3),
-        Cluster::start(trunkline(), 3),
-    );
+    let old = Cluster::start(nats(LATEST), 3);
+    let mut new = Cluster::start(trunkline(), 3);
     let mut client = ApiClient::join(old[0].server(), "");
     add(
         &mut client,
@@ -230,7 +229,8 @@ fn replicas_are_filled_through_a_failover() {
         client.ack(message, "+ACK");
     }
     client.must("STREAM.PURGE.S", r#"{"filter":"s.3"}"#);
-    let (from, to) = (old[0].server().url(), new[0].server().url());
+    let from = old[0].server().url();
+    let to = new[0].server().url();
     let mut follower = Run::begin(&from, &to, &["--rate", "40KB"]);
     while follower.await_event("progress")["messages"].as_u64() < Some(100) {}
     let leader_in = |cluster: &Cluster, asked: usize| {

@@ -28,7 +28,8 @@ fn start() -> (StoringServer, ApiClient) {
 }
 
 fn append(sequence: u64, subject: &str) -> Vec<u8> {
-    let (mut record, text) = (Vec::new(), sequence.to_string());
+    let mut record = Vec::new();
+    let text = sequence.to_string();
     let message = NewMessage {
         subject: Subject::new(subject.as_bytes()).expect("a subject"),
         headers: b"",

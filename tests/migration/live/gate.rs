@@ -18,7 +18,8 @@ const SECOND: u64 = 1_000_000_000;
 fn the_copy_has_the_payloads_of_the_leader() {
     let mut other = StoringServer::start(nats(LATEST));
     let mut cluster = Cluster::start(nats(LATEST), 3);
-    let (mut stray, mut old) = (other.client(), ApiClient::join(cluster[0].server(), ""));
+    let mut stray = other.client();
+    let mut old = ApiClient::join(cluster[0].server(), "");
     add(&mut stray, "S", json!({}));
     add(&mut old, "S", json!({"num_replicas": 3}));
     // A cluster of nats-servers drops publishes while it is still opening its routes.

@@ -17,7 +17,8 @@ fn write(folder: &Folder, name: &str, text: &str) -> String {
 
 #[test]
 fn a_context_with_tls_and_an_nkey_logs_in() {
-    let (certificates, user) = (Certificates::create(), KeyPair::new_user());
+    let certificates = Certificates::create();
+    let user = KeyPair::new_user();
     certificates.issue_client("client", "me@example.com");
     let folder = Folder::create().expect("a folder");
     let users = format!(
@@ -52,7 +53,8 @@ fn a_context_with_tls_and_an_nkey_logs_in() {
 #[test]
 fn a_secret_in_the_place_of_a_file_is_not_shown() {
     let user = KeyPair::new_user();
-    let (seed, creds) = (user.seed().expect("a seed"), credentials("a.b.c", &user));
+    let seed = user.seed().expect("a seed");
+    let creds = credentials("a.b.c", &user);
     let server = StoringServer::start(trunkline());
     let url = server.server().url();
     for words in [
@@ -69,10 +71,13 @@ fn a_secret_in_the_place_of_a_file_is_not_shown() {
 
 #[test]
 fn creds_log_in() {
-    let (operator, user) = (KeyPair::new_operator(), KeyPair::new_user());
-    let (account, system) = (KeyPair::new_account(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let user = KeyPair::new_user();
+    let account = KeyPair::new_account();
+    let system = KeyPair::new_account();
     let mut limits = unlimited();
-    (limits["disk_storage"], limits["mem_storage"]) = ((-1).into(), (-1).into());
+    limits["disk_storage"] = (-1).into();
+    limits["mem_storage"] = (-1).into();
     let signed = |signer, of: &KeyPair, kind, claims| token(signer, of, kind, claims, json!({}));
     let lines = format!(
         "operator: {}\nsystem_account: {2}\nresolver: MEMORY\nresolver_preload {{ {}: {3}, {2}: {4} }}",

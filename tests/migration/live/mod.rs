@@ -35,7 +35,8 @@ impl Run {
         }
         let spawned = command.args(words).stdout(Stdio::piped()).spawn();
         let mut child = spawned.expect("the command starts");
-        let (output, (sender, lines)) = (child.stdout.take().expect("a pipe"), channel());
+        let output = child.stdout.take().expect("a pipe");
+        let (sender, lines) = channel();
         let each = BufReader::new(output).lines().map_while(Result::ok);
         std::thread::spawn(move || each.for_each(|line| drop(sender.send(line))));
         Run {
@@ -122,7 +123,8 @@ impl Pair {
     /// `lines` are for the new side's `jetstream` block.
     fn start_with(minor: u32, lines: &str) -> (Pair, ApiClient) {
         let old = StoringServer::start(nats(minor));
-        let (client, new) = (old.client(), StoringServer::start_with(trunkline(), lines));
+        let client = old.client();
+        let new = StoringServer::start_with(trunkline(), lines);
         (Pair { old, new }, client)
     }
 

@@ -38,7 +38,8 @@ fn assert_serves(client: &mut ApiClient, expected: &Value) {
 fn a_stream_of_the_new_side_is_refused_by_name() {
     let (pair, mut old) = start();
     add(&mut old, "OTHER", json!({}));
-    let (mut new, before) = (pair.new.client(), config(&mut old));
+    let mut new = pair.new.client();
+    let before = config(&mut old);
     add(&mut new, "S", json!({}));
     store(&mut new, "S", &[], "mine");
     for words in [&["--dry-run"][..], &[], &["--cut-over"]] {
@@ -94,12 +95,11 @@ fn the_dry_run_names_what_will_not_move() {
 #[test]
 fn an_abort_puts_back_what_a_killed_cut_over_has_changed() {
     let (pair, mut old) = start();
-    let (before, link) = (
-        config(&mut old),
-        NarrowLink::to(pair.new.server().address()),
-    );
+    let before = config(&mut old);
+    let link = NarrowLink::to(pair.new.server().address());
     old.fetch("S", "C", 1, PATIENCE);
-    let (from, to) = (pair.old.server().url(), link.address.to_string());
+    let from = pair.old.server().url();
+    let to = link.address.to_string();
     let mut run = Run::begin(&from, &to, &["--cut-over", "--ack-wait", "1s"]);
     run.await_event("pausing");
     link.set_delay(std::time::Duration::from_millis(200));

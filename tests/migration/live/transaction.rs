@@ -95,7 +95,8 @@ fn a_cut_over_has_the_streams_that_the_follower_has_chosen() {
 
 #[test]
 fn a_switch_with_the_line_ends_of_windows_is_refused_before_the_fence() {
-    let ((pair, mut old), folder) = (with_pending(), Folder::create().unwrap());
+    let (pair, mut old) = with_pending();
+    let folder = Folder::create().unwrap();
     let path = folder.path().join("switch.sh");
     std::fs::write(&path, "#!/bin/sh\r\ntrue\r\n").unwrap();
     std::fs::set_permissions(&path, PermissionsExt::from_mode(0o755)).unwrap();
@@ -122,7 +123,8 @@ fn a_dead_server_with_the_consumer_of_a_watcher_leaves_one_side_serving() {
             .filter(|it| *it > 0)
             .ok_or_else(String::new)
     });
-    let (from, to) = (cluster[0].server().url(), new.server().url());
+    let from = cluster[0].server().url();
+    let to = new.server().url();
     let mut run = Run::begin(&from, &to, &["--cut-over"]);
     run.await_event("fencing");
     cluster[victim].stop("KILL");
@@ -268,7 +270,8 @@ fn a_stream_gets_all_that_another_one_republishes() {
         stored
     });
     pair.cut_over();
-    let (stored, mut new) = (publisher.join().unwrap(), pair.new.client());
+    let stored = publisher.join().unwrap();
+    let mut new = pair.new.client();
     let orders = new.state("ORDERS")["messages"].as_u64().unwrap();
     assert!(stored > 0 && orders >= stored);
     assert_eq!(new.state("AUDIT")["messages"], orders);

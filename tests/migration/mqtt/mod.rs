@@ -124,7 +124,8 @@ fn filled_nats_server() -> Brokers {
 
 #[test]
 fn the_clients_of_nats_server_go_on_after_an_import() {
-    let (theirs, mut ours) = (filled_nats_server(), Brokers::plan(trunkline(), 1));
+    let theirs = filled_nats_server();
+    let mut ours = Brokers::plan(trunkline(), 1);
     for words in [&["import", "--dry-run"][..], &["import"]] {
         let report = store_command(words, &[theirs.store(), ours.store()], 0);
         assert!(report.contains(BROUGHT), "{report}");
@@ -138,7 +139,8 @@ fn the_clients_of_nats_server_go_on_after_an_import() {
 
 #[test]
 fn an_import_names_what_the_store_lacks() {
-    let (theirs, mut ours) = (filled_nats_server(), Brokers::plan(trunkline(), 1));
+    let theirs = filled_nats_server();
+    let mut ours = Brokers::plan(trunkline(), 1);
     let streams = theirs.store().join("jetstream/$G/streams");
     fs::remove_dir_all(streams.join("$MQTT_rmsgs")).expect("it is there");
     fs::remove_dir_all(streams.join("$MQTT_msgs/obs")).expect("it is there");
@@ -244,7 +246,8 @@ fn sample(format: u8) -> Brokers {
 fn assert_sample_is_read(format: u8) {
     let mut ours = sample(format);
     for member in &ours.cluster.members {
-        let (folder, store) = (Folder::create().expect("a folder"), member.store());
+        let folder = Folder::create().expect("a folder");
+        let store = member.store();
         let config = folder.path().join("server.conf");
         let lines = member.jetstream.as_deref().unwrap_or_default();
         fs::write(&config, format!("jetstream {{ {lines} }}")).expect("a file");

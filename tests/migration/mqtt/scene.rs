@@ -30,7 +30,9 @@ pub(super) fn connect(address: SocketAddr, id: &str) -> Device {
 
 /// A message as `TOPIC PAYLOAD QOS`, perhaps with ` retained`.
 pub(super) fn describe(message: &Published) -> String {
-    let (topic, payload, flags) = (&message.topic, &message.payload, message.flags);
+    let topic = &message.topic;
+    let payload = &message.payload;
+    let flags = message.flags;
     let retained = if flags & RETAIN != 0 { " retained" } else { "" };
     format!("{topic} {payload} {}{retained}", flags >> 1 & 3)
 }
@@ -135,7 +137,8 @@ pub(super) fn assert_sessions(address: SocketAddr, is_trunkline: bool) {
         ("late", "a/4 later 2"),
     ]
     .map(|(id, expected)| {
-        let (mut device, mut expected) = (resume(id), expected.split(", ").collect::<Vec<_>>());
+        let mut device = resume(id);
+        let mut expected = expected.split(", ").collect::<Vec<_>>();
         let mut found: Vec<String> = expected.iter().map(|_| describe(&device.peek())).collect();
         if !is_trunkline {
             found.sort();

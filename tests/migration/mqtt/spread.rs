@@ -30,10 +30,8 @@ fn filled() -> Brokers {
     let mut ours = spread_brokers(1, "");
     let address = ours.start();
     subscriber(address, "away", &[("t/+", 1)]).leave();
-    let (mut busy, mut sender) = (
-        subscriber(address, "busy", &[("t/+", 1)]),
-        connect(address, ""),
-    );
+    let mut busy = subscriber(address, "busy", &[("t/+", 1)]);
+    let mut sender = connect(address, "");
     for number in 0..TOPICS {
         sender.publish(QOS_1 | RETAIN, &format!("t/{number}"), "x");
         let id = busy.peek().id;
@@ -70,7 +68,8 @@ fn assert_filled(address: SocketAddr) {
 
 #[test]
 fn an_export_merges_the_session_stores() {
-    let (ours, theirs) = (filled(), Brokers::plan(nats(LATEST), 1));
+    let ours = filled();
+    let theirs = Brokers::plan(nats(LATEST), 1);
     let report = store_command(&["export"], &[ours.store(), theirs.store()], 0);
     assert!(
         !report.contains("LEFT BEHIND") && !report.contains("keeper_"),

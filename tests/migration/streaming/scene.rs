@@ -25,7 +25,8 @@ const DURABLES: [(&str, &str); 5] = [
 /// Starts the real server, fills its store, and kills it.
 pub(super) fn filled(launch: Launch) -> StanServer {
     let mut server = StanServer::start(launch, LIMITS);
-    let (mut a, mut b) = (server.client("a"), server.client("b"));
+    let mut a = server.client("a");
+    let mut b = server.client("b");
     for channel in ["orders.eu", "few", "aged"] {
         publish(&mut a, channel, 1..=4);
     }
@@ -105,12 +106,15 @@ pub(super) fn deliveries(address: SocketAddr) -> String {
         for (durable, subscription) in subscriptions {
             loop {
                 let own = client.next(&subscription);
-                let (sequence, text) = (own.sequence, String::from_utf8_lossy(&own.data));
+                let sequence = own.sequence;
+                let text = String::from_utf8_lossy(&own.data);
                 _ = write!(lines, "{channel} {durable:?} {sequence} {text:?}");
                 if text == "end" {
                     break lines.push('\n');
                 }
-                let (time, reply, again) = (own.timestamp, &own.reply, own.is_redelivered);
+                let time = own.timestamp;
+                let reply = &own.reply;
+                let again = own.is_redelivered;
                 _ = writeln!(lines, " at {time}, reply {reply:?}, redelivered {again}");
             }
         }

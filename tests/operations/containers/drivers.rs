@@ -28,7 +28,8 @@ fn driver(server: &Server) -> (String, usize) {
 fn start(launch: Launch, io: &str) -> Server {
     let server = launch.flags(["-m", "-1", "--io", io]).start();
     let server = server.expect("the server starts");
-    let (mut subscriber, mut publisher) = (join(server.address()), join(server.address()));
+    let mut subscriber = join(server.address());
+    let mut publisher = join(server.address());
     subscribe(&mut subscriber, "a 1");
     publisher.publish("a", b"hi");
     assert_eq!(subscriber.message().expect("served").body, b"hi");
@@ -91,7 +92,8 @@ fn the_shards_fall_back_if_no_memory_can_be_locked() {
 #[ignore = "needs root"]
 fn a_default_container_serves_everything() {
     let program = Program::for_ordinary_user();
-    let (certificates, store) = (Certificates::create(), Folder::create().expect("a folder"));
+    let certificates = Certificates::create();
+    let store = Folder::create().expect("a folder");
     let key = certificates.path("server.key");
     let keys = std::path::Path::new(&key).parent().expect("a folder");
     let contained = |more: &str| {

@@ -383,7 +383,8 @@ fn two_releases(network: &Network, key: &str, blocks: [Value; 2]) -> [Image; 2] 
     let host = |number: u8| replicas::address(number.into(), 0).ip();
     let hosts = [0, 1].map(|number| format!("{} nats-{number}\n", host(number)));
     [0, 1].map(|number| {
-        let (host, mut block) = (host(number), blocks[usize::from(number)].clone());
+        let host = host(number);
+        let mut block = blocks[usize::from(number)].clone();
         block["host"] = json!(host);
         let keys = format!(r#"{HTTP} "host": "{host}", "{key}": {block:#},"#);
         let image = pod(network, number, &keys);
@@ -400,7 +401,8 @@ fn pass_a_message(images: &[Image; 2]) {
         container
     });
     let join = |number| RawClient::join(replicas::address(number, 4222), r#"{"verbose":false}"#);
-    let (mut subscriber, mut publisher) = (join(0), join(1));
+    let mut subscriber = join(0);
+    let mut publisher = join(1);
     subscriber.subscribe("a");
     assert!(wait_until(PATIENCE, || {
         publisher.publish("a", b"hello");
@@ -413,7 +415,8 @@ fn pass_a_message(images: &[Image; 2]) {
 #[ignore = "needs root"]
 fn the_resolver_writes_to_its_claim() {
     let network = Network::enter();
-    let (operator, account) = (KeyPair::new_operator(), KeyPair::new_account());
+    let operator = KeyPair::new_operator();
+    let account = KeyPair::new_account();
     let key = account.public_key();
     let token = |subject, kind, claims| tokens::token(&operator, subject, kind, claims, json!({}));
     let own = token(&operator, "operator", json!({}));

@@ -38,7 +38,8 @@ fn subscriber(server: &Server) -> RawClient {
 fn shards_without_work_take_little_memory() {
     let [few, many] = [4, 64].map(|shards| start(shards, &[]));
     let are_close = |kib_of_a_shard: u64| {
-        let (few, many) = (heap_kib(&few), heap_kib(&many));
+        let few = heap_kib(&few);
+        let many = heap_kib(&many);
         require(
             many < few + 60 * kib_of_a_shard,
             format!("{few} and {many} KiB"),
@@ -52,7 +53,8 @@ fn shards_without_work_take_little_memory() {
 #[test]
 fn the_first_client_of_a_shard_gets_a_ring_and_reaches_all_subscriptions() {
     let server = start(12, &["--io", "auto"]);
-    let (mut subscriber, before) = (subscriber(&server), rings(&server));
+    let mut subscriber = subscriber(&server);
+    let before = rings(&server);
     let mut publishers = Vec::new();
     for number in 1..12 {
         let mut publisher = join(server.address());

@@ -104,7 +104,8 @@ fn health_checks_are_answered_over_https_below_the_base_path() {
     let tls = certificates.block("verify: true");
     let config = format!("{tls}\nhttps: \"127.0.0.1:-1\"\nhttp_base_path: \"/nats\"");
     let mut start = SlowStart::new(Launch::trunkline(1), &config);
-    let (monitor, client) = (start.monitor(), certificates.client());
+    let monitor = start.monitor();
+    let client = certificates.client();
     let get = |page: &str| http::get_secured(monitor, page, &client).expect("an answer");
     assert_not_ready(&get("/nats/healthz?js-enabled-only=true"));
     assert_eq!(get("/healthz").status, 404);

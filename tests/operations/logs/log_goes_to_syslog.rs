@@ -15,7 +15,8 @@ fn each_line_is_sent(shards: u32) {
     let wanted: Vec<&str> = theirs.iter().map(|line| form(line)).collect();
     for line in [READY, LISTENING] {
         let find = |lines: &[String]| lines.iter().find(|sent| sent.contains(line)).cloned();
-        let (ours, theirs) = (find(&lines).expect(line), find(&theirs).expect(line));
+        let ours = find(&lines).expect(line);
+        let theirs = find(&theirs).expect(line);
         assert_eq!(form(&ours), form(&theirs), "of {wanted:?}");
     }
 }

@@ -8,10 +8,8 @@ on_1_2_and_4_shards!(a_moved_log_is_reopened);
 
 fn a_moved_log_is_reopened(shards: u32) {
     let folder = Folder::create().expect("the folder is created");
-    let (log, moved) = (
-        folder.path().join("broker.log"),
-        folder.path().join("broker.log.1"),
-    );
+    let log = folder.path().join("broker.log");
+    let moved = folder.path().join("broker.log.1");
     let name = log.to_str().expect("a plain path");
     let server = Launch::trunkline(shards)
         .flags(["-D", "-l", name])

@@ -130,7 +130,8 @@ fn enter_with(key: &KeyPair, server: &Server) -> RawClient {
 
 #[test]
 fn users_with_nkeys_look_like_nats_servers() {
-    let (ann, bob) = (KeyPair::new_user(), KeyPair::new_user());
+    let ann = KeyPair::new_user();
+    let bob = KeyPair::new_user();
     let scene = |launch: Launch| {
         let accounts = format!(
             "accounts {{ A {{ users: [{{nkey: {}}}] }}, B {{ users: [{{nkey: {}}}] }} }}",

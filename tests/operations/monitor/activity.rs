@@ -72,7 +72,8 @@ fn idle_time_starts_at_the_last_message() {
         thread::sleep(Duration::from_millis(2_200));
         busy.send(b"PUB b 1\r\nx\r\n").expect("the server reads");
         busy.sync().expect("the server answers");
-        let (least, page) = (after.elapsed(), connz(&server));
+        let least = after.elapsed();
+        let page = connz(&server);
         let most = before.elapsed().as_secs_f64() + 0.05;
         let least = least.as_secs_f64() - 0.05;
         for name in ["quiet", "reader"] {
@@ -226,7 +227,8 @@ fn connections_that_come_and_go_are_counted_once() {
     const READINGS: usize = 150;
     for shards in [1, 2] {
         let server = start(Launch::trunkline(shards));
-        let (address, is_over) = (server.address(), AtomicBool::new(false));
+        let address = server.address();
+        let is_over = AtomicBool::new(false);
         let come_and_go = || {
             let mut messages = b"PUB none 1\r\nx\r\n".repeat(2_000);
             messages.extend_from_slice(b"PING\r\n");

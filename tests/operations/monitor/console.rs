@@ -131,10 +131,8 @@ fn each_kind_of_trouble_has_an_alert_and_a_row_in_the_guide() {
     let code: String = files
         .map(|file| read(&file.expect("a file").path().to_string_lossy()))
         .collect();
-    let (guide, rules) = (
-        read("docs/reference/troubles.md"),
-        read("docs/prometheus-alerts.yml"),
-    );
+    let guide = read("docs/reference/troubles.md");
+    let rules = read("docs/prometheus-alerts.yml");
     let patterns = rules
         .split("kind=~\"")
         .skip(1)

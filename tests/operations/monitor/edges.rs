@@ -201,7 +201,9 @@ fn the_pages_are_those_of_nats_server() {
     let scenes = [Scene::of_trunklines(), Scene::set([(); 3].map(nats_server))];
     let _clients = scenes.each_ref().map(Scene::talk);
     let pages = |scene: &Scene| {
-        let (hub, far, shop) = (&scene.hub, &scene.far, &scene.shop);
+        let hub = &scene.hub;
+        let far = &scene.far;
+        let shop = &scene.shop;
         let mut all = json!({});
         for (name, server, path) in [
             ("hub", hub, "/leafz?acc=A&subs=1"),
@@ -244,7 +246,8 @@ fn the_pages_are_those_of_nats_server() {
         all
     };
     eventually("the pages are equal", || {
-        let ([ours, theirs], mut faults) = (scenes.each_ref().map(pages), Vec::new());
+        let [ours, theirs] = scenes.each_ref().map(pages);
+        let mut faults = Vec::new();
         compare("", &ours, &theirs, &mut faults);
         require(faults.is_empty(), faults.join("\n"))
     });
@@ -316,7 +319,8 @@ fn metrics_and_the_dashboard_show_the_traffic_of_links() {
 #[test]
 fn the_totals_of_a_server_count_each_message_once() {
     let (hub, port) = hub_alone("");
-    let (mut leaf, mut client) = (pose_as_leaf(&port, "shop"), join(&hub, "a"));
+    let mut leaf = pose_as_leaf(&port, "shop");
+    let mut client = join(&hub, "a");
     client.subscribe("up");
     leaf.send(b"LS+ down\r\nLMSG up 2\r\nab\r\n")
         .expect("it reads");
@@ -360,7 +364,8 @@ fn the_totals_of_a_server_count_each_message_once() {
 #[test]
 fn a_leaf_node_that_does_not_read_counts_as_slow() {
     let (hub, port) = hub_alone("write_deadline: \"200ms\"");
-    let (mut leaf, mut client) = (pose_as_leaf(&port, "shop"), join(&hub, "a"));
+    let mut leaf = pose_as_leaf(&port, "shop");
+    let mut client = join(&hub, "a");
     leaf.send(b"LS+ down\r\n").expect("it reads");
     let varz = eventually("it is closed", || {
         client.publish_and_sync("down", &vec![b'x'; 1 << 20]);
@@ -414,7 +419,8 @@ fn long_lists_have_each_leaf_node_and_each_subscription_once() {
 #[test]
 fn what_is_down_is_shown_with_its_reason() {
     let (hub, port) = hub_alone("");
-    let (leafs, nobody) = (port.address(), ClosedPort::take());
+    let leafs = port.address();
+    let nobody = ClosedPort::take();
     let config = format!(
         "{}\ngateway {{ name: east, listen: \"127.0.0.1:-1\", gateways: [ {{name: west, url: \"nats://g:secret@{}\"}} ] }}",
         remotes(leafs).replace("account: A", "account: A, disabled: true"),

@@ -36,7 +36,8 @@ fn any_refusal_that_goes_on_is_a_trouble() {
         let credentials = format!(r#","user":"{user}","pass":"p""#);
         ApiClient::join(server.server(), &credentials)
     };
-    let (mut client, mut other) = (join("a"), join("b"));
+    let mut client = join("a");
+    let mut other = join("b");
     client.add_stream("SMALL", r#""subjects":["small"],"max_msg_size":10"#);
     client.add_stream("QUEUE", r#""subjects":["queue"],"retention":"workqueue""#);
     client.add_stream("BRIEF", r#""subjects":["brief"],"max_msgs":1"#);

@@ -51,7 +51,8 @@ fn a_connection_without_progress_is_closed() {
     many.sync().expect("the server answers");
     let bystanders = Bystanders::start(server.address());
     let connect = || Http2Client::connect(server.monitor(), &certificates.client());
-    let (idle, slow) = (connect().expect("one"), connect().expect("another"));
+    let idle = connect().expect("one");
+    let slow = connect().expect("another");
     // These fail only if the server never closes the connection.
     slow.starve("/connz?subs=detail", TEST_TIMEOUT * 3)
         .expect("a client that does not read is closed");

@@ -129,7 +129,8 @@ fn pages_with_streams_are_those_of_nats_server() {
         let ours = Scene::set(Launch::trunkline(shards));
         let mut faults = Vec::new();
         for page in PAGES {
-            let ((status, left), (expected, right)) = (ours.page(page), theirs.page(page));
+            let (status, left) = ours.page(page);
+            let (expected, right) = theirs.page(page);
             assert_eq!(status, expected, "{page}");
             compare(page, &left, &right, &mut faults);
         }
@@ -143,7 +144,8 @@ fn pages_with_streams_are_those_of_nats_server() {
         let [left, right] = [&ours, &theirs].map(|scene| scene.page("/accountz?acc=$G").1);
         let detail = |page: &Value| page["account_detail"].clone();
         for field in ["jetstream_enabled", "mappings"] {
-            let (left, right) = (&detail(&left)[field], &detail(&right)[field]);
+            let left = &detail(&left)[field];
+            let right = &detail(&right)[field];
             compare(field, left, right, &mut faults);
         }
         assert!(faults.is_empty(), "{shards} shards:\n{}", faults.join("\n"));

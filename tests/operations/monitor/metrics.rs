@@ -29,7 +29,8 @@ pub(crate) fn samples(server: &Server) -> BTreeMap<String, f64> {
         "{content_type}"
     );
     let text = page.text();
-    let (mut samples, mut types) = (BTreeMap::new(), BTreeMap::new());
+    let mut samples = BTreeMap::new();
+    let mut types = BTreeMap::new();
     let body = text.strip_suffix("# EOF\n").expect("the end is marked");
     for line in body.lines() {
         if let Some(rest) = line.strip_prefix("# TYPE ") {
@@ -76,7 +77,8 @@ pub(crate) fn families(samples: &BTreeMap<String, f64>) -> BTreeSet<String> {
 fn metrics_agree_with_the_clients() {
     for shards in [1, 2, 4] {
         let server = monitored(shards);
-        let (mut left, mut right) = (join(server.address()), join(server.address()));
+        let mut left = join(server.address());
+        let mut right = join(server.address());
         left.send(b"SUB a 1\r\n").expect("the server reads");
         left.sync().expect("the server answers");
         right
@@ -310,7 +312,8 @@ fn grafana_dashboard() -> Value {
 fn panels_of_the_grafana_dashboard_do_not_overlap() {
     let dashboard = grafana_dashboard();
     let panels = dashboard["panels"].as_array().expect("panels");
-    let (mut ids, mut cells) = (BTreeSet::new(), BTreeMap::new());
+    let mut ids = BTreeSet::new();
+    let mut cells = BTreeMap::new();
     for panel in panels {
         let title = panel["title"].as_str().expect("a title");
         assert!(
@@ -318,7 +321,8 @@ fn panels_of_the_grafana_dashboard_do_not_overlap() {
             "{title}: its id is used twice"
         );
         let side = |name: &str| panel["gridPos"][name].as_u64().expect("a place");
-        let (left, top) = (side("x"), side("y"));
+        let left = side("x");
+        let top = side("y");
         assert!(left + side("w") <= 24, "{title}: too wide");
         for x in left..left + side("w") {
             for y in top..top + side("h") {

@@ -222,7 +222,8 @@ fn pages_have_the_same_names_types_and_values() {
         let ours = Scene::set(Launch::trunkline(shards));
         let mut faults = Vec::new();
         for page in PAGES.iter().chain(OTHER_BODIES) {
-            let (left, right) = (ours.page(page), theirs.page(page));
+            let left = ours.page(page);
+            let right = theirs.page(page);
             assert_eq!(left.status, right.status, "{page}");
             for name in ["content-type", "access-control-allow-origin"] {
                 assert_eq!(left.header(name), right.header(name), "{page}: {name}");
@@ -258,9 +259,11 @@ fn limits_are_shown_as_they_were_set() {
 
 #[test]
 fn errors_are_equal() {
-    let (ours, theirs) = (Scene::set(Launch::trunkline(2)), theirs());
+    let ours = Scene::set(Launch::trunkline(2));
+    let theirs = theirs();
     for page in REFUSALS {
-        let (left, right) = (ours.page(page), theirs.page(page));
+        let left = ours.page(page);
+        let right = theirs.page(page);
         assert_eq!(
             (left.status, left.text()),
             (right.status, right.text()),
@@ -273,7 +276,8 @@ fn errors_are_equal() {
         );
     }
     for path in ["//varz", "/./varz?a=1", "/a/../connz", "/varz//"] {
-        let (left, right) = (ours.page(path), theirs.page(path));
+        let left = ours.page(path);
+        let right = theirs.page(path);
         assert_eq!(
             (left.status, left.header("location")),
             (right.status, right.header("location")),
@@ -310,7 +314,8 @@ fn a_lame_duck_is_not_healthy() {
         scene.server.signal("USR2").expect("a signal");
         let told = wait_until(TEST_TIMEOUT, || scene.page("/healthz").status != 200);
         assert!(told, "it goes on being healthy");
-        let (plain, detailed) = (scene.page("/healthz"), scene.page("/healthz?details=1"));
+        let plain = scene.page("/healthz");
+        let detailed = scene.page("/healthz?details=1");
         assert_eq!((plain.status, detailed.status), (500, 500));
         assert_eq!(plain.json()["status"], "error");
         let text = "failed to be ready for connections after 1ms: server";

@@ -127,7 +127,8 @@ fn with_port(certificates: &Certificates, more: &str) -> String {
 
 #[test]
 fn https_shows_the_new_certificate() {
-    let (old, new) = (Certificates::create(), Certificates::create());
+    let old = Certificates::create();
+    let new = Certificates::create();
     for launch in both() {
         let server = launch
             .config_line(&with_port(&old, ""))

@@ -79,7 +79,8 @@ fn add_fields(path: &str, json: &Value, fields: &mut BTreeSet<String>) {
 fn look_at(launch: Launch) -> BTreeSet<String> {
     let (cluster, leader) = scene(launch);
     let meta_leader = cluster.catalog_leader();
-    let (stream, catalog) = (&cluster[leader], &cluster[meta_leader]);
+    let stream = &cluster[leader];
+    let catalog = &cluster[meta_leader];
     // It joins early: nats-server drops an answer if the inbox has not crossed the route yet.
     let mut client = ApiClient::join(stream.server(), "");
     for (index, member) in cluster.members.iter().enumerate() {
@@ -149,7 +150,8 @@ fn look_at(launch: Launch) -> BTreeSet<String> {
 fn pages_of_a_cluster_are_those_of_nats_server() {
     let theirs = look_at(Launch::nats_server().expect("nats-server is installed"));
     let ours = look_at(Launch::trunkline(2));
-    let (missing, surplus) = (&theirs - &ours, &ours - &theirs);
+    let missing = &theirs - &ours;
+    let surplus = &ours - &theirs;
     assert!(ours == theirs, "missing: {missing:?}\nsurplus: {surplus:?}");
 }
 
@@ -171,7 +173,8 @@ fn await_metrics(member: &Member, expected: &[(&str, &str, f64)]) {
 fn lost_servers_show_in_metrics_dashboard_top_and_health() {
     let (mut cluster, leader) = scene(Launch::trunkline(2));
     let [first, second] = [1, 2].map(|step| (leader + step) % 3);
-    let (name, lost) = (cluster[leader].name.clone(), cluster[first].name.clone());
+    let name = cluster[leader].name.clone();
+    let lost = cluster[first].name.clone();
     let mut ours = families(&samples(cluster[leader].server()));
     let of_page = documented(|page| {
         let (_, rest) = page.split_once(CLUSTER_HEADING).expect("a section");

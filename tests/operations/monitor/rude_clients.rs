@@ -444,7 +444,8 @@ fn ambiguous_requests_are_one_request_or_none() {
     let server = monitored();
     let post = "POST /healthz HTTP/1.1\r\nHost: m\r\n";
     let hidden = "GET /varz HTTP/1.1\r\nHost: m\r\nConnection: close\r\n\r\n";
-    let (bad, one) = (&[400][..], &[200][..]);
+    let bad = &[400][..];
+    let one = &[200][..];
     for (what, rest, wanted) in [
         (
             "two lengths",

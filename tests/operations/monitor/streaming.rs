@@ -20,7 +20,8 @@ impl Scene {
     fn set(launch: Launch) -> Scene {
         let limits = "limits { max_age: '1h', channels { 'a.>': { max_msgs: 0, max_subs: 3 } } }";
         let stan = StanServer::start(launch, limits);
-        let (mut ann, mut bob) = (stan.client("ann"), stan.client("bob"));
+        let mut ann = stan.client("ann");
+        let mut bob = stan.client("bob");
         for channel in ["orders", "orders", "orders", "a.b"] {
             ann.publish(channel, "data");
         }

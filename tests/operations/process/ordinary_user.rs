@@ -261,7 +261,8 @@ impl Program {
 
     /// A server of this user, who may lock that much memory, and gets these folders.
     pub(crate) fn launch(&self, shards: u32, locked_kib: u32, folders: &[&Path]) -> Launch {
-        let (user, switch) = (self.user, become_user(self.user).join(" "));
+        let user = self.user;
+        let switch = become_user(self.user).join(" ");
         let folders: String = folders.iter().map(|one| format!(" {one:?}")).collect();
         // The second argument is the server's own folder.
         Launch::trunkline(shards)

@@ -195,7 +195,8 @@ struct Person {
 
 impl Person {
     fn join(address: SocketAddr, name: usize, user: &User) -> Person {
-        let (name, password) = (format!("u{name}"), user.password.to_string());
+        let name = format!("u{name}");
+        let password = user.password.to_string();
         Person {
             talker: join_as(address, &name, &password),
             listener: join_as(address, &name, &password),
@@ -254,7 +255,8 @@ fn revocation(sid: usize) -> String {
 /// Reads up to that line or the end of the connection. Returns the messages, by subscription and
 /// number, and the errors.
 fn read_on(client: &mut RawClient, last: &str) -> (Vec<(usize, usize)>, Vec<String>) {
-    let (mut heard, mut errors) = (Vec::new(), Vec::new());
+    let mut heard = Vec::new();
+    let mut errors = Vec::new();
     loop {
         let line = match client.line() {
             Ok(line) => String::from_utf8(line).expect("valid UTF-8"),
@@ -433,7 +435,8 @@ impl Play {
             self.assert_order(&heard);
             heard.sort_unstable();
             let wanted = (0..IN_GROUP).flat_map(|wish| {
-                let (said, rules) = (&self.said, &self.rules);
+                let said = &self.said;
+                let rules = &self.rules;
                 (first..said.len())
                     .filter(move |number| rules.allow_said(&said[*number], listener, wish))
                     .map(move |number| (wish, number))

@@ -145,7 +145,8 @@ fn changed_users_keep_or_lose_their_clients(launch: Launch) {
 
 /// Users with nkeys: a key may be removed.
 fn users_by_key(launch: Launch) {
-    let (here, gone) = (KeyPair::new_user(), KeyPair::new_user());
+    let here = KeyPair::new_user();
+    let gone = KeyPair::new_user();
     let block = |keys: &[&KeyPair]| {
         let users = keys
             .iter()
@@ -163,7 +164,8 @@ fn users_by_key(launch: Launch) {
         let info: serde_json::Value = serde_json::from_slice(&line[5..]).expect("valid JSON");
         let nonce = info["nonce"].as_str().expect("a nonce");
         let signature = key.sign(nonce.as_bytes()).expect("the key signs");
-        let (public, signature) = (key.public_key(), BASE64URL_NOPAD.encode(&signature));
+        let public = key.public_key();
+        let signature = BASE64URL_NOPAD.encode(&signature);
         let words = format!(r#"{{"verbose":false,"nkey":"{public}","sig":"{signature}"}}"#);
         client
             .send(format!("CONNECT {words}\r\nPING\r\n").as_bytes())
@@ -297,7 +299,8 @@ fn a_password_is_being_compared(shards: u32) {
         .take(4 * COPIES)
         .map(|user| (*user, begin(user)))
         .collect();
-    let (salted, other) = (hash("p"), hash("q"));
+    let salted = hash("p");
+    let other = hash("q");
     let after = [("same", &*before), ("salted", &*salted), ("other", &*other)];
     reload(&server, &block(&after));
     let mut last = begin("same");

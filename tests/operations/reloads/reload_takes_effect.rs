@@ -424,7 +424,8 @@ fn is_paused(server: &Server, publisher: &mut RawClient) -> bool {
         page["stalled_clients"].as_u64().unwrap_or_default()
     };
     let closed = || server.log().matches("Slow Consumer Detected").count();
-    let (stalls_before, closed_before) = (stalls(), closed());
+    let stalls_before = stalls();
+    let closed_before = closed();
     let mut asleep = join(server.address());
     subscribe(&mut asleep, "a 1");
     for _ in 0..512 {

@@ -174,7 +174,8 @@ impl Flood {
         let stop = Arc::new(AtomicBool::new(false));
         let refused = Arc::new(AtomicUsize::new(0));
         let mut reading = client.stream().try_clone().expect("a second handle");
-        let (is_over, counter) = (Arc::clone(&stop), Arc::clone(&refused));
+        let is_over = Arc::clone(&stop);
+        let counter = Arc::clone(&refused);
         let reader = thread::spawn(move || {
             let mut piece = vec![0; 1 << 20];
             while !is_over.load(Ordering::Relaxed) {
@@ -224,7 +225,8 @@ fn a_flood_of_another_account_does_not_delay_operators() {
         let threads = ["monitor", "shard-0", "shard-1"];
         let delays = threads.map(|name| Delays::of(stage.server.pid(), name).with_own());
         let wait_of = |ask: &mut dyn FnMut()| {
-            let (lost_before, asked_at) = (delays.each_ref().map(Delays::sum), Instant::now());
+            let lost_before = delays.each_ref().map(Delays::sum);
+            let asked_at = Instant::now();
             ask();
             let took = asked_at.elapsed();
             let lost = delays.iter().zip(lost_before);

@@ -137,10 +137,8 @@ fn try_leaf(port: &ClosedPort, account: &KeyPair) -> Result<RawClient, String> {
     let mut leaf = RawClient::connect(port.address()).map_err(|why| why.to_string())?;
     let info = leaf.patience(PATIENCE).line().expect("the first INFO");
     let info: Value = serde_json::from_slice(&info[b"INFO ".len()..]).expect("JSON");
-    let (user, nonce) = (
-        KeyPair::new_user(),
-        info["nonce"].as_str().expect("a nonce"),
-    );
+    let user = KeyPair::new_user();
+    let nonce = info["nonce"].as_str().expect("a nonce");
     let connect = json!({
         "server_id": user.public_key(),
         "jwt": token(account, &user, "user", free(), json!({})),
@@ -158,7 +156,8 @@ fn try_leaf(port: &ClosedPort, account: &KeyPair) -> Result<RawClient, String> {
 
 #[test]
 fn resolvers_and_the_limit_of_leaf_nodes_span_the_clusters() {
-    let (operator, account) = (Operator::new(), KeyPair::new_account());
+    let operator = Operator::new();
+    let account = KeyPair::new_account();
     let mut limits = unlimited();
     limits["leaf"] = json!(1);
     let limited = token(

@@ -298,7 +298,8 @@ fn compare(run: impl Fn(&mut Stage) -> Vec<(String, Vec<String>)>) {
         assert_eq!(ours.len(), theirs.len());
         for ((request, ours), (_, theirs)) in ours.iter().zip(&theirs) {
             if ours != theirs {
-                let (ours, theirs) = (ours.join("\n"), theirs.join("\n"));
+                let ours = ours.join("\n");
+                let theirs = theirs.join("\n");
                 faults.push(format!("{request}\nours:\n{ours}\ntheirs:\n{theirs}\n"));
             }
         }

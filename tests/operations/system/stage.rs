@@ -176,12 +176,14 @@ pub(crate) fn ask_as(
 ) -> Vec<Message> {
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     let number = ASKED.fetch_add(1, Ordering::Relaxed);
-    let (inbox, last) = (format!("_INBOX.{number}.a"), format!("_INBOX.{number}.b"));
+    let inbox = format!("_INBOX.{number}.a");
+    let last = format!("_INBOX.{number}.b");
     let mut lines = format!("SUB {inbox} i{number}\r\nSUB {last} l{number}\r\n").into_bytes();
     if headers.is_empty() {
         lines.extend(format!("PUB {subject} {inbox} {}\r\n{body}\r\n", body.len()).bytes());
     } else {
-        let (head, total) = (headers.len(), headers.len() + body.len());
+        let head = headers.len();
+        let total = headers.len() + body.len();
         lines.extend(format!("HPUB {subject} {inbox} {head} {total}\r\n").bytes());
         lines.extend(headers);
         lines.extend(format!("{body}\r\n").bytes());

@@ -28,7 +28,8 @@ pub(super) fn known_on(shard: &mut Shard, family: Family, link: ClientNumber) ->
 }
 
 fn of_route(shard: &mut Shard, link: ClientNumber) -> Vec<RemoteSubscription> {
-    let (mut all, mut from) = (Vec::new(), Some(0));
+    let mut all = Vec::new();
+    let mut from = Some(0);
     while let Some(cursor) = from {
         let outcome = shard.run(&Command::RouteSubscriptions(link, cursor));
         let Outcome::RouteSubscriptions(page, next) = outcome else {
@@ -46,7 +47,8 @@ fn of_edge(shard: &Shard, family: Family, link: ClientNumber) -> Vec<RemoteSubsc
         detail: EdgeDetail::Listed,
         ..WantedEdges::all(family)
     });
-    let (mut all, mut cursor) = (Vec::new(), Some(EdgeCursor::default()));
+    let mut all = Vec::new();
+    let mut cursor = Some(EdgeCursor::default());
     while let Some(from) = cursor {
         let wanted = Arc::clone(&wanted);
         let page = shard.answer(&SurveyQuery::Edges { from, wanted });

@@ -80,7 +80,8 @@ impl Ledger {
         sid: usize,
         subject: &str,
     ) -> Checked {
-        let (subscription, message) = (&self.subscriptions[sid], &self.messages[number]);
+        let subscription = &self.subscriptions[sid];
+        let message = &self.messages[number];
         let what = format!("message {number} on {subject} for {subscription:?}");
         let place = message.place_of(subscription);
         let is_denied = message.reach(map, subscription) == Reach::Never;
@@ -194,7 +195,8 @@ impl Ledger {
             ..message.places[0].clone()
         };
         // Those that must come, and those that may.
-        let (mut direct, mut served) = ([0, 0], [0, 0]);
+        let mut direct = [0, 0];
+        let mut served = [0, 0];
         for answerer in message.receivers.iter().map(|it| &self.subscriptions[*it]) {
             let (counts, to) = match message.place_of(answerer).map(|place| &place.way) {
                 Some(Way::Published) => (&mut direct, message.site),

@@ -81,7 +81,8 @@ impl Map {
                 let subjects = *pick(rng, &["a.c", "a.*", "a.>", "b.>", "c"]);
                 chance(rng, fences).then_some(subjects)
             };
-            let (denied_up, denied_down) = (denied(), denied());
+            let denied_up = denied();
+            let denied_down = denied();
             let account = rng.below(accounts) as usize;
             let uplink = Uplink {
                 hub,
@@ -98,7 +99,8 @@ impl Map {
     }
 
     fn add(&mut self, servers: usize, is_named: bool, uplink: Option<Uplink>) {
-        let (first, name) = (self.hosts(), format!("site{}", self.sites.len()));
+        let first = self.hosts();
+        let name = format!("site{}", self.sites.len());
         self.sites.push(Site {
             hosts: first..first + servers,
             name: Some(name)
@@ -147,7 +149,8 @@ impl Map {
 
     /// For a message of `subject` in the site `from`, and a subscription of `place` in `to`.
     pub(super) fn reach(&self, from: usize, subject: &str, to: usize, place: &Place) -> Reach {
-        let (mut ups, mut downs) = (self.way_up(from), self.way_up(to));
+        let mut ups = self.way_up(from);
+        let mut downs = self.way_up(to);
         while place.way == Way::Published
             && (ups.last().zip(downs.last())).is_some_and(|(up, down)| up.0 == down.0)
         {

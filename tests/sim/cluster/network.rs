@@ -76,7 +76,8 @@ struct End {
 impl Network {
     pub(super) fn new(map: Map, mutant: Mutant, now: Now, rngs: &mut Rngs) -> Network {
         let new_host = |number| {
-            let (mut host, shards) = (Host::default(), *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]));
+            let mut host = Host::default();
+            let shards = *pick(&mut rngs.faults, &[1, 2, 2, 3, 4]);
             let settings = Setup { map: &map, mutant }.settings(number);
             host.begin(&settings, shards, now, rngs);
             (host, (Arc::new(settings), false))
@@ -167,18 +168,21 @@ impl Network {
     }
 
     fn setup(&self) -> Setup<'_> {
-        let (map, mutant) = (&self.map, self.mutant);
+        let map = &self.map;
+        let mutant = self.mutant;
         Setup { map, mutant }
     }
 
     fn connect(&mut self, index: usize) {
         let cable = &mut self.cables[index];
-        (cable.is_cut, cable.greeting) = (false, Vec::new());
+        cable.is_cut = false;
+        cable.greeting = Vec::new();
         let is_leaf = matches!(cable.purpose, Purpose::Leaf { .. });
         for end in &mut cable.ends {
             self.links_made += 1;
             end.link.number = ClientNumber(u64::MAX - self.links_made);
-            (end.socket, end.tap) = (None, Tap::new(cable.share.pinned_account(), is_leaf));
+            end.socket = None;
+            end.tap = Tap::new(cable.share.pinned_account(), is_leaf);
             end.narrow = end.narrow.as_ref().map(Narrow::anew);
         }
         let kinds = match cable.purpose {
@@ -194,7 +198,8 @@ impl Network {
         };
         for (side, kind) in kinds.into_iter().enumerate() {
             let Cable { ends, share, .. } = &self.cables[index];
-            let (link, other) = (ends[side].link, ends[1 - side].host);
+            let link = ends[side].link;
+            let other = ends[1 - side].host;
             let facts = self.setup().facts(link, other, kind, share.clone());
             self.adopt(index, side, facts);
         }
@@ -317,7 +322,8 @@ impl Network {
 
     fn hand_over(&mut self, index: usize, side: usize, bytes: Vec<u8>) {
         let cable = &mut self.cables[index];
-        let (from, to) = (cable.ends[1 - side].host, &cable.ends[side]);
+        let from = cable.ends[1 - side].host;
+        let to = &cable.ends[side];
         if std::env::var_os("SIM_TRACE").is_some() {
             let text = String::from_utf8_lossy(&bytes).replace("  ", "");
             println!("{from} > {}: {text:?}", to.host);
@@ -331,7 +337,8 @@ impl Network {
         if let ([_, answer, rest], Purpose::Leaf { site, .. }) = (&*parts, cable.purpose) {
             let json = answer.strip_prefix(b"INFO ").expect("no refusal");
             let answer: RouteInfo = serde_json::from_slice(json).expect("JSON");
-            let (link, rest) = (to.link, rest.to_vec());
+            let link = to.link;
+            let rest = rest.to_vec();
             let facts = self.setup().dialled(link, from, site, answer);
             self.adopt(index, side, facts);
             self.hand_over(index, side, rest);
@@ -345,7 +352,8 @@ impl Network {
             let sockets = &self.hosts[end.host].sockets;
             end.socket.filter(|socket| !sockets[*socket].is_closed())
         };
-        let (old, left_open) = (ends[0].host, open_socket(&ends[0]));
+        let old = ends[0].host;
+        let left_open = open_socket(&ends[0]);
         let waits = *purpose == Purpose::Route || ends[1].socket.is_none();
         if open_socket(&ends[1]).is_some() || waits && left_open.is_some() {
             return;
@@ -386,7 +394,8 @@ impl Network {
     /// Compares with the model what each link has been told, and what its shard knows. `clients` is
     /// by server.
     pub(super) fn check_interest(&mut self, clients: &[Wishes]) -> Checked {
-        let (map, mut hubs) = (&self.map, vec![None; self.hosts.len()]);
+        let map = &self.map;
+        let mut hubs = vec![None; self.hosts.len()];
         for Cable { purpose, ends, .. } in &self.cables {
             if let Purpose::Leaf { spoke, .. } = *purpose {
                 hubs[ends[spoke].host] = Some(ends[1 - spoke].host);
@@ -394,7 +403,8 @@ impl Network {
         }
         let model = Model { map, clients, hubs };
         for (cable, side) in self.cables.iter().flat_map(|it| [(it, 0), (it, 1)]) {
-            let (from, to) = (cable.ends[side].host, cable.ends[1 - side].host);
+            let from = cable.ends[side].host;
+            let to = cable.ends[1 - side].host;
             // The server that is dialled does not learn all that the other one denies.
             let (mut expected, denied) = match (cable.purpose, side) {
                 (Purpose::Route, _) => (model.for_routes(from), None),

@@ -47,7 +47,8 @@ impl Setup<'_> {
             Some(variant) => varied(geography::options(), variant),
             None => geography::options(),
         };
-        let (options, key) = (self.options(host, accounts), NonceKey::new([0; 32]));
+        let options = self.options(host, accounts);
+        let key = NonceKey::new([0; 32]);
         let renewed = before.renewed(&options, before.info.clone(), key);
         renewed.expect("valid accounts")
     }

@@ -70,7 +70,9 @@ impl Tap {
         // What stream imports make of the subscriptions of a leaf site has this suffix.
         let origin = origin.trim_end_matches('+').to_owned();
         let name = self.account.as_deref().unwrap_or_else(&mut word);
-        let (pattern, group, weight) = (word(), word(), word());
+        let pattern = word();
+        let group = word();
+        let weight = word();
         let is_of_clients = !pattern.starts_with(['$', '_']);
         let Some(account) = (0..ACCOUNTS).find(|it| name_of(*it) == name && is_of_clients) else {
             return;

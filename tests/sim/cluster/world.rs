@@ -85,7 +85,8 @@ enum Weather {
 impl World {
     pub(super) fn new(seed: u64, mapmaker: Mapmaker, mutant: Mutant) -> World {
         keyed::make_repeatable();
-        let (mut rngs, now) = (Rngs::new(seed), Now::ZERO);
+        let mut rngs = Rngs::new(seed);
+        let now = Now::ZERO;
         let all = u32::try_from(ACCOUNTS).expect("few");
         let accounts = *pick(&mut rngs.workload, &[1, all]);
         let map = mapmaker(&mut rngs.faults, accounts);
@@ -215,7 +216,8 @@ impl World {
                 self.network.hosts[host].perhaps_move_link(&mut self.rngs.moves);
             }
             if chance(&mut self.rngs.reloads, self.reloads) {
-                let (host, variant) = (self.some_host(), self.rngs.reloads.below(60));
+                let host = self.some_host();
+                let variant = self.rngs.reloads.below(60);
                 work.reloads += u64::from(self.network.reload(host, Some(variant)));
             }
             for _ in 0..self.rngs.schedule.below(20 * self.size()) {
@@ -304,7 +306,8 @@ impl World {
 
     /// No pattern begins with a wildcard, so none matches a reply subject.
     fn subscribe(&mut self, client: usize) {
-        let (rng, account) = (&mut self.rngs.workload, self.clients[client].account);
+        let rng = &mut self.rngs.workload;
+        let account = self.clients[client].account;
         let first = pick(rng, &["a", "a", "b", "c"]);
         let pattern = [first, *pick(rng, &["", ".a", ".c", ".*", ".>", ".*.b"])].concat();
         let group = match chance(rng, self.queues) {
@@ -340,17 +343,16 @@ impl World {
             *pick(rng, &["", ".a", ".c"]),
         ]
         .concat();
-        let (is_request, width) = (
-            weather != Weather::Ebb && chance(rng, 30),
-            *pick(rng, &[6, 6, 6, 300, 20_000]),
-        );
+        let is_request = weather != Weather::Ebb && chance(rng, 30);
+        let width = *pick(rng, &[6, 6, 6, 300, 20_000]);
         let count = if is_request || width > 300 {
             1
         } else {
             range(rng, 1, 5)
         };
         for _ in 0..count {
-            let (from, account) = ((client, self.site_of(client)), self.clients[client].account);
+            let from = (client, self.site_of(client));
+            let account = self.clients[client].account;
             let number = self.ledger.publish(from, account, &subject, is_request);
             let mut reply = String::new();
             if is_request {

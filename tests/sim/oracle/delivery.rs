@@ -13,7 +13,8 @@ impl Oracle {
             let text = format!("no client has sent this in this round: {delivery:?}");
             return broken(Promise::Integrity, text);
         };
-        let (message, subscription) = (&self.messages[at], &self.subscriptions[index]);
+        let message = &self.messages[at];
+        let subscription = &self.subscriptions[index];
         let what = describe(number, message, index, subscription);
         let Some(place) = message.place_for(subscription).cloned() else {
             let text = format!("{what} was not wanted: {delivery:?}");

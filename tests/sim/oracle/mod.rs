@@ -218,7 +218,8 @@ impl Oracle {
 
     pub(crate) fn gone(&mut self, client: usize, fate: Fate) {
         let peer = &mut self.peers[client];
-        (peer.fate, peer.gone_in) = (fate, self.round);
+        peer.fate = fate;
+        peer.gone_in = self.round;
     }
 
     pub(crate) fn subscribed(

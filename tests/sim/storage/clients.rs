@@ -154,7 +154,8 @@ impl Clients {
         [subject, lines]: [&str; 2],
         payload: &[u8],
     ) -> Inbox<Heard> {
-        let (number, answers) = (self.requests.len(), Inbox::default());
+        let number = self.requests.len();
+        let answers = Inbox::default();
         if self.socket(cluster, client).is_none() {
             answers.close();
             return answers;
@@ -250,10 +251,8 @@ impl Clients {
 
     fn read(&mut self, cluster: &mut Cluster, client: usize) -> Checked {
         let own = &mut self.connections[client];
-        let (host, socket) = (
-            &mut cluster.servers[own.server].host,
-            own.plug.expect("open").1,
-        );
+        let host = &mut cluster.servers[own.server].host;
+        let socket = own.plug.expect("open").1;
         if host.sockets[socket].to_client.is_empty() {
             return Ok(());
         }

@@ -153,7 +153,8 @@ impl Run {
         }
         let before = app.look(stream).await?;
 
-        let (how, bits) = (app.pick(&[End::Killed, End::Stopped]), app.range(1, 3));
+        let how = app.pick(&[End::Killed, End::Stopped]);
+        let bits = app.range(1, 3);
         {
             let stage = &mut *app.stage();
             stage.cluster.end(0, how, Now::ZERO);
@@ -237,7 +238,8 @@ impl Run {
         app.await_state(Rule::NothingStays, |stage| {
             let mut servers = stage.cluster.servers.iter().zip(at_first).enumerate();
             servers.find_map(|(place, (server, at_first))| {
-                let (now, files) = (levels(server), server.disks.streams());
+                let now = levels(server);
+                let files = server.disks.streams();
                 let services = files.len() as u64 + u64::from(has_devices);
                 let mut levels = now.iter();
                 let higher = levels

@@ -145,7 +145,8 @@ impl Stage {
         let how = *pick(&mut self.cluster.rngs.faults, &[End::Stopped, End::Killed]);
         self.end(victim, how);
 
-        let (now, rng) = (self.cluster.now, &mut self.cluster.rngs.faults);
+        let now = self.cluster.now;
+        let rng = &mut self.cluster.rngs.faults;
         let disks = &mut self.cluster.servers[victim].disks;
         if let Some(backup) = self.faults.backup.take().filter(|_| chance(rng, 40)) {
             trace(now, || format!("n{victim} gets an old store"));
@@ -191,8 +192,10 @@ impl Stage {
     }
 
     fn break_something(&mut self, fault: Fault) -> bool {
-        let (one, other) = (self.some_server(), self.some_server());
-        let (now, until) = (self.cluster.now, self.some_end());
+        let one = self.some_server();
+        let other = self.some_server();
+        let now = self.cluster.now;
+        let until = self.some_end();
         trace(now, || {
             format!("n{one} and n{other}, for {:?}", until.since(now))
         });
@@ -250,7 +253,8 @@ impl Stage {
 
     /// Nothing ends and nothing is lost.
     fn slow_some_down(&mut self, fault: Fault) -> bool {
-        let (now, rng) = (self.cluster.now, &mut self.cluster.rngs.faults);
+        let now = self.cluster.now;
+        let rng = &mut self.cluster.rngs.faults;
         if now < self.faults.pauses_end {
             return false;
         }
@@ -375,7 +379,8 @@ impl Stage {
 
     /// Holds up what a server sends, what it hears, or both.
     fn cut_off(&mut self, one: usize, [sends, hears]: [bool; 2], until: Now) {
-        let (now, links) = (self.cluster.now, &mut self.cluster.links);
+        let now = self.cluster.now;
+        let links = &mut self.cluster.links;
         for other in (0..self.plan.servers).filter(|other| *other != one) {
             links.stall(one, other, if sends { until } else { now });
             links.stall(other, one, if hears { until } else { now });

@@ -157,7 +157,9 @@ fn search(
     let seconds = std::env::var("SIM_SECONDS")
         .ok()
         .and_then(|it| it.parse().ok());
-    let (began, mut search, mut failed) = (Instant::now(), Search::default(), Vec::new());
+    let began = Instant::now();
+    let mut search = Search::default();
+    let mut failed = Vec::new();
     for seed in crate::seeds(seeds) {
         let mut world = World::new(seed, &focus);
         match catch_unwind(AssertUnwindSafe(|| run(&mut world))) {

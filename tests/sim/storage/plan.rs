@@ -142,7 +142,8 @@ impl Plan {
         if !self.workloads.contains(&Workload::Archive) {
             self.faults.retain(|it| *it != Fault::BadBucket);
         }
-        let (is_single, weather) = (self.is_single(), self.weather);
+        let is_single = self.is_single();
+        let weather = self.weather;
         self.faults.retain(|it| it.suits(is_single, weather));
 
         let loses_data = self.has(Fault::Damage) || self.has(Fault::LostDisk);

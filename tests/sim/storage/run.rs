@@ -84,7 +84,8 @@ impl Run {
         );
         self.give_disks(if lies { Mutant::None } else { app.plan.mutant });
         for (place, workload) in app.plan.workloads.iter().enumerate() {
-            let (mut own, workload) = (app.clone(), *workload);
+            let mut own = app.clone();
+            let workload = *workload;
             own.place = place;
             app.spawn(async move {
                 let outcome = workload.run(own.clone()).await;
@@ -234,7 +235,8 @@ impl Run {
     /// A majority takes changes. A wiped or suspect replica is no part of one, so no other server
     /// may stay down.
     async fn serve_without_one(&self) -> Checked {
-        let (app, plan) = (&self.app, &self.app.plan);
+        let app = &self.app;
+        let plan = &self.app.plan;
         let name = app.stage().unmoved.first().cloned();
         let Some(name) = name.filter(|_| plan.replicas >= 3) else {
             return Ok(());

@@ -36,10 +36,8 @@ const STEPS_A_CHECK: usize = 12;
 impl Stage {
     pub(super) fn check_verdicts(&mut self) -> Checked {
         self.verdicts.steps += 1;
-        let (turn, rest) = (
-            self.verdicts.steps / STEPS_A_CHECK,
-            self.verdicts.steps % STEPS_A_CHECK,
-        );
+        let turn = self.verdicts.steps / STEPS_A_CHECK;
+        let rest = self.verdicts.steps % STEPS_A_CHECK;
         if self.model.context.is_damaged {
             return Ok(());
         }

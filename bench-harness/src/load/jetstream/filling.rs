@@ -27,7 +27,8 @@ pub(super) fn fill(
     let mut payload = vec![b'x'; scenario.size.greatest() as usize];
     let window = (IN_FLIGHT_BYTES_MAX / payload.len().max(1) as u64).clamp(1, WINDOW);
     let inbox = api.inbox();
-    let (mut sent, mut answered) = (0, 0);
+    let mut sent = 0;
+    let mut answered = 0;
     let mut refusal = None;
     let mut moved = Instant::now();
     let mut subject = Vec::new();

@@ -50,10 +50,8 @@ impl Puller {
     ) -> Puller {
         let stream = &names.stream_of(class_of_subscriber(scenario, index)).stream;
         let consumer = consumer_name(jetstream, index);
-        let (batch, greatest) = (
-            u64::from(jetstream.batch),
-            u64::from(scenario.size.greatest()),
-        );
+        let batch = u64::from(jetstream.batch);
+        let greatest = u64::from(scenario.size.greatest());
         let is_large = batch * greatest > IN_FLIGHT_BYTES_MAX;
         Puller {
             subscriber: Subscriber::new::<W>(scenario, index, names, 1),
@@ -230,7 +228,8 @@ mod tests {
 
     /// What the puller sends when this many messages arrive.
     fn sent(puller: &mut Puller, wire: &Nats, messages: u32) -> String {
-        let (mut out, mut counters) = (Vec::new(), Counters::new(true));
+        let mut out = Vec::new();
+        let mut counters = Counters::new(true);
         for _ in 0..messages {
             let message = Message {
                 subscription: Some(1),

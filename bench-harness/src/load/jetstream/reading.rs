@@ -46,7 +46,8 @@ pub(crate) fn read(
     api.request(&create, &consumer)?;
     let next = api.subject(&format!("CONSUMER.MSG.NEXT.{stream}.{name}"));
     let inbox = api.inbox();
-    let (mut asked, mut read) = (0, 0);
+    let mut asked = 0;
+    let mut read = 0;
     let mut moved = Instant::now();
     while read < count {
         // The next request is on its way before the last one is done.
@@ -57,7 +58,8 @@ pub(crate) fn read(
             asked += batch;
         }
         let before = read;
-        let (mut is_over, mut is_early) = (false, false);
+        let mut is_over = false;
+        let mut is_early = false;
         api.turn(&mut |message| match message.reply.and_then(sequence) {
             Some(sequence) => {
                 read += 1;

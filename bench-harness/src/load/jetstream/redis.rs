@@ -60,7 +60,8 @@ impl Redis {
     ) -> Result<(), LoadError> {
         write_command(self.client.outbox(), command);
         write_command(self.client.outbox(), &[b"ECHO", b"end"]);
-        let (begun, mut is_over) = (Instant::now(), false);
+        let begun = Instant::now();
+        let mut is_over = false;
         while !is_over {
             if begun.elapsed() > ANSWER_WITHIN {
                 return Err(LoadError::JetStream {

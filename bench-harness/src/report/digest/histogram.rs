@@ -54,7 +54,8 @@ mod tests {
             histogram.record(value * 1000).unwrap();
         }
         let curve = latency_curve(&histogram);
-        let (first, last) = (curve[0], curve[curve.len() - 1]);
+        let first = curve[0];
+        let last = curve[curve.len() - 1];
         assert!(first.0 == 0.0 && (first.1 - 1000.0).abs() < 10.0);
         assert!((last.0 - 3.0).abs() < 1e-9 && (last.1 - 1e6).abs() < 1e3);
         assert!(

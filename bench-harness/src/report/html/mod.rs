@@ -16,7 +16,8 @@ pub(super) fn page(parts: &[Part<'_>]) -> String {
         [only] => format!("Benchmark: {}", only.heading),
         _ => "Benchmark report".to_owned(),
     };
-    let (mut contents, mut body) = (String::new(), String::new());
+    let mut contents = String::new();
+    let mut body = String::new();
     for (number, part) in (1..).zip(parts) {
         let sections = sections(number, part);
         contents.push_str(&contents_of(number, part, &sections));

@@ -78,11 +78,13 @@ impl Bars<'_> {
 
     /// A line with a short one across each end.
     fn range(&self, value: Spread, middle: usize) -> String {
-        let (least, greatest) = (self.length(value.least), self.length(value.greatest));
+        let least = self.length(value.least);
+        let greatest = self.length(value.greatest);
         if least >= greatest {
             return String::new();
         }
-        let (least, greatest) = (percent(least), percent(greatest));
+        let least = percent(least);
+        let greatest = percent(greatest);
         let line = |from: &str, to: &str, above: usize| {
             format!(
                 "<line class=\"line text\" x1=\"{from}\" x2=\"{to}\" y1=\"{}\" y2=\"{}\"/>",

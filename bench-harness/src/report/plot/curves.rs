@@ -57,7 +57,8 @@ fn description(curves: &[Curve<'_>]) -> String {
     let sentences: Vec<String> = curves
         .iter()
         .filter_map(|curve| {
-            let (first, last) = (curve.corrected.first()?, curve.corrected.last()?);
+            let first = curve.corrected.first()?;
+            let last = curve.corrected.last()?;
             Some(format!(
                 "{} from {} to {}",
                 curve.label,

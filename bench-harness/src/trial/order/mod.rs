@@ -151,7 +151,8 @@ impl KeyOrder {
             }
             consumers.push(name);
         }
-        let (mut rng, hot) = (Rng::new(2), self.keys);
+        let mut rng = Rng::new(2);
+        let hot = self.keys;
         let key = |index: usize| match index % 2 {
             0 => rng.below(self.keys),
             _ => hot,
@@ -164,7 +165,8 @@ impl KeyOrder {
         })?;
 
         // A message that is not handled in the end counts with the time that it has waited so far.
-        let (mut handled, mut latencies) = ([0_u32; 2], Vec::new());
+        let mut handled = [0_u32; 2];
+        let mut latencies = Vec::new();
         for (index, key) in (0..).zip(&keys) {
             let handled_at = ledger.handled_at(index as usize);
             let handled_at = handled_at.filter(|at| *at <= self.duration);
@@ -209,7 +211,8 @@ fn create_stream(api: &mut Api) -> Outcome<()> {
 /// Its ack wait is so long that no message comes twice.
 fn create_consumer(api: &mut Api, name: &str, settings: &Value) -> Outcome<Value> {
     let mut config = settings.clone();
-    (config["durable_name"], config["ack_policy"]) = (name.into(), "explicit".into());
+    config["durable_name"] = name.into();
+    config["ack_policy"] = "explicit".into();
     config["ack_wait"] = 3_600_000_000_000_u64.into();
     let request = json!({"stream_name": STREAM, "config": config});
     Ok(api.request(&format!("CONSUMER.CREATE.{STREAM}.{name}"), &request)?)
@@ -228,7 +231,9 @@ fn publish(
     ledger: &Ledger,
     due: impl Fn(usize) -> usize,
 ) -> Outcome<()> {
-    let (mut sent, mut acknowledged, mut heard) = (0, 0, Instant::now());
+    let mut sent = 0;
+    let mut acknowledged = 0;
+    let mut heard = Instant::now();
     while acknowledged < ledger.len() {
         let burst = sent..due(acknowledged).min(ledger.len());
         for index in burst {
@@ -238,7 +243,8 @@ fn publish(
         }
         let mut refusal = None;
         api.turn_numbered(TICK, &mut |_, answer| {
-            (acknowledged, heard) = (acknowledged + 1, Instant::now());
+            acknowledged = acknowledged + 1;
+            heard = Instant::now();
             if let Answer::Refused(reason) = Answer::read(answer.payload) {
                 refusal = Some(reason);
             }
@@ -253,11 +259,13 @@ fn publish(
 
 /// Waits until the workers have handled all messages.
 fn await_all(stage: &Stage<'_>, ledger: &Ledger) -> Outcome<()> {
-    let (mut handled, mut heard) = (0, Instant::now());
+    let mut handled = 0;
+    let mut heard = Instant::now();
     while handled < ledger.len() {
         std::thread::sleep(10 * TICK);
         if ledger.handled() > handled {
-            (handled, heard) = (ledger.handled(), Instant::now());
+            handled = ledger.handled();
+            heard = Instant::now();
         }
         go_on(stage, ledger, heard, "delivered no message")?;
     }
@@ -266,7 +274,8 @@ fn await_all(stage: &Stage<'_>, ledger: &Ledger) -> Outcome<()> {
 
 /// The work for the last acks counts too.
 fn await_acks(api: &mut Api, consumer: &str) -> Outcome<()> {
-    let (request, begun) = (format!("CONSUMER.INFO.{STREAM}.{consumer}"), Instant::now());
+    let request = format!("CONSUMER.INFO.{STREAM}.{consumer}");
+    let begun = Instant::now();
     loop {
         let info = api.request(&request, &json!({}))?;
         if info["num_ack_pending"] == 0 && info["num_pending"] == 0 {

@@ -71,7 +71,8 @@ pub(crate) fn start(mistake: Mistake) -> SocketAddr {
     }));
     thread::spawn(move || {
         for stream in listener.incoming() {
-            let (stream, state) = (stream.unwrap(), Arc::clone(&state));
+            let stream = stream.unwrap();
+            let state = Arc::clone(&state);
             // A client that disconnects ends its thread.
             thread::spawn(move || serve(&stream, &state));
         }
@@ -148,7 +149,8 @@ impl State {
         }
         let Subscription { stream, id, .. } = &mut self.subscriptions[0];
         let reply = reply.map(|reply| format!("{reply} ")).unwrap_or_default();
-        let (front, all) = (header.len(), header.len() + payload.len());
+        let front = header.len();
+        let all = header.len() + payload.len();
         let line = format!("HMSG {subject} {id} {reply}{front} {all}\r\n");
         stream.write_all(&[line.as_bytes(), &header, payload, b"\r\n"].concat())
     }

@@ -164,7 +164,8 @@ fn first(bytes: &[u8]) -> Option<&[u8]> {
 fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
     let (mut rest, expected) = record.split_last_chunk()?;
     let has_headers = u32::from_le_bytes(take_array(&mut rest)?) & HAS_HEADERS != 0;
-    let (sequence, time) = (take_array(&mut rest)?, take_array(&mut rest)?);
+    let sequence = take_array(&mut rest)?;
+    let time = take_array(&mut rest)?;
     let subject_bytes = u16::from_le_bytes(take_array(&mut rest)?);
     let subject = rest.split_off(..usize::from(subject_bytes))?;
     let headers_bytes = match has_headers {

@@ -54,7 +54,8 @@ impl Index {
         };
         let [mut messages, _bytes, _first] = rest.numbers()?;
         let first_time = take_signed(rest)?;
-        let (last, last_time) = (take_sequence(rest)?, unsigned_time(take_signed(rest)?));
+        let last = take_sequence(rest)?;
+        let last_time = unsigned_time(take_signed(rest)?);
         for _ in 0..rest.number()? {
             if !rest.string()?.is_empty() {
                 let [total, _first_block] = rest.numbers()?;
@@ -92,8 +93,11 @@ impl Index {
 impl IndexedBlock {
     /// Its times count from `base_time`.
     fn parse(rest: &mut &[u8], version: u8, base_time: i64) -> Option<IndexedBlock> {
-        let (_bytes, first, _first_time) = (rest.number()?, rest.number()?, take_signed(rest)?);
-        let (last, last_time) = (take_sequence(rest)?, take_signed(rest)?);
+        let _bytes = rest.number()?;
+        let first = rest.number()?;
+        let _first_time = take_signed(rest)?;
+        let last = take_sequence(rest)?;
+        let last_time = take_signed(rest)?;
         let deleted = rest.number()?;
         // The counts of lifetimes and of schedules.
         for _ in 1..version.min(3) {
@@ -133,7 +137,8 @@ fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
         [SET_MAGIC, 2] => 256,
         _ => return None,
     };
-    let (nodes, _size) = (take_array(rest)?, take_array::<4>(rest)?);
+    let nodes = take_array(rest)?;
+    let _size = take_array::<4>(rest)?;
     let mut set = BTreeMap::new();
     for _ in 0..u32::from_le_bytes(nodes) {
         let base = u64::from_le_bytes(take_array(rest)?);

@@ -50,7 +50,8 @@ pub fn read_stream(
              Consumers with fewer replicas may be on other servers only: compare their number",
             config.num_replicas
         ));
-        (config.num_replicas, config.placement) = (1, None);
+        config.num_replicas = 1;
+        config.placement = None;
     }
     let config = config::check(config, &AccountLimits::default(), &ServerLimits::default());
     Ok(PortableStream::new(config.map_err(refusal)?, created))

@@ -59,7 +59,8 @@ fn take_progress(rest: &mut &[u8]) -> Option<SequencePair> {
 
 /// `max_deliver` is that of the consumer's configuration.
 pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
-    let (mut out, floor) = (START.to_vec(), progress.floor);
+    let mut out = START.to_vec();
+    let floor = progress.floor;
     for point in [floor, progress.delivered] {
         out.numbers(&[point.consumer_sequence, point.stream_sequence]);
     }

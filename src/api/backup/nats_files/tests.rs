@@ -71,7 +71,9 @@ fn any_damaged_byte_costs_one_record() {
 
 #[test]
 fn a_record_in_a_damaged_payload_is_no_record() {
-    let (checksum, payload, mut bytes) = (block::checksum("S", 1), &three_messages(), Vec::new());
+    let checksum = block::checksum("S", 1);
+    let payload = &three_messages();
+    let mut bytes = Vec::new();
     let outer = NewMessage {
         payload,
         ..message("a")
@@ -83,7 +85,8 @@ fn a_record_in_a_damaged_payload_is_no_record() {
 
 #[test]
 fn what_nats_server_cannot_store_is_refused() {
-    let (checksum, mut out) = (block::checksum("S", 1), Vec::new());
+    let checksum = block::checksum("S", 1);
+    let mut out = Vec::new();
     let payload = &vec![0; 32 << 20];
     let large = NewMessage {
         payload,

@@ -205,7 +205,8 @@ pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) ->
         let of_kind = all.filter(|one| is_stream(&one.import) == of_streams);
         of_kind.map(|one| one.link.clone()).collect()
     };
-    let (streams, services) = (Cycles::new(&links(true)), Cycles::new(&links(false)));
+    let streams = Cycles::new(&links(true));
+    let services = Cycles::new(&links(false));
     Imports { streams, services }.add(accounts, resolved)
 }
 
@@ -243,7 +244,8 @@ impl Imports {
         let mut taken = BTreeSet::new();
         let mut refused = Vec::new();
         for (origin, Resolved { import, link }) in resolved {
-            let (importer, is_stream) = (link.importer, is_stream(&import));
+            let importer = link.importer;
+            let is_stream = is_stream(&import);
             // A stream can be imported once, and a service once for each subject.
             let name = if is_stream { &link.remote } else { &link.local };
             if !taken.insert((is_stream, importer, import.from, name.clone())) {
@@ -405,7 +407,8 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     }
     let failed = |reason: &dyn std::fmt::Display| {
         let what = what(wanted.kind);
-        let (remote, local) = (shown(remote), shown(&local));
+        let remote = shown(remote);
+        let local = shown(&local);
         format!(
             "failed to create mapping transform for {what} import subject from {remote} to {local}: {reason}"
         )

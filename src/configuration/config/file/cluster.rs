@@ -21,7 +21,8 @@ const COUNT: RangeInclusive<i64> = 0..=i32::MAX as i64;
 
 /// `cluster`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let (mut cluster, mut own_port) = (Cluster::default(), None);
+    let mut cluster = Cluster::default();
+    let mut own_port = None;
     for part in reader.parts("cluster", field.map()) {
         match part.name() {
             "name" => cluster.name = text(&part),
@@ -51,7 +52,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => part.misshapen(),
         }
     }
-    (reader.draft.cluster, reader.draft.cluster_port) = (cluster, own_port);
+    reader.draft.cluster = cluster;
+    reader.draft.cluster_port = own_port;
 }
 
 /// An integer in `range`, which `T` can hold.
@@ -249,7 +251,8 @@ fn compression_block<'a>(
 ) -> Compression {
     // Without a mode, leaf nodes have `s2_auto` and routes `accept`.
     let usual = Some(on).filter(|on| *on == Compression::AUTO);
-    let (mut mode, mut near) = (usual.unwrap_or_default(), None);
+    let mut mode = usual.unwrap_or_default();
+    let mut near = None;
     for part in reader.parts("compression", field.map()) {
         match part.name() {
             "mode" => mode = compression(reader, &part, on),

@@ -81,7 +81,8 @@ impl Reader<'_> {
         crossings: &mut Crossings,
     ) -> Option<Resolved> {
         let Some(exporter) = self.gathered.find(&written.from) else {
-            let (name, what) = (shown(&written.from), what(&written.kind));
+            let name = shown(&written.from);
+            let what = what(&written.kind);
             let reason = format!("{name} account not defined for {what} import");
             self.fault(written.position, reason);
             return None;

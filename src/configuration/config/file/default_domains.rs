@@ -38,7 +38,8 @@ impl Reader<'_> {
     }
 
     fn fault_of_default_domain(&self, name: &str, domain: &str) -> Option<String> {
-        let (accounts, quoted) = (&self.gathered.accounts, shown(name));
+        let accounts = &self.gathered.accounts;
+        let quoted = shown(name);
         let system = accounts.get(self.draft.options.system_account.index());
         let id = self.gathered.find(name);
         let id = id.or_else(|| (name == GLOBAL).then_some(AccountId::GLOBAL));

@@ -13,7 +13,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (flag, entry) in field.map().in_order() {
         match &entry.value {
             Value::Boolean(is_on) if flag == "js_ack_fc_v2" => {
-                (reader.draft.options.writes_v2_acks, has_effect) = (*is_on, true);
+                reader.draft.options.writes_v2_acks = *is_on;
+                has_effect = true;
             }
             Value::Boolean(_) => {}
             other => reader.fault(entry.position, wrong_type(flag, "true or false", other)),

@@ -15,7 +15,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(why) = why_without_effect("gateway", field.value()) {
         return reader.note_no_effect(field.position(), field.key, why);
     }
-    let (mut gateway, mut own_port) = (Gateway::default(), None);
+    let mut gateway = Gateway::default();
+    let mut own_port = None;
     for part in reader.parts("gateway", field.map()) {
         match part.name() {
             "name" => part.text().clone_into(&mut gateway.name),

@@ -214,7 +214,8 @@ impl Reader<'_> {
 
     /// A single user or a token excludes a list of users, even an empty one.
     fn check_single_user(&mut self, users: &[Placed<User>]) {
-        let (has_user, has_token) = (!self.draft.user.is_empty(), !self.draft.token.is_empty());
+        let has_user = !self.draft.user.is_empty();
+        let has_token = !self.draft.token.is_empty();
         let what = match (has_user, has_token) {
             (_, true) => "a token",
             (true, _) => "a single user/pass",

@@ -35,8 +35,10 @@ struct Origin<'a> {
 }
 
 fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Option<Written> {
-    let (mut stream, mut service) = (None, None);
-    let (mut prefix, mut to) = (None, None);
+    let mut stream = None;
+    let mut service = None;
+    let mut prefix = None;
+    let mut to = None;
     let mut share = false;
     let mut trace = None;
     for part in reader.parts("import", map) {
@@ -106,7 +108,8 @@ fn placed<'a>(field: &Field<'a>) -> Placed<&'a str> {
 }
 
 fn origin<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Origin<'a>> {
-    let (mut account, mut subject) = ("", "");
+    let mut account = "";
+    let mut subject = "";
     for part in reader.parts("origin", field.map()) {
         match part.name() {
             "account" => account = part.text(),

@@ -46,7 +46,8 @@ pub(super) fn read<'a>(
 
 fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Duration>) -> LeafRemote {
     let mut remote = LeafRemote::default();
-    let (mut dial_timeout, mut info_timeout) = (dial_timeout, None);
+    let mut dial_timeout = dial_timeout;
+    let mut info_timeout = None;
     let mut keeps_frames = false;
     for part in reader.parts("remote", map) {
         match part.name() {
@@ -154,7 +155,10 @@ fn expanded(path: &str, variable: impl Fn(&str) -> Option<String>) -> PathBuf {
 }
 
 fn proxy<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<HttpProxy> {
-    let (mut url, mut login, mut timeout, mut tls) = ("", Login::default(), None, None);
+    let mut url = "";
+    let mut login = Login::default();
+    let mut timeout = None;
+    let mut tls = None;
     for part in reader.parts("remote_proxy", field.map()) {
         match part.name() {
             "url" => url = part.text(),

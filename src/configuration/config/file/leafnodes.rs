@@ -47,7 +47,9 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 /// `None` without a port and without a list of remotes.
 fn block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnodes> {
     let mut leaf = Leafnodes::default();
-    let (mut remotes, mut dial_timeout, mut auth_timeout) = (None, None, None);
+    let mut remotes = None;
+    let mut dial_timeout = None;
+    let mut auth_timeout = None;
     for part in reader.parts("leafnodes", field.map()) {
         match part.name() {
             "listen" => (leaf.host, leaf.port) = listen(reader, &part),
@@ -105,8 +107,13 @@ fn min_version<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<[u32; 3
 
 /// Gathers the users of the block. Returns its `timeout`.
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
-    let (mut name, mut password, mut nkey, mut account) = ("", "", "", "");
-    let (mut users, mut timeout, mut proxy_required) = (Vec::new(), None, false);
+    let mut name = "";
+    let mut password = "";
+    let mut nkey = "";
+    let mut account = "";
+    let mut users = Vec::new();
+    let mut timeout = None;
+    let mut proxy_required = false;
     let position = field.position();
     for part in reader.parts("leaf_authorization", field.map()) {
         match part.name() {
@@ -165,7 +172,10 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
 }
 
 fn listed_user<'a>(reader: &mut Reader<'a>, map: &Placed<&'a Map>) -> (User, Placed<String>) {
-    let (mut name, mut password, mut account, mut proxy_required) = ("", "", "", false);
+    let mut name = "";
+    let mut password = "";
+    let mut account = "";
+    let mut proxy_required = false;
     for part in reader.parts("leaf_user", map.value) {
         match part.name() {
             "user" => name = part.text(),
@@ -186,7 +196,8 @@ fn listed_user<'a>(reader: &mut Reader<'a>, map: &Placed<&'a Map>) -> (User, Pla
 }
 
 fn with_password(name: &str, password: &str) -> Credentials {
-    let (name, password) = (name.to_owned(), Secret::new(password));
+    let name = name.to_owned();
+    let password = Secret::new(password);
     Credentials::Password { name, password }
 }
 

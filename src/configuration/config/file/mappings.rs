@@ -76,7 +76,8 @@ fn destination<'a>(
     position: Position,
     map: &'a Map,
 ) -> Option<Destination> {
-    let (mut subject, mut cluster) = ("", "");
+    let mut subject = "";
+    let mut cluster = "";
     let mut share = None;
     for part in reader.parts("destination", map) {
         match part.name() {

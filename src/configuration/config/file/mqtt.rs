@@ -16,7 +16,8 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(why) = why_without_effect("mqtt", field.value()) {
         return reader.note_no_effect(field.position(), field.key, why);
     }
-    let (mut mqtt, mut own_port) = (Mqtt::default(), None);
+    let mut mqtt = Mqtt::default();
+    let mut own_port = None;
     for part in reader.parts("mqtt", field.map()) {
         match part.name() {
             "listen" => (mqtt.host, own_port) = listen(reader, &part),

@@ -116,8 +116,14 @@ fn directory_resolver<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
 ) -> Result<Resolver, &'static str> {
-    let (mut kind, mut path, mut allow_delete, mut hard_delete) = ("", "", false, None);
-    let (mut files_max, mut interval, mut ttl, mut timeout) = (0, None, None, None);
+    let mut kind = "";
+    let mut path = "";
+    let mut allow_delete = false;
+    let mut hard_delete = None;
+    let mut files_max = 0;
+    let mut interval = None;
+    let mut ttl = None;
+    let mut timeout = None;
     for part in reader.parts("resolver", field.map()) {
         match (part.name(), part.value()) {
             ("type", _) => kind = part.text(),
@@ -185,7 +191,9 @@ fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
 
 /// `resolver_tls`.
 pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let (mut tls, mut certificate, mut key) = (ResolverTls::default(), None, None);
+    let mut tls = ResolverTls::default();
+    let mut certificate = None;
+    let mut key = None;
     for part in reader.parts("resolver_tls", field.map()) {
         match part.name() {
             "ca_file" => tls.ca_file = Some(part.text().into()),
@@ -409,7 +417,8 @@ impl Reader<'_> {
             });
             return Some(of_operator);
         };
-        let (position, key) = (configured.position, configured.value.clone());
+        let position = configured.position;
+        let key = configured.value.clone();
         if named.peek().is_some() && !named.any(|account| *account == key) {
             let reason = "system_account in config and operator JWT must be identical";
             self.fault(position, reason);

@@ -26,7 +26,8 @@ pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let mut permissions = Permissions::default();
     let mut places = BTreeMap::new();
-    let (mut publish_at, mut subscribe_at) = (None, None);
+    let mut publish_at = None;
+    let mut subscribe_at = None;
     let mut granted: Option<Grants> = None;
     for part in reader.parts("permissions", field.map()) {
         match part.name() {

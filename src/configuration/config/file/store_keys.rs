@@ -43,7 +43,8 @@ impl StoreKeys {
     /// # Errors
     /// If the file cannot be parsed.
     pub fn read(path: &str, surroundings: &dyn Surroundings) -> Result<StoreKeys, Fault> {
-        let (document, mut keys) = (parse(path, surroundings)?, StoreKeys::default());
+        let document = parse(path, surroundings)?;
+        let mut keys = StoreKeys::default();
         for (name, value) in values_in(&document.root, "jetstream") {
             let Value::Text(text) = value else {
                 continue;

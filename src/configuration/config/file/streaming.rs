@@ -110,7 +110,8 @@ impl<'a> Reader<'a> {
         if let (Some(own), Some(used)) = (&draft.streaming.directory, used)
             && own != used
         {
-            let (own, used) = (own.display(), used.display());
+            let own = own.display();
+            let used = used.display();
             let text = format!("dir {own} has no effect: channels are in the store_dir, {used}");
             self.notes.push(super::Fault::general(text));
         }

@@ -43,7 +43,9 @@ fn user<'a>(
     map: &'a Map,
     account: AccountId,
 ) -> Option<User> {
-    let (mut name, mut password, mut nkey) = ("", None, "");
+    let mut name = "";
+    let mut password = None;
+    let mut nkey = "";
     let mut permissions: Option<Permissions> = None;
     let mut connection_types = None;
     let mut proxy_required = false;

@@ -66,7 +66,9 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 
 /// `http_gateway`.
 pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
-    let (mut gateway, mut port, mut no_tls) = (HttpGateway::default(), None, false);
+    let mut gateway = HttpGateway::default();
+    let mut port = None;
+    let mut no_tls = false;
     for part in reader.parts("http_gateway", field.map()) {
         match part.name() {
             "listen" => (gateway.host, port) = listen(reader, &part),
@@ -135,7 +137,9 @@ pub(super) fn single_login<'a>(
     section: &'static str,
 ) -> (Option<Auth>, Option<Duration>) {
     let mut auth_timeout = None;
-    let (mut user, mut password, mut token) = (String::new(), Secret::default(), Secret::default());
+    let mut user = String::new();
+    let mut password = Secret::default();
+    let mut token = Secret::default();
     for part in reader.parts(section, field.map()) {
         match part.name() {
             "user" => part.text().clone_into(&mut user),

@@ -183,7 +183,8 @@ fn inherit(
     global: ChannelLimits,
 ) -> Vec<(String, ChannelLimits)> {
     written.sort_cold_by(|(one, _), (other, _)| {
-        let (left, right) = (one.split('.'), other.split('.'));
+        let left = one.split('.');
+        let right = other.split('.');
         let order = left.map(narrowness).cmp(right.map(narrowness));
         order.then_with(|| one.cmp(other))
     });

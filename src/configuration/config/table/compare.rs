@@ -31,7 +31,8 @@ fn line<T: PartialEq>(old: &T, new: &T, text: impl FnOnce() -> String) -> Lines 
 }
 
 pub(super) fn client_advertise(old: &Options, new: &Options) -> Lines {
-    let (old, new) = (&old.client_advertise, &new.client_advertise);
+    let old = &old.client_advertise;
+    let new = &new.client_advertise;
     // nats-server writes "Reload" here, too.
     line(old, new, || {
         format!("Reload: client_advertise = {}", new.shown())
@@ -40,7 +41,8 @@ pub(super) fn client_advertise(old: &Options, new: &Options) -> Lines {
 
 /// nats-server leaves the old file where it is, and says nothing when the option has gone.
 pub(super) fn pid_file(old: &Options, new: &Options) -> Lines {
-    let (old, new) = (&old.pid_file, &new.pid_file);
+    let old = &old.pid_file;
+    let new = &new.pid_file;
     match new {
         Some(path) => line(old, new, || {
             format!("Reloaded: pid_file = {}", path.display())
@@ -74,7 +76,8 @@ pub(super) fn slow_consumers(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn fast_producer_stall(old: &Options, new: &Options) -> Lines {
-    let (old, new) = (old.no_fast_producer_stall, new.no_fast_producer_stall);
+    let old = old.no_fast_producer_stall;
+    let new = new.no_fast_producer_stall;
     let not = if new { "not " } else { "" };
     line(&old, &new, || {
         format!("Reloaded: fast producers will {not}be stalled")
@@ -247,7 +250,8 @@ pub(super) fn streaming(old: &Options, new: &Options) -> Lines {
         (Some(old), Some(new)) => (old, new),
         (None, None) => return Ok(Vec::new()),
         (old, new) => {
-            let (old, new) = (old.is_some().shown(), new.is_some().shown());
+            let old = old.is_some().shown();
+            let new = new.is_some().shown();
             return Err(not_supported("Streaming", &old, &new));
         }
     };
@@ -303,7 +307,8 @@ pub(super) fn token(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn auth_timeout(old: &Options, new: &Options) -> Lines {
-    let (old, new) = (old.auth_timeout, new.auth_timeout);
+    let old = old.auth_timeout;
+    let new = new.auth_timeout;
     line(&old, &new, || {
         format!("Reloaded: authorization timeout = {}", new.as_secs_f64())
     })
@@ -336,7 +341,8 @@ pub(super) fn no_auth_user(old: &Options, new: &Options) -> Lines {
         let name = name.filter(|name| !is_default_user(name));
         name.unwrap_or_default()
     };
-    let (was, is) = (configured(old), configured(new));
+    let was = configured(old);
+    let is = configured(new);
     let is_user = |name: &str| match &new.auth {
         Auth::Users(users) => users.iter().any(|user| user.is_called(name)),
         _ => false,
@@ -404,7 +410,8 @@ pub(super) fn operators(old: &Options, new: &Options) -> Lines {
     let of = |options| -> Vec<Signed<Operator>> {
         Options::trust(options).map_or_else(Vec::new, |trust| trust.operators.clone())
     };
-    let (old, new) = (of(old), of(new));
+    let old = of(old);
+    let new = of(new);
     let keys = |operators: &[Signed<Operator>]| -> Vec<String> {
         let keys = operators.iter().map(|operator| &operator.base.subject);
         keys.cloned().collect()
@@ -439,7 +446,8 @@ pub(super) fn proxies(old: &Options, new: &Options) -> Lines {
         let of = of.iter().filter(|key| !from.contains(key));
         of.map(|key| go_quote(key)).collect()
     };
-    let (old, new) = (&old.trusted_proxies, &new.trusted_proxies);
+    let old = &old.trusted_proxies;
+    let new = &new.trusted_proxies;
     let lines = [(missing(new, old), "removed"), (missing(old, new), "added")]
         .into_iter()
         .filter(|(keys, _)| !keys.is_empty())

@@ -245,7 +245,8 @@ options! {
         }
         // Never set without `trace`, like `trace_headers`.
         trace_verbose: bool = switch(|draft, on| {
-            (draft.options.trace, draft.options.trace_verbose) = (on, on);
+            draft.options.trace = on;
+draft.options.trace_verbose = on;
             Ok(())
         }) {
             help: "The same as -V",
@@ -253,7 +254,8 @@ options! {
             reload: Applied("TraceVerbose"),
         }
         _ = switch(|draft, on| {
-            (draft.options.debug, draft.options.trace) = (on, on);
+            draft.options.debug = on;
+draft.options.trace = on;
             Ok(())
         }) {
             help: "Debug and trace",
@@ -261,14 +263,17 @@ options! {
         }
         _ = switch(|draft, on| {
             let options = &mut draft.options;
-            (options.debug, options.trace, options.trace_verbose) = (on, on, on);
+            options.debug = on;
+options.trace = on;
+options.trace_verbose = on;
             Ok(())
         }) {
             help: "The same as -DV",
             flags: &["DVV"],
         }
         trace_headers: bool = switch(|draft, on| {
-            (draft.options.trace, draft.options.trace_headers) = (on, on);
+            draft.options.trace = on;
+draft.options.trace_headers = on;
             Ok(())
         }) {
             help: "Trace the raw protocol, of messages the headers only",

@@ -331,7 +331,8 @@ impl Row {
             return compare(old, new);
         }
         let shown = |options| self.shown.map(|shown| shown(options)).unwrap_or_default();
-        let (old, new) = (shown(old), shown(new));
+        let old = shown(old);
+        let new = shown(new);
         match self.reload {
             _ if old == new => Ok(Vec::new()),
             Reload::Refused(field) => Err(not_supported(field, &old, &new)),
@@ -380,7 +381,8 @@ pub(in crate::config) fn shown_range(range: &RangeInclusive<i64>) -> String {
 }
 
 pub(in crate::config) fn shown_span(range: &RangeInclusive<Duration>) -> String {
-    let (start, end) = (GoDuration(*range.start()), GoDuration(*range.end()));
+    let start = GoDuration(*range.start());
+    let end = GoDuration(*range.end());
     format!("{start} to {end}")
 }
 

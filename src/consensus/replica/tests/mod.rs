@@ -252,7 +252,8 @@ fn a_copy_ends_although_an_entry_of_the_group_waits_for_its_receiver() {
     let behind = test.leave_behind(|_| {});
     test.trio.cut_off(Some(behind));
     (0..20).for_each(|_| test.round(0));
-    let (leader, now) = (test.trio.leader().expect("a log leads"), test.trio.now);
+    let leader = test.trio.leader().expect("a log leads");
+    let now = test.trio.now;
     test.trio.cut_off(Some(3 - leader - behind));
     let group = &mut test.trio.nodes[leader].replica.group;
     let index = group.append(vec![raft::eraftpb::Entry::default()], now);

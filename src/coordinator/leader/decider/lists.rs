@@ -46,7 +46,8 @@ impl Decider<'_> {
             .filter(|it| subject.is_empty() || has_subject(it))
             .collect();
         let offset = usize::try_from(options.offset).unwrap_or(0).min(all.len());
-        let (total, rest) = (all.len(), all[offset..].iter());
+        let total = all.len();
+        let rest = all[offset..].iter();
         if request.call.kind == Kind::StreamNames {
             let names: Vec<String> = rest
                 .take(NAMES_SHOWN)

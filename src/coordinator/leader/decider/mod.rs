@@ -307,10 +307,8 @@ impl Decider<'_> {
             ..self.event(Action::StreamUpdated, asked, &config.name)
         });
         let mut new = self.round.placer().replace(&old, &config, asked.origin)?;
-        (new.previous, new.revision) = (
-            Some(std::mem::replace(&mut new.config, config)),
-            old.revision + 1,
-        );
+        new.previous = Some(std::mem::replace(&mut new.config, config));
+        new.revision = old.revision + 1;
         let outcome = Outcome::Show(new.number, new.revision, Some(event));
         self.awaited.forget_refusal(new.number);
         draft.put(new);

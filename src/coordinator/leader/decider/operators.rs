@@ -26,7 +26,8 @@ impl Decider<'_> {
     ) -> Result<Outcome, ApiError> {
         let request = OperatorRequest::of(&asked.subject)
             .filter(|_| asked.account == self.round.context.setup.system_account);
-        let ((request, answer), body) = (request.ok_or(errors::BAD_REQUEST)?, &asked.body.0[..]);
+        let (request, answer) = request.ok_or(errors::BAD_REQUEST)?;
+        let body = &asked.body.0[..];
         match request {
             OperatorRequest::StepDown => {
                 let now = self.round.context.time.now;
@@ -79,11 +80,9 @@ impl Decider<'_> {
                     OperatorRequest::Move(..) => self.round.placer().move_off(stream, body)?,
                     _ => self.round.placer().cancel_move(stream)?,
                 };
-                let (config, created, time) = (
-                    new.config.clone(),
-                    new.created,
-                    Time::since_epoch(self.round.context.time.wall),
-                );
+                let config = new.config.clone();
+                let created = new.created;
+                let time = Time::since_epoch(self.round.context.time.wall);
                 draft.put(new);
                 let info = StreamInfo {
                     config,

@@ -205,7 +205,8 @@ fn read_address(
 /// Takes the next token off, with its dot, and reads it as a number.
 #[inline]
 pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
-    let (mut number, mut length) = (0_u64, 0);
+    let mut number = 0_u64;
+    let mut length = 0;
     while let Some(digit @ 0..=9) = rest.get(length).map(|byte| byte.wrapping_sub(b'0')) {
         number = number.wrapping_mul(10).wrapping_add(digit.into());
         length += 1;

@@ -93,7 +93,9 @@ fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
             return are_digits;
         }
         text[end - 2..end].copy_from_slice(&pair);
-        (old, new, end) = (old / 100, new / 100, end - 2);
+        old = old / 100;
+        new = new / 100;
+        end = end - 2;
     }
     true
 }
@@ -120,7 +122,8 @@ const WIDTHS: [Width; 20] = {
         lowest: 0,
         count: 10,
     }; 20];
-    let (mut index, mut lowest) = (1, 1_u64);
+    let mut index = 1;
+    let mut lowest = 1_u64;
     while index < widths.len() {
         lowest *= 10;
         widths[index] = Width {

@@ -196,7 +196,8 @@ impl Cursor {
                 let Some(found) = log.count(count, &self.filter) else {
                     return Rest::of_search(log);
                 };
-                (self.left, self.work) = (found, Work::Done);
+                self.left = found;
+                self.work = Work::Done;
                 return Rest::Idle;
             }
             Work::Subjects { at, only_last } => {

@@ -221,7 +221,8 @@ impl Consumer {
         deliveries: u32,
         cause: &Cause,
     ) -> Vec<u8> {
-        let (stream, consumer) = (&self.stream, &self.name);
+        let stream = &self.stream;
+        let consumer = &self.name;
         let id = format!("{stream}.{consumer}.{sequence}.{}", message.time);
         let (reason, detail) = match cause {
             Cause::MaxDeliver => ("max_deliver", &[][..]),

@@ -73,7 +73,8 @@ impl Backlog {
     }
 
     pub(super) fn lists(&self, has_pending: bool, since: Now) -> Listed {
-        let (head, is_held) = (self.head(), has_pending || self.lingering > 0);
+        let head = self.head();
+        let is_held = has_pending || self.lingering > 0;
         let is_ready = !is_held && !self.known.is_empty();
         Listed {
             ready: head.filter(|_| is_ready),
@@ -134,7 +135,9 @@ impl Backlog {
     }
 
     pub(super) fn count_from(&mut self, first: Sequence) {
-        (self.known, self.rest, self.uncounted_from) = (VecDeque::new(), 0, first);
+        self.known = VecDeque::new();
+        self.rest = 0;
+        self.uncounted_from = first;
     }
 
     pub(super) fn end_count(&mut self) {
@@ -162,11 +165,13 @@ impl Backlog {
         if !self.takes_part_in(pass) || sequence < self.rest_from {
             return false;
         } else if self.known.len() >= known_max {
-            (self.missed_in, self.rest_from) = (pass.number, sequence);
+            self.missed_in = pass.number;
+            self.rest_from = sequence;
             return false;
         }
         self.known.push_back(sequence);
-        (self.rest, self.rest_from) = (self.rest - 1, sequence + 1);
+        self.rest = self.rest - 1;
+        self.rest_from = sequence + 1;
         true
     }
 
@@ -198,7 +203,8 @@ impl Backlog {
     }
 
     pub(super) fn take_record(&mut self) -> SavedKey {
-        (self.saved, self.is_unsaved) = (self.record(), false);
+        self.saved = self.record();
+        self.is_unsaved = false;
         self.saved
     }
 }

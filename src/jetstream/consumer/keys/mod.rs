@@ -274,7 +274,9 @@ impl Keys {
     fn hold(&mut self, slot: u32, sequence: Sequence, now: Now) {
         self.add_flight(slot, sequence, None);
         let key = &mut self.entries[slot];
-        (key.pending, key.blocker, key.since) = (key.pending + 1, sequence, now);
+        key.pending = key.pending + 1;
+        key.blocker = sequence;
+        key.since = now;
         if key.backlog.is_some() {
             self.review(slot);
         }

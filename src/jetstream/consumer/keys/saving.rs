@@ -46,10 +46,8 @@ impl Keys {
             lasts_end: self.lasts_end,
             ..SavedKeys::default()
         };
-        let (ended, mut slots) = (
-            std::mem::take(&mut self.ended),
-            std::mem::take(&mut self.unsaved),
-        );
+        let ended = std::mem::take(&mut self.ended);
+        let mut slots = std::mem::take(&mut self.unsaved);
         match is_whole {
             true => slots = self.with_backlogs(),
             false => (record.keys).extend(ended.into_iter().map(|it| (it, SavedKey::default()))),

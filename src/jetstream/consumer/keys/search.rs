@@ -57,7 +57,8 @@ impl Keys {
     /// Lets [`Keys::prepare`] find the keys of these pending messages, which ascend.
     pub(super) fn begin_keying(&mut self, mut pending: Vec<Sequence>, now: Now) {
         pending.reverse();
-        (self.search.unkeyed, self.search.restored_at) = (pending, now);
+        self.search.unkeyed = pending;
+        self.search.restored_at = now;
     }
 
     /// The consumer has another filter. A key defers all that match it behind its pending message.
@@ -73,7 +74,9 @@ impl Keys {
 
     /// Lets [`Keys::prepare`] count the deferred messages anew.
     pub(super) fn begin_count(&mut self) {
-        (self.deferred, self.known, self.search.count) = (0, 0, None);
+        self.deferred = 0;
+        self.known = 0;
+        self.search.count = None;
         if let Some(refill) = self.search.refill.take() {
             self.search.ask_for(refill.slot);
         }
@@ -152,7 +155,9 @@ impl Keys {
     ) -> Rest {
         let slice = log.slice();
         while let Some(mut refill) = self.search.refill.take().or_else(|| self.begin_refill(log)) {
-            let (own, pass, end) = (refill.slot, refill.pass, refill.end.min(cursor));
+            let own = refill.slot;
+            let pass = refill.pass;
+            let end = refill.end.min(cursor);
             if self.takes_part(own, pass) {
                 let found = |keys: &mut Keys, slot: u32, sequence: Sequence, _: SubjectId| {
                     let known_max = keys.known_max();
@@ -236,7 +241,8 @@ impl Keys {
         if *next >= end {
             return Rest::Idle;
         }
-        let (slice, mut last) = (log.slice(), None);
+        let slice = log.slice();
+        let mut last = None;
         for (sequence, id, _) in log.sizes(*next) {
             if sequence >= end {
                 *next = end;
@@ -252,7 +258,8 @@ impl Keys {
                     _ => None,
                 },
             };
-            (last, *next) = (Some((id, slot)), sequence + 1);
+            last = Some((id, slot));
+            *next = sequence + 1;
             if slot.is_some_and(|slot| !found(self, slot, sequence, id)) {
                 return Rest::Idle;
             }

@@ -357,7 +357,9 @@ impl Pending {
         };
         self.redelivered += usize::from(deliveries > 1);
         let entry = &mut self.entries[slot];
-        (entry.deliveries, entry.wait, entry.is_known) = (deliveries, wait, true);
+        entry.deliveries = deliveries;
+        entry.wait = wait;
+        entry.is_known = true;
         if let Wait::Until(until) = wait {
             self.wait_until(slot, until);
         }

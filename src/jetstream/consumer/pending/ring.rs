@@ -202,7 +202,8 @@ impl Ring {
         }
         self.noted = self.noted.saturating_sub(dropped);
         self.fresh_end = self.fresh_end.saturating_sub(dropped);
-        let (len, capacity) = (self.places.len(), self.places.capacity());
+        let len = self.places.len();
+        let capacity = self.places.capacity();
         if len * SPARSE < capacity && capacity > PLACES_KEPT {
             self.places.shrink_to(PLACES_KEPT.max(len * 2));
         }

@@ -232,7 +232,8 @@ impl Progress {
         let mut changes = std::mem::take(&mut self.recorder.changes);
         changes.settled.insert_all(&mut self.recorder.unsorted);
         changes.keys = self.keys.as_mut().map(|keys| keys.take_record(false));
-        let (pending, mut noted) = (&mut self.pending, self.recorder.origin.noting());
+        let pending = &mut self.pending;
+        let mut noted = self.recorder.origin.noting();
         state::write(&marks, &changes, pending.news_len(), |note| {
             pending.take_news(|entry| note(entry.sequence, noted(entry)));
         })

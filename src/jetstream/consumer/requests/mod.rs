@@ -445,7 +445,8 @@ impl Requests {
             request.messages = 1;
         }
         request.messages = request.messages.saturating_sub(1);
-        let (left, unfilled) = (request.wanted(), request.unfilled());
+        let left = request.wanted();
+        let unfilled = request.unfilled();
         self.wanted -= wanted - left;
         if left > 0 {
             if self.len() > 1 {
@@ -618,7 +619,8 @@ impl Requests {
 
     fn remove(&mut self, key: u32) -> Option<ReplySubject> {
         let request = self.entries.get(key)?;
-        let (line, wake) = (usize::from(request.line), request.wake);
+        let line = usize::from(request.line);
+        let wake = request.wake;
         self.wanted -= request.wanted();
         self.reply_bytes -= request.reply.len();
         if request.is_impatient() {

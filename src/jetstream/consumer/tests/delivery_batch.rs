@@ -60,8 +60,10 @@ impl Twin {
     }
 
     fn apply(&mut self, step: &Step) {
-        let (time, consumer) = (moment(self.millis), &mut self.consumer);
-        let (gone, outputs) = (&mut self.gone, &mut self.outputs);
+        let time = moment(self.millis);
+        let consumer = &mut self.consumer;
+        let gone = &mut self.gone;
+        let outputs = &mut self.outputs;
         match step {
             Step::Append(count, letters, bytes) => {
                 for (number, letter) in letters.chars().cycle().take(*count).enumerate() {
@@ -120,7 +122,9 @@ impl Twin {
 
     /// Does all work. Returns a line for each message that has come of it, and one for the state.
     fn run(&mut self) -> Vec<String> {
-        let (time, log, gone) = (moment(self.millis), &mut self.log, &mut self.gone);
+        let time = moment(self.millis);
+        let log = &mut self.log;
+        let gone = &mut self.gone;
         while self.consumer.run(time, log, gone, &mut self.outputs) != Rest::Idle {}
         let mut lines = Vec::new();
         for output in self.outputs.drain(..) {
@@ -144,7 +148,8 @@ impl Twin {
                 }
             }
         }
-        let (consumer, mut line) = (&self.consumer, Vec::new());
+        let consumer = &self.consumer;
+        let mut line = Vec::new();
         consumer.visit_pulls(|reply| line.push(number_of(reply)));
         let wanted = match &consumer.side {
             Side::Pull(requests) => requests.wanted(),

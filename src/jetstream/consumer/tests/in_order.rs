@@ -71,7 +71,8 @@ impl Account {
     }
 
     fn drop_replaced_lasts(&mut self) {
-        let (stored, end) = (&self.stored, self.lasts_end);
+        let stored = &self.stored;
+        let end = self.lasts_end;
         let is_last = |at: Sequence, own: &str| !stored.range(at + 1..).any(|it| *it.1 == own);
         self.undelivered
             .retain(|at, own| *at >= end || is_last(*at, own));
@@ -116,10 +117,8 @@ impl Account {
     }
 
     fn apply(&mut self, world: &mut World, step: &Step) {
-        let (time, held) = (
-            moment(world.millis),
-            Vec::from_iter(self.held.values().copied()),
-        );
+        let time = moment(world.millis);
+        let held = Vec::from_iter(self.held.values().copied());
         match step {
             Step::Append(subjects) => subjects.iter().for_each(|it| self.append(world, it)),
             // A removal can make another message the last one of its subject.
@@ -128,12 +127,14 @@ impl Account {
                 self.remove(world, sequence);
             }
             Step::Pull(count) => {
-                let (body, gone) = (count.to_string(), &mut world.gone);
+                let body = count.to_string();
+                let gone = &mut world.gone;
                 (world.consumer).request(body.as_bytes(), b"r0", time, gone, &mut world.outputs);
                 self.wanted += count;
             }
             Step::Ack(body, index) if !held.is_empty() => {
-                let (numbers, outputs) = (index.get(&held), &mut world.outputs);
+                let numbers = index.get(&held);
+                let outputs = &mut world.outputs;
                 (world.consumer).ack(
                     numbers,
                     body.as_bytes(),
@@ -234,7 +235,8 @@ proptest! {
         steps in proptest::collection::vec(step(), 1..120),
     ) {
         let config = ordered(max_ack_pending, policy);
-        let (mut world, mut account) = (World::new(config.clone(), &[]), Account::default());
+        let mut world = World::new(config.clone(), &[]);
+        let mut account = Account::default();
         before.iter().for_each(|subject| account.append(&mut world, subject));
         world.consumer = Consumer::new("c", config, &STREAM, &world.log, moment(0));
         world.consumer.terms = TERMS;

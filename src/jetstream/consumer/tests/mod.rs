@@ -140,7 +140,8 @@ impl World {
     }
 
     fn crash(&mut self) {
-        let (config, time) = (self.config.clone(), moment(self.millis));
+        let config = self.config.clone();
+        let time = moment(self.millis);
         self.consumer = Consumer::restored("c", config, &STREAM, &self.state, &self.log, time);
         self.consumer.terms = TERMS;
         while self.consumer.prepare(&self.log) != Rest::Idle {}
@@ -151,7 +152,8 @@ impl World {
         let time = moment(self.millis);
         for slice in 0.. {
             assert!(slice < 100, "the work does not end");
-            let (log, gone) = (&mut self.log, &mut self.gone);
+            let log = &mut self.log;
+            let gone = &mut self.gone;
             let rest = self.consumer.run(time, log, gone, &mut self.outputs);
             if rest == Rest::Idle {
                 break;
@@ -334,7 +336,8 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
             world.requests += 1;
             let nanos = expires * 1_000_000;
             let body = format!(r#"{{"batch":{messages},"expires":{nanos},"no_wait":{no_wait}}}"#);
-            let (reply, gone) = (format!("r{id}"), &mut world.gone);
+            let reply = format!("r{id}");
+            let gone = &mut world.gone;
             let outputs = &mut world.outputs;
             world
                 .consumer
@@ -386,9 +389,11 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
 }
 
 fn ack(world: &mut World, model: &mut Model, numbers: &DeliveryNumbers, body: &str) {
-    let (sequence, time) = (numbers.stream_sequence, moment(world.millis));
+    let sequence = numbers.stream_sequence;
+    let time = moment(world.millis);
     let reply = format!("r-{}", world.asked.len()).into_bytes();
-    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     world
         .consumer
         .ack(numbers, body.as_bytes(), &reply, time, gone, outputs);
@@ -439,7 +444,8 @@ fn check(world: &mut World, model: &mut Model) {
         std::mem::take(&mut world.ended),
         std::mem::take(&mut model.ended)
     );
-    let (ours, mut naive) = (counts(world), model.counts());
+    let ours = counts(world);
+    let mut naive = model.counts();
     if model.requests.iter().any(|request| !request.is_heard) {
         // Both notice at different times that a client has gone.
         naive.4 = ours.4;

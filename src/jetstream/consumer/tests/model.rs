@@ -365,7 +365,9 @@ impl Model {
                     is_queued: false,
                 };
                 let unacked = self.memory.pending.entry(sequence).or_insert(new);
-                (unacked.deliveries, unacked.due, unacked.is_queued) = (deliveries, due, false);
+                unacked.deliveries = deliveries;
+                unacked.due = due;
+                unacked.is_queued = false;
             } else {
                 self.memory.floor = self.memory.delivered;
             }
@@ -397,7 +399,8 @@ impl Model {
         memory.given_up.retain(exists);
         let are_gone = memory.pending.len() < before;
         // The lasts are looked for again. Subjects with newer messages are left out.
-        let (settings, messages) = (&self.settings, &self.messages);
+        let settings = &self.settings;
+        let messages = &self.messages;
         let is_last = |sequence: &u64| {
             let letter = messages[place(*sequence)];
             let newer = &messages[place(*sequence) + 1..];

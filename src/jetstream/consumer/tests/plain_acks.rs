@@ -26,8 +26,10 @@ fn world(seed: u64) -> World {
 }
 
 fn pull(world: &mut World, messages: u32) {
-    let (time, body) = (moment(world.millis), messages.to_string());
-    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    let time = moment(world.millis);
+    let body = messages.to_string();
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     (world.consumer).request(body.as_bytes(), b"r1", time, gone, outputs);
 }
 
@@ -38,15 +40,20 @@ fn ack_singly(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
             body: b"",
             reply,
         };
-        let (time, gone, outputs) = (moment(world.millis), &mut world.gone, &mut world.outputs);
+        let time = moment(world.millis);
+        let gone = &mut world.gone;
+        let outputs = &mut world.outputs;
         (world.consumer).handle_ack(&ack, &world.log, time, gone, outputs);
     }
 }
 
 pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
     let subject_of = |numbers: &DeliveryNumbers| {
-        let (deliveries, sequence) = (numbers.deliveries, numbers.stream_sequence);
-        let (own, time, left) = (numbers.consumer_sequence, numbers.time, numbers.pending);
+        let deliveries = numbers.deliveries;
+        let sequence = numbers.stream_sequence;
+        let own = numbers.consumer_sequence;
+        let time = numbers.time;
+        let left = numbers.pending;
         format!("$JS.ACK.S.c.{deliveries}.{sequence}.{own}.{time}.{left}")
     };
     let subjects: Vec<_> = acks.iter().map(|ack| subject_of(&ack.0)).collect();
@@ -55,7 +62,9 @@ pub(super) fn ack_as_run(world: &mut World, acks: &[(DeliveryNumbers, &[u8])]) {
         let ack = prefix.read(subject.as_bytes(), b"+ACK", reply);
         ack.expect("a plain ack")
     });
-    let (time, gone, outputs) = (moment(world.millis), &mut world.gone, &mut world.outputs);
+    let time = moment(world.millis);
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     (world.consumer).handle_plain_acks(read, &world.log, time, gone, outputs);
 }
 
@@ -69,7 +78,8 @@ fn events(world: &World) -> Vec<&Event> {
 
 /// No claim contradicts what the consumer says of a single message.
 fn check_claims(world: &World, first: Sequence) {
-    let (consumer, mut name) = (&world.consumer, Vec::new());
+    let consumer = &world.consumer;
+    let mut name = Vec::new();
     let mut claims = Claims::none(first, MESSAGES);
     consumer.claim(&mut claims, false);
     for sequence in first..=claims.last() {
@@ -92,7 +102,8 @@ fn a_run_of_acks_does_what_its_acks_do_one_by_one() {
         let mut rng = Rng::from_seed(!seed);
         let mut both = [world(seed), world(seed)];
         for _ in 0..80 {
-            let (kind, number) = (rng.below(20), rng.below(30));
+            let kind = rng.below(20);
+            let number = rng.below(30);
             let delivered = &both[0].deliveries;
             let from = delivered.len().saturating_sub(rng.below(60) as usize);
             let mut acks: Vec<(DeliveryNumbers, &[u8])> = Vec::new();
@@ -116,12 +127,14 @@ fn a_run_of_acks_does_what_its_acks_do_one_by_one() {
             }
             assert_eq!(events(&both[0]), events(&both[1]));
             both.iter_mut().for_each(World::run);
-            let ([singly, in_runs], time) = (&both, moment(both[0].millis));
+            let [singly, in_runs] = &both;
+            let time = moment(both[0].millis);
             assert_eq!(counts(singly), counts(in_runs));
             assert_eq!(singly.seen, in_runs.seen);
             assert_eq!(singly.released, in_runs.released);
             assert_eq!(singly.state, in_runs.state);
-            let (one, other) = (&singly.consumer, &in_runs.consumer);
+            let one = &singly.consumer;
+            let other = &in_runs.consumer;
             assert_eq!(one.next_time(), other.next_time());
             assert_eq!(one.last_active(time), other.last_active(time));
             check_claims(in_runs, 1 + u64::from(rng.below(140)));

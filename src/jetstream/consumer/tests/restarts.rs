@@ -3,7 +3,9 @@
 use super::*;
 
 fn pull(world: &mut World, reply: &[u8]) {
-    let (time, gone, outputs) = (moment(world.millis), &mut world.gone, &mut world.outputs);
+    let time = moment(world.millis);
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     world.consumer.request(b"1", reply, time, gone, outputs);
     world.run();
 }

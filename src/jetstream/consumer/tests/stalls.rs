@@ -26,7 +26,8 @@ fn with_one_left(ack_wait: Nanos) -> World {
 }
 
 fn ack(world: &mut World, delivery: usize) {
-    let (numbers, time) = (world.deliveries[delivery], moment(world.millis));
+    let numbers = world.deliveries[delivery];
+    let time = moment(world.millis);
     world.consumer.ack(
         &numbers,
         b"",
@@ -79,7 +80,8 @@ fn with_a_full_window() -> World {
         ..ConsumerConfig::default()
     };
     let mut world = World::new(config, &['a'; 2]);
-    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     (world.consumer).request(b"1000", b"r1", moment(0), gone, outputs);
     world.run();
     world
@@ -101,7 +103,9 @@ fn a_full_window_is_a_stall_only_after_the_ack_wait() {
 #[test]
 fn the_ack_wait_of_a_stall_begins_after_the_delay_of_a_nak() {
     let mut world = with_a_full_window();
-    let (numbers, gone, outputs) = (world.deliveries[0], &mut world.gone, &mut world.outputs);
+    let numbers = world.deliveries[0];
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     (world.consumer).ack(&numbers, b"-NAK 1h", b"", moment(0), gone, outputs);
 
     assert_eq!(silent_stall_at(&mut world, 3000), None);
@@ -164,7 +168,8 @@ fn a_batch_worker_that_left_with_nothing_pending_is_missed_after_five_minutes() 
         ..ConsumerConfig::default()
     };
     let mut world = World::new(config, &['a'; 2]);
-    let (gone, outputs) = (&mut world.gone, &mut world.outputs);
+    let gone = &mut world.gone;
+    let outputs = &mut world.outputs;
     world
         .consumer
         .request(b"1", b"r1", moment(0), gone, outputs);

@@ -36,7 +36,8 @@ impl Client {
 
     fn pull(&mut self, reply: &str, body: &str) -> Vec<String> {
         let time = moment(self.millis);
-        let (body, reply) = (body.as_bytes(), reply.as_bytes());
+        let body = body.as_bytes();
+        let reply = reply.as_bytes();
         self.consumer
             .request(body, reply, time, &mut Everything, &mut self.outputs);
         self.heard()
@@ -50,7 +51,8 @@ impl Client {
             time: 0,
             pending: 0,
         };
-        let (time, outputs) = (moment(self.millis), &mut self.outputs);
+        let time = moment(self.millis);
+        let outputs = &mut self.outputs;
         self.consumer.ack(
             &numbers,
             body.as_bytes(),

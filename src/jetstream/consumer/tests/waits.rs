@@ -52,7 +52,8 @@ struct Both {
 
 impl Both {
     fn deliver(&mut self, gap: u64, count: u64) {
-        let (first, number) = (self.next + gap, self.delivered + 1);
+        let first = self.next + gap;
+        let number = self.delivered + 1;
         for at in 0..count {
             (self.pending).delivered(first + at, number + at, 1, self.now, &self.waits);
             let naive = Naive {
@@ -79,7 +80,8 @@ impl Both {
 
     fn set_wait(&mut self, sequence: Sequence, wait: Wait) {
         if let Some(naive) = self.model.get_mut(&sequence) {
-            (naive.wait, naive.is_due) = (wait, false);
+            naive.wait = wait;
+            naive.is_due = false;
             self.news.insert(sequence);
         }
     }
@@ -93,7 +95,8 @@ impl Both {
 
     fn deliver_again(&mut self) {
         while let Some(entry) = self.pending.next_again().copied() {
-            let (sequence, deliveries) = (entry.sequence, entry.deliveries + 1);
+            let sequence = entry.sequence;
+            let deliveries = entry.deliveries + 1;
             self.delivered += 1;
             (self.pending).delivered(sequence, self.delivered, deliveries, self.now, &self.waits);
             self.set_wait(sequence, Wait::Since(nanos(self.now)));
@@ -123,7 +126,8 @@ impl Both {
     }
 
     fn check(&self) {
-        let (pending, model) = (&self.pending, &self.model);
+        let pending = &self.pending;
+        let model = &self.model;
         let all = pending.iter().map(|it| (it.sequence, Naive::of(&it)));
         assert!(all.eq(model.iter().map(|(at, naive)| (*at, *naive))));
         assert_eq!(pending.len(), model.len());

@@ -92,7 +92,8 @@ impl Front {
         let subject = request.message.get().subject;
         let subject = self.responder.without_domain(subject.as_bytes());
         let call = Call::of(&subject).expect("the front keeps only requests that it knows");
-        let (catalog, server) = (&self.catalog, &self.responder.server);
+        let catalog = &self.catalog;
+        let server = &self.responder.server;
         let payload = match page {
             Some(page) => {
                 let streams = &mut sum.streams;

@@ -373,7 +373,8 @@ impl Front {
             Decision::List { page, names } => self.gather_list(forwarded, page, &names),
             Decision::AccountInfo => self.gather_account_info(forwarded),
             Decision::Order(Order::Create(entry)) => {
-                let (id, host) = (StreamId(self.rng.next_u64()), self.placement.choose());
+                let id = StreamId(self.rng.next_u64());
+                let host = self.placement.choose();
                 self.placement.insert(call.stream, id, host, true);
                 let change = Change::Create(entry, Arc::clone(&self.capacity), forwarded);
                 let unconfirmed = Unconfirmed::Create(call.stream.to_owned());
@@ -413,13 +414,15 @@ impl Front {
     }
 
     fn answer(&mut self, request: &Forwarded, payload: &[u8]) {
-        let (message, audited) = (request.message.get(), request.audited.as_deref());
+        let message = request.message.get();
+        let audited = request.audited.as_deref();
         let to = self.responder.reply_to(&message, audited);
         self.responder.answer(&to, b"", payload);
     }
 
     fn refuse(&mut self, call: &Call<'_>, request: &Forwarded, error: ApiError) {
-        let (message, audited) = (request.message.get(), request.audited.as_deref());
+        let message = request.message.get();
+        let audited = request.audited.as_deref();
         let to = self.responder.reply_to(&message, audited);
         self.responder.refuse(call, &to, error);
     }

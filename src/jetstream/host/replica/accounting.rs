@@ -99,11 +99,9 @@ impl ClusterContext {
         let Some(max) = StreamConfig::limit(max) else {
             return u64::MAX;
         };
-        let (own, kind, accounts) = (
-            tier_of(config),
-            storage_index(config.storage),
-            &self.accounts,
-        );
+        let own = tier_of(config);
+        let kind = storage_index(config.storage);
+        let accounts = &self.accounts;
         let used =
             |tier: usize| accounts.elsewhere[tier][kind].saturating_add(accounts.led[tier][kind]);
         if limits.is_tier {
@@ -137,7 +135,8 @@ impl ClusterContext {
         if before == counted {
             return;
         }
-        let (id, accounts) = (slot.id, &mut self.accounts);
+        let id = slot.id;
+        let accounts = &mut self.accounts;
         before.inspect(|old| accounts.led[old.tier][old.kind] -= old.bytes);
         counted.inspect(|new| accounts.led[new.tier][new.kind] += new.bytes);
         if counted.is_none() {
@@ -177,10 +176,8 @@ impl StreamReplica {
 
 impl Replicas {
     pub(super) fn tell_figures(&mut self, streams: &mut StreamTable, context: &mut HostContext) {
-        let (now, accounts) = (
-            context.responder.time.now,
-            &mut context.cluster_mut().accounts,
-        );
+        let now = context.responder.time.now;
+        let accounts = &mut context.cluster_mut().accounts;
         if accounts.tell_at.take_if(|at| *at <= now).is_none() {
             return;
         }

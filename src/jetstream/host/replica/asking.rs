@@ -146,7 +146,8 @@ impl Replicas {
             .count(price::STREAM_REQUEST + bytes.len() * price::JSON_BYTE);
         match messages::read(bytes) {
             Some(ToReplica::Request(asked)) if *asked.account == *context.responder.account => {
-                let (id, now) = (streams[key].id, context.responder.time.now);
+                let id = streams[key].id;
+                let now = context.responder.time.now;
                 if let Some(asked) = self.try_asked(streams, context, id, asked, now, clients) {
                     context.relay().put_off(id, asked, now);
                 }
@@ -201,10 +202,8 @@ impl Replicas {
         context: &mut HostContext,
         clients: &mut dyn Interest,
     ) {
-        let (now, pending) = (
-            context.responder.time.now,
-            &mut context.cluster_mut().pending,
-        );
+        let now = context.responder.time.now;
+        let pending = &mut context.cluster_mut().pending;
         if pending.next_time() > now {
             return;
         }
@@ -240,7 +239,8 @@ impl Replicas {
             }
             return Replicas::pass_pull(streams, context, id, asked, waited, clients);
         }
-        let (call, message) = (Call::of(asked.subject.as_bytes())?, asked.message()?);
+        let call = Call::of(asked.subject.as_bytes())?;
+        let message = asked.message()?;
         let key = streams.key_of(id).filter(|key| {
             let slot = &streams[*key];
             slot.is_serving
@@ -403,7 +403,8 @@ impl Relay<'_> {
             if !send(&leader, &messages::write(&message))
                 && let ToReplica::Request(mut asked) = message
             {
-                (asked.hops, has_returned) = (0, true);
+                asked.hops = 0;
+                has_returned = true;
                 match pulled {
                     Some(id) => self.put_off(id, asked, self.responder.time.now),
                     None => self.cluster.news.push_back(HostEvent::Request(asked)),
@@ -468,7 +469,8 @@ impl Relay<'_> {
     }
 
     fn put_off(&mut self, id: StreamId, asked: Box<ClientRequest>, since: Now) {
-        let (now, pending) = (self.responder.time.now, &mut self.cluster.pending);
+        let now = self.responder.time.now;
+        let pending = &mut self.cluster.pending;
         if pending.bytes + asked.bytes() > PENDING_BYTES_MAX {
             return self.refuse_asked(&asked, STREAM_TOO_MANY_REQUESTS);
         }
@@ -486,11 +488,9 @@ impl StreamReplica {
         call: &Call<'_>,
         body: &[u8],
     ) -> Result<(), ApiError> {
-        let (known_peers, now, slot) = (
-            Arc::clone(view.context.known_peers()),
-            view.context.responder.time.now,
-            &mut *view.slot,
-        );
+        let known_peers = Arc::clone(view.context.known_peers());
+        let now = view.context.responder.time.now;
+        let slot = &mut *view.slot;
         let stream = slot.recovered_stream().ok_or(CLUSTER_NOT_AVAILABLE)?;
         if !call.consumer.is_empty() && stream.consumers().get(call.consumer).is_none() {
             return Err(CONSUMER_NOT_FOUND);

@@ -82,7 +82,8 @@ impl Replicas {
                         context.note_deletion(slot);
                     }
                     if is_deleted && slot.is_serving {
-                        let (name, action) = (&slot.name.clone(), Action::Delete);
+                        let name = &slot.name.clone();
+                        let action = Action::Delete;
                         context
                             .responder
                             .tell(&Advisory::Stream { name, action }, clients);
@@ -188,7 +189,8 @@ impl Replicas {
             .filter(|_| is_founder)
             .map(|it| &it.0[..]);
         streams.free_name(stream.name());
-        let (id, is_new) = (StreamId(stream.number), stream.phase == Phase::Creating);
+        let id = StreamId(stream.number);
+        let is_new = stream.phase == Phase::Creating;
         let key = match streams.create(context, id, stream.entry(), is_new) {
             Ok(key) => key,
             Err(error) => {
@@ -203,7 +205,9 @@ impl Replicas {
                     );
                 }
                 if is_founder {
-                    let (number, group, revision) = (stream.number, stream.group, stream.revision);
+                    let number = stream.number;
+                    let group = stream.group;
+                    let revision = stream.revision;
                     let report = LeaderReport {
                         number,
                         group,
@@ -250,10 +254,8 @@ impl Replicas {
                 raft_log,
                 context.rng.next_u64(),
             );
-            (replica.stage, replica.member) = (
-                Stage::Member,
-                Some(Replica::new(group, context.rng.next_u64())),
-            );
+            replica.stage = Stage::Member;
+            replica.member = Some(Replica::new(group, context.rng.next_u64()));
         } else {
             context.restore_definitions(&mut streams[key]);
         }
@@ -261,10 +263,8 @@ impl Replicas {
     }
 
     fn miss(&mut self, context: &mut HostContext, stream: Arc<Assignment>, error: ApiError) {
-        let (name, what) = (
-            stream.name().to_owned(),
-            format!("cannot begin: {}", error.description),
-        );
+        let name = stream.name().to_owned();
+        let what = format!("cannot begin: {}", error.description);
         if self
             .missing
             .insert(stream.number, (stream, error))
@@ -341,7 +341,9 @@ impl Replicas {
             context.interests.set((key, Role::Frames), &[]);
             replica.spare_log = of_member.map(Box::new).or_else(|| replica.spare_log.take());
             replica.spare_log.iter_mut().for_each(|log| log.delete());
-            (replica.stage, replica.rollback, replica.lead) = (Stage::Alone, None, Lead::default());
+            replica.stage = Stage::Alone;
+            replica.rollback = None;
+            replica.lead = Lead::default();
             streams.delete(context, key, DeletionReply::default());
         }
     }
@@ -389,7 +391,8 @@ impl StreamReplica {
         if stream.wanted != self.assignment.wanted {
             self.membership_changed_at = Some(Time::since_epoch(view.context.responder.time.wall));
         }
-        (self.assignment, self.note_at) = (stream, Now::ZERO);
+        self.assignment = stream;
+        self.note_at = Now::ZERO;
         view.context.scheduler.busy.add(view.key);
         std::mem::take(&mut self.is_abandoned)
     }

@@ -112,8 +112,10 @@ impl StreamReplica {
         if matches!(self.stage, Stage::Alone) && self.assignment.group == 0 {
             return false;
         }
-        let (queued, now) = (QueuedMessage::new(get), view.context.responder.time.now);
-        let (size, own) = (queued.size(), self.waiting_gets_bytes());
+        let queued = QueuedMessage::new(get);
+        let now = view.context.responder.time.now;
+        let size = queued.size();
+        let own = self.waiting_gets_bytes();
         let of_host = &mut view.context.cluster_mut().waiting_gets_bytes;
         if own + size > BYTES_MAX || *of_host + size > HOST_BYTES_MAX {
             view.note_backlog_refusals(1);
@@ -166,7 +168,8 @@ impl StreamReplica {
     ) -> Now {
         let now = view.context.responder.time.now;
         let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
-        let (mut round_at, mut lacks_majority) = (Now::NEVER, false);
+        let mut round_at = Now::NEVER;
+        let mut lacks_majority = false;
         // Half a Raft snapshot is no state that the stream ever had. Only a later index covers all
         // of it.
         match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {

@@ -95,13 +95,15 @@ impl HostContext {
 impl StreamReplica {
     /// Does one slice of the comparison. Returns when it goes on.
     pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
-        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let slot = &mut *view.slot;
+        let now = view.context.responder.time.now;
         let cluster = view
             .context
             .cluster
             .as_mut()
             .expect("the host is in a cluster");
-        let (number, is_serving) = (slot.id.0, slot.is_serving);
+        let number = slot.id.0;
+        let is_serving = slot.is_serving;
         let Some(Defined { known, comparison }) = cluster.defined.get_mut(&number) else {
             return Now::NEVER;
         };

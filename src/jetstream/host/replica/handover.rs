@@ -63,7 +63,8 @@ impl StreamReplica {
         if own.quiet.0 != stream.log().next_sequence() {
             own.quiet = (stream.log().next_sequence(), now);
         }
-        let (successor, is_due) = (own.successor, own.due_at() <= now);
+        let successor = own.successor;
+        let is_due = own.due_at() <= now;
         let is_over = is_due || view.context.scheduler.is_closing;
         if is_over {
             self.wind_down(view, successor);

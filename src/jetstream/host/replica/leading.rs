@@ -90,10 +90,8 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
     ) -> Rest {
-        let (known_peers, now) = (
-            Arc::clone(view.context.known_peers()),
-            view.context.responder.time.now,
-        );
+        let known_peers = Arc::clone(view.context.known_peers());
+        let now = view.context.responder.time.now;
         let mut rest = self.run_rollback(view);
         if let Some(replica) = &mut self.member {
             replica.group.advance(now);
@@ -124,7 +122,8 @@ impl StreamReplica {
             rest = rest.or(replica.send_snapshots(stream, &known_peers, now));
         }
         let log = stream.map(|stream| stream.log_mut());
-        let (before, term) = (replica.group.committed(), replica.group.term());
+        let before = replica.group.committed();
+        let term = replica.group.term();
         replica.finish(log.as_deref(), &known_peers, &self.assignment.active, now);
         let is_deposed = log.is_some_and(|log| log.is_leading()) && !replica.group.is_leader();
         match is_deposed || (replica.group.committed(), replica.group.term()) != (before, term) {
@@ -135,10 +134,8 @@ impl StreamReplica {
 
     /// A member whose files cannot be opened may win an election, and cannot serve.
     fn pass_on_lead(&mut self, view: &StreamView<'_>, known_peers: &Peers) -> Rest {
-        let (now, has_failed) = (
-            view.context.responder.time.now,
-            view.slot.failure().is_some(),
-        );
+        let now = view.context.responder.time.now;
+        let has_failed = view.slot.failure().is_some();
         if let Some(Replica { group, .. }) = self
             .member
             .as_mut()
@@ -151,7 +148,8 @@ impl StreamReplica {
     }
 
     fn follow(&mut self, view: &mut StreamView<'_>, known_peers: &Peers) -> Rest {
-        let (time, wanted) = (view.context.responder.time, &self.assignment.wanted);
+        let time = view.context.responder.time;
+        let wanted = &self.assignment.wanted;
         let stream = view.slot.recovered_stream().expect("it is open");
         let replica = self.member.as_mut().expect("a member has one");
         let before = stream.log().next_sequence();
@@ -300,10 +298,8 @@ impl StreamReplica {
     }
 
     pub(super) fn hand_over_to(&mut self, view: &mut StreamView<'_>, to: Peer) {
-        let (known_peers, now) = (
-            Arc::clone(view.context.known_peers()),
-            view.context.responder.time.now,
-        );
+        let known_peers = Arc::clone(view.context.known_peers());
+        let now = view.context.responder.time.now;
 
         let group = self
             .member
@@ -373,7 +369,8 @@ impl StreamReplica {
     /// Drops all that the stream's files do not have. It does not lead.
     fn open_again(&mut self, view: &mut StreamView<'_>) {
         let slot = &mut *view.slot;
-        (self.has_caught_up, slot.serves_reads) = (false, false);
+        self.has_caught_up = false;
+        slot.serves_reads = false;
         let stream = slot.recovered_stream().expect("it is open");
         self.unlogged_state = Some(Box::new(stream.take_unlogged_state()));
         let Some(directory) = stream.log().files().directory() else {
@@ -386,7 +383,8 @@ impl StreamReplica {
         let State::Open(open) = slot.take_state() else {
             unreachable!("it is open");
         };
-        let (entry, bytes) = (self.assignment.entry(), open.stream.log().bytes());
+        let entry = self.assignment.entry();
+        let bytes = open.stream.log().bytes();
         slot.state = State::Unloaded(Box::new(Closed {
             directory,
             entry,
@@ -431,7 +429,8 @@ impl StreamReplica {
     /// Lets a leader take the configuration of the catalog, and tells the catalog what it has done.
     /// Returns when that is repeated.
     pub(super) fn report(&mut self, view: &mut StreamView<'_>) -> Now {
-        let (time, assigned) = (view.context.responder.time, Arc::clone(&self.assignment));
+        let time = view.context.responder.time;
+        let assigned = Arc::clone(&self.assignment);
         let open = view
             .slot
             .as_open()
@@ -483,16 +482,15 @@ impl StreamReplica {
                 stream.log_mut().flush();
             }
             let config = stream.config();
-            let (subjects, has_acks) = (config.served_subjects().to_vec(), !config.no_ack);
+            let subjects = config.served_subjects().to_vec();
+            let has_acks = !config.no_ack;
             if view.slot.is_serving {
                 view.subscribe_as_leader(&subjects, has_acks);
             }
             view.context.scheduler.busy.add(view.key);
         }
-        let (known_peers, group) = (
-            Arc::clone(view.context.known_peers()),
-            self.member.as_ref().map(|it| &it.group),
-        );
+        let known_peers = Arc::clone(view.context.known_peers());
+        let group = self.member.as_ref().map(|it| &it.group);
         let voters = || {
             group
                 .into_iter()
@@ -580,7 +578,8 @@ impl StreamReplica {
 
     /// The catalog then deletes the stream.
     fn report_failed_restore(&mut self, view: &mut StreamView<'_>, error: ApiError) -> Now {
-        let (now, stream) = (view.context.responder.time.now, &self.assignment);
+        let now = view.context.responder.time.now;
+        let stream = &self.assignment;
         if self.note_at <= now {
             let report = LeaderReport {
                 number: stream.number,
@@ -631,14 +630,12 @@ impl StreamReplica {
         }
         self.has_caught_up = true;
         view.record_now(crate::history::Action::LeaderElected, None);
-        let (cluster, name) = (
-            &self.describe(
-                view.context.known_peers(),
-                true,
-                view.context.responder.time.now,
-            ),
-            self.assignment.name(),
+        let cluster = &self.describe(
+            view.context.known_peers(),
+            true,
+            view.context.responder.time.now,
         );
+        let name = self.assignment.name();
         let news = HostEvent::Leads(self.assignment.account.clone(), name.to_owned());
         view.context.cluster_mut().news.push_back(news);
         let stream = view.slot.recovered_stream().expect("it serves");
@@ -677,14 +674,16 @@ impl StreamReplica {
         }
         let stream = &self.assignment;
         let config = view.slot.config().unwrap_or(&stream.config);
-        let (mut subjects, has_acks) = (config.served_subjects().to_vec(), !config.no_ack);
+        let mut subjects = config.served_subjects().to_vec();
+        let has_acks = !config.no_ack;
         let mut requests = vec![subjects::leader(
             view.context.known_peers().cluster,
             &stream.account,
             stream.name(),
         )];
         if !is_serving {
-            (subjects, requests) = (Vec::new(), Vec::new());
+            subjects = Vec::new();
+            requests = Vec::new();
         }
         view.subscribe_as_leader(&subjects, has_acks);
         view.follow_state();

@@ -321,7 +321,8 @@ impl StreamReplica {
         }
         wake = wake.min(self.run_consistent_gets(view, clients));
         if let Some(replica) = self.member.as_mut().filter(|_| !self.is_abandoned) {
-            let (cluster, number) = (view.context.cluster_mut(), self.assignment.number);
+            let cluster = view.context.cluster_mut();
+            let number = self.assignment.number;
             wake = wake.min(replica.group.announce_commit(now));
             if self.reads.next_time() < Now::NEVER {
                 replica.group.hurry_commit(now);
@@ -340,7 +341,8 @@ impl StreamReplica {
                 .expect("it has replicas")
                 .known_peers;
             replica.group.take_debug_lines(known_peers, |line| {
-                let (account, stream) = (&context.responder.account, &view.slot.name);
+                let account = &context.responder.account;
+                let stream = &view.slot.name;
                 context
                     .refusals
                     .debug_lines
@@ -384,7 +386,8 @@ impl StreamReplica {
 
     /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
     fn handle_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) -> Option<u64> {
-        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let slot = &mut *view.slot;
+        let now = view.context.responder.time.now;
         if slot.is_switching() || self.held_frames.is_some() {
             self.hold_frame(frame);
             return None;

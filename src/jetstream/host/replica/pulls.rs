@@ -113,7 +113,8 @@ impl StreamReplica {
                 true => pulls.inherited.push_str(&replies),
                 false => pulls.inherited = replies,
             }
-            (pulls.inherited_term, pulls.search) = (term, None);
+            pulls.inherited_term = term;
+            pulls.search = None;
         }
     }
 
@@ -178,7 +179,8 @@ impl StreamReplica {
                 list.extend([reply, " "]);
             }
         }
-        let (items, group) = (consumers.len() + all.len(), &member.group);
+        let items = consumers.len() + all.len();
+        let group = &member.group;
         view.context.responder.meter.count(items * price::LOOK_UP);
         pulls.rest_until = now.after(ITEM_REST * u32::try_from(items).unwrap_or(u32::MAX));
         // A follower that has started again needs the list again.
@@ -200,8 +202,10 @@ impl StreamReplica {
         let Some(member) = &self.member else {
             return;
         };
-        let (term, cluster) = (member.group.term(), view.context.cluster_mut());
-        let (known, number) = (&cluster.known_peers, self.assignment.number);
+        let term = member.group.term();
+        let cluster = view.context.cluster_mut();
+        let known = &cluster.known_peers;
+        let number = self.assignment.number;
         for (place, part) in parts_of(list).into_iter().enumerate() {
             let message = messages::write(&ToReplica::Pulls {
                 term,

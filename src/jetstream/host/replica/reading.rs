@@ -56,7 +56,8 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         get: &Publication<'_>,
     ) -> bool {
-        let (open, now) = (view.slot.as_open(), view.context.responder.time.now);
+        let open = view.slot.as_open();
+        let now = view.context.responder.time.now;
         if open.is_some_and(|it| it.stream.has_consistent_reads()) {
             return self.put_off_consistent_get(view, get);
         }
@@ -84,7 +85,8 @@ impl StreamReplica {
     /// Answers some of the gets whose entries are applied.
     pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         for _ in 0..READS_A_SLICE {
-            let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+            let slot = &mut *view.slot;
+            let now = view.context.responder.time.now;
             let applied = slot
                 .as_open()
                 .map_or(u64::MAX, |it| it.stream.log().applied().index);

@@ -214,7 +214,8 @@ impl ClusterContext {
 impl HostContext {
     /// Sends one slice of the receipts that are due.
     pub(super) fn send_receipts(&mut self, streams: &StreamTable) {
-        let (now, mut due) = (self.responder.time.now, BTreeMap::<_, Vec<_>>::new());
+        let now = self.responder.time.now;
+        let mut due = BTreeMap::<_, Vec<_>>::new();
         let is_held = |(id, end): (StreamId, Position)| {
             let slot = streams.key_of(id).map(|key| &streams[key]);
             let open = slot.filter(|it| it.is_serving).and_then(|it| it.as_open());

@@ -190,7 +190,8 @@ impl StreamReplica {
             && !self.accepts_damage
             && !log.unlisted_losses().is_empty();
         repairs.unlisted_since = is_unlisted.then(|| repairs.unlisted_since.unwrap_or(now));
-        let (is_repairing, must_be_reopened) = (log.is_repairing(), log.must_be_reopened());
+        let is_repairing = log.is_repairing();
+        let must_be_reopened = log.must_be_reopened();
         if is_needed && is_repairing {
             open.flush_soon();
         } else if open.stream.role() == Role::Leading && open.stream.list_damage() {

@@ -64,7 +64,8 @@ const FRAME_BYTES: usize = size_of::<Frame>();
 impl StreamReplica {
     /// Whether it does nothing but lead or follow, and nothing at this host waits for its group.
     pub(in crate::host) fn can_move(&self, context: &HostContext) -> bool {
-        let (cluster, stream) = (context.cluster(), &self.assignment);
+        let cluster = context.cluster();
+        let stream = &self.assignment;
         let is_settled = match (&self.stage, &self.member) {
             (Stage::Alone, _) => stream.group == 0,
             (Stage::Member, Some(member)) => {
@@ -139,17 +140,17 @@ impl Replicas {
 
     /// Takes out a replica that leaves, and ends its subscriptions in the system account.
     pub(in crate::host) fn depart(&mut self, view: &mut StreamView<'_>) -> Box<Carried> {
-        let (mut replica, id) = (self.remove(view.key), view.slot.id);
+        let mut replica = self.remove(view.key);
+        let id = view.slot.id;
         assert!(!replica.has_update_out(), "an update stays behind");
         replica.retirement = None;
-        (view.slot.is_serving, view.slot.serves_reads) = (false, false);
+        view.slot.is_serving = false;
+        view.slot.serves_reads = false;
         for role in [Role::Frames, Role::Requests, Role::Badges] {
             view.context.interests.set((view.key, role), &[]);
         }
-        let (counted, cluster) = (
-            std::mem::take(&mut view.slot.counted),
-            view.context.cluster_mut(),
-        );
+        let counted = std::mem::take(&mut view.slot.counted);
+        let cluster = view.context.cluster_mut();
         cluster.placed.push_back((id.0, false));
         cluster.waiting_gets_bytes -= replica.waiting_gets_bytes();
         Box::new(Carried {
@@ -172,7 +173,8 @@ impl Replicas {
             tally,
             known_peers,
         } = carried;
-        let (id, now) = (view.slot.id, view.context.responder.time.now);
+        let id = view.slot.id;
+        let now = view.context.responder.time.now;
         let later = self.remove(view.key).held_frames;
         for frame in later.into_iter().flat_map(|it| it.frames) {
             replica.hold_frame(frame);

@@ -127,8 +127,10 @@ impl StreamReplica {
 
     /// Asks all servers to hold back the publishes, pulls and acks for a stream that still serves.
     pub(super) fn hold_clients(&mut self, view: &mut StreamView<'_>) {
-        let (context, stream) = (&mut *view.context, &self.assignment);
-        let (now, cluster) = (context.responder.time.now, context.known_peers().cluster);
+        let context = &mut *view.context;
+        let stream = &self.assignment;
+        let now = context.responder.time.now;
+        let cluster = context.known_peers().cluster;
         let mut patterns = vec![handovers::UNDER_WAY.to_owned()];
         for (_, role, pattern) in context.interests.described(view.key) {
             if matches!(
@@ -142,7 +144,8 @@ impl StreamReplica {
         let all = &mut context.cluster_mut().retirements;
         let key = *self.retirement.insert(all.key_for(&leader));
         let own = all.all.entry(key).or_default();
-        (own.leader, own.quiet) = (leader, (now.after(QUIET_PERIOD), 0));
+        own.leader = leader;
+        own.quiet = (now.after(QUIET_PERIOD), 0);
         own.alone_until = now.after(ALONE_MAX);
         own.holds_until = Some(now.after(handovers::WAIT_MAX));
         all.look_by(now.after(LOOK_EVERY));
@@ -151,7 +154,8 @@ impl StreamReplica {
 
     /// Begins to listen for orphaned requests. The subscriptions of the stream are about to end.
     pub(super) fn retire(&mut self, view: &mut StreamView<'_>) {
-        let (context, stream) = (&mut *view.context, &self.assignment);
+        let context = &mut *view.context;
+        let stream = &self.assignment;
         let has_acks = !view.slot.config().unwrap_or(&stream.config).no_ack;
         let now = context.responder.time.now;
         let leader = subjects::leader(
@@ -160,7 +164,8 @@ impl StreamReplica {
             stream.name(),
         );
         let group = self.member.as_ref().map(|it| &it.group);
-        let (mut ended, mut patterns) = (Vec::new(), vec![orphans::LISTENING.to_owned()]);
+        let mut ended = Vec::new();
+        let mut patterns = vec![orphans::LISTENING.to_owned()];
         for (id, role, pattern) in context.interests.described(view.key) {
             let account = match role {
                 Role::Messages if has_acks => Some(&*context.responder.account),
@@ -181,7 +186,9 @@ impl StreamReplica {
         let own = all.all.entry(key).or_default();
         own.unknown = publish_refusal(stream.name(), &outcome_unknown());
         own.alone_until = if is_alone { now.after(ALONE_MAX) } else { now };
-        (own.leader, own.heard_at, own.quiet) = (leader, now, (now.after(QUIET_PERIOD), 0));
+        own.leader = leader;
+        own.heard_at = now;
+        own.quiet = (now.after(QUIET_PERIOD), 0);
         for id in std::mem::replace(&mut own.ended, ended.iter().map(|it| it.0).collect()) {
             all.ended.remove(&id);
         }
@@ -239,7 +246,8 @@ impl HostContext {
         let Some(own) = self.cluster_mut().retirements.all.get_mut(&key) else {
             return;
         };
-        (own.heard_at, own.quiet.1) = (now, 0);
+        own.heard_at = now;
+        own.quiet.1 = 0;
         let is_alone = now < own.alone_until;
         match role {
             Role::Requests => match messages::read(message.payload) {
@@ -338,7 +346,9 @@ impl HostContext {
         }
         // Errors that are due one after the other share a look at the streams.
         next = next.max(now.after(LOOK_EVERY));
-        let (mut pulls, mut over, mut released) = (Vec::new(), Vec::new(), Vec::new());
+        let mut pulls = Vec::new();
+        let mut over = Vec::new();
+        let mut released = Vec::new();
         for (key, own) in &mut all.all {
             if let Some(until) = own.holds_until {
                 let has_resigned = own.alone_until == Now::ZERO;

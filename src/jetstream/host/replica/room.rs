@@ -30,7 +30,8 @@ impl StreamReplica {
             return;
         };
         let storage = open.stream.config().storage;
-        let (log, number) = (open.stream.log_mut(), self.assignment.number);
+        let log = open.stream.log_mut();
+        let number = self.assignment.number;
         let claim = open.claim.get_or_insert_with(|| {
             let kind = storage_index(storage);
             Box::new(Claim::new(&capacity.rooms, number, kind, log.bytes()))

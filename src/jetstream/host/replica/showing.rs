@@ -151,7 +151,8 @@ impl StreamReplica {
             (_, Some(_), _) if self.is_dispensable(known_peers.me) => None,
             (_, Some(member), Some(log)) => {
                 // A small lag is no trouble under load, but what it has missed while away is.
-                let (group, applied) = (&member.group, log.applied().index);
+                let group = &member.group;
+                let applied = log.applied().index;
                 let takes_over = group.is_leader() && applied < group.last().0;
                 let is_behind = !slot.is_serving && (!self.has_caught_up || takes_over);
                 (ReplicaView(member).trouble(applied))
@@ -221,17 +222,17 @@ impl Replicas {
     pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
         let all = streams.by_name(Bound::Unbounded);
         for (_, key) in all.filter(|(_, key)| !streams[*key].is_arriving()) {
-            let (slot, replica) = (&streams[key], &self[key]);
-            let (config, consumers) = (&replica.assignment.config, slot.consumers() as u64);
+            let slot = &streams[key];
+            let replica = &self[key];
+            let config = &replica.assignment.config;
+            let consumers = slot.consumers() as u64;
             let reserved = match config.storage {
                 Storage::Memory => &mut totals.reserved_memory,
                 Storage::File => &mut totals.reserved_storage,
             };
             *reserved = reserved.saturating_add(reservation(config));
-            let (is_replicated, is_led) = (
-                u64::from(config.num_replicas > 1),
-                u64::from(slot.is_serving),
-            );
+            let is_replicated = u64::from(config.num_replicas > 1);
+            let is_led = u64::from(slot.is_serving);
             totals.replicated += is_replicated;
             totals.replicated_consumers += is_replicated * consumers;
             totals.led += is_led;
@@ -254,13 +255,12 @@ impl JetStreamAccount {
             .by_name(Bound::Excluded(after))
             .filter(|(_, key)| !host.streams[*key].is_arriving())
             .map(|(_, key)| {
-                let (slot, replica) = (&host.streams[key], &replicas[key]);
+                let slot = &host.streams[key];
+                let replica = &replicas[key];
                 let log = slot.as_open().map(|open| open.stream.log());
                 let applied = log.map_or(0, |log| log.applied().index);
-                let (name, since) = (
-                    replica.assignment.group_name(),
-                    replica.lead.since.map(|(_, it)| it),
-                );
+                let name = replica.assignment.group_name();
+                let since = replica.lead.since.map(|(_, it)| it);
                 ReplicaReport {
                     stream: slot.name.clone(),
                     replicas: replica.assignment.replicas(),

@@ -117,10 +117,8 @@ impl StreamReplica {
 
     /// Decides what a replica is that the start has found.
     fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
-        let (me, cluster) = (
-            view.context.known_peers().me,
-            view.context.known_peers().cluster,
-        );
+        let me = view.context.known_peers().me;
+        let cluster = view.context.known_peers().cluster;
         let log = view.slot.recovered_stream().map(|stream| stream.log());
         let mark = log
             .filter(|log| log.is_replicated())
@@ -144,7 +142,8 @@ impl StreamReplica {
                     Suspicion::Unflushed => Some("what this server had not flushed"),
                 };
                 if let Some(lacked) = lacked {
-                    let (account, name) = (&self.assignment.account, self.assignment.name());
+                    let account = &self.assignment.account;
+                    let name = self.assignment.name();
                     view.context.refusals.notices.push(format!(
                         "JetStream stream {name:?} of account {account:?} may lack {lacked}. An \
                          election that needs its vote waits up to a minute for all replicas"
@@ -156,10 +155,8 @@ impl StreamReplica {
                     self.spare_log.take().map(|log| *log),
                     view.context.rng.next_u64(),
                 );
-                (self.stage, self.member) = (
-                    Stage::Member,
-                    Some(Replica::new(group, view.context.rng.next_u64())),
-                );
+                self.stage = Stage::Member;
+                self.member = Some(Replica::new(group, view.context.rng.next_u64()));
                 // The members that its committed entries have set.
                 self.member
                     .iter_mut()
@@ -178,7 +175,8 @@ impl StreamReplica {
 
     /// Why a member cannot go on under its id.
     fn fault_of_member(&self, view: &mut StreamView<'_>) -> Option<&'static str> {
-        let (group, slot) = (&self.member.as_ref()?.group, &mut *view.slot);
+        let group = &self.member.as_ref()?.group;
+        let slot = &mut *view.slot;
         // A sole voter has no other replica to be repaired from.
         let has_others = || !group.is_voter() || group.members().voters().count() > 1;
         // A Raft log that is cut or old may know no other voters, and would elect its member alone.
@@ -238,18 +236,22 @@ impl StreamReplica {
             self.spare_log = Some(Box::new(raft_log));
         }
         if old.as_ref().is_some_and(|old| old.group.has_forked()) {
-            let (account, name) = (&self.assignment.account, self.assignment.name());
+            let account = &self.assignment.account;
+            let name = self.assignment.name();
             let event = HostEvent::Forked(account.clone(), name.to_owned());
             view.context.cluster_mut().news.push_back(event);
         }
         self.stage = Stage::Stale(Stale::new(old, fault.is_none()));
         self.member = Some(joiner(view, self.assignment.group));
-        (self.has_caught_up, self.accepts_damage, self.repairs) = (false, false, None);
+        self.has_caught_up = false;
+        self.accepts_damage = false;
+        self.repairs = None;
     }
 
     /// Makes what the stream has the first entry of a new group.
     fn found(&mut self, view: &mut StreamView<'_>) -> Rest {
-        let (group, time) = (self.assignment.group, view.context.responder.time);
+        let group = self.assignment.group;
+        let time = view.context.responder.time;
         let Some(stream) = view
             .slot
             .recovered_stream()
@@ -258,7 +260,8 @@ impl StreamReplica {
             return self.run_rollback(view);
         };
         if stream.log().is_replicated() {
-            let (mut cause, mut lost) = (self.assignment.loss, Vec::new());
+            let mut cause = self.assignment.loss;
+            let mut lost = Vec::new();
             if let Stage::Stale(stale) = &mut self.stage {
                 // With a single replica, no other copy is at stake.
                 let has_others = self.assignment.wanted.len() > 1;
@@ -304,15 +307,15 @@ impl StreamReplica {
         } else if !stream.found_group(group, time) {
             return Rest::Reading;
         }
-        (self.stage, self.member, self.founded) = (Stage::Founding(group), None, group);
+        self.stage = Stage::Founding(group);
+        self.member = None;
+        self.founded = group;
         Rest::More
     }
 
     fn begin_group(&mut self, view: &mut StreamView<'_>, group: u64) {
-        let (known_peers, now) = (
-            Arc::clone(view.context.known_peers()),
-            view.context.responder.time.now,
-        );
+        let known_peers = Arc::clone(view.context.known_peers());
+        let now = view.context.responder.time.now;
         let identity = Identity {
             cluster: known_peers.cluster,
             group,
@@ -345,10 +348,8 @@ impl StreamReplica {
         {
             self.lead.term = group.term();
         }
-        (self.stage, self.member) = (
-            Stage::Member,
-            Some(Replica::new(group, view.context.rng.next_u64())),
-        );
+        self.stage = Stage::Member;
+        self.member = Some(Replica::new(group, view.context.rng.next_u64()));
     }
 
     /// Tells the catalog what it must know. Returns when that is repeated.
@@ -357,10 +358,8 @@ impl StreamReplica {
         view: &mut StreamView<'_>,
         clients: &mut dyn Interest,
     ) -> Now {
-        let (now, stream) = (
-            view.context.responder.time.now,
-            Arc::clone(&self.assignment),
-        );
+        let now = view.context.responder.time.now;
+        let stream = Arc::clone(&self.assignment);
         let Some(replica) = self
             .member
             .as_ref()
@@ -389,14 +388,12 @@ impl StreamReplica {
                 .voters()
                 .find(|it| known_peers.is_up(it.peer));
             if first.is_some_and(|it| it.peer == known_peers.me) {
-                let (cluster, stream) = (
-                    &self.describe(
-                        view.context.known_peers(),
-                        true,
-                        view.context.responder.time.now,
-                    ),
-                    stream.name(),
+                let cluster = &self.describe(
+                    view.context.known_peers(),
+                    true,
+                    view.context.responder.time.now,
                 );
+                let stream = stream.name();
                 let own = view.slot.recovered_stream();
                 let consumers: Vec<String> = own
                     .iter()
@@ -443,7 +440,8 @@ impl StreamReplica {
                 ..status_of(&replica.group)
             },
         };
-        (standing.number, standing.knows) = (stream.number, (stream.revision, stream.group));
+        standing.number = stream.number;
+        standing.knows = (stream.revision, stream.group);
         standing.has_given_up_founding = gives_up;
         match view
             .slot
@@ -452,7 +450,8 @@ impl StreamReplica {
             .map(|it| it.log())
         {
             Some(log) if log.is_replicated() => {
-                (standing.group, standing.applied) = (log.applied().group, log.applied().index);
+                standing.group = log.applied().group;
+                standing.applied = log.applied().index;
                 standing.can_found = true;
                 standing.reach = match &self.stage {
                     Stage::Stale(stale) => stale.reach(log),
@@ -471,7 +470,8 @@ impl StreamReplica {
             .cluster_mut()
             .news
             .push_back(HostEvent::Status(StatusUpdate::Replica(standing)));
-        (self.note_at, self.has_told_status) = (now.after(STANDING_AFTER), true);
+        self.note_at = now.after(STANDING_AFTER);
+        self.has_told_status = true;
         self.note_at
     }
 }
@@ -481,7 +481,8 @@ fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
     let log = view.slot.recovered_stream().map(|it| it.log());
     let has_data = log.is_none_or(|it| !it.is_replicated() || it.applied().index > 0);
     let context = &mut *view.context;
-    let (me, cluster) = (context.known_peers().me, context.known_peers().cluster);
+    let me = context.known_peers().me;
+    let cluster = context.known_peers().cluster;
     let identity = Identity {
         cluster,
         group,

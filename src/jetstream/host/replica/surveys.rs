@@ -35,7 +35,8 @@ impl StreamReplica {
         from: Peer,
         with_info: bool,
     ) {
-        let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+        let slot = &mut *view.slot;
+        let now = view.context.responder.time.now;
         let is_serving = slot.is_serving;
         let has_room = self.surveys.len() < WAITING_MAX;
         let log = slot.recovered_stream().map(|stream| stream.log_mut());
@@ -60,7 +61,8 @@ impl StreamReplica {
     #[inline]
     pub(super) fn run_surveys(&mut self, view: &mut StreamView<'_>) -> Now {
         loop {
-            let (slot, now) = (&mut *view.slot, view.context.responder.time.now);
+            let slot = &mut *view.slot;
+            let now = view.context.responder.time.now;
             let oldest = self.surveys.front();
             let Some(&Survey {
                 number,

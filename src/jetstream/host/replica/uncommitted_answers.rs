@@ -165,7 +165,8 @@ impl StreamReplica {
             self.lead.stall = None;
             return Now::NEVER;
         };
-        let (committed, now) = (stream.log().durable(), view.context.responder.time.now);
+        let committed = stream.log().durable();
+        let now = view.context.responder.time.now;
         let group = self.member.as_ref().map(|it| &it.group);
         let server_committed_at = || group.map_or(Now::ZERO, Group::server_committed_at);
         let committed = (committed, group.map_or(0, Group::committed));
@@ -184,7 +185,8 @@ impl StreamReplica {
             tick_at: now.after(STALL_TICK),
         });
         if stall.tick_at <= now {
-            (stall.ticks, stall.tick_at) = (stall.ticks.saturating_add(1), now.after(STALL_TICK));
+            stall.ticks = stall.ticks.saturating_add(1);
+            stall.tick_at = now.after(STALL_TICK);
             let before = std::mem::replace(&mut stall.server_committed_at, server_committed_at());
             stall.still_ticks = match before == stall.server_committed_at {
                 true => stall.still_ticks.saturating_add(1),

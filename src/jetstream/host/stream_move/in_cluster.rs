@@ -33,7 +33,8 @@ impl StreamHost {
         command: HostCommand,
         clients: &mut dyn Interest,
     ) {
-        let (streams, context) = (&mut self.streams, &mut self.context);
+        let streams = &mut self.streams;
+        let context = &mut self.context;
         if let HostCommand::Move(number, to) = command {
             return self.leave_for(StreamId(number), to);
         }
@@ -48,7 +49,8 @@ impl StreamHost {
 
     /// The coordinator agrees to a move, which the host may have given up.
     fn leave_for(&mut self, id: StreamId, to: ShardId) {
-        let (streams, context) = (&mut self.streams, &mut self.context);
+        let streams = &mut self.streams;
+        let context = &mut self.context;
         let replicas = self.replicas.as_mut().expect("the host is in a cluster");
         if let Some(key) = streams.key_of(id) {
             let replica = &mut replicas[key];
@@ -66,9 +68,11 @@ impl StreamHost {
     /// The replica of a leaving stream has run. Asks the coordinator, or gives the move up.
     #[cold]
     pub(in crate::host) fn review_move(&mut self, key: u32) {
-        let (streams, context) = (&mut self.streams, &mut self.context);
+        let streams = &mut self.streams;
+        let context = &mut self.context;
         let replica = &mut self.replicas.as_mut().expect("the host is in a cluster")[key];
-        let (slot, leaving) = (&streams[key], self.moves.leaving.get_mut(&key));
+        let slot = &streams[key];
+        let leaving = self.moves.leaving.get_mut(&key);
         let Some(leaving) = leaving.filter(|_| !slot.is_switching()) else {
             return;
         };

@@ -270,7 +270,8 @@ impl Moves {
                     .as_ref()
                     .map_or(context.limits, |_| AccountLimits::default());
                 context.usage.join(&limits, &capacity);
-                let (name, subjects) = (config.name.clone(), config.served_subjects().to_vec());
+                let name = config.name.clone();
+                let subjects = config.served_subjects().to_vec();
                 if replica.is_some() {
                     // A stream of this name that is still here is about to go.
                     streams.free_name(&name);
@@ -326,7 +327,8 @@ impl Moves {
         }
         let replica = replicas.map(|all| all.depart(&mut view));
         let slot = &mut streams[key];
-        let (id, is_idle) = (slot.id, slot.orders_out == 0 && slot.backlog.is_empty());
+        let id = slot.id;
+        let is_idle = slot.orders_out == 0 && slot.backlog.is_empty();
         assert!(is_idle, "a stream leaves its file work or backlog behind");
         let State::Open(mut open) = slot.take_state() else {
             unreachable!("only an open stream moves");

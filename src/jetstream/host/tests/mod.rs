@@ -70,7 +70,8 @@ impl Disk {
             Work::Allocate { bytes } => file.resize((*bytes as usize).max(file.len()), 0),
             Work::Truncate { bytes } => file.truncate(*bytes as usize),
             Work::Write { offset, pieces } => {
-                let (start, content) = (*offset as usize, pieces.concat());
+                let start = *offset as usize;
+                let content = pieces.concat();
                 file.resize(file.len().max(start + content.len()), 0);
                 file[start..start + content.len()].copy_from_slice(&content);
                 self.end = start + content.len();

@@ -143,7 +143,8 @@ impl PublishChecks<'_> {
             return Ok(0);
         };
         let filter = Filter::new([pattern]);
-        let (mut at, mut subjects) = (Listing::default(), Vec::new());
+        let mut at = Listing::default();
+        let mut subjects = Vec::new();
         let mut is_first_slice = true;
         while !self.log.meter.has_reached(self.search_end) {
             if self.log.subjects(&filter, &mut at, &mut subjects) {

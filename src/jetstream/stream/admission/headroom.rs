@@ -95,7 +95,8 @@ impl Target<'_> {
             return None;
         }
         let storage = self.storage();
-        let (mut messages, mut bytes) = (u64::MAX, quota.account.min(quota.server));
+        let mut messages = u64::MAX;
+        let mut bytes = quota.account.min(quota.server);
         if storage == Storage::File {
             bytes = bytes.min(self.log.room_on(&self.server.capacity.disk));
         }

@@ -150,7 +150,8 @@ impl MessageIds {
                 ids,
             });
         }
-        let (index, distances) = (self.runs.len() - 1, distances.unwrap_or(0));
+        let index = self.runs.len() - 1;
+        let distances = distances.unwrap_or(0);
         let ids = &mut self.runs[index].ids;
         let offset = u32::try_from(index * RUN_IDS as usize + ids.len());
         let offset = offset.expect("memory ends before the keys do");
@@ -200,7 +201,8 @@ impl MessageIds {
                 self.runs.pop_back();
             }
         }
-        (self.runs, self.first_key) = (VecDeque::new(), 0);
+        self.runs = VecDeque::new();
+        self.first_key = 0;
     }
 
     /// About its memory.
@@ -367,7 +369,8 @@ mod tests {
 
     #[test]
     fn the_newest_ids_are_forgotten() {
-        let (mut ids, window) = (MessageIds::new(1), Nanos(2500));
+        let mut ids = MessageIds::new(1);
+        let window = Nanos(2500);
         let insert = |ids: &mut MessageIds, at: u64| ids.insert(&at.to_le_bytes(), at, at);
         let knows = |ids: &MessageIds, at: u64| ids.find(&at.to_le_bytes(), window, 3000).is_some();
         (1..=3000).for_each(|at| insert(&mut ids, at));
@@ -385,10 +388,14 @@ mod tests {
     /// With gaps that are too long for a run, keys that wrap around, and restarts.
     #[test]
     fn ids_agree_with_a_plain_table() {
-        let (mut rng, window) = (Rng::from_seed(1), Nanos(5 << TIME_BITS));
-        let (mut ids, mut plain) = (MessageIds::new(1), BTreeMap::new());
+        let mut rng = Rng::from_seed(1);
+        let window = Nanos(5 << TIME_BITS);
+        let mut ids = MessageIds::new(1);
+        let mut plain = BTreeMap::new();
         ids.first_key = 0u32.wrapping_sub(2 * RUN_IDS);
-        let (mut sequence, mut now, mut duplicates) = (0, 0, 0);
+        let mut sequence = 0;
+        let mut now = 0;
+        let mut duplicates = 0;
         for step in 1..=40_000 {
             sequence += if rng.below(3000) == 0 { 1 << 22 } else { 1 };
             now += if rng.below(1000) == 0 {
@@ -406,7 +413,8 @@ mod tests {
             ids.forget_old(window, now);
             if step % 9000 == 0 {
                 let mut again = MessageIds::with_saved_keys(ids.saved_keys()).expect("the keys");
-                let (mut from, mut out) = (0, Vec::new());
+                let mut from = 0;
+                let mut out = Vec::new();
                 while let Some(next) = ids.save_run(from, sequence + 1, &mut out) {
                     let saved = std::mem::take(&mut out);
                     again.restore_run(&saved, window, now).expect("a run");

@@ -267,7 +267,8 @@ impl Admission {
             .requester
             .map(|_| headers::stored(message.headers, publish_headers).len());
         target.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
-        let (mut has_schedule, mut rollup) = (false, None);
+        let mut has_schedule = false;
+        let mut rollup = None;
         // With replicas, nats-server checks in another order. A publish that is repeated after a
         // failover then learns that it was stored, although the sequence that it expects is past.
         let has_replicas = origin.is_client() && target.config.num_replicas > 1;
@@ -346,7 +347,8 @@ impl Admission {
         batch: &'a Batch,
         publish_headers: &'a [PublishHeaders<'a>],
     ) -> Result<Vec<Checked<'a>>, Declined> {
-        let (mut view, mut all) = (View::default(), Vec::new());
+        let mut view = View::default();
+        let mut all = Vec::new();
         for (message, publish_headers) in batch.messages().zip(publish_headers) {
             if publish_headers.has(Name::ExpectedLastId) {
                 let header = "Nats-Expected-Last-Msg-Id";

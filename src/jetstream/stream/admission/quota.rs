@@ -143,7 +143,8 @@ impl Target<'_> {
             Discard::Old => StreamConfig::limit(value).unwrap_or(u64::MAX),
             Discard::New => u64::MAX,
         };
-        let (messages_max, bytes_max) = (limit(self.config.max_msgs), limit(self.config.max_bytes));
+        let messages_max = limit(self.config.max_msgs);
+        let bytes_max = limit(self.config.max_bytes);
         let at_most = bytes_max.saturating_sub(state.bytes);
         if at_most <= allowed {
             return Ok(at_most);

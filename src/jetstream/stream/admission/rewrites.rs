@@ -105,7 +105,8 @@ impl Republished {
         sequence: Sequence,
     ) {
         let time = Time::since_epoch(message.time).to_string();
-        let (sequence, previous) = (sequence.to_string(), self.previous.to_string());
+        let sequence = sequence.to_string();
+        let previous = self.previous.to_string();
         let size = message.payload.len().to_string();
         let added = [
             ("Nats-Stream", stream.as_bytes()),

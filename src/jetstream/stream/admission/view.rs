@@ -154,7 +154,8 @@ impl View {
         checks: &PublishChecks<'_>,
         is_rollup: bool,
     ) -> Result<(), ApiError> {
-        let (config, log) = (checks.config, checks.log);
+        let config = checks.config;
+        let log = checks.log;
         if config.discard != Discard::New {
             return Ok(());
         }

@@ -76,7 +76,8 @@ impl Transfers<'_> {
         }
         let own = self.backups.get_or_insert_default();
         own.end_fill(self.core, &failure("another session has begun"));
-        let (name, token) = (&self.core.config.name, self.core.random.name());
+        let name = &self.core.config.name;
+        let token = self.core.random.name();
         let subject = format!("$JS.SNAPSHOT.RESTORE.{name}.{token}");
         let listen = StreamEffect::Listen(StreamSubscription::Restore, Some(subject.clone()));
         own.effects.push_back(listen);
@@ -188,7 +189,8 @@ impl Fill {
         }
         self.records.extend_from_slice(bytes);
         (self.owed).push_back((chunk.reply.to_vec(), self.records.len()));
-        (self.next_chunk, self.ends_at) = (self.next_chunk + 1, now.after(IDLE_MAX));
+        self.next_chunk = self.next_chunk + 1;
+        self.ends_at = now.after(IDLE_MAX);
         Ok(())
     }
 
@@ -428,7 +430,8 @@ fn find(
         Some(patterns) => Filter::new(patterns),
         None => return Err(failure("a filter is no valid subject")),
     };
-    let (mut ranges, mut next) = (Vec::<(Sequence, Sequence)>::new(), first);
+    let mut ranges = Vec::<(Sequence, Sequence)>::new();
+    let mut next = first;
     let slice = stream.log.slice();
     while next <= last && ranges.len() < FOUND_MAX && !stream.log.meter.has_reached(slice) {
         stream.log.meter.count(price::OPERATION);

@@ -88,7 +88,9 @@ impl Older {
                 if let Some(number) = file.strip_suffix(".blk").and_then(|it| it.parse().ok()) {
                     let plain = block::unpack(bytes)
                         .map_err(|why| failure(format_args!("block {number}: {why}")))?;
-                    (self.block, self.number, self.read) = (plain, number, 0);
+                    self.block = plain;
+                    self.number = number;
+                    self.read = 0;
                 }
             }
             (["obs", name, "meta.inf"], _) => {
@@ -164,21 +166,24 @@ impl Older {
         if let Some(place) = self.due_sweep() {
             return Ok(self.sweep_on(follower, place));
         }
-        let (number, slice) = (self.number, follower.core.log.slice());
+        let number = self.number;
+        let slice = follower.core.log.slice();
         let checksum = block::checksum(self.name.as_deref().unwrap_or_default(), number);
         let mut records = Records::new(&self.block[self.read..], checksum);
         while records.bytes_left() > 0 && !follower.core.log.meter.has_reached(slice) {
             let record = records
                 .next()
                 .ok_or_else(|| failure(format_args!("block {number} is damaged")))?;
-            let (sequence, time) = (record.sequence, record.time);
+            let sequence = record.sequence;
+            let time = record.time;
             follower.core.log.meter.count(price::RECORD);
             match record.content {
                 block::Content::Message(message)
                     if sequence >= follower.core.log.next_sequence() =>
                 {
-                    let (name, headers, payload) =
-                        (message.subject.as_bytes(), message.headers, message.payload);
+                    let name = message.subject.as_bytes();
+                    let headers = message.headers;
+                    let payload = message.payload;
                     content.take_message(
                         follower,
                         &Entry {

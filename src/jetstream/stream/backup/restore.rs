@@ -125,7 +125,8 @@ impl Transfers<'_> {
     }
 
     fn await_archive(&mut self, step: Step, time: Moment) {
-        (self.core.time, self.core.is_restoring) = (time, true);
+        self.core.time = time;
+        self.core.is_restoring = true;
         self.backups.get_or_insert_default().restore = Some(Box::new(Restore {
             step,
             reader: Reader::default(),
@@ -177,7 +178,8 @@ impl Backups {
             let pause = stream.time.now.since(own.idle_since);
             own.patience.note_pause(pause);
         }
-        (own.has_last_chunk, own.idle_since) = (chunk.payload.is_empty(), Now::NEVER);
+        own.has_last_chunk = chunk.payload.is_empty();
+        own.idle_since = Now::NEVER;
         own.bytes += chunk.payload.len() as u64;
         if own.step == Step::Entries {
             own.reader.take(chunk.payload);
@@ -273,8 +275,9 @@ impl Backups {
         else {
             return false;
         };
-        (own.step, own.reader, own.content) =
-            (Step::Failed(error), Reader::default(), Content::default());
+        own.step = Step::Failed(error);
+        own.reader = Reader::default();
+        own.content = Content::default();
         own.older = None;
         self.held_bytes = 0;
         self.effects
@@ -304,7 +307,8 @@ impl Restore {
 
     /// Does one slice of the entries that have come.
     fn read(&mut self, follower: &mut Follower<'_>, quota: &Quota) -> Result<Rest, ApiError> {
-        let (slice, before) = (follower.core.log.slice(), follower.core.log.bytes());
+        let slice = follower.core.log.slice();
+        let before = follower.core.log.bytes();
         let message_bytes_max =
             (follower.core.server.max_payload + ADDED_BYTES_MAX).min(MESSAGE_BYTES_MAX) as u64;
         if follower.core.log.fault().is_some() {
@@ -372,7 +376,8 @@ impl Restore {
 
     /// Adds some of the consumers. After the last one, the stream is whole.
     fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
-        let (slice, time) = (stream.log.slice(), stream.time);
+        let slice = stream.log.slice();
+        let time = stream.time;
         while let Some((_, own)) = self.content.consumers.pop_first() {
             stream.check_key_order(&own.config)?;
             let seconds = time.wall / 1_000_000_000;
@@ -391,7 +396,9 @@ impl Restore {
         {
             stream.consumers.start(&name);
         }
-        (self.step, self.reader, stream.is_restoring) = (Step::Whole, Reader::default(), false);
+        self.step = Step::Whole;
+        self.reader = Reader::default();
+        stream.is_restoring = false;
         stream.save(STREAM);
 
         Ok(Rest::More)
@@ -523,18 +530,18 @@ impl Content {
         follower: &mut Follower<'_>,
         entry: &Entry<'_>,
     ) -> Result<(), ApiError> {
-        let (sequence, last) = (
-            entry.sequence,
-            self.state
-                .map_or(CHOSEN_SEQUENCE_MAX, |state| state.last_seq),
-        );
+        let sequence = entry.sequence;
+        let last = self
+            .state
+            .map_or(CHOSEN_SEQUENCE_MAX, |state| state.last_seq);
         if !(follower.core.log.next_sequence()..=last).contains(&sequence) {
             return Err(failure(format_args!(
                 "message sequence {sequence} out of order"
             )));
         }
         let subject = check_subject(entry.name, sequence)?;
-        let (headers, payload) = (entry.headers, entry.payload);
+        let headers = entry.headers;
+        let payload = entry.payload;
         let time = u64::try_from(entry.time)
             .unwrap_or(0)
             .max(follower.core.log.last_time());

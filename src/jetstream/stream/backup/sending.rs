@@ -93,7 +93,8 @@ impl Transfers<'_> {
         } else {
             self.capture_consumers()
         };
-        let (state, start) = (self.core.state(), Time::since_epoch(self.core.time.wall));
+        let state = self.core.state();
+        let start = Time::since_epoch(self.core.time.wall);
         let mut writer = Writer::default();
         let payload = &json::write(&StreamState::new(&state, consumers.len()));
         writer.add(&Entry {
@@ -125,7 +126,8 @@ impl Transfers<'_> {
             self.core.config.name,
             self.core.random.name()
         );
-        let (now, own) = (self.core.time.now, self.backups.get_or_insert_default());
+        let now = self.core.time.now;
+        let own = self.backups.get_or_insert_default();
         own.effects.push_back(StreamEffect::Listen(
             StreamSubscription::Backup(number),
             Some(format!("{acks}.>")),
@@ -189,7 +191,8 @@ impl Backups {
             if open == 0 {
                 backup.patience.note_pause(now.since(backup.moved_at));
             }
-            (backup.window.0, backup.moved_at) = (most.min(open + 1), now);
+            backup.window.0 = most.min(open + 1);
+            backup.moved_at = now;
         }
     }
 
@@ -199,7 +202,8 @@ impl Backups {
         quota: &Quota,
         clients: &mut dyn Interest,
     ) -> Rest {
-        let (mut rest, mut ended) = (Rest::Idle, Vec::new());
+        let mut rest = Rest::Idle;
+        let mut ended = Vec::new();
         for (number, backup) in &mut self.backups {
             let takes_memory = |view: ViewId| stream.log.views().kept_bytes(view) > KEPT_BYTES_MIN;
             if !quota.has_index && backup.view.is_some_and(takes_memory) {
@@ -270,7 +274,8 @@ impl OutgoingBackup {
         clients: &mut dyn Interest,
         send: &mut dyn FnMut(OutboundMessage),
     ) -> Result<Option<Rest>, String> {
-        let (now, slice) = (stream.time.now, stream.log.slice());
+        let now = stream.time.now;
+        let slice = stream.log.slice();
         if let Some(until) = self.waits_until {
             if stream.log.durable() < self.waits_for {
                 return self.await_disk(now, LOOK_EVERY);
@@ -284,7 +289,8 @@ impl OutgoingBackup {
                 };
                 return Ok(Some(Rest::Idle));
             }
-            (self.waits_until, self.moved_at) = (None, now);
+            self.waits_until = None;
+            self.moved_at = now;
         }
         let mut taken = 0;
         let result = loop {
@@ -377,7 +383,8 @@ impl OutgoingBackup {
             Lookup::Damaged => return Err(format!("500 message {sequence} is damaged")),
             Lookup::Gone => unreachable!("a view keeps its messages"),
             Lookup::Ready(stored) => {
-                let (headers, payload) = (stored.headers(), stored.payload());
+                let headers = stored.headers();
+                let payload = stored.payload();
                 let time = i64::try_from(stored.time).unwrap_or(i64::MAX);
                 self.writer.add(&Entry {
                     name: stored.subject,

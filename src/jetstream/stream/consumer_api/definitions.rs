@@ -118,8 +118,10 @@ impl Definitions<'_> {
         created: Time,
         state: Option<&ConsumerState>,
     ) {
-        let (name, parent) = (config.name.clone(), self.core.parent());
-        let (log, time) = (&self.core.log, self.core.time);
+        let name = config.name.clone();
+        let parent = self.core.parent();
+        let log = &self.core.log;
+        let time = self.core.time;
         let consumer = match state {
             Some(state) => Consumer::restored(&name, config, &parent, state, log, time),
             None => Consumer::new(&name, config, &parent, log, time),
@@ -367,7 +369,9 @@ fn restore_consumer(
         return None;
     }
     let own: Created<ConsumerConfig> = read(states.get(&config[..])?)?;
-    let (parent, log, time) = (stream.parent(), &stream.log, stream.time);
+    let parent = stream.parent();
+    let log = &stream.log;
+    let time = stream.time;
     let (mut consumer, is_set_back) = match states.get(name.as_bytes()) {
         Some(saved) => {
             let (progress, is_set_back) = safe_progress(saved, of_progress)?;

@@ -27,7 +27,8 @@ pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     if !own.config.sourcing || own.config.deliver_policy != DeliverPolicy::ByStartSequence {
         return None;
     }
-    (own.config.deliver_policy, own.config.opt_start_seq) = (DeliverPolicy::All, 0);
+    own.config.deliver_policy = DeliverPolicy::All;
+    own.config.opt_start_seq = 0;
     Some(json::write(&own))
 }
 
@@ -54,8 +55,10 @@ impl ConsumerRequests<'_> {
                 config.name += &format!("-{}", self.core.consumers.new_name(&mut self.core.random));
             } else {
                 (config.direct, config.durable) = (false, config.name.clone());
-                (config.ack_policy, config.max_deliver) = (AckPolicy::FlowControl, 0);
-                (config.ack_wait, config.inactive_threshold) = (Nanos::ZERO, Nanos::ZERO);
+                config.ack_policy = AckPolicy::FlowControl;
+                config.max_deliver = 0;
+                config.ack_wait = Nanos::ZERO;
+                config.inactive_threshold = Nanos::ZERO;
             }
         }
         let threshold_max = self.core.config.consumer_limits.inactive_threshold;
@@ -66,7 +69,8 @@ impl ConsumerRequests<'_> {
         let existing = self.core.consumers.get(&config.name).map(|it| it.config());
         if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
             // It goes on behind its last ack.
-            (config.deliver_policy, config.opt_start_seq) = (old.deliver_policy, old.opt_start_seq);
+            config.deliver_policy = old.deliver_policy;
+            config.opt_start_seq = old.opt_start_seq;
             config.opt_start_time = old.opt_start_time;
         }
         Ok(())

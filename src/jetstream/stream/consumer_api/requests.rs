@@ -46,7 +46,8 @@ impl<'a> ConsumerRequests<'a> {
         request: &Request<'_>,
         interest: &mut dyn Interest,
     ) -> Result<Option<ConsumerJob>, ApiError> {
-        let (kind, answer) = (request.call.kind, request.call.answer);
+        let kind = request.call.kind;
+        let answer = request.call.answer;
         let payload = match kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
                 return self.create_consumer(request, interest);
@@ -75,7 +76,8 @@ impl<'a> ConsumerRequests<'a> {
                 if !consumer.config().priority_groups.contains(&unpin.group) {
                     return Err(errors::CONSUMER_INVALID_PRIORITY_GROUP);
                 }
-                let (name, time) = (request.call.consumer, self.core.time);
+                let name = request.call.consumer;
+                let time = self.core.time;
                 self.core
                     .tell_consumer(name, time, |consumer, _, outputs| consumer.unpin(outputs));
                 api::answer(answer, Ok(Success::default()))
@@ -120,7 +122,8 @@ impl<'a> ConsumerRequests<'a> {
 
     /// Clients may have come or gone just now. Returns how many pull requests were looked at.
     fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
-        let (time, mut requests) = (self.core.time, 0);
+        let time = self.core.time;
+        let mut requests = 0;
         self.core
             .tell_consumer(name, time, |consumer, log, outputs| {
                 // What an answer shows holds after a failover.
@@ -290,7 +293,8 @@ impl<'a> ConsumerRequests<'a> {
 
     /// The limit of a tier is for the consumers with its number of replicas.
     fn lacks_place_for(&self, new: &ConsumerConfig) -> bool {
-        let (stream, account) = (&self.core.config, &self.core.account);
+        let stream = &self.core.config;
+        let account = &self.core.account;
         let replicas_of = |config: &ConsumerConfig| self.core.tier_of(config);
         let tier = account
             .of_replicas(replicas_of(new))
@@ -316,7 +320,8 @@ impl<'a> ConsumerRequests<'a> {
 
     fn pause(&mut self, request: &Request<'_>) -> Result<Paused, ApiError> {
         let wanted: PauseRequest = request.options(&self.core.server)?;
-        let (name, time) = (request.call.consumer, self.core.time);
+        let name = request.call.consumer;
+        let time = self.core.time;
         let consumer = self
             .core
             .consumers

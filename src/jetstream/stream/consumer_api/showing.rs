@@ -156,11 +156,13 @@ impl ResetConsumer {
 
     /// Returns the next sequence of the consumer.
     fn reset(&self, stream: &mut Core) -> Result<Sequence, Declined> {
-        let (name, time) = (&self.show.name, stream.time);
+        let name = &self.show.name;
+        let time = stream.time;
         let consumer = stream.consumers.get(name);
         let consumer = consumer.ok_or(errors::CONSUMER_NOT_FOUND)?;
         let next = consumer.place_after_reset(self.from, &stream.log)?;
-        let (next, filter) = (next.ok_or(Declined::Unread)?, consumer.filter().clone());
+        let next = next.ok_or(Declined::Unread)?;
+        let filter = consumer.filter().clone();
         let removal = self.event.clone().map(|event| {
             let event = Event {
                 unfinished: backlog(consumer),

@@ -98,7 +98,8 @@ impl<'m> Arrivals<'_, 'm> {
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
         self.tell_repeats(end, meter);
-        let (all, first) = (self.consumers, self.first);
+        let all = self.consumers;
+        let first = self.first;
         if self.has_unfiltered && end > first {
             all.filters.visit_unfiltered(meter, |key| {
                 let entry = &mut all.entries[key];

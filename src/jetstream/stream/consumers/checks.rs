@@ -17,7 +17,8 @@ impl Consumers {
         old: &ConsumerLimits,
         new: &ConsumerLimits,
     ) -> Result<(), ApiError> {
-        let (threshold, pending) = (new.inactive_threshold, new.max_ack_pending);
+        let threshold = new.inactive_threshold;
+        let pending = new.max_ack_pending;
         let has_threshold = threshold > Nanos::ZERO && threshold != old.inactive_threshold;
         let has_pending = pending > 0 && pending != old.max_ack_pending;
         if !has_threshold && !has_pending {

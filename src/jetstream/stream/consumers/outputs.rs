@@ -64,7 +64,8 @@ impl Outputs {
         // A consumer does not overtake its own delivery that waits for its commit. Others may.
         let is_early = new.output.waits_for > log.durable();
         if is_early && matches!(new.output.action, Action::Deliver(_)) || self.holds(*held_until) {
-            (self.holds_deliveries, *held_until) = (true, log.end());
+            self.holds_deliveries = true;
+            *held_until = log.end();
             self.held.push_back(new);
         } else {
             self.push_unordered(new, log);

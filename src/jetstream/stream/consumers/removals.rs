@@ -54,7 +54,9 @@ impl Consumers {
             && log
                 .time_of(sequence)
                 .is_some_and(|at| is_copied(why, at, time));
-        let (mut keeping_up, mut said, mut is_in_flight) = (Vec::new(), Vec::new(), false);
+        let mut keeping_up = Vec::new();
+        let mut said = Vec::new();
+        let mut is_in_flight = false;
         self.filters.visit(&self.subject, &log.meter, |key| {
             let entry = &mut self.entries[key];
             if may_copy && entry.consumer.keeps_up_with(sequence) {
@@ -108,7 +110,8 @@ impl Consumers {
         pending_max: usize,
         meter: &Meter,
     ) -> bool {
-        let (may_copy, mut pending) = (is_copied(why, oldest.last_time, time), 0);
+        let may_copy = is_copied(why, oldest.last_time, time);
+        let mut pending = 0;
         let is_allowed = self.iter().all(|consumer| {
             pending += consumer
                 .pending_up_to(oldest.last)
@@ -131,7 +134,8 @@ impl Consumers {
         why: Why,
         time: Moment,
     ) -> bool {
-        let (meter, mut matching) = (Meter::default(), BTreeMap::<u32, u64>::new());
+        let meter = Meter::default();
+        let mut matching = BTreeMap::<u32, u64>::new();
         let is_dropped = log.drop_leading_segment(|subject, messages| {
             let add = |key| *matching.entry(key).or_default() += messages;
             self.filters.visit_filtered(subject, &meter, add);

@@ -69,7 +69,8 @@ impl Sender<'_> {
     pub(super) fn send_all(&mut self, log: &mut Log, outlet: &mut impl Outlet) -> Result<(), Halt> {
         let delivery = self.delivery;
         if let Some(copy) = &delivery.copy {
-            let (sequence, time) = (delivery.numbers.stream_sequence, delivery.numbers.time);
+            let sequence = delivery.numbers.stream_sequence;
+            let time = delivery.numbers.time;
             return match self.done {
                 0 => self.send(sequence, time, copy.parts(), outlet),
                 _ => Ok(()),
@@ -139,7 +140,8 @@ impl Sender<'_> {
         [subject, mut headers, mut payload]: [&[u8]; 3],
         outlet: &mut impl Outlet,
     ) -> Result<(), Halt> {
-        let (delivery, index) = (self.delivery, self.done);
+        let delivery = self.delivery;
+        let index = self.done;
         self.done += 1;
         let to = delivery.to.at(index);
         let numbers = delivery.numbers.in_batch(index, sequence, time);

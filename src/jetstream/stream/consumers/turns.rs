@@ -176,7 +176,8 @@ impl Consumers {
     /// that time counts neither towards `ack_wait` nor, through timeouts, towards `max_deliver`.
     #[cold]
     fn renew_waits(&mut self, key: u32, log: &Log, now: Now) {
-        let (entry, mut renewed) = (&mut *self.entries[key], 0);
+        let entry = &mut *self.entries[key];
+        let mut renewed = 0;
         for sequence in self.outputs.held_of(&entry.name, log) {
             entry.consumer.renew_wait(sequence, now);
             renewed += 1;

@@ -17,7 +17,8 @@ impl Consumers {
     /// Takes out all that has not left. Returns the confirmations of acks, and the reply subjects
     /// of the pulls that would have got a message or their last status.
     pub(in crate::stream) fn take_unanswered(&mut self, log: &Log) -> (Answers, Vec<ReplySubject>) {
-        let (mut confirmations, mut pulls) = (Answers::default(), Vec::new());
+        let mut confirmations = Answers::default();
+        let mut pulls = Vec::new();
         let mut confirm = |waits_for, to: &[u8]| {
             confirmations.write(waits_for, to, b"", |_| ());
             confirmations.mark(Topic::Confirmation);

@@ -79,18 +79,22 @@ impl Core {
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
         let (messages_max, bytes_max) = self.limits().totals()?;
         let state = self.state();
-        let (mut messages, mut bytes) = (state.messages, state.bytes);
+        let mut messages = state.messages;
+        let mut bytes = state.bytes;
         let are_few = messages.saturating_sub(messages_max) <= 1
             && bytes.saturating_sub(bytes_max) <= 2 * bytes / messages.max(1);
         if are_few || self.atomic.has_displacement() || self.log.needs_single_removals() {
             return None;
         }
-        let (end, mut last) = (newest.min(state.first + Claims::SPAN), None);
+        let end = newest.min(state.first + Claims::SPAN);
+        let mut last = None;
         for (sequence, _, size) in self.log.sizes(state.first) {
             if sequence >= end || messages <= messages_max && bytes <= bytes_max {
                 break;
             }
-            (messages, bytes, last) = (messages - 1, bytes - size, Some(sequence));
+            messages = messages - 1;
+            bytes = bytes - size;
+            last = Some(sequence);
         }
         let cause = exceeded_limit(state.messages, messages_max);
         Some((state.first, last?, cause))

@@ -45,7 +45,8 @@ impl Core {
     /// So many further bytes may wait without [`Core::is_disk_behind`].
     #[inline]
     pub(in crate::stream) fn room_for_waiting(&self, is_paced: bool) -> u64 {
-        let (waiting, disk) = (self.log.waiting_bytes(), &self.server.capacity.disk);
+        let waiting = self.log.waiting_bytes();
+        let disk = &self.server.capacity.disk;
         let of_all = (self.waiting_max_of_all(is_paced)).saturating_sub(disk.waiting());
         let own = waiting_max(is_paced).saturating_sub(waiting);
         own.min(of_all)

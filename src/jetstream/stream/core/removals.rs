@@ -80,7 +80,8 @@ impl Core {
         why: Why,
         is_over: impl Fn(&Core, &Leading) -> bool,
     ) -> u64 {
-        let (slice, mut messages) = (self.log.slice(), 0);
+        let slice = self.log.slice();
+        let mut messages = 0;
         while !self.log.meter.has_reached(slice)
             && let Some(segment) = self.log.leading_segment()
             // Each consumer is looked at.
@@ -134,7 +135,8 @@ impl Core {
 
     /// If the oldest messages may go at once: those of them that have timers.
     fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
-        let (max, meter) = (NOTED_IN_SEGMENT_MAX, &self.log.meter);
+        let max = NOTED_IN_SEGMENT_MAX;
+        let meter = &self.log.meter;
         let timed: Vec<Sequence> = self.timers.up_to(oldest.last).take(max + 1).collect();
         meter.count(timed.len());
         let is_allowed = timed.len() <= max

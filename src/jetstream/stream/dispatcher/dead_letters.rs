@@ -77,9 +77,11 @@ impl Dispatcher<'_> {
         let Some(known) = consumer.and_then(|it| it.dead_letter_refusal()) else {
             return;
         };
-        let (mut why, time) = (known.text().to_owned(), self.core.time);
+        let mut why = known.text().to_owned();
+        let time = self.core.time;
         let bytes = letter.headers.len() + letter.payload.len();
-        let (sequence, max) = (letter.sequence, self.core.server.max_payload);
+        let sequence = letter.sequence;
+        let max = self.core.server.max_payload;
         if *known == LetterFailure::Unanswered && bytes > max {
             why += &format!(
                 "; the letter of message {sequence} has {bytes} bytes, which exceeds max_payload \
@@ -122,10 +124,8 @@ impl Dispatcher<'_> {
     /// The stream ceases to serve here.
     pub fn close_letter_inbox(&mut self) {
         if let Some(inbox) = &mut self.letter_inbox {
-            (inbox.prefix, inbox.effect) = (
-                None,
-                Some(StreamEffect::Listen(StreamSubscription::DeadLetters, None)),
-            );
+            inbox.prefix = None;
+            inbox.effect = Some(StreamEffect::Listen(StreamSubscription::DeadLetters, None));
         }
     }
 

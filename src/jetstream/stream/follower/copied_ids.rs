@@ -62,7 +62,8 @@ pub(in crate::stream) fn copy_ids(
 impl Follower<'_> {
     /// Takes in a part. `None` if it is of no use.
     pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
-        let (ids, mut payload) = (self.admission.copied_ids.take(), part.payload);
+        let ids = self.admission.copied_ids.take();
+        let mut payload = part.payload;
         match part.subject.as_bytes() {
             KEYS => {
                 let ids = MessageIds::with_saved_keys(payload.numbers()?)?;

@@ -98,8 +98,9 @@ impl<'a> Follower<'a> {
             return;
         };
         let old = std::mem::replace(&mut self.core.config, own.config);
-        (self.core.created, self.core.damage, self.core.revision) =
-            (own.created, own.damage, own.revision);
+        self.core.created = own.created;
+        self.core.damage = own.damage;
+        self.core.revision = own.revision;
         self.core.is_async = own.is_async;
         self.core.config_bytes = memory_of(&self.core.config);
         self.admission.update(&old, &self.core.config);

@@ -58,7 +58,8 @@ impl Intake<'_> {
                 .counters
                 .load_all(&mut self.core.log, batch)?;
         }
-        let (target, headers) = (self.target(quota), batch.headers());
+        let target = self.target(quota);
+        let headers = batch.headers();
         let mut all = self.admission.check_atomic(&target, batch, &headers)?;
         let mut sequence = 0;
         for checked in &mut all {
@@ -107,7 +108,8 @@ impl Intake<'_> {
         } else {
             message.reply
         };
-        let (replies, log) = (&mut self.core.replies, &self.core.log);
+        let replies = &mut self.core.replies;
+        let log = &self.core.log;
         let client = &mut Notifier { replies, log, to };
         let next = match self.admission.fast.advance(&mut batch, &tag, client) {
             Some(next) => next,
@@ -116,7 +118,8 @@ impl Intake<'_> {
                 if stored == Err(crate::errors::ATOMIC_PUBLISH_DUPLICATE) {
                     self.count_duplicate(message);
                 }
-                let (replies, log) = (&mut self.core.replies, &self.core.log);
+                let replies = &mut self.core.replies;
+                let log = &self.core.log;
                 let client = &mut Notifier { replies, log, to };
                 let batches = &self.admission.fast;
                 batches.settle(&mut batch, &tag, stored, original, client)?

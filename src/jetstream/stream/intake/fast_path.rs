@@ -81,7 +81,8 @@ impl Intake<'_> {
     /// `None` if each message needs all checks, or more than the log.
     #[inline]
     fn headroom(&self, quota: &Quota) -> Option<Headroom> {
-        let (core, admission) = (&*self.core, &*self.admission);
+        let core = &*self.core;
+        let admission = &*self.admission;
         // A new setting does not compile until it is placed here.
         let needs_checks = |setting| match setting {
             StreamSetting::RenewTtl => core.renews_ttl,
@@ -113,10 +114,15 @@ impl Intake<'_> {
         mut message: Plain<'m>,
         rest: &mut Admitted<'_, impl MessageBatch<'m>>,
     ) -> bool {
-        let (core, admission) = (&mut *self.core, &mut *self.admission);
-        let (ceiling, config, now) = (core.ceiling(), &core.config, core.time.wall);
+        let core = &mut *self.core;
+        let admission = &mut *self.admission;
+        let ceiling = core.ceiling();
+        let config = &core.config;
+        let now = core.time.wall;
         let keeps_all = config.retention != Retention::Interest || core.damage.needs_user();
-        let (mut added, mut last_added, mut last_id) = (0, None, None);
+        let mut added = 0;
+        let mut last_added = None;
+        let mut last_id = None;
         let mut unstored: Option<Unstored<'m>> = None;
         let goes_on = {
             let log = &mut core.log;

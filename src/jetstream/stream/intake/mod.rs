@@ -305,7 +305,8 @@ impl Intake<'_> {
     /// Stores a message, and does what follows from it.
     fn store(&mut self, checked: &Checked<'_>) -> Sequence {
         let new = checked.message();
-        let (subject, publish_headers) = (new.subject.as_bytes(), checked.publish_headers);
+        let subject = new.subject.as_bytes();
+        let publish_headers = checked.publish_headers;
         let (copy, sequence) = match checked.is_wanted {
             true => {
                 if self.core.spared_before > 0 {

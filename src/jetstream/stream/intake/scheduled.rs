@@ -15,11 +15,9 @@ impl Intake<'_> {
         if self.core.timers.schedules.is_reading {
             return Rest::Idle;
         }
-        let (slice, bytes, now) = (
-            self.core.log.slice(),
-            self.core.log.bytes(),
-            self.core.time.wall,
-        );
+        let slice = self.core.log.slice();
+        let bytes = self.core.log.bytes();
+        let now = self.core.time.wall;
         while let Some(due) = self.core.timers.schedules.due(now) {
             if self.core.log.meter.has_reached(slice) {
                 return Rest::More;

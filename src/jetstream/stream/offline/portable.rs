@@ -17,7 +17,8 @@ pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     let states = log.states();
     let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
     let mut stream = PortableStream::new(own.config, own.created);
-    (stream.last, stream.last_time) = (log.state().last, log.last_time());
+    stream.last = log.state().last;
+    stream.last_time = log.last_time();
     let consumers = states.iter().filter_map(|(state, saved)| {
         let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
         let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;

@@ -41,7 +41,8 @@ impl RepairedStates {
         services: Services,
     ) -> Result<RepairedStates, String> {
         let config_in = |states: &States| read::<Created<StreamConfig>>(states.get(STREAM)?);
-        let (mut states, mut notes) = (found.clone(), Vec::new());
+        let mut states = found.clone();
+        let mut notes = Vec::new();
         let mut own = match (
             config_in(found),
             others.iter().find(|it| config_in(it).is_some()),
@@ -138,7 +139,8 @@ impl RepairedStates {
 
 /// The states of a consumer, and whether it is set back. `None` if it cannot go on.
 fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(States, bool)> {
-    let (config, name): (Box<[u8]>, Box<[u8]>) = (config_of(name).into(), name.as_bytes().into());
+    let config: Box<[u8]> = config_of(name).into();
+    let name: Box<[u8]> = name.as_bytes().into();
     let [of_config, of_progress] = [&config, &name].map(|state| report.doubts.get(state).copied());
     let saved = states
         .get(&config)
@@ -180,7 +182,8 @@ fn service_states(
         };
         let all = std::iter::once(&found).chain(others);
         let mut records = all.filter_map(|states| states.get(name));
-        let (noun, shown) = (format.noun, String::from_utf8_lossy(name));
+        let noun = format.noun;
+        let shown = String::from_utf8_lossy(name);
         let Some(saved) = records.find(|saved| (format.is_readable)(saved)) else {
             notes.push(format!("LOST: the {noun} {shown:?}"));
             continue;

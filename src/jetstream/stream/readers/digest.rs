@@ -48,8 +48,10 @@ impl Digest {
     }
 
     fn read(&mut self, stream: &mut Reader<'_>) -> Result<Rest, ApiError> {
-        let (log, shown) = (&mut *stream.log, &mut self.shown);
-        let (slice, last) = (log.slice(), self.wanted.last.min(log.state().last));
+        let log = &mut *stream.log;
+        let shown = &mut self.shown;
+        let slice = log.slice();
+        let last = self.wanted.last.min(log.state().last);
         while shown.details.len() < DETAILS_MAX
             && shown.messages < MESSAGES_MAX
             && self.bytes < BYTES_MAX
@@ -77,7 +79,8 @@ impl Digest {
             log.meter.count(price::OPERATION + bytes / price::COPIED);
             shown.add(digest);
             shown.details.extend(self.wanted.details.then_some(digest));
-            (shown.next, self.bytes) = (sequence + 1, self.bytes + bytes);
+            shown.next = sequence + 1;
+            self.bytes = self.bytes + bytes;
         }
         Ok(Rest::Idle)
     }

@@ -111,7 +111,9 @@ impl Search {
                 let last_of =
                     |id: &SubjectId| last_of(id).filter(|_| still_matches(*id, filter, log));
                 if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
-                    (*at, *subjects, *restarts) = (Listing::default(), Vec::new(), *restarts - 1);
+                    *at = Listing::default();
+                    *subjects = Vec::new();
+                    *restarts = *restarts - 1;
                     return Found::More(0);
                 }
                 let last = subjects.iter().filter_map(last_of).max();

@@ -40,7 +40,8 @@ pub(in crate::stream) fn write(
     let start = out.len();
     while place.section <= SCHEDULES {
         out.push(place.section);
-        let (from, end) = (place.from, place.next);
+        let from = place.from;
+        let end = place.next;
         let next = match place.section {
             KEYS => (from == 0).then(|| {
                 write_pair(ids.saved_keys().into(), out);
@@ -60,7 +61,8 @@ pub(in crate::stream) fn write(
             return;
         }
         out.truncate(start);
-        (place.section, place.from) = (place.section + 1, 0);
+        place.section = place.section + 1;
+        place.from = 0;
     }
 }
 
@@ -144,12 +146,14 @@ impl MemoReader {
         let Some((section, part)) = part.split_first() else {
             return;
         };
-        let (log, lifetimes) = (&stream.log, &mut stream.timers.lifetimes);
+        let log = &stream.log;
+        let lifetimes = &mut stream.timers.lifetimes;
         log.meter.count(part.len() / 16 * price::LOOK_UP);
         let stored = pairs(part).filter(|(sequence, _)| log.contains(*sequence));
         match *section {
             IDS => {
-                let (window, now) = (stream.config.duplicate_window, stream.time.wall);
+                let window = stream.config.duplicate_window;
+                let now = stream.time.wall;
                 admission.ids.restore_run(part, window, now);
             }
             ENDS => stored.for_each(|(sequence, end)| lifetimes.end_at(sequence, end)),

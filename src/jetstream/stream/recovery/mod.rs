@@ -78,7 +78,8 @@ impl Recovery {
 
     /// `None` while an index is on its way.
     fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
-        let (state, config) = (stream.state(), &stream.config);
+        let state = stream.state();
+        let config = &stream.config;
         let ids_from = match self.unknown_from > state.last {
             true => self.unknown_from,
             false => stream.log.find_time(self.window_start)?,

@@ -138,7 +138,8 @@ impl TrimSubjects {
 
 /// Why a message cannot be deleted. nats-server has other errors beyond the ends of its files.
 fn nothing_to_delete(stream: &Core, sequence: Sequence) -> ApiError {
-    let (state, failed) = (stream.state(), errors::STREAM_MSG_DELETE_FAILED);
+    let state = stream.state();
+    let failed = errors::STREAM_MSG_DELETE_FAILED;
     match stream.config.storage {
         Storage::File if sequence > state.last => failed.with("stream store EOF"),
         Storage::File if sequence < state.first => failed.with("no message found"),

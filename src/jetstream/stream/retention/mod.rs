@@ -31,7 +31,8 @@ pub(super) struct Ageing {
 impl Ageing {
     /// Looks at all messages again.
     pub(super) fn restart(&mut self, core: &mut Core) {
-        (*self, core.spared_before) = (Ageing::default(), 0);
+        *self = Ageing::default();
+        core.spared_before = 0;
     }
 
     /// Removes messages that are too many, too large or too old.
@@ -103,7 +104,8 @@ impl Ageing {
                     self.from = sequence + 1;
                 }
                 Some((sequence, time)) if is_old(time) && is_spared(intake.core, sequence)? => {
-                    (self.from, intake.core.spared_before) = (sequence + 1, sequence + 1);
+                    self.from = sequence + 1;
+                    intake.core.spared_before = sequence + 1;
                 }
                 Some((sequence, time)) if is_old(time) => {
                     intake.end_message(sequence, Cause::MaxAge)?

@@ -123,7 +123,9 @@ pub(crate) fn save_as_single(log: &mut Log) -> bool {
         }
     }
     if own.revision > 0 || own.config.num_replicas > 1 {
-        (own.revision, own.config.num_replicas, own.config.placement) = (0, 1, None);
+        own.revision = 0;
+        own.config.num_replicas = 1;
+        own.config.placement = None;
         log.put_state(STREAM, &json::write(&own));
     }
     true

@@ -39,7 +39,8 @@ impl ServiceContext<'_> {
     /// The bytes of messages that the disk, the account and the index still take.
     #[inline]
     pub fn room(&self) -> u64 {
-        let (log, quota) = (&self.log, self.quota);
+        let log = &self.log;
+        let quota = self.quota;
         let disk = log.room_on(&self.server.capacity.disk);
         let has_room = quota.has_index && log.fault().is_none() && !self.is_disk_full;
         match log.storage() {

@@ -188,13 +188,14 @@ impl Feed {
             config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
         }
 
-        let (source, position) = (&self.source, self.position_in(stream));
+        let source = &self.source;
+        let position = self.position_in(stream);
         if position > 0 || source.opt_start_seq > 0 && self.since.is_none() {
             config.deliver_policy = DeliverPolicy::ByStartSequence;
             config.opt_start_seq = source.opt_start_seq.max(position.saturating_add(1));
         } else if let Some(start) = self.since.map(Into::into).or(source.opt_start_time) {
-            (config.deliver_policy, config.opt_start_time) =
-                (DeliverPolicy::ByStartTime, Some(start));
+            config.deliver_policy = DeliverPolicy::ByStartTime;
+            config.opt_start_time = Some(start);
         }
         match &source.subject_transforms[..] {
             [] => config.filter_subject.clone_from(&source.filter_subject),
@@ -211,25 +212,25 @@ impl Sourcing {
     /// Sends the request for a consumer, or repeats it. Without a level, a new one needs the
     /// highest level of its kind.
     pub(super) fn ask(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
-        let (feed, account) = (
-            &self.feeds[&id],
-            self.account.as_deref().unwrap_or_default(),
-        );
-        let (open, now) = (feed.request.as_deref(), stream.time.now);
+        let feed = &self.feeds[&id];
+        let account = self.account.as_deref().unwrap_or_default();
+        let open = feed.request.as_deref();
+        let now = stream.time.now;
         let level = level.or_else(|| open.map(|it| it.level));
         let level = level.unwrap_or(if feed.is_mirror {
             WITH_SOURCING
         } else {
             WITH_IDENTITY
         });
-        let (origin, mut deliver_subject) = (&feed.source.name, String::new());
+        let origin = &feed.source.name;
+        let mut deliver_subject = String::new();
         let (request, payload) = match &feed.source.consumer {
             Some(own) => (format!("CONSUMER.RESET.{origin}.{}", own.name), Vec::new()),
             None => {
                 let config = &feed.consumer(stream, account, level);
                 deliver_subject.clone_from(&config.deliver_subject);
-                let (mut request, filter) =
-                    (format!("CONSUMER.CREATE.{origin}"), &config.filter_subject);
+                let mut request = format!("CONSUMER.CREATE.{origin}");
+                let filter = &config.filter_subject;
                 // An export may allow this form only. The origin refuses a filter that is none.
                 let is_pattern = Pattern::new(filter.as_bytes()).is_some()
                     && !has_white_space(filter.as_bytes());
@@ -384,7 +385,8 @@ impl Sourcing {
         let is = |other: ApiError| error.err_code == other.err_code;
         let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
         if is_refusal_of_mirror(&error) && !feed.is_refused_gets {
-            (feed.has_consistent_origin, feed.is_refused_gets) = (true, true);
+            feed.has_consistent_origin = true;
+            feed.is_refused_gets = true;
             self.review_direct_gets(stream);
             self.ask(stream, id, Some(level));
         } else if is_another && feed.is_mirror {
@@ -411,7 +413,9 @@ impl Sourcing {
     /// The origin of a source is another stream than before, or has started again empty.
     fn start_over(&mut self, id: FeedId) {
         let feed = self.feeds.get_mut(&id).expect("it has asked");
-        (feed.position, feed.identity, feed.since) = (0, String::new(), None);
+        feed.position = 0;
+        feed.identity = String::new();
+        feed.since = None;
         feed.mark = None;
         feed.has_reached_end = true;
         self.positions.change(id, feed);
@@ -431,7 +435,8 @@ impl Sourcing {
             }
             return;
         }
-        let (known, identity) = (&self.feed(id).identity, String::from_utf8_lossy(identity));
+        let known = &self.feed(id).identity;
+        let identity = String::from_utf8_lossy(identity);
         // Only a user's own consumer gets so far with another identity.
         if !known.is_empty() && !identity.is_empty() && *known != identity {
             self.start_over(id);
@@ -439,7 +444,8 @@ impl Sourcing {
         self.note_missed(stream, id, passed);
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         if passed > feed.position || feed.identity != identity || feed.since.is_some() {
-            (feed.position, feed.identity) = (feed.position.max(passed), identity.into_owned());
+            feed.position = feed.position.max(passed);
+            feed.identity = identity.into_owned();
             feed.since = None;
             self.positions.change(id, feed);
         }
@@ -450,7 +456,8 @@ impl Sourcing {
         let feed = &self.feeds[&id];
         let position = feed.position_in(stream);
         if feed.count_skipped(stream, position, passed, true) {
-            let (name, first) = (&feed.source.name, position + 1);
+            let name = &feed.source.name;
+            let first = position + 1;
             let text = format!(
                 "has skipped the messages {first} to {passed} of {name:?}: that stream has removed \
                  them before they were copied"
@@ -481,7 +488,8 @@ impl Sourcing {
             stuck_since: Now::NEVER,
             stalled: None,
         }));
-        (feed.error, feed.heard_at) = (None, Some(stream.time.now));
+        feed.error = None;
+        feed.heard_at = Some(stream.time.now);
         feed.has_consistent_origin = std::mem::take(&mut feed.is_refused_gets);
         self.effects.push_back(StreamEffect::Listen(
             StreamSubscription::Feed(id),

@@ -60,7 +60,8 @@ impl Notices {
     /// Does one slice of telling the mirrors of a stream that leads. `state` is `None` while it has
     /// nothing to tell.
     pub(in crate::stream) fn run(state: &mut Option<Box<Notices>>, origin: &mut Core) -> Rest {
-        let (is_consistent, now) = (origin.has_consistent_reads, origin.time.now);
+        let is_consistent = origin.has_consistent_reads;
+        let now = origin.time.now;
         state.take_if(|own| own.is_consistent != is_consistent);
         let own = state.get_or_insert_with(|| {
             if is_consistent {

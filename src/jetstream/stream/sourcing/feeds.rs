@@ -89,7 +89,8 @@ impl<'a> Feeds<'a> {
                 own.wake_at(id, Now::NEVER);
             }
             own.answer_for(None);
-            (own.account, own.acks) = (None, VecDeque::new());
+            own.account = None;
+            own.acks = VecDeque::new();
         }
     }
 

@@ -105,7 +105,8 @@ impl Feed {
     /// because the origin may have been created again.
     #[cold]
     pub(super) fn meets_new_history(&mut self, stream: &Core, numbers: &DeliveryNumbers) -> bool {
-        let (sequence, is_durable) = (numbers.stream_sequence, self.reading().is_durable);
+        let sequence = numbers.stream_sequence;
+        let is_durable = self.reading().is_durable;
         match self.mark_in(stream) {
             Some(mark) => mark.excludes(sequence, numbers.time) && (!self.is_mirror || is_durable),
             // The source has copied nothing yet, and its consumer has lost its start with the old

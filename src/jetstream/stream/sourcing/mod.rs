@@ -168,7 +168,8 @@ impl Sourcing {
         if self.had_consistent_reads != intake.core.has_consistent_reads {
             self.review_direct_gets(intake.core);
         }
-        let (rest, now) = (self.run_queues(intake, quota), intake.core.time.now);
+        let rest = self.run_queues(intake, quota);
+        let now = intake.core.time.now;
         for _ in 0..WAKES_A_SLICE {
             let Some((_, id)) = self.wakes.first().copied().filter(|(at, _)| *at <= now) else {
                 return rest;
@@ -243,7 +244,8 @@ impl Sourcing {
     fn show_error(&mut self, id: FeedId, error: ApiError) {
         let feed = self.feed(id);
         if feed.error.as_ref() != Some(&error) {
-            let (name, why) = (&feed.source.name, &error.description);
+            let name = &feed.source.name;
+            let why = &error.description;
             let text = format!("copies nothing from {name:?}: {why:?}");
             feed.error = Some(error);
             self.effects.push_back(StreamEffect::Warn(text));

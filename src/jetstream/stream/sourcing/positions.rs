@@ -90,12 +90,15 @@ fn read(saved: &SavedState, all: &mut Saved) -> Option<()> {
     for mut rest in std::iter::once(&saved.value[..]).chain(changes) {
         let mut before = None;
         while !rest.is_empty() {
-            let (key, number, word) = (text(&mut rest)?, rest.number()?, text(&mut rest)?);
+            let key = text(&mut rest)?;
+            let number = rest.number()?;
+            let word = text(&mut rest)?;
             if key != MARK_KEY {
                 all.insert(key.clone(), (number, word, None));
                 before = Some(key);
             } else if let Some((_, _, mark)) = before.take().and_then(|key| all.get_mut(&key)) {
-                let (sequence, time) = (word.parse().ok()?, number);
+                let sequence = word.parse().ok()?;
+                let time = number;
                 *mark = Some(Mark { sequence, time });
             }
         }
@@ -215,7 +218,9 @@ impl Sourcing {
         mut from: Sequence,
     ) {
         let feed = self.feeds.get_mut(&id).expect("it searches");
-        let (key, slice, mut wake) = (feed.key(), stream.log.slice(), stream.time.now);
+        let key = feed.key();
+        let slice = stream.log.slice();
+        let mut wake = stream.time.now;
         feed.search_from = loop {
             if stream.log.meter.has_reached(slice) {
                 break Some(from);
@@ -226,7 +231,9 @@ impl Sourcing {
                 }
                 Ok(Some(_)) => {}
                 Ok(None) => {
-                    (feed.position, feed.identity, feed.mark) = (0, String::new(), None);
+                    feed.position = 0;
+                    feed.identity = String::new();
+                    feed.mark = None;
                     self.positions.change(id, feed);
                     break None;
                 }

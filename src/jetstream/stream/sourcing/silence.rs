@@ -52,7 +52,8 @@ impl Feed {
 impl Sourcing {
     /// The timer of a feed that reads.
     pub(super) fn watch(&mut self, stream: &mut Core, id: FeedId) {
-        let (feed, now) = (self.feed(id), stream.time.now);
+        let feed = self.feed(id);
+        let now = stream.time.now;
         let silent_at = feed.silent_at(now);
         let probed_max = (feed.silence_max() * PROBED_SILENCES).min(DURABLE_SILENCE_MAX);
         let reading = feed.reading();
@@ -98,7 +99,8 @@ impl Sourcing {
 
     /// The answer has come behind all that the consumer had sent, whatever it says.
     pub(super) fn take_answer_to_probe(&mut self, stream: &mut Core, id: FeedId) {
-        let (feed, now) = (self.feed(id), stream.time.now);
+        let feed = self.feed(id);
+        let now = stream.time.now;
         let has_probed = feed.reading.as_ref().is_some_and(|it| it.probe.is_some());
         if has_probed && feed.silent_at(now) <= now {
             self.replace_consumer(stream, id);
@@ -108,7 +110,8 @@ impl Sourcing {
     fn replace_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let reading = feed.reading();
-        let (is_durable, is_in_vain) = (reading.is_durable, !reading.has_progressed);
+        let is_durable = reading.is_durable;
+        let is_in_vain = !reading.has_progressed;
         feed.silences = feed.silences.saturating_add(is_in_vain.into());
         match is_durable {
             true => self.retry(stream, id),

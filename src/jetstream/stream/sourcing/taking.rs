@@ -58,7 +58,8 @@ impl Sourcing {
         if message.reply.is_empty() && self.take_notice(intake.core, id, message.headers) {
             return;
         }
-        let (mut feed, now) = (self.feed(id), intake.core.time.now);
+        let mut feed = self.feed(id);
+        let now = intake.core.time.now;
         if feed.reading.is_none() {
             return;
         }
@@ -92,11 +93,10 @@ impl Sourcing {
 
     /// Does one slice of the deliveries that wait. The feeds take turns.
     pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Rest {
-        let (mut slice, bytes) = (
-            Slice::new(&intake.core.log, QUEUED_A_SLICE),
-            intake.core.log.bytes(),
-        );
-        let (mut stuck, mut has_taken) = (0, false);
+        let mut slice = Slice::new(&intake.core.log, QUEUED_A_SLICE);
+        let bytes = intake.core.log.bytes();
+        let mut stuck = 0;
+        let mut has_taken = false;
         while stuck < self.behind.len()
             && slice.goes_on(&intake.core.log)
             && let Some(id) = self.behind.pop_front()
@@ -120,7 +120,9 @@ impl Sourcing {
                 stuck += 1;
                 continue;
             }
-            (reading.stuck_since, stuck, has_taken) = (intake.core.time.now, 0, true);
+            reading.stuck_since = intake.core.time.now;
+            stuck = 0;
+            has_taken = true;
             match reading.queue.is_empty() {
                 true => (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER),
                 false => self.behind.push_back(id),
@@ -169,7 +171,8 @@ impl Sourcing {
         if address.consumer != feed.reading().consumer.as_bytes() {
             return Outcome::Done;
         }
-        let (own, sequence) = (numbers.consumer_sequence, numbers.stream_sequence);
+        let own = numbers.consumer_sequence;
+        let sequence = numbers.stream_sequence;
         if sequence <= position && feed.meets_new_history(intake.core, &numbers) {
             return match self.go_back(id, &numbers) {
                 true => self.handle(intake, id, message, quota),
@@ -204,12 +207,15 @@ impl Sourcing {
             feed.count_skipped(intake.core, position, sequence - 1, was_following);
         }
         feed.has_reached_end |= numbers.pending == 0;
-        (feed.position, feed.lag) = (sequence, numbers.pending);
+        feed.position = sequence;
+        feed.lag = numbers.pending;
         let time = numbers.time.max(feed.mark.map_or(0, |mark| mark.time));
         feed.mark = Some(Mark { sequence, time });
-        (feed.failures, feed.error) = (0, None);
+        feed.failures = 0;
+        feed.error = None;
         let reading = feed.reading();
-        (reading.delivered, reading.has_progressed) = (own, true);
+        reading.delivered = own;
+        reading.has_progressed = true;
         self.positions.change(id, feed);
         if numbers.pending < CAUGHT_UP_BELOW && !feed.has_caught_up {
             feed.has_caught_up = true;
@@ -236,15 +242,19 @@ impl Sourcing {
         let sent =
             header(b"Nats-Last-Consumer").and_then(|it| std::str::from_utf8(it).ok()?.parse().ok());
         let feed = self.feed(id);
-        let (delivered, is_durable) = (feed.reading().delivered, feed.reading().is_durable);
+        let delivered = feed.reading().delivered;
+        let is_durable = feed.reading().is_durable;
         // A durable consumer that has gone back may have a new history, which no ack must cover.
         if sent.is_some_and(|sent: u64| sent > delivered || sent < delivered && is_durable) {
             return Outcome::Broken;
         }
         let Some(question) = header(b"Nats-Consumer-Stalled") else {
-            (feed.failures, feed.silences, feed.error) = (0, 0, None);
+            feed.failures = 0;
+            feed.silences = 0;
+            feed.error = None;
             let reading = feed.reading();
-            (reading.stalled, reading.has_progressed) = (None, true);
+            reading.stalled = None;
+            reading.has_progressed = true;
             if feed.lag < CAUGHT_UP_BELOW && !std::mem::replace(&mut feed.has_caught_up, true) {
                 self.review_direct_gets(stream);
             }
@@ -254,7 +264,8 @@ impl Sourcing {
         if self.acks.iter().any(|(_, ask)| ask.to == question) {
             return Outcome::Done;
         }
-        let (stalled, now) = (&mut self.feed(id).reading().stalled, stream.time.now);
+        let stalled = &mut self.feed(id).reading().stalled;
+        let now = stream.time.now;
         stalled.take_if(|(known, _)| known != question);
         let (_, since) = stalled.get_or_insert_with(|| (question.to_vec(), now));
         if now.since(*since) >= STALLED_AFTER {
@@ -271,7 +282,8 @@ impl Sourcing {
             return;
         }
         let feed = self.feed(id);
-        let (position, delivered) = (feed.position_in(stream), feed.reading().delivered);
+        let position = feed.position_in(stream);
+        let delivered = feed.reading().delivered;
         let ask = OutboundMessage {
             to: to.to_vec(),
             headers: format!(
@@ -319,7 +331,8 @@ impl Feed {
         };
         copy_for_origin(delivery.headers, (!self.is_mirror).then_some(source), block);
         if intake.core.config.allow_msg_counter {
-            let (counters, log) = (&mut intake.admission.counters, &mut intake.core.log);
+            let counters = &mut intake.admission.counters;
+            let log = &mut intake.core.log;
             counters.add_source(log, &message, (&self.label, original), block)?;
         }
         let message = Publication {

@@ -47,7 +47,8 @@ impl World {
 
     /// Runs the stream as its host does: again only if it says so, or if the disk has done work.
     pub(super) fn settle(&mut self, now: u64) -> Vec<Heard> {
-        let (stream, mut heard) = (&mut self.stream, Vec::new());
+        let stream = &mut self.stream;
+        let mut heard = Vec::new();
         for _ in 0..100_000 {
             let mut has_more = stream.renew_outdated_state();
             has_more |= stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
@@ -60,7 +61,8 @@ impl World {
                 true
             });
             has_more |= stream.catch_up();
-            let (is_amid_change, mut orders) = (stream.is_amid_change(), Vec::new());
+            let is_amid_change = stream.is_amid_change();
+            let mut orders = Vec::new();
             stream.core.log.hold_back_commit_batches(is_amid_change);
             if stream.core.log.durable() < stream.core.log.end() {
                 stream.core.log.flush();
@@ -185,7 +187,8 @@ impl Script {
 
     fn publish(&mut self) -> Step {
         let message = |_| {
-            let (group, number) = (self.pick(&["x", "x", "y"]), self.below(3));
+            let group = self.pick(&["x", "x", "y"]);
+            let number = self.below(3);
             let headers = match self.below(60) {
                 0 => "NATS/1.0\r\nNats-Rollup: sub\r\n\r\n",
                 1 | 2 if self.has_ttl => "NATS/1.0\r\nNats-TTL: 20\r\n\r\n",
@@ -202,7 +205,8 @@ impl Script {
         let sequence = state.first + self.below(state.last + 2 - state.first);
         let since = state.first_time.min(now);
         let time = Time::since_epoch(since + self.below(now - since + 1));
-        let (name, filter) = (self.pick(&["c", "d", "e"]), self.filter());
+        let name = self.pick(&["c", "d", "e"]);
+        let filter = self.filter();
         let request = |subject: &str, body: String| Step::Request(subject.to_owned(), body);
         match self.below(24) {
             0..=5 => self.publish(),

@@ -37,7 +37,8 @@ fn delivery(reply: &str) -> String {
 /// Lets the consumers run at their timers until `end`, without any work of the disk. Returns the
 /// deliveries that leave.
 fn stand_still(stream: &mut Stream, end: u64) -> Vec<String> {
-    let (mut now, mut left) = (SECOND, Vec::new());
+    let mut now = SECOND;
+    let mut left = Vec::new();
     while now < end {
         while stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More {}
         stream.drain(&mut |message: &Outgoing<'_>| {
@@ -53,7 +54,8 @@ fn stand_still(stream: &mut Stream, end: u64) -> Vec<String> {
 
 #[test]
 fn the_wait_for_an_ack_begins_when_the_delivery_leaves() {
-    let (mut world, thaw) = (pulled(&[("ordered", ORDERED)]), 13 * SECOND);
+    let mut world = pulled(&[("ordered", ORDERED)]);
+    let thaw = 13 * SECOND;
     assert_eq!(stand_still(&mut world.stream, thaw), [""; 0]);
     let mut delivered_at = |now| -> Vec<String> {
         let heard = world.settle(now).into_iter();

@@ -522,7 +522,8 @@ impl Model<'_> {
 
     fn publish(&mut self, subject: &str, size: u64, rollup: bool, now: u64) -> bool {
         let limit = |value| StreamConfig::limit(value).unwrap_or(u64::MAX);
-        let (messages, bytes) = (limit(self.config.max_msgs), limit(self.config.max_bytes));
+        let messages = limit(self.config.max_msgs);
+        let bytes = limit(self.config.max_bytes);
         let per_subject = limit(self.config.max_msgs_per_subject);
         let own = |kept: &&Kept| kept.subject == subject;
         let replaced = self.kept.iter().find(own).map(|first| first.size);

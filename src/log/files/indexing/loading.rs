@@ -38,7 +38,8 @@ impl Indexer<'_> {
                         Part::Block(block) => file.place_of(block..block + 1),
                         Part::Postings(block) => file.place_of_postings(block..block + 1),
                     };
-                    let (offset, bytes) = (place.start, place.end - place.start);
+                    let offset = place.start;
+                    let bytes = place.end - place.start;
                     let purpose = Indexing::Read(*part, file.stamp);
                     (purpose, Work::ReadIndex { offset, bytes })
                 }

@@ -125,10 +125,8 @@ impl IndexFiles {
             },
             false => InFiles::default(),
         };
-        let (old, sum) = (
-            std::mem::replace(&mut segment.in_files, new),
-            &mut self.in_files,
-        );
+        let old = std::mem::replace(&mut segment.in_files, new);
+        let sum = &mut self.in_files;
         sum.messages = sum.messages + new.messages - old.messages;
         sum.bytes = sum.bytes + new.bytes - old.bytes;
     }
@@ -245,7 +243,8 @@ impl Files {
 impl Indexer<'_> {
     /// Orders what is due.
     pub(crate) fn order_work(&mut self) {
-        let (index, messages) = (&*self.index, &*self.messages);
+        let index = &*self.index;
+        let messages = &*self.messages;
         if matches!(index.pinned, Pinned::Oldest | Pinned::OldestOfSubjects)
             && index.in_files.messages > 0
             && let Some(oldest) = messages.leading_index().map(|at| &messages.segments[at])
@@ -261,7 +260,8 @@ impl Indexer<'_> {
         {
             self.rewrite_next();
         }
-        let (index, messages) = (&*self.index, &*self.messages);
+        let index = &*self.index;
+        let messages = &*self.messages;
         let has_reads = !messages.wanted.is_empty();
         let has_writes = index.writing.is_none() && !index.unwritten.is_empty();
         if index.is_eager {

@@ -35,7 +35,8 @@ impl Default for Rebuild {
 
 impl Rebuild {
     pub(super) fn next_read(&self, segment: &Segment) -> Work {
-        let (offset, bytes) = (self.offset, self.wanted(segment));
+        let offset = self.offset;
+        let bytes = self.wanted(segment);
         Work::Read { offset, bytes }
     }
 

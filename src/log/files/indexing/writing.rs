@@ -107,7 +107,8 @@ impl Indexer<'_> {
             self.index.failures += 1;
             return self.index.write_later(number);
         }
-        (self.index.failures, self.index.may_have_rows) = (0, true);
+        self.index.failures = 0;
+        self.index.may_have_rows = true;
         let index = self.messages.segments.with_file(number);
         let index = index.expect("a segment stays while its index is written");
         let segment = &mut self.messages.segments[index];

@@ -62,7 +62,8 @@ impl Entry {
     pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
         let time = before.time.wrapping_add(rest.number()?);
         let mut number = || u32::try_from(rest.number()?).ok();
-        let (offset, size) = (before.end().checked_add(number()?)?, number()?);
+        let offset = before.end().checked_add(number()?)?;
+        let size = number()?;
         let entry = Entry {
             subject: number()?,
             ..Entry::new(time, offset, size >> 1, size & 1 == 1)

@@ -43,7 +43,8 @@ impl Segment {
     /// Its entries are in memory, and it has no index file.
     pub(crate) fn make_cold(&mut self) {
         assert!(!self.is_evicted && self.index_file.is_none());
-        (self.summary, self.is_cold) = (None, true);
+        self.summary = None;
+        self.is_cold = true;
     }
 
     /// Whether [`Segment::evict`] takes no time.
@@ -66,7 +67,8 @@ impl Segment {
             self.summary = Some(Box::new(self.summarise(&subjects)));
         }
         self.set_entries(Vec::new());
-        (self.is_evicted, self.has_new_removals) = (true, false);
+        self.is_evicted = true;
+        self.has_new_removals = false;
     }
 
     pub(super) fn summarise(&self, subjects: &[(SubjectId, SubjectState)]) -> Summary {
@@ -105,7 +107,8 @@ impl Segment {
         bytes: &[u8],
         cold: &ColdSubjects,
     ) -> Option<()> {
-        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let file = self.index_file.as_ref()?;
+        let summary = self.evicted()?;
         let mut entries = file.read(block..block + 1, bytes, self.file.as_ref()?)?;
         let range = file.distances_of(block);
         entries.retain(|entry| range.contains(&entry.distance) && summary.contains(entry.distance));
@@ -131,7 +134,8 @@ impl Segment {
 
     /// Takes in all blocks of the index file. `None` if they do not fit.
     pub(crate) fn load(&mut self, bytes: &[u8], cold: &ColdSubjects) -> Option<()> {
-        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let file = self.index_file.as_ref()?;
+        let summary = self.evicted()?;
         let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
         entries.retain(|entry| summary.contains(entry.distance));
         self.has_sums_of(&entries).then_some(())?;
@@ -146,7 +150,8 @@ impl Segment {
     /// Gives entries the numbers that their subjects have now: a restart changes them. The first
     /// message of a subject tells its old one. `None` if the subjects are not those of the summary.
     fn renumber(&self, entries: &mut [Entry], summary: &Summary) -> Option<()> {
-        let (mut is_done, mut several) = (vec![false; entries.len()], Vec::new());
+        let mut is_done = vec![false; entries.len()];
+        let mut several = Vec::new();
         for (id, state) in summary.subjects.iter() {
             let wanted = self.distance_to(state.first);
             let index = lower_bound(entries, wanted);
@@ -258,17 +263,21 @@ impl Segment {
         mut subject_of: impl FnMut(Sequence) -> Option<SubjectId>,
     ) -> Option<Vec<Entry>> {
         let summary = self.evicted()?;
-        let (mut bytes, mut with_headers) = (self.alive_bytes, self.with_headers);
+        let mut bytes = self.alive_bytes;
+        let mut with_headers = self.with_headers;
         for entry in found {
             bytes = bytes.checked_sub(length(entry.record_bytes()))?;
             with_headers = with_headers.checked_sub(usize::from(entry.has_headers()))?;
         }
         let mut missing = length(self.alive - found.len());
         let mut found = found.iter().peekable();
-        let (mut all, mut time, mut offset) = (Vec::new(), summary.first_time, 0);
+        let mut all = Vec::new();
+        let mut time = summary.first_time;
+        let mut offset = 0;
         for distance in summary.from(0) {
             if let Some(entry) = found.next_if(|entry| entry.distance == distance) {
-                (time, offset) = (entry.time, entry.end());
+                time = entry.time;
+                offset = entry.end();
                 all.push(*entry);
                 continue;
             }
@@ -281,7 +290,8 @@ impl Segment {
                 subject: subject_of(self.base + u64::from(distance))?.0,
                 ..Entry::new(time, offset, share | LOST, with_headers > 0)
             });
-            (bytes, missing) = (bytes - share, missing - 1);
+            bytes = bytes - share;
+            missing = missing - 1;
             with_headers = with_headers.saturating_sub(1);
         }
         Some(all)

@@ -56,7 +56,9 @@ impl IndexFile {
         cold: Option<&ColdSubjects>,
         block_entries: usize,
     ) -> (IndexFile, Vec<u8>) {
-        let (mut out, mut blocks, mut all) = (MAGIC.to_vec(), Vec::new(), Vec::new());
+        let mut out = MAGIC.to_vec();
+        let mut blocks = Vec::new();
+        let mut all = Vec::new();
         let mut entries = entries.peekable();
         while let Some(first) = entries.peek().map(|entry| entry.distance) {
             let mut before = &Entry::ORIGIN;
@@ -82,7 +84,8 @@ impl IndexFile {
         let write_block = |block: &[Posting]| {
             postings::write(block, &mut out);
             out.extend([0; 4]);
-            let (first, end) = (block[0], length(out.len()));
+            let first = block[0];
+            let end = length(out.len());
             PostingBlock { first, end }
         };
         let postings = all.chunks(2 * block_entries).map(write_block).collect();
@@ -95,7 +98,8 @@ impl IndexFile {
         let of_entries = file.all_blocks().map(|it| file.place_of(it..it + 1));
         let of_postings = (0..file.postings.len()).map(|it| file.place_of_postings(it..it + 1));
         for place in of_entries.chain(of_postings) {
-            let (start, end) = (place.start as usize, place.end as usize);
+            let start = place.start as usize;
+            let end = place.end as usize;
             let crc = file.checksum(&out[start..end - 4], place.start, segment);
             out[end - 4..end].copy_from_slice(&crc.to_le_bytes());
         }

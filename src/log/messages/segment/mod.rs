@@ -178,7 +178,9 @@ impl Segment {
         self.content = Content::new(end);
         self.entries.shrink_to_fit();
         if let Some(file) = &mut self.file {
-            (file.durable, file.submitted, file.allocated) = (end, end, end);
+            file.durable = end;
+            file.submitted = end;
+            file.allocated = end;
         }
     }
 
@@ -227,7 +229,9 @@ impl Segment {
         if let Some(file) = &mut self.file {
             file.former_length = file.former_length.or(Some(file.durable));
             file.other_bytes = end - head::HEAD_BYTES - copied.bytes;
-            (file.durable, file.submitted, file.allocated) = (end, end, end);
+            file.durable = end;
+            file.submitted = end;
+            file.allocated = end;
         }
     }
 
@@ -330,7 +334,8 @@ impl Segment {
         bytes: usize,
         write: impl FnOnce(&mut Vec<u8>),
     ) -> (u32, Option<Range<u32>>) {
-        let (offset, mut closed) = (self.content.end(), None);
+        let offset = self.content.end();
+        let mut closed = None;
         let salt = self.file.as_ref().map(|file| file.salt);
         write(self.content.room(bytes, salt, &mut closed));
         if self.file.is_none()
@@ -505,12 +510,17 @@ impl Segment {
     /// Removes all messages.
     pub(crate) fn clear(&mut self) {
         self.set_entries(Vec::new());
-        (self.summary, self.is_evicted) = (None, false);
-        (self.alive, self.alive_bytes, self.with_headers) = (0, 0, 0);
+        self.summary = None;
+        self.is_evicted = false;
+        self.alive = 0;
+        self.alive_bytes = 0;
+        self.with_headers = 0;
     }
 
     fn set_entries(&mut self, entries: Vec<Entry>) {
-        (self.entries, self.first, self.by_subject) = (entries, 0, None);
+        self.entries = entries;
+        self.first = 0;
+        self.by_subject = None;
         self.postings.clear();
     }
 

@@ -95,7 +95,8 @@ impl Segment {
     /// The numbers of its subjects, each with its messages, from all postings. `None` if these do
     /// not list just the messages that it has.
     pub(crate) fn tally_postings(&self, bytes: &[u8]) -> Option<Vec<(u32, SubjectState)>> {
-        let (file, summary) = (self.index_file.as_ref()?, self.evicted()?);
+        let file = self.index_file.as_ref()?;
+        let summary = self.evicted()?;
         let mut postings =
             file.read_postings(0..file.postings.len(), bytes, self.file.as_ref()?)?;
         postings.retain(|(_, distance)| summary.contains(*distance));

@@ -27,7 +27,8 @@ impl Segment {
     fn end_cold_removal(&mut self, distance: u32) {
         self.need.set(Need::Used);
         if self.alive == 0 {
-            (self.summary, self.is_evicted) = (None, false);
+            self.summary = None;
+            self.is_evicted = false;
             return self.set_entries(Vec::new());
         }
         let summary = self.summary.as_mut().expect("it is evicted");
@@ -57,7 +58,8 @@ impl Segment {
         };
         for index in start..self.entries.len() {
             let entry = &self.entries[index];
-            let (sequence, id) = (self.sequence_of(entry), entry.subject());
+            let sequence = self.sequence_of(entry);
+            let id = entry.subject();
             match &mut gone {
                 _ if sequence > last => break,
                 _ if !entry.is_alive() => continue,
@@ -93,7 +95,8 @@ impl Segment {
     /// Passes the entries of removed messages, and drops them if they are many.
     #[inline]
     fn end_removals(&mut self) {
-        (self.summary, self.has_new_removals) = (None, true);
+        self.summary = None;
+        self.has_new_removals = true;
         self.need.set(Need::Used);
         while self
             .entries

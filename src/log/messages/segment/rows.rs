@@ -28,7 +28,9 @@ const ROWS_A_MARK: usize = 32;
 
 impl Rows {
     pub(super) fn new(base: Sequence, subjects: &[(SubjectId, SubjectState)]) -> Rows {
-        let (mut bytes, mut marks, mut before) = (Vec::new(), Vec::new(), SubjectId(0));
+        let mut bytes = Vec::new();
+        let mut marks = Vec::new();
+        let mut before = SubjectId(0);
         for (index, (id, state)) in subjects.iter().enumerate() {
             if index > 0 && index % ROWS_A_MARK == 0 {
                 marks.push((before, length(bytes.len())));

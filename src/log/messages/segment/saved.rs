@@ -23,10 +23,8 @@ impl Segment {
     pub(crate) fn save_summary(&self, subjects: &[(SubjectId, SubjectState)], out: &mut Vec<u8>) {
         let made = self.summary.is_none().then(|| self.summarise(subjects));
         let summary = self.summary.as_deref().or(made.as_ref());
-        let (summary, rows) = (
-            summary.expect("it was made"),
-            Rows::new(self.base, subjects),
-        );
+        let summary = summary.expect("it was made");
+        let rows = Rows::new(self.base, subjects);
         let rows = rows.as_bytes();
         let numbers = [
             summary.first_time,
@@ -40,7 +38,8 @@ impl Segment {
         }
         out.extend_from_slice(rows);
         let mut write = |numbers: &[u64]| numbers.iter().for_each(|one| out.number(*one));
-        let (runs, mut before) = (summary.runs(), 0);
+        let runs = summary.runs();
+        let mut before = 0;
         write(&[runs.len() as u64]);
         for run in runs {
             write(&[(run.start - before).into(), run.len() as u64]);
@@ -70,8 +69,10 @@ impl Segment {
         mut add: impl FnMut(SubjectId, SubjectState) -> Option<SubjectId>,
     ) -> Option<()> {
         let rest = &mut saved;
-        let (first_time, newest_time) = (rest.number()?, rest.number()?);
-        let (bytes, with_headers) = (below(rest, LOST)?, below(rest, SPAN_MAX + 1)? as usize);
+        let first_time = rest.number()?;
+        let newest_time = rest.number()?;
+        let bytes = below(rest, LOST)?;
+        let with_headers = below(rest, SPAN_MAX + 1)? as usize;
         let rows_bytes = below(rest, LOST)? as usize;
         let mut rows = Vec::new();
         for (old, state) in rows::read(rest.split_off(..rows_bytes)?, self.base, SubjectId(0)) {
@@ -83,7 +84,8 @@ impl Segment {
             rows.push((add(old, state)?, state));
         }
         rows.sort_unstable_by_key(|(id, _)| *id);
-        let (mut runs, mut end) = (Vec::new(), 0);
+        let mut runs = Vec::new();
+        let mut end = 0;
         for _ in 0..below(rest, SPAN_MAX)? {
             let start = end + below(rest, SPAN_MAX - end)?;
             end = start + below(rest, SPAN_MAX + 1 - start)?;
@@ -117,8 +119,12 @@ impl Segment {
             .is_some_and(|it| !it.postings.is_empty());
         (has_postings == is_cold).then_some(())?;
         let summary = Summary::new(self.base, first_time, &runs, &rows);
-        (self.summary, self.is_evicted, self.is_cold) = (Some(Box::new(summary)), true, is_cold);
-        (self.alive, self.alive_bytes, self.with_headers) = (alive, bytes, with_headers);
+        self.summary = Some(Box::new(summary));
+        self.is_evicted = true;
+        self.is_cold = is_cold;
+        self.alive = alive;
+        self.alive_bytes = bytes;
+        self.with_headers = with_headers;
         self.newest_time = Some(newest_time);
         Some(())
     }
@@ -135,7 +141,8 @@ fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
     let mut blocks: Vec<Block> = Vec::new();
     for _ in 0..number()? {
         let before = blocks.last();
-        let (first, bytes) = (number()?, number()?);
+        let first = number()?;
+        let bytes = number()?;
         let end = before.map_or(0, |before| before.end).checked_add(bytes)?;
         // A block has a checksum and an entry.
         if bytes < 9 || end >= LOST || before.is_some_and(|before| before.first >= first) {
@@ -143,7 +150,8 @@ fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
         }
         blocks.push(Block { first, end });
     }
-    let (mut postings, mut end) = (Vec::new(), blocks.last().map_or(0, |it| it.end));
+    let mut postings = Vec::new();
+    let mut end = blocks.last().map_or(0, |it| it.end);
     while !rest.is_empty() {
         let first = (below(rest, u32::MAX)?, below(rest, SPAN_MAX)?);
         end = Some(end + below(rest, LOST)?).filter(|end| *end < LOST)?;

@@ -65,7 +65,8 @@ impl Subjects {
             if (!is_last || token_at(depth) == b">")
                 && let Some(child) = self.first_match(at, token_at(depth + 1), visits)
             {
-                (at, depth) = (child, depth + 1);
+                at = child;
+                depth = depth + 1;
                 continue;
             }
             let mut node = &self.nodes[at];
@@ -161,7 +162,8 @@ mod tests {
             changes in proptest::collection::vec("[abc](\\.[abc]){0,2}", 0..60),
             pattern in "([ab*](\\.[ab*]){0,2}(\\.>)?|>)",
         ) {
-            let (mut subjects, pattern) = (Subjects::new(7), pattern.as_bytes());
+            let mut subjects = Subjects::new(7);
+            let pattern = pattern.as_bytes();
             let is_wanted = |name: &String| subject::matches(pattern, name.as_bytes());
             let mut model = BTreeMap::new();
             for (name, sequence) in names.iter().zip(1..) {
@@ -172,7 +174,8 @@ mod tests {
                 }
             }
             let mut missing: BTreeSet<String> = names.into_iter().filter(is_wanted).collect();
-            let (mut changes, mut from) = (changes.into_iter().zip(100..), None);
+            let mut changes = changes.into_iter().zip(100..);
+            let mut from = None;
             let mut seen = BTreeSet::new();
             loop {
                 let mut found = Vec::new();

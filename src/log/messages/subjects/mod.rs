@@ -264,7 +264,8 @@ impl Subjects {
                     *between = VecDeque::new();
                 }
             }
-            (state.count, state.last) = (state.count + 1, sequence);
+            state.count = state.count + 1;
+            state.last = sequence;
             if state.count == 1 {
                 state.first = sequence;
                 self.len += 1;
@@ -312,13 +313,15 @@ impl Subjects {
         let Holds::Details(key) = node.holds() else {
             assert!(node.holds() == Holds::Message(sequence), "it has it");
             node.hold(Holds::Nothing);
-            (self.len, self.emptied) = (self.len - 1, id.0);
+            self.len = self.len - 1;
+            self.emptied = id.0;
             return None;
         };
         let Details { state, between, .. } = &mut self.details[key];
         assert!((state.first..=state.last).contains(&sequence), "it has it");
         state.count -= 1;
-        let (is_first, is_last) = (sequence == state.first, sequence == state.last);
+        let is_first = sequence == state.first;
+        let is_last = sequence == state.last;
         match state.count {
             0 => (self.len, self.emptied) = (self.len - 1, id.0),
             1 if is_first => state.first = state.last,

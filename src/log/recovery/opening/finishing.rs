@@ -33,10 +33,8 @@ impl Opening {
         self.compare_with_manifest(&mut log);
         self.report_doubts(&mut log);
         self.report.remove_lost(&(0..=first.saturating_sub(1)));
-        let (bytes, end) = (
-            log.messages.segments.bytes(),
-            log.messages.segments.durable_place(),
-        );
+        let bytes = log.messages.segments.bytes();
+        let end = log.messages.segments.durable_place();
         let files = log.files.as_mut().expect("the log is in files");
         let erasures = std::mem::take(&mut self.torn_erasures).finish(&mut self.report);
         files.holes.short = self.holes.take_short(&self.report);
@@ -101,7 +99,8 @@ impl Opening {
                 if missing.is_none() {
                     self.holes.close(log.messages.next..mark.base);
                 }
-                (log.messages.next, log.messages.last_time) = (mark.base, mark.last_time);
+                log.messages.next = mark.base;
+                log.messages.last_time = mark.last_time;
             }
         }
         if let Some(files) = &mut log.files {

@@ -242,7 +242,8 @@ impl Opening {
             indexer: IndexProgress::default(),
         };
         for (number, _) in &files {
-            let (offset, bytes) = (0, HEAD_BYTES);
+            let offset = 0;
+            let bytes = HEAD_BYTES;
             opening.order(*number, Work::Read { offset, bytes }, false);
         }
         opening.phase = Phase::Heads(files);
@@ -298,7 +299,8 @@ impl Opening {
         match std::mem::replace(&mut self.phase, Phase::Sync) {
             Phase::Listing => match results.last() {
                 Some(Ok(listing)) => {
-                    let (directory, files) = (&self.directory, FileNumber::listed(listing));
+                    let directory = &self.directory;
+                    let files = FileNumber::listed(listing);
                     *self = Opening {
                         may_use_checkpoint: self.may_use_checkpoint,
                         indexer: self.indexer.renewed(),
@@ -364,7 +366,8 @@ impl Opening {
     /// Begins to read the first of the files that are left.
     fn read_first_file(&mut self) -> Step {
         let file = self.files.front().expect("a file is left");
-        let (number, from) = (file.number, file.read_from());
+        let number = file.number;
+        let from = file.read_from();
         // Without a salt, only the end of the file can tell what it is.
         let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
         let bytes = most.min(file.bytes - from);
@@ -393,7 +396,8 @@ impl Opening {
             .as_ref()
             .and_then(|log| log.messages.segments.back())
         {
-            let (number, bytes) = (segment.number(), segment.content.end());
+            let number = segment.number();
+            let bytes = segment.content.end();
             let (offset, batch) = std::mem::take(&mut self.last_batch);
             self.order(number, Work::Truncate { bytes }, true);
             // A batch that a checkpoint knows was durable before it.

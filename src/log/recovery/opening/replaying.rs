@@ -100,7 +100,8 @@ impl Opening {
     fn begin_again_before(&mut self, headless_end: FileNumber) -> Step {
         let quarantined = std::mem::take(&mut self.report.quarantined);
         let step = self.begin_again();
-        (self.headless_end, self.report.quarantined) = (headless_end, quarantined);
+        self.headless_end = headless_end;
+        self.report.quarantined = quarantined;
         step
     }
 
@@ -175,7 +176,8 @@ impl Opening {
                 if range.start > records.done {
                     self.note_damage(&records.scan, records.done..range.start);
                 }
-                let (offset, record) = (range.start, records.scan.record(range.start));
+                let offset = range.start;
+                let record = records.scan.record(range.start);
                 let bytes = record.map_or(range.end - range.start, <[u8]>::len);
                 range.start += bytes;
                 records.done = range.start;
@@ -360,7 +362,8 @@ impl Opening {
     }
 
     fn note_damage(&mut self, scan: &Scan, bytes: Range<usize>) {
-        let (place, bytes) = (self.place(bytes.start), scan.bytes(bytes));
+        let place = self.place(bytes.start);
+        let bytes = scan.bytes(bytes);
         let casualty = self.doubts.note_damage(bytes, scan.salt(), place);
         let range = place.1..place.1 + length(bytes.len());
         self.holes.add(FileNumber(place.0), range, casualty);

@@ -162,14 +162,17 @@ impl Opening {
 
     fn resume_segment(&mut self, own: &mut Resuming, mut part: &[u8]) -> Option<Source> {
         let (number, length) = own.segments.pop_front()?;
-        let (length, is_last) = (u32::try_from(length).ok()?, own.segments.is_empty());
-        let (field, messages) = (next_field(&mut part)?, part);
+        let length = u32::try_from(length).ok()?;
+        let is_last = own.segments.is_empty();
+        let field = next_field(&mut part)?;
+        let messages = part;
         let file = self.files.front_mut()?;
         if file.number > number && !is_last {
             pass(&mut own.names, messages)?;
             return Some(Source::Checkpoint);
         }
-        let (head, salt) = (file.head?, Salt(u32_at(field, 8)?));
+        let head = file.head?;
+        let salt = Salt(u32_at(field, 8)?);
         let next = self.log.as_ref().map_or(1, |log| log.messages.next);
         let base = sequence_at(field, 0).filter(|base| *base >= next)?;
         if file.number != number || head.salt != salt {
@@ -223,22 +226,27 @@ impl Opening {
         let segment = log.messages.segments.back_mut()?;
         segment.ends_at(length);
         self.starts.push((number, base));
-        (self.last_written, self.is_copy) = (number, false);
+        self.last_written = number;
+        self.is_copy = false;
         let Some(index) = segment.index_file.as_ref().filter(|_| segment.is_cold()) else {
             return Some(Source::Checkpoint);
         };
         let place = index.place_of_all_postings();
-        let (offset, bytes) = (place.start, place.end - place.start);
+        let offset = place.start;
+        let bytes = place.end - place.start;
         self.order(number, Work::ReadIndex { offset, bytes }, false);
         Some(Source::Postings)
     }
 
     /// Takes in what is about the whole log. `end` is the last part.
     fn resume_rest(&mut self, mut own: Resuming, end: &[u8]) -> Option<()> {
-        let (log, state) = (self.log.as_mut()?, &own.head.state);
-        let (places, manifest) = (own.parts.pop_front()?, own.parts.pop_front()?);
+        let log = self.log.as_mut()?;
+        let state = &own.head.state;
+        let places = own.parts.pop_front()?;
+        let manifest = own.parts.pop_front()?;
         let next = Some(state.last + 1).filter(|next| *next >= log.messages.next)?;
-        (log.messages.next, log.messages.last_time) = (next, state.last_time);
+        log.messages.next = next;
+        log.messages.last_time = state.last_time;
         log.messages.cold.free_saved();
         let files = log.files.as_mut()?;
         let is_as_it_was = |file: FileNumber| {
@@ -267,7 +275,8 @@ impl Opening {
 
     /// Gives up the checkpoint, and reads all segments.
     pub(super) fn begin_again(&mut self) -> Step {
-        let (directory, files) = (Arc::clone(&self.directory), self.listed.clone());
+        let directory = Arc::clone(&self.directory);
+        let files = self.listed.clone();
         // What was ordered so far is done, and only files without a use are gone.
         let is_unchanged = !self.has_changed_files;
         let again = match is_unchanged {

@@ -163,7 +163,8 @@ impl<'a> AccountStat<'a> {
     }
 
     fn of(context: &'a MonitorContext, id: AccountId, figures: &PerAccount) -> AccountStat<'a> {
-        let (name, tag) = (context.account_name(id), context.account_tag(id));
+        let name = context.account_name(id);
+        let tag = context.account_tag(id);
         AccountStat::new(name, tag, &figures.of(id), leaf_count(context, id))
     }
 

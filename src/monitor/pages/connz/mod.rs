@@ -51,7 +51,8 @@ pub async fn first(
     inboxes: Option<Inboxes>,
 ) -> Result<(usize, Vec<((u64, u64), serde_json::Value)>), Refusal> {
     let mut wanted = Wanted::read(query)?;
-    (wanted.sort, wanted.shown.auth) = (Sort::read(sort, wanted.state)?, true);
+    wanted.sort = Sort::read(sort, wanted.state)?;
+    wanted.shown.auth = true;
     wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
     let account = match wanted
         .account
@@ -233,7 +234,8 @@ impl Wanted {
         scan: &Scan<'_>,
         account: Option<AccountId>,
     ) -> Result<(Vec<Candidate>, usize), Refusal> {
-        let (mut candidates, mut total) = (Vec::new(), 0);
+        let mut candidates = Vec::new();
+        let mut total = 0;
         let now = context.server_state.clock.now();
         if self.state != StateFilter::Closed {
             let open = scan
@@ -403,7 +405,8 @@ async fn subscribers(
     scan: &Scan<'_>,
     wanted: WantedSubscriptions,
 ) -> Result<HashSet<ClientNumber>, Refusal> {
-    let (wanted, mut numbers) = (Arc::new(wanted), HashSet::new());
+    let wanted = Arc::new(wanted);
+    let mut numbers = HashSet::new();
     for shard in context.surveyor.shards() {
         let found = scan.subscriptions(shard, &wanted, 0, SUBSCRIPTIONS_MAX);
         numbers.extend(found.await?.0.iter().map(|record| record.client));

@@ -34,7 +34,8 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
         );
     }
     for link in links {
-        let (received, sent) = (link.received, link.sent);
+        let received = link.received;
+        let sent = link.sent;
         // The number of a link changes with every reconnect. Its slot does not.
         let slot = match &link.facts.share.slot {
             RouteSlot::Pooled(index) => format!("pool:{index}"),

@@ -75,7 +75,9 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
 }
 
 fn add_gateway(families: &mut Families, context: &MonitorContext, link: &RouteRecord) {
-    let (state, facts, now) = (&context.server_state, &link.facts, context.clock());
+    let state = &context.server_state;
+    let facts = &link.facts;
+    let now = context.clock();
     let labels: Labels = vec![
         ("gateway_name", state.info.topology.cluster.clone()),
         ("cid", facts.link.number.0.to_string()),
@@ -132,7 +134,8 @@ fn add_dials(families: &mut Families, context: &MonitorContext) {
     }
     for ((account, url), is_up) in remotes {
         let labels = vec![("account", account.to_owned()), ("url", url.to_owned())];
-        let (help, value) = ("1 if the remote has a link", Value::Gauge(f64::from(is_up)));
+        let help = "1 if the remote has a link";
+        let value = Value::Gauge(f64::from(is_up));
         families.add("trunkline_leaf_remote_up", help, labels, value);
     }
     for gateway in dials::gateways(context).iter().take(LINKS_MAX) {

@@ -94,7 +94,8 @@ impl Families {
 
 impl Family {
     fn into_text(self, with_head: bool) -> String {
-        let (mut registry, mut text) = (Registry::default(), String::new());
+        let mut registry = Registry::default();
+        let mut text = String::new();
         registry.register_collector(Box::new(self));
         encode_registry(&mut text, &registry).expect("a string takes any text");
         if !with_head {

@@ -113,7 +113,8 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
         streams.sort_cold_by_key(|(_, stream, _)| Reverse(stream.bytes()));
     }
     let all_consumers: usize = streams.iter().map(|(.., consumers)| consumers.len()).sum();
-    let (omitted_streams, mut shown) = (streams.len().saturating_sub(STREAMS_MAX), 0);
+    let omitted_streams = streams.len().saturating_sub(STREAMS_MAX);
+    let mut shown = 0;
     for (account, stream, consumers) in streams.into_iter().take(STREAMS_MAX) {
         let stream = &json_of(&stream);
         let mut own = vec![

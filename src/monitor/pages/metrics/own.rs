@@ -280,7 +280,9 @@ const WRITE_DEADLINE: &str = "write_deadline";
 
 fn add_counts(families: &mut Families, shard: &ShardCounts) {
     let snapshot = &shard.counts.snapshot;
-    let (routed, tally, usage) = (&snapshot.routed, &snapshot.tally, &snapshot.usage);
+    let routed = &snapshot.routed;
+    let tally = &snapshot.tally;
+    let usage = &snapshot.usage;
     for (name, help, value) in [
         (
             "connections",

@@ -16,7 +16,8 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     let replicas = context.surveyor.scan().await?.replicas().await?;
     let info = &context.server_state.info;
     let count = |is: fn(&ReplicaReport) -> bool| replicas.iter().filter(|(_, one)| is(one)).count();
-    let (leader, servers) = (&catalog.cluster.leader, &catalog.servers);
+    let leader = &catalog.cluster.leader;
+    let servers = &catalog.servers;
     for (name, help, value) in [
         (
             "meta_has_leader",

@@ -53,7 +53,8 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         let value = page[field].as_u64().unwrap_or_default();
         gauge(families, &format!("server_{name}"), help, &labels, value);
     }
-    let (help, is_active) = ("1 if this server serves the clients", census.is_active());
+    let help = "1 if this server serves the clients";
+    let is_active = census.is_active();
     gauge(families, "server_active", help, &labels, is_active.into());
     let info = INFO.iter().map(|(label, field)| (*label, text(field)));
     gauge(families, "server_info", "Always 1", &info.collect(), 1);

@@ -197,7 +197,8 @@ impl<'a> Census<'a> {
                 listed.extend(offline.take(room).map(Subscription::offline));
                 room -= listed.len() - online;
             }
-            (channel.subs_count, channel.subscriptions) = (listed.len(), listed);
+            channel.subs_count = listed.len();
+            channel.subscriptions = listed;
         }
         Ok(())
     }
@@ -235,7 +236,9 @@ impl<'a> Census<'a> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
         };
-        let (mut clients, mut skipped, mut listed) = (Vec::new(), 0, 0);
+        let mut clients = Vec::new();
+        let mut skipped = 0;
+        let mut listed = 0;
         let visit = |report: ClientReport| {
             if skipped < page.offset {
                 skipped += 1;

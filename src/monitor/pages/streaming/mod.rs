@@ -64,7 +64,8 @@ pub(super) async fn storez(context: &MonitorContext) -> Result<Reply, Refusal> {
 pub(super) async fn clientsz(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let options = options(context)?;
     let census = Census::begin(context, options).await?;
-    let (id, with_subscriptions) = (query.text("client"), wants_subscriptions(query));
+    let id = query.text("client");
+    let with_subscriptions = wants_subscriptions(query);
     if !id.is_empty() {
         return Ok(match census.client(id, with_subscriptions).await? {
             Some(client) => json(&client),
@@ -82,7 +83,8 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
     let options = options(context)?;
     let census = Census::begin(context, options).await?;
     let mut channels = census.channels().await?;
-    let (name, with_subscriptions) = (query.text("channel"), wants_subscriptions(query));
+    let name = query.text("channel");
+    let with_subscriptions = wants_subscriptions(query);
     if !name.is_empty() {
         channels.retain(|channel| channel.name == name);
         match with_subscriptions {
@@ -94,7 +96,8 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
             None => plain(StatusCode::NOT_FOUND, format!("Channel {name} not found\n")),
         });
     }
-    let (page, total) = (wanted_page(query), channels.len());
+    let page = wanted_page(query);
+    let total = channels.len();
     let mut channels = page.cut(channels);
     let list = List::new(Head::new(context, options), page, channels.len(), total);
     let mut names = Vec::new();
@@ -168,7 +171,8 @@ impl<'a> Serverz<'a> {
         census: &Census<'a>,
         channels: &[Channel],
     ) -> Result<Serverz<'a>, Refusal> {
-        let (server, counts) = (&context.server_state, census.counts());
+        let server = &context.server_state;
+        let counts = census.counts();
         let (state, role, node_id) = match (server.options.is_replicated(), census.is_active()) {
             (false, _) => ("STANDALONE", "", ""),
             (true, true) => ("CLUSTERED", "Leader", &*server.info.server_name),

@@ -81,7 +81,8 @@ impl<'a> Leaf<'a> {
         let Some(own) = &context.server_state.options.leafnodes else {
             return Leaf::default();
         };
-        let (tls, address) = (own.tls.as_ref(), context.server_state.mesh.leaf_address);
+        let tls = own.tls.as_ref();
+        let address = context.server_state.mesh.leaf_address;
         Leaf {
             port: address.map(|address| Port {
                 host: listening_host(&own.host),
@@ -99,7 +100,8 @@ impl<'a> Leaf<'a> {
 
 impl<'a> Remote<'a> {
     fn new(remote: &'a LeafRemote) -> Remote<'a> {
-        let (exports, imports) = (&remote.deny_exports, &remote.deny_imports);
+        let exports = &remote.deny_exports;
+        let imports = &remote.deny_imports;
         let denies = !exports.is_empty() || !imports.is_empty();
         Remote {
             local_account: &remote.account,
@@ -115,7 +117,8 @@ impl<'a> Gateway<'a> {
         let Some(own) = &context.server_state.options.gateway else {
             return Gateway::default();
         };
-        let (tls, dialled) = (own.tls.as_ref(), dials::gateways(context));
+        let tls = own.tls.as_ref();
+        let dialled = dials::gateways(context);
         let gateways = own.gateways.iter().map(|remote| {
             // The other cluster tells of its further servers.
             let known = dialled.iter().find(|one| one.name == remote.name);

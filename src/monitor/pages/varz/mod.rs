@@ -260,8 +260,10 @@ impl<'a> Varz<'a> {
         counts: &[ShardCounts],
         jetstream: InVarz,
     ) -> Varz<'a> {
-        let (server_state, totals) = (&context.server_state, Totals::of(counts));
-        let (options, info) = (&server_state.options, &server_state.info);
+        let server_state = &context.server_state;
+        let totals = Totals::of(counts);
+        let options = &server_state.options;
+        let info = &server_state.info;
         let start = context.time_of_day(Now::ZERO);
         let file = options.config_file.as_ref();
         Varz {

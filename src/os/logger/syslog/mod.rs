@@ -132,7 +132,8 @@ impl Syslog {
 
     fn frame(&self, entry: &Entry, message: &str) -> String {
         let when = Timestamp::try_from(entry.when).unwrap_or(Timestamp::UNIX_EPOCH);
-        let (tag, pid) = (&self.tag, std::process::id());
+        let tag = &self.tag;
+        let pid = std::process::id();
         let severity = severity(entry.record.level);
         let head = match self.target.server {
             None => {

@@ -51,7 +51,9 @@ fn each_line_is_a_datagram() {
         send(&mut syslog, level, "Server is ready").unwrap();
         let line = heard();
         let parts: Vec<&str> = line.splitn(4, ' ').collect();
-        let (head, host, tag) = (parts[0], parts[1], parts[2]);
+        let head = parts[0];
+        let host = parts[1];
+        let tag = parts[2];
         let moment = head.strip_prefix(&format!("<{priority}>")).expect(head);
         moment.parse::<Timestamp>().expect("RFC 3339");
         assert_eq!(moment.len(), moment.replace('.', "").len(), "whole seconds");

@@ -103,7 +103,8 @@ pub fn may_have_copies(uniform: &UniformBatch<'_>) -> bool {
 
 /// Calls `act` with the subject of the copy of a message. Only a long one takes memory of the heap.
 pub fn with_subject_of_copy<T>(subject: &[u8], act: impl FnOnce(&[u8]) -> T) -> T {
-    let (prefix, mut room) = (QUEUED_PREFIX.as_bytes(), [0; 256]);
+    let prefix = QUEUED_PREFIX.as_bytes();
+    let mut room = [0; 256];
     let Some(copy) = room.get_mut(..prefix.len() + subject.len()) else {
         return act(&[prefix, subject].concat());
     };

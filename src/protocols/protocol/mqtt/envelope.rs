@@ -71,7 +71,8 @@ impl<'a> Envelope<'a> {
     }
 
     fn read_all(block: &'a [u8]) -> Envelope<'a> {
-        let (mut own, mut is_republished) = (Envelope::default(), false);
+        let mut own = Envelope::default();
+        let mut is_republished = false;
         for (name, value) in headers::iter(block) {
             is_republished |= name == OF_REPUBLISHED;
             match (name.strip_prefix(PREFIX).unwrap_or_default(), value) {

@@ -145,7 +145,9 @@ pub fn version(body: &[u8]) -> Result<Version, Fault> {
 pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
     let mut fields = Fields(body);
     fields.binary()?;
-    let (level, flags, keep_alive) = (fields.byte()?, fields.byte()?, fields.short()?);
+    let level = fields.byte()?;
+    let flags = fields.byte()?;
+    let keep_alive = fields.short()?;
     let has = |bit: u8| flags >> bit & 1 == 1;
     let qos = flags >> 3 & 3;
     if has(0) {
@@ -196,7 +198,8 @@ pub fn parse(first: u8, body: &[u8], version: Version) -> Result<Packet<'_>, Fau
     if first >> 4 != 3 {
         return parse_other(first, fields, version);
     }
-    let (topic, qos) = (fields.binary()?, first >> 1 & 3);
+    let topic = fields.binary()?;
+    let qos = first >> 1 & 3;
     Ok(Packet::Publish(Publish {
         topic,
         qos,
@@ -222,7 +225,8 @@ fn parse_other(first: u8, mut fields: Fields<'_>, version: Version) -> Result<Pa
         0x62 => ack(Ack::Pubrel)?,
         0x70 => ack(Ack::Pubcomp)?,
         0x82 => {
-            let (id, properties) = (id(fields)?, properties(fields, version, OF_SUBSCRIBE)?);
+            let id = id(fields)?;
+            let properties = properties(fields, version, OF_SUBSCRIBE)?;
             Packet::Subscribe(id, properties, filters(fields, Some(version))?)
         }
         0xa2 => {

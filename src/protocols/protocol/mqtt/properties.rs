@@ -62,7 +62,8 @@ impl Kinds {
     pub const fn of(mut kinds: &[u8]) -> Kinds {
         let mut bits = 0;
         while let [first, rest @ ..] = kinds {
-            (bits, kinds) = (bits | 1 << *first, rest);
+            bits = bits | 1 << *first;
+            kinds = rest;
         }
         Kinds(bits)
     }
@@ -172,7 +173,8 @@ impl<'a> Properties<'a> {
                 "properties have more than 256 KiB",
             ));
         }
-        let (mut fields, mut seen) = (Fields(bytes), Kinds(0));
+        let mut fields = Fields(bytes);
+        let mut seen = Kinds(0);
         while !fields.0.is_empty() {
             let (kind, value) = fields.property()?;
             let why = match (kind, value) {

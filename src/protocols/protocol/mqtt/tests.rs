@@ -82,9 +82,12 @@ fn forwarded() -> impl Strategy<Value = Vec<u8>> {
 /// Packets in which nothing may be left out or added: first byte, body and version.
 fn exact_packet() -> impl Strategy<Value = (u8, Vec<u8>, Version)> {
     (TOPIC, TEXT, forwarded(), 0..6).prop_map(|(topic, name, of_will, which)| {
-        let (topic, name, id) = (text(topic.as_bytes()), text(name.as_bytes()), &[0, 7][..]);
+        let topic = text(topic.as_bytes());
+        let name = text(name.as_bytes());
+        let id = &[0, 7][..];
         let expiry = with_length(&property(kind::SESSION_EXPIRY, Value::Number(9)));
-        let (login, of_will) = (name.repeat(2), with_length(&of_will));
+        let login = name.repeat(2);
+        let of_will = with_length(&of_will);
         let (first, parts, version): (u8, &[&[u8]], _) = match which {
             0 => (
                 0x10,
@@ -128,7 +131,8 @@ proptest! {
         filter in vec("[+#]|[$.a ]{0,2}", 1..4),
         topic in vec("[$.a *>]{0,2}", 1..4),
     ) {
-        let (text, name) = (filter.join("/"), topic.join("/"));
+        let text = filter.join("/");
+        let name = topic.join("/");
         let is_filter = !text.is_empty() && !filter[..filter.len() - 1].contains(&"#".to_owned());
         let read = topic::to_filter(text.as_bytes());
         prop_assert_eq!(read.is_some(), is_filter);
@@ -151,7 +155,8 @@ proptest! {
     ) {
         let envelope =
             Envelope { qos, is_retained, store_id, subject, from, expiry, properties: None };
-        let (mut block, mut bytes) = (Vec::new(), Vec::new());
+        let mut block = Vec::new();
+        let mut bytes = Vec::new();
         envelope.write(Properties::new(&sent, FORWARDED).unwrap(), &mut block);
         // No user property ends the block early, or passes for a header of the server.
         let end = block.windows(4).position(|it| it == b"\r\n\r\n");
@@ -185,7 +190,8 @@ proptest! {
 
     #[test]
     fn a_plain_user_property_is_a_header(name in "[a-z]{1,9}", value in "[a-z]{1,9}") {
-        let (pair, mut block) = ((name.as_bytes(), value.as_bytes()), Vec::new());
+        let pair = (name.as_bytes(), value.as_bytes());
+        let mut block = Vec::new();
         let sent = property(kind::USER_PROPERTY, Value::Pair(pair.0, pair.1));
         Envelope::default().write(Properties::new(&sent, FORWARDED).unwrap(), &mut block);
         prop_assert!(headers::iter(&block).any(|header| header == pair));
@@ -205,7 +211,8 @@ proptest! {
 }
 
 fn assert_comes_back(topic: &[u8]) {
-    let (subject, mut back) = (subject_of(topic).unwrap(), Vec::new());
+    let subject = subject_of(topic).unwrap();
+    let mut back = Vec::new();
     let is_literal = Pattern::new(&subject).is_some_and(Pattern::is_literal);
     let is_sound = is_literal && Subject::new(&subject).is_some() && !has_white_space(&subject);
     assert!(is_sound, "{}", subject.escape_ascii());
@@ -228,7 +235,8 @@ fn every_short_topic_of_special_characters_comes_back() {
 
 #[test]
 fn what_is_no_topic_has_no_subject() {
-    let (deepest, longest) = ("a/".repeat(127) + "a", "a".repeat(2048));
+    let deepest = "a/".repeat(127) + "a";
+    let longest = "a".repeat(2048);
     for topic in [&deepest, &longest] {
         assert_comes_back(topic.as_bytes());
         assert!(subject_of(format!("{topic}/a").as_bytes()).is_err());
@@ -249,7 +257,8 @@ fn what_is_no_topic_has_no_subject() {
 #[test]
 fn malformed_packets_are_refused() {
     use Version::{V5, V311};
-    let (malformed, wrong) = (Reason::MALFORMED, Reason::PROTOCOL_ERROR);
+    let malformed = Reason::MALFORMED;
+    let wrong = Reason::PROTOCOL_ERROR;
     let cases: [(&str, u8, &[u8], Version, Reason); 24] = [
         ("type 0", 0x00, b"", V5, malformed),
         ("a packet of a server", 0x20, b"\0\0", V311, malformed),

@@ -83,7 +83,9 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
 /// nothing, and returns `false`.
 #[inline]
 fn swap_separators(text: &[u8], [from, to]: [u8; 2], into: &mut Vec<u8>) -> bool {
-    let (start, mut before, mut is_usual) = (into.len(), from, text.len() <= 2 * LEVELS_MAX);
+    let start = into.len();
+    let mut before = from;
+    let mut is_usual = text.len() <= 2 * LEVELS_MAX;
     into.extend(text.iter().map(|&byte| {
         is_usual &= is_plain(byte) | (byte == from) & (before != from);
         before = byte;
@@ -125,7 +127,8 @@ pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
     if swap_separators(subject, [b'.', b'/'], into) {
         return true;
     }
-    let (start, mut bytes) = (into.len(), subject.iter().copied().peekable());
+    let start = into.len();
+    let mut bytes = subject.iter().copied().peekable();
     while let Some(byte) = bytes.next() {
         match byte {
             b'.' => into.push(b'/'),
@@ -153,11 +156,9 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
         }
         None => (&b""[..], filter),
     };
-    let (mut pattern, mut is_valid, mut has_ended) = (
-        Vec::new(),
-        !filter.is_empty() && !has_control(filter),
-        false,
-    );
+    let mut pattern = Vec::new();
+    let mut is_valid = !filter.is_empty() && !has_control(filter);
+    let mut has_ended = false;
     let is_short = put_levels(filter, &mut pattern, |level, into| {
         is_valid &= !has_ended;
         match level {

@@ -143,7 +143,8 @@ impl Window {
         scratch: &mut Scratch,
         into: &mut Vec<u8>,
     ) -> Taken {
-        let ((subject, sid), headers) = (split_head(head), message.headers());
+        let (subject, sid) = split_head(head);
+        let headers = message.headers();
         let mut delivery = Delivery {
             subject,
             reply: message.reply(),
@@ -155,8 +156,10 @@ impl Window {
         if sid == RESPONSES_SID {
             return self.take_response(delivery, scratch, into);
         }
-        let (sid, envelope) = (Sid::read(sid, self.terms.version), delivery.envelope);
-        let (options, is_persistent) = (sid.options, self.terms.own != 0);
+        let sid = Sid::read(sid, self.terms.version);
+        let envelope = delivery.envelope;
+        let options = sid.options;
+        let is_persistent = self.terms.own != 0;
         delivery.qos = options.qos().min(envelope.qos);
         if sid.skips_dollar && subject.starts_with(b"$")
             || options.is_no_local() && (is_own || is_persistent && envelope.from == self.terms.own)
@@ -191,7 +194,8 @@ impl Window {
         message: &Delivery<'_>,
         lacks_copy: impl FnOnce() -> bool,
     ) -> bool {
-        let (own, other) = (self.terms.store_id, message.envelope.store_id);
+        let own = self.terms.store_id;
+        let other = message.envelope.store_id;
         let is_copied = || match Copied::of(message.headers) {
             Copied::Along => true,
             Copied::Missing => false,
@@ -271,7 +275,8 @@ impl Window {
         if delivery.qos > 0 && !is_kept && !must_wait {
             delivery.id = self.new_id();
         }
-        let (start, terms) = (into.len(), self.terms);
+        let start = into.len();
+        let terms = self.terms;
         let Some(id_at) = delivery.write(terms.version, terms.packet_bytes_max, scratch, into)
         else {
             return Taken::Unfit;

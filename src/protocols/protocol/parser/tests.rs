@@ -138,7 +138,9 @@ fn parse_naively(mut bytes: &[u8]) -> Vec<Owned> {
 }
 
 fn subscribe_text(subject: &str, queue: &str, sid: &str) -> String {
-    let (subject, queue, sid) = (subject.as_bytes(), queue.as_bytes(), sid.as_bytes());
+    let subject = subject.as_bytes();
+    let queue = queue.as_bytes();
+    let sid = sid.as_bytes();
     format!(
         "{:?}",
         Op::Subscribe {

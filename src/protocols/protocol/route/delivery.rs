@@ -72,7 +72,8 @@ mod tests {
 
     #[test]
     fn names_and_subjects_may_have_the_separator() {
-        let (reply, shown) = (&b"$JS.ACK.s@1.c@2.1.2.3.4.5"[..], &b"to.ann@acme"[..]);
+        let reply = &b"$JS.ACK.s@1.c@2.1.2.3.4.5"[..];
+        let shown = &b"to.ann@acme"[..];
         let joined = join_reply(reply, shown).unwrap();
         assert_eq!(split_reply(&joined), Some((reply, shown)));
         for other in [reply, b"$JS.ACK.s.c.1.2.3.4.5@", b"a.b.c.d.e.f.g.h.i@j"] {

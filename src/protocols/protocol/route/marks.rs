@@ -47,7 +47,8 @@ impl Mark {
         let (cluster, rest) = subject.strip_prefix(PREFIX)?.split_first_chunk()?;
         let (server, rest) = rest.strip_prefix(b".")?.split_first_chunk()?;
         let rest = rest.strip_prefix(b".").filter(|rest| !rest.is_empty())?;
-        let (cluster, server) = (*cluster, *server);
+        let cluster = *cluster;
+        let server = *server;
         Some((Mark { cluster, server }, rest))
     }
 
@@ -65,7 +66,8 @@ impl Mark {
     pub fn from_bytes(bytes: &[u8]) -> Option<(Mark, &[u8])> {
         let (cluster, rest) = bytes.split_first_chunk()?;
         let (server, rest) = rest.split_first_chunk()?;
-        let (cluster, server) = (*cluster, *server);
+        let cluster = *cluster;
+        let server = *server;
         Some((Mark { cluster, server }, rest))
     }
 

@@ -28,7 +28,8 @@ pub(super) fn decode(
 fn elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()> {
     let mut offset = 0;
     while let Some(tag) = input.number(1) {
-        let (room, upper) = (len - plain.len(), tag >> 2);
+        let room = len - plain.len();
+        let upper = tag >> 2;
         let count = match tag & 3 {
             0 => {
                 let count = match upper {
@@ -54,7 +55,8 @@ fn elements(mut input: Input<'_>, len: usize, plain: &mut Vec<u8>) -> Option<()>
             return None;
         }
         // The copy may overlap its own output. Each step doubles what can be copied at once.
-        let (from, end) = (plain.len().checked_sub(offset)?, plain.len() + count);
+        let from = plain.len().checked_sub(offset)?;
+        let end = plain.len() + count;
         while plain.len() < end {
             let step = (plain.len() - from).min(end - plain.len());
             plain.extend_from_within(from..from + step);

@@ -146,7 +146,8 @@ pub fn begins_stream(bytes: &[u8]) -> bool {
 /// # Errors
 /// If the stream is damaged or cut, or its content is longer than `bytes_max`.
 pub fn unpack(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
-    let (mut content, mut plain) = (Vec::new(), Vec::new());
+    let mut content = Vec::new();
+    let mut plain = Vec::new();
     while !stream.is_empty() {
         let len = chunk_len(stream)?;
         plain.clear();
@@ -174,7 +175,8 @@ fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
 
 /// Writes the content of a whole chunk into the empty buffer `plain`.
 fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
-    let (kind, content) = (chunk[0], &chunk[HEAD_BYTES..]);
+    let kind = chunk[0];
+    let content = &chunk[HEAD_BYTES..];
     if kind >= SKIPPABLE {
         return Ok(());
     }
@@ -222,7 +224,8 @@ mod tests {
     }
 
     fn opened(framed: &[u8], piece: usize, helping: usize) -> Result<Vec<u8>, StreamEnd> {
-        let (mut stage, mut session) = (S2::new(false), Session(Vec::new(), helping));
+        let mut stage = S2::new(false);
+        let mut session = Session(Vec::new(), helping);
         for mut bytes in framed.chunks(piece) {
             while !bytes.is_empty() {
                 let mut intake = stage.open(bytes, &mut session);

@@ -134,7 +134,8 @@ impl Stages {
     pub fn establish(&mut self, established: Established) -> (ClientFacts, Vec<u8>) {
         let (tls, secured) = established.secure.unzip();
         let (websocket, introduction) = established.websocket.unzip();
-        (self.tls, self.websocket) = (tls, websocket);
+        self.tls = tls;
+        self.websocket = websocket;
         let handshake = self.handshake.take();
         let rest = handshake.map_or_else(Vec::new, |mut handshake| handshake.take_rest());
         let facts = ClientFacts {
@@ -161,13 +162,15 @@ impl Stages {
             return self.open_decrypted(bytes, codec, session);
         };
         let mut intake = Intake::default();
-        let (websocket, s2) = (&mut self.websocket, &mut self.s2);
+        let websocket = &mut self.websocket;
+        let s2 = &mut self.s2;
         let opened = tls.open(bytes, &mut self.outgoing, |record| {
             let price = record.price();
             if let Opened::Data(plain) = record {
                 let inner = open_decrypted(websocket, s2, plain, codec, session);
                 intake.decrypted.extend_from_slice(&plain[inner.taken..]);
-                (intake.unread, intake.end) = (inner.unread, inner.end);
+                intake.unread = inner.unread;
+                intake.end = inner.end;
             }
             let has_more = intake.unread.is_empty() && intake.decrypted.is_empty();
             session.pay(price) && has_more && intake.end.is_none()
@@ -404,10 +407,12 @@ impl<R: Reader> Reader for Unframing<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
         let mut taken = 0;
         while taken < bytes.len() && self.end.is_none() {
-            let (rest, session) = (&mut bytes[taken..], &mut self.session);
+            let rest = &mut bytes[taken..];
+            let session = &mut self.session;
             let mut intake = self.websocket.open(rest, self.codec, session);
             session.unread.append(&mut intake.unread);
-            (taken, self.end) = (taken + intake.taken, intake.end);
+            taken = taken + intake.taken;
+            self.end = intake.end;
         }
         bytes.len()
     }

@@ -140,7 +140,8 @@ fn masked_frames_pass_s2_in_any_pieces_and_with_any_budget() {
             takes_leafs: true,
             takes_mqtt: false,
         };
-        let (mut leaf, mut hub) = (Stages::default(), Stages::default());
+        let mut leaf = Stages::default();
+        let mut hub = Stages::default();
         leaf.frame(Framing::dialled(Some(Secrets::from_seed(7))));
         hub.frame(Framing::new(Arc::new(policy), Default::default()));
         leaf.compress(S2::new(true));

@@ -293,8 +293,10 @@ pub(super) fn own_certificates(
     }
     let mut all = Vec::new();
     for files in &tls.certificates {
-        let (certificate, key) = (&files.certificate, &files.key);
-        let (certificate_text, key_text) = (world.read(certificate)?, world.read(key)?);
+        let certificate = &files.certificate;
+        let key = &files.key;
+        let certificate_text = world.read(certificate)?;
+        let key_text = world.read(key)?;
         let files = own::Files {
             certificate: (certificate, &certificate_text),
             key: (key, &key_text),

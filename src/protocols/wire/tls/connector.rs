@@ -41,7 +41,8 @@ impl Connector {
         world: &dyn World,
     ) -> Result<Connector, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
-        let (clock, warnings) = (world.clock(), &mut Vec::new());
+        let clock = world.clock();
+        let warnings = &mut Vec::new();
         let (roots, from) = match tls.insecure && tls.ca_file.is_none() {
             true => (Authorities::none(), String::new()),
             false => authorities(tls, world, warnings)?,

@@ -76,13 +76,17 @@ mod tests {
 
     #[test]
     fn both_ends_get_the_same_secret() {
-        let (one, other) = (SECP521R1.start().unwrap(), SECP521R1.start().unwrap());
-        let (of_one, of_other) = (one.pub_key().to_vec(), other.pub_key().to_vec());
+        let one = SECP521R1.start().unwrap();
+        let other = SECP521R1.start().unwrap();
+        let of_one = one.pub_key().to_vec();
+        let of_other = other.pub_key().to_vec();
         // A point is two numbers of 521 bits.
         assert_eq!(of_one.len(), 1 + 2 * 66);
         assert_ne!(of_one, of_other);
-        let (one, other) = (one.complete(&of_other), other.complete(&of_one));
-        let (one, other) = (one.unwrap(), other.unwrap());
+        let one = one.complete(&of_other);
+        let other = other.complete(&of_one);
+        let one = one.unwrap();
+        let other = other.unwrap();
         assert_eq!(one.secret_bytes(), other.secret_bytes());
         assert_eq!(one.secret_bytes().len(), 66);
     }

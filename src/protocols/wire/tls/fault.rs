@@ -132,11 +132,13 @@ fn certificate_text(error: &CertificateError) -> String {
         }
         CertificateError::Expired | CertificateError::NotValidYet => INVALID_NOW.to_owned(),
         CertificateError::ExpiredContext { time, not_after } => {
-            let (now, end) = (moment(*time), moment(*not_after));
+            let now = moment(*time);
+            let end = moment(*not_after);
             format!("{INVALID_NOW}: current time {now} is after {end}")
         }
         CertificateError::NotValidYetContext { time, not_before } => {
-            let (now, start) = (moment(*time), moment(*not_before));
+            let now = moment(*time);
+            let start = moment(*not_before);
             format!("{INVALID_NOW}: current time {now} is before {start}")
         }
         CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. } => {
@@ -150,7 +152,8 @@ fn certificate_text(error: &CertificateError) -> String {
             presented,
         } => {
             let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
-            let (names, host) = (names.join(", "), expected.to_str());
+            let names = names.join(", ");
+            let host = expected.to_str();
             match names.is_empty() {
                 true => {
                     format!("certificate is not valid for any names, but wanted to match {host}")

@@ -73,7 +73,8 @@ fn is_for(own: &CertifiedKey, name: &ServerName<'_>) -> bool {
 /// # Errors
 /// What is wrong, and in which file.
 pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
-    let (certificate, key) = (files.certificate.0.display(), files.key.0.display());
+    let certificate = files.certificate.0.display();
+    let key = files.key.0.display();
     let chain = certificates(files.certificate)?;
     if let Some(bits) = chain.first().and_then(|leaf| weak_rsa_bits(leaf)) {
         return Err(format!(

@@ -225,7 +225,8 @@ fn attributes(name: &X509Name<'_>) -> Result<Vec<Vec<Attribute>>, String> {
         let mut attributes = Vec::new();
         for part in set.iter() {
             let oid = part.attr_type().to_id_string();
-            let (tag, bytes) = (part.attr_value().tag(), part.attr_value().data);
+            let tag = part.attr_value().tag();
+            let bytes = part.attr_value().data;
             let value = attribute_text(tag, bytes)
                 .ok_or_else(|| format!("the subject's attribute {oid} is not a text"))?;
             attributes.push(Attribute { oid, value });

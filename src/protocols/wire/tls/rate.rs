@@ -34,7 +34,8 @@ impl Rate {
     pub(super) fn allow(&self, now: Now) -> bool {
         let now_ms = millis(now);
         let next = |state: u64| {
-            let (ends_ms, count) = (state >> COUNT_BITS, state & COUNT_MAX);
+            let ends_ms = state >> COUNT_BITS;
+            let count = state & COUNT_MAX;
             if state == 0 || now_ms > ends_ms {
                 Some((now_ms + millis(Now::ZERO.after(WINDOW))) << COUNT_BITS | 1)
             } else {

@@ -397,7 +397,8 @@ mod tests {
 
     fn opener_and_key(version: ProtocolVersion, is_gcm: bool) -> (Opener, Key) {
         let secrets = || {
-            let (key, iv) = (AeadKey::from([7; 32]), Iv::copy(&[9; 12]));
+            let key = AeadKey::from([7; 32]);
+            let iv = Iv::copy(&[9; 12]);
             if is_gcm {
                 ConnectionTrafficSecrets::Aes256Gcm { key, iv }
             } else {

@@ -69,7 +69,8 @@ impl Revocations {
         let Some(ca_path) = &tls.ca_file else {
             return Err("crl_file needs a ca_file with the authorities of its lists".to_owned());
         };
-        let (file, ca_file) = (path.display(), ca_path.display());
+        let file = path.display();
+        let ca_file = ca_path.display();
         let certificates = own::certificates((ca_path, &world.read(ca_path)?))?;
         let mut authorities = Vec::new();
         for der in &certificates {
@@ -77,10 +78,8 @@ impl Revocations {
         }
         let now = world.clock().current_time();
         let now = now.and_then(|now| i64::try_from(now.as_secs()).ok());
-        let (algorithms, mut signers) = (
-            provider.signature_verification_algorithms.all,
-            BTreeSet::new(),
-        );
+        let algorithms = provider.signature_verification_algorithms.all;
+        let mut signers = BTreeSet::new();
         let mut revocations = Revocations {
             serials: BTreeSet::new(),
             authorities: BTreeSet::new(),

@@ -112,7 +112,8 @@ impl Codec {
         let count = |before: u64, now: u64| usize::try_from(now - before).unwrap_or(0);
         self.piece.resize(PIECE_BYTES, 0);
         while !message.has_ended {
-            let (read, written) = (inflater.total_in(), inflater.total_out());
+            let read = inflater.total_in();
+            let written = inflater.total_out();
             let status = inflater.decompress(part, &mut self.piece, FlushDecompress::None);
             message.has_ended = status.map_err(|_| Unreadable::Damaged)? == Status::StreamEnd;
             if inflater.total_out() > max as u64 {
@@ -167,7 +168,8 @@ fn deflate_some(deflater: &mut Compress, bytes: &[u8], flush: FlushCompress, int
     let mut left = bytes;
     loop {
         into.reserve(left.len() / 2 + 64);
-        let (read, room) = (deflater.total_in(), into.capacity() - into.len());
+        let read = deflater.total_in();
+        let room = into.capacity() - into.len();
         let before = into.len();
         if deflater.compress_vec(left, into, flush).is_err() {
             unreachable!("bytes can be compressed at any time");

@@ -24,7 +24,8 @@ impl UpgradeRequest {
     }
 
     pub fn head(&self, url: &LeafUrl) -> String {
-        let (path, key) = (&url.path, &self.key);
+        let path = &url.path;
+        let key = &self.key;
         let masks = match self.declines_masks {
             true => "Nats-No-Masking: true\r\n",
             false => "",

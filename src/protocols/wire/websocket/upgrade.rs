@@ -428,7 +428,8 @@ mod tests {
     fn the_end_of_a_long_request_is_noticed_wherever_it_is_cut() {
         for end in ["\r\n\r\n", "\n\n"] {
             let request = format!("{REQUEST}X: {}{end}", "x".repeat(SHORT_BYTES_MAX));
-            let (bytes, len) = (request.as_bytes(), request.len());
+            let bytes = request.as_bytes();
+            let len = request.len();
             assert!((0..len).all(|before| may_be_answered(bytes, before)));
             assert!(!may_be_answered(&bytes[..len - 1], 0));
         }

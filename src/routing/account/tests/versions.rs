@@ -112,7 +112,8 @@ proptest! {
                 let services = next.system_services_of(id);
                 prop_assert_eq!(services, whole.system_services_of(id));
             }
-            (accounts, list) = (next, changed);
+            accounts = next;
+list = changed;
         }
     }
 }
@@ -171,7 +172,8 @@ fn an_earlier_version_names_the_accounts_that_another_shard_has_already() {
         };
         before.with(&[(id, &account)]).expect("valid")
     };
-    let (_refused, next) = (with("REFUSED"), with("NEW"));
+    let _refused = with("REFUSED");
+    let next = with("NEW");
     before.give_way_to(&next);
     assert_eq!(before.name(id), "NEW");
     assert!(before.get(id).is_none());

@@ -326,7 +326,9 @@ fn the_groups_of_a_pattern_are_listed_in_parts_while_others_go() {
         .map(|number| ask(&mut interest, "a", &number.to_string()).expect("few"))
         .collect();
     ids.reverse();
-    let (mut cursor, mut listed, mut steps) = (Cursor::default(), BTreeSet::new(), 0);
+    let mut cursor = Cursor::default();
+    let mut listed = BTreeSet::new();
+    let mut steps = 0;
     let mut note = |entry: Entry<'_>, _| _ = listed.insert(entry.queue.to_vec());
     while interest.walk_ledger(&mut cursor, &mut note) {
         steps += 1;

@@ -62,10 +62,8 @@ proptest! {
 fn subjects_and_inboxes_need_no_name_and_stay_in_their_account() {
     let mut interest = Interest::new(accounts(), 11);
     interest.do_without_names();
-    let (layer, other) = (
-        Layer::own(AccountId::GLOBAL),
-        Scope::published(AccountId(2)),
-    );
+    let layer = Layer::own(AccountId::GLOBAL);
+    let other = Scope::published(AccountId(2));
     for (text, subject) in [("a.b", "a.b"), ("_INBOX.x.*", "_INBOX.x.1")] {
         interest.peer_wants(
             shard_id(1),

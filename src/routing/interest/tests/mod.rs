@@ -237,7 +237,8 @@ impl Asked {
 
 /// The pattern of the subjects that both patterns match.
 fn common(left: &str, right: &str) -> Option<String> {
-    let (left, right): (Vec<_>, Vec<_>) = (left.split('.').collect(), right.split('.').collect());
+    let left: Vec<_> = left.split('.').collect();
+    let right: Vec<_> = right.split('.').collect();
     let mut words = Vec::new();
     for index in 0.. {
         match (left.get(index), right.get(index)) {
@@ -281,7 +282,8 @@ fn actual(interest: &mut Interest, scope: Scope, subject: &str, memo: &mut Memo)
     let Some(known) = interest.answer(scope, subject.as_bytes(), memo) else {
         return found;
     };
-    let (answer, subscribers) = (known.answer, known.subscribers);
+    let answer = known.answer;
+    let subscribers = known.subscribers;
     assert_eq!(answer.subject(), subject.as_bytes());
     let text = |head: &[u8]| String::from_utf8(head.to_vec()).expect("text");
     let mut claimed = Vec::new();
@@ -476,7 +478,8 @@ proptest! {
         for operation in operations {
             match operation {
                 Operation::Subscribe { shard: HERE, account, pattern: text, queue } => {
-                    let (id, sid) = (0, ids.len().to_string());
+                    let id = 0;
+                    let sid = ids.len().to_string();
                     let asked = Asked { shard: HERE, account, imported: None, pattern: text, queue, id, sid };
                     ids.push(interest.subscribe(&wish(&asked), &mut |_| {}).expect("not too much"));
                 }
@@ -516,7 +519,8 @@ fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
 
 #[test]
 fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
-    let (layer, scope) = (Layer::own(AccountId(0)), Scope::published(AccountId(0)));
+    let layer = Layer::own(AccountId(0));
+    let scope = Scope::published(AccountId(0));
     let acks = ["$JS.ACK.S.c.1.2", "$JS.ACK.S.d.1.20.3", "$JS.ACK.S.c"];
     let others = [
         "$JS.ACK.S.c.>",
@@ -547,7 +551,8 @@ fn one_answer_serves_the_acks_of_a_stream_until_a_pattern_tells_them_apart() {
 
 #[test]
 fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
-    let (layer, scope) = (Layer::own(AccountId(0)), Scope::published(AccountId(0)));
+    let layer = Layer::own(AccountId(0));
+    let scope = Scope::published(AccountId(0));
     for bucket in ["$KV.B", "$JS.API.DIRECT.GET.KV_B"] {
         let mut interest = Interest::new(accounts(), 11);
         let all = format!("{bucket}.>");
@@ -582,10 +587,8 @@ fn one_answer_serves_the_keys_of_a_bucket_until_a_pattern_tells_them_apart() {
 
 #[test]
 fn an_inbox_that_gets_many_messages_is_remembered() {
-    let (mut interest, scope) = (
-        Interest::new(accounts(), 11),
-        Scope::published(AccountId(0)),
-    );
+    let mut interest = Interest::new(accounts(), 11);
+    let scope = Scope::published(AccountId(0));
     let mut look_up = |subject: &str| {
         let known = interest.answer(scope, subject.as_bytes(), &mut Memo::default());
         assert_eq!(known.expect("valid").answer.subject(), subject.as_bytes());

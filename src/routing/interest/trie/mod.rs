@@ -138,7 +138,8 @@ impl Literals {
                     }
                 }
                 if let (1, Some((visits, count))) = (counts.len(), counts.first_key_value()) {
-                    let (visits, count) = (*visits, *count);
+                    let visits = *visits;
+                    let count = *count;
                     *self = Literals::Equal { visits, count };
                 }
             }
@@ -408,7 +409,8 @@ impl Trie {
                 node.literals.change(before, now);
             }
             let sum = behind_star.saturating_add(node.literals.max());
-            (before, now) = (node.visits, sum.saturating_add(1));
+            before = node.visits;
+            now = sum.saturating_add(1);
             if before == now {
                 return;
             }
@@ -436,7 +438,9 @@ impl Trie {
             }
             // A parent that is removed too needs no new `visits`.
             let alone = &self.nodes[parent];
-            let (here, rest, star) = (alone.here, alone.rest, alone.star);
+            let here = alone.here;
+            let rest = alone.rest;
+            let star = alone.star;
             let is_last = match &alone.literals {
                 Literals::None => true,
                 Literals::Equal { count, .. } => !is_star && *count == 1,

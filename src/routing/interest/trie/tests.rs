@@ -22,7 +22,8 @@ fn trie_of(patterns: impl IntoIterator<Item = String>) -> Trie {
 
 /// The patterns that the walk has found, and the number of nodes that it has visited.
 fn walk(trie: &Trie, subject: &str) -> (Vec<PatternId>, u64) {
-    let (mut walk, mut found) = (Walk::default(), Vec::new());
+    let mut walk = Walk::default();
+    let mut found = Vec::new();
     let subject = Subject::new(subject.as_bytes()).expect("valid");
     trie.matches(LAYER, subject, &mut walk, &mut found);
     found.sort_unstable();
@@ -33,7 +34,8 @@ impl Trie {
     /// The definition of `visits`, for comparison.
     fn visits_from(&self, at: u32) -> u32 {
         let children = self.nodes.iter().filter(|(_, node)| node.parent == at);
-        let (mut behind_star, mut literal) = (0, 0);
+        let mut behind_star = 0;
+        let mut literal = 0;
         for (child, node) in children {
             if node.is_star() {
                 behind_star = self.visits_from(child);

@@ -14,7 +14,8 @@ impl Parcel {
         tail: &impl Tail,
         routing: Routing,
     ) {
-        let (packed, shown) = (&mut self.packed, shown.unwrap_or_default());
+        let packed = &mut self.packed;
+        let shown = shown.unwrap_or_default();
         let [first, second, third, fourth] = narrow(shown.len()).to_le_bytes();
         let start = [IN_DELIVERY_BATCH, first, second, third, fourth];
         packed.reserve(start.len() + shown.len() + HEAD + subject.len() + tail.len_max());

@@ -111,8 +111,10 @@ impl Parcel {
     }
 
     pub fn put_publish_batch(&mut self, batch: PublishBatch<'_>, routing: Routing) {
-        let (scope, publisher) = (routing.scope, routing.publisher);
-        let (audience, echo) = (scope.audience().bits(), u8::from(routing.echo));
+        let scope = routing.scope;
+        let publisher = routing.publisher;
+        let audience = scope.audience().bits();
+        let echo = u8::from(routing.echo);
         self.packed
             .extend_from_slice(&[PUBLISH_BATCH, audience, echo, publisher.shard.0]);
         self.put_number(scope.account().0);

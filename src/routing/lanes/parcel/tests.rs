@@ -125,7 +125,8 @@ proptest! {
         for (subject, reply, payload, share, picks, plain, hops, count) in &messages {
             let mut tail = Vec::new();
             let line = trunkline_protocols::protocol::message::write_tail(&mut tail, reply.as_bytes(), b"", payload);
-            let (len, gap) = (tail.len(), count % 2);
+            let len = tail.len();
+            let gap = count % 2;
             let count = if *share { 1 } else { *count };
             // The tails of a uniform batch differ, and there are other bytes between them.
             let mut bytes = Vec::new();
@@ -221,7 +222,8 @@ proptest! {
         (count, pick_count) in counts(),
         (is_shared, only) in any::<(bool, bool)>(),
     ) {
-        let (pattern, queue) = (vec![b'p'; pattern_len], vec![b'q'; queue_len]);
+        let pattern = vec![b'p'; pattern_len];
+        let queue = vec![b'q'; queue_len];
         let account = AccountId(number >> 12);
         let connection = ConnectionId { slot: Slot(number), reuse: other_number };
         let publisher = Sender::new(ShardId(hops), connection);
@@ -267,7 +269,9 @@ proptest! {
         };
         prop_assert_eq!((to, weight), (layer, number));
         prop_assert!(wanted == pattern && by == queue);
-        let (mut tails_heard, mut picks_heard, mut plain) = (Vec::new(), Vec::new(), 0);
+        let mut tails_heard = Vec::new();
+        let mut picks_heard = Vec::new();
+        let mut plain = 0;
         let after = loop {
             let carried = match items.next() {
                 Some(Item::Messages(carried)) => carried,

@@ -194,8 +194,10 @@ impl<'a> Items<'a> {
     #[inline]
     fn take_publish_batch(&mut self) -> CarriedPublishBatch<'a> {
         let [audience, echo, shard] = *self.take_array();
-        let (account, connection) = (AccountId(self.take_number()), self.take_connection());
-        let (places, bytes) = (self.take_bytes().as_chunks().0, self.take_bytes());
+        let account = AccountId(self.take_number());
+        let connection = self.take_connection();
+        let places = self.take_bytes().as_chunks().0;
+        let bytes = self.take_bytes();
         CarriedPublishBatch {
             batch: PublishBatch { bytes, places },
             scope: Scope::new(account, Audience::from_bits(audience)),
@@ -219,7 +221,8 @@ impl<'a> Items<'a> {
                 .next()
                 .expect("a shared tail goes with its message")
         });
-        let (count, tail_len) = (head.count as usize, head.tail_len as usize);
+        let count = head.count as usize;
+        let tail_len = head.tail_len as usize;
         let tails = match shared {
             Some(tail) => tail,
             None => self.take_slice(count * tail_len),
@@ -277,7 +280,8 @@ impl<'a> Items<'a> {
     }
 
     fn take_ticket(&mut self) -> Ticket {
-        let (number, weight) = (self.take_number(), self.take_number());
+        let number = self.take_number();
+        let weight = self.take_number();
         let account = self.take_number();
         let [only] = *self.take_array();
         Ticket {

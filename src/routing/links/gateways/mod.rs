@@ -222,7 +222,9 @@ impl Gateways {
     /// # Errors
     /// Why this server does not log in there.
     pub fn greeted(&self, dial: &GatewayDial, info: &RouteInfo) -> Result<(), String> {
-        let (own, wanted, found) = (&self.setup.options.name, &dial.name, &info.gateway);
+        let own = &self.setup.options.name;
+        let wanted = &dial.name;
+        let found = &info.gateway;
         if found.is_empty() {
             let port = info.port_kind();
             return Err(format!(
@@ -265,7 +267,9 @@ impl Gateways {
             return;
         };
         let (level, why) = cluster.retries.mark_failed(why, Duration::ZERO, now);
-        let (name, attempts, options) = (&dial.name, cluster.retries.attempts, &self.setup.options);
+        let name = &dial.name;
+        let attempts = cluster.retries.attempts;
+        let options = &self.setup.options;
         cluster.plan(options.connect_backoff, &mut self.rng, now);
         let is_configured = cluster.is_configured();
         let kind = if is_configured {
@@ -287,7 +291,8 @@ impl Gateways {
     /// # Errors
     /// Why it gets none. The text is for that server, too.
     pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, String> {
-        let (info, own) = (&met.info, &self.setup.options.name);
+        let info = &met.info;
+        let own = &self.setup.options.name;
         if !self.may_link(&info.gateway) || self.inbound.len() >= INBOUND_MAX {
             let name = &info.gateway;
             return Err(format!(
@@ -327,7 +332,8 @@ impl Gateways {
 
     /// Notes where a cluster is. A new one is dialled at once.
     pub fn learn(&mut self, info: &RouteInfo, now: Now) {
-        let (name, urls) = (&info.gateway, urls_in(info));
+        let name = &info.gateway;
+        let urls = urls_in(info);
         let has_room = self.clusters.len() < CLUSTERS_MAX || self.clusters.contains_key(name);
         if has_room && self.may_link(name) && !urls.is_empty() {
             let cluster = self.clusters.entry(name.clone());
@@ -456,7 +462,8 @@ impl Gateways {
 
     /// What holds for every link, whichever server has dialled.
     fn check(&self, info: &RouteInfo) -> Result<(), String> {
-        let (name, version) = (&info.server_name, &info.version);
+        let name = &info.server_name;
+        let version = &info.version;
         if !info.gateway_iom {
             Err(format!(
                 "Remote server has version {version:.32?}: gateways need nats-server 2.9 or later"
@@ -470,7 +477,8 @@ impl Gateways {
 
     /// A dialled server has said where its cluster is. The servers of this cluster hear it too.
     fn renew_urls(&mut self, info: &RouteInfo) {
-        let (name, urls) = (&info.gateway, urls_in(info));
+        let name = &info.gateway;
+        let urls = urls_in(info);
         if let Some(cluster) = self.clusters.get_mut(name).filter(|_| !urls.is_empty()) {
             cluster.learnt = urls;
             let line = self.gossip_line("GW", name, &self.clusters[name]);

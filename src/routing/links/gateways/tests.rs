@@ -51,7 +51,8 @@ fn link_out(gateways: &mut Gateways) -> ClientNumber {
 
 /// The lines that the effects send, and the number of links that they close.
 fn orders(gateways: &mut Gateways) -> (String, usize) {
-    let (mut lines, mut closed) = (String::new(), 0);
+    let mut lines = String::new();
+    let mut closed = 0;
     for effect in gateways.take_effects() {
         match effect {
             Effect::Order(_, LinkOrder::Send(line)) => lines += str::from_utf8(&line).unwrap(),

@@ -144,10 +144,12 @@ impl Membership {
             return Ok(());
         }
         if !own.cluster_dynamic || theirs.is_empty() || is_dynamic && *theirs < *own.cluster {
-            let (theirs, ours) = (theirs.to_owned(), own.cluster.clone());
+            let theirs = theirs.to_owned();
+            let ours = own.cluster.clone();
             return Err(Refusal::ClusterName { theirs, ours });
         }
-        (own.cluster, own.cluster_dynamic) = (theirs.to_owned(), is_dynamic);
+        own.cluster = theirs.to_owned();
+        own.cluster_dynamic = is_dynamic;
         self.log(Level::Info, format!("Cluster name updated to {theirs}"));
         // The remotes learn the name when they are dialled again.
         for server in self.remotes.keys().cloned().collect::<Vec<_>>() {

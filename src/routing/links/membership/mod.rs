@@ -134,7 +134,8 @@ impl Membership {
     pub fn own_info(&self) -> RouteInfo {
         let mut info = self.setup.own.clone();
         if self.setup.options.no_advertise {
-            (info.connect_urls, info.ws_connect_urls) = (Vec::new(), Vec::new());
+            info.connect_urls = Vec::new();
+            info.ws_connect_urls = Vec::new();
         }
         info
     }
@@ -193,7 +194,8 @@ impl Membership {
                 if remote.links.is_empty() {
                     // After an orderly end, the server that had dialled decides whether to dial
                     // again.
-                    let (is_leaving, is_orderly) = (remote.info.ldm, !remote.was_silent);
+                    let is_leaving = remote.info.ldm;
+                    let is_orderly = !remote.was_silent;
                     self.causes.note_departure(remote, now);
                     self.remotes.remove(&server);
                     let is_over = |origin| is_leaving || is_orderly && origin == Origin::Accepted;
@@ -231,7 +233,8 @@ impl Membership {
     pub fn reload(&mut self, mut setup: Setup, now: Now) {
         let before = &self.setup.own;
         setup.own.cluster.clone_from(&before.cluster);
-        (setup.own.cluster_dynamic, setup.own.ldm) = (before.cluster_dynamic, before.ldm);
+        setup.own.cluster_dynamic = before.cluster_dynamic;
+        setup.own.ldm = before.ldm;
         let has_same_permissions = setup.options.permissions == self.setup.options.permissions;
         let has_same_ports = (&setup.own.leafnode_urls, &setup.own.gateway_url)
             == (&before.leafnode_urls, &before.gateway_url);

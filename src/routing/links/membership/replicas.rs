@@ -94,7 +94,8 @@ impl Membership {
         };
         let had_failed = std::mem::replace(&mut remote.has_failed_replica_dial, failure.is_some());
         if let Some(why) = failure {
-            let (name, url) = (&remote.info.server_name, &dial.url);
+            let name = &remote.info.server_name;
+            let url = &dial.url;
             let text = format!(
                 "No replica link to {name:?} at {url}, so its streams are replicated over the \
                  route: {why}"
@@ -192,7 +193,8 @@ impl Membership {
         let targets = || self.dials.targets.iter();
         let target = targets().find(|target| Some(target.id) == route.dial);
         let target = target.or_else(|| targets().find(|target| target.is_for(&server_id)));
-        let (key, links) = ((server_id, shards), &mut self.replica_links);
+        let key = (server_id, shards);
+        let links = &mut self.replica_links;
         let may_dial = links.dialling.len() < DIALS_MAX && !links.dialling.contains(&key);
         if let Some(target) = target.filter(|_| may_dial) {
             links.due.push(ReplicaDial {

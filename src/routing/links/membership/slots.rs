@@ -63,7 +63,8 @@ impl Membership {
     }
 
     pub(super) fn slot_asked_in(&self, info: &RouteInfo) -> Result<RouteSlot, Refusal> {
-        let (account, index) = (&info.route_account, info.route_pool_idx);
+        let account = &info.route_account;
+        let index = info.route_pool_idx;
         let quoted = go_quote(account);
         let slot = match (self.pool_size(info), account.is_empty()) {
             (None, true) => Ok(RouteSlot::Pooled(0)),
@@ -178,7 +179,8 @@ impl Membership {
         let Some(remote) = self.remotes.get(server) else {
             return;
         };
-        let (old, new) = (&remote.pinned, &self.pins.all);
+        let old = &remote.pinned;
+        let new = &self.pins.all;
         if !has_new_pool && old == new {
             return;
         }
@@ -202,7 +204,8 @@ impl Membership {
             }
         }
         if !remote.links.is_empty() {
-            (remote.slots, remote.pinned) = (slots, Arc::clone(&self.pins.all));
+            remote.slots = slots;
+            remote.pinned = Arc::clone(&self.pins.all);
             self.remotes.insert(server.to_owned(), remote);
         }
     }

@@ -81,7 +81,9 @@ impl DeliveryBatch {
     /// Forgets what it has looked up, because interest may have changed.
     #[inline]
     pub fn forget(&mut self) {
-        (self.len, self.stem_len, self.destination) = (0, 0, Destination::General);
+        self.len = 0;
+        self.stem_len = 0;
+        self.destination = Destination::General;
     }
 
     /// Makes `subject` the last one. Returns whether it has the stem of the one before.
@@ -171,7 +173,8 @@ impl DeliveryBatch {
             self.forget();
             return Destination::General;
         }
-        let (scope, is_alike) = (self.scope, self.turn_to(subject));
+        let scope = self.scope;
+        let is_alike = self.turn_to(subject);
         let is_inbox = subject.starts_with(INBOX_PREFIX);
         let has_stem = self.stem_len > 0 && (is_alike || is_inbox);
         if !has_stem

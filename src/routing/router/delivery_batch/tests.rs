@@ -72,7 +72,8 @@ impl Server {
             stall: true,
         };
         let router = |lanes| {
-            let (accounts, secrets) = (Arc::clone(&accounts), Secrets::from_seed(7));
+            let accounts = Arc::clone(&accounts);
+            let secrets = Secrets::from_seed(7);
             let mut router = Router::new(lanes, accounts, limits, false, secrets);
             (0..=ROUTE.0).for_each(|slot| router.outboxes.open(Slot(slot)));
             (0..2).for_each(|slot| router.outboxes.set_dialect(Slot(slot), Dialect::Hmsg));
@@ -90,7 +91,8 @@ impl Server {
     }
 
     fn change_interest(&mut self, rng: &mut Rng) {
-        let (account, shard) = (AccountId::GLOBAL, pick(&[0, 1], rng));
+        let account = AccountId::GLOBAL;
+        let shard = pick(&[0, 1], rng);
         let pattern = Pattern::new(pick(&PATTERNS, rng).as_bytes()).unwrap();
         let queue = pick(&["", "", "", "", "", "q"], rng).as_bytes();
         match rng.below(8) {
@@ -130,8 +132,11 @@ impl Server {
         let router = &mut self.shards[pick(&[0, 1], rng)];
         let sender = Sender::stream(router.lanes.shard(), connection(STREAMS));
         let scope = Scope::published(AccountId::GLOBAL);
-        let (mut batch, mut memo) = (DeliveryBatch::new(scope, sender), Memo::default());
-        let (mut stem, mut last, mut results) = (STEMS[0], LAST_TOKENS[0], Vec::new());
+        let mut batch = DeliveryBatch::new(scope, sender);
+        let mut memo = Memo::default();
+        let mut stem = STEMS[0];
+        let mut last = LAST_TOKENS[0];
+        let mut results = Vec::new();
         for _ in 0..rng.below(40) {
             match rng.below(8) {
                 0 => stem = pick(&STEMS, rng),
@@ -178,7 +183,8 @@ impl Server {
             let router = &mut self.shards[1 - from];
             router.lanes.begin_drain(|| Now::NEVER);
             while let Some((peer, parcel)) = router.lanes.next_arrival() {
-                let (mut batch, mut memo) = (None, Memo::default());
+                let mut batch = None;
+                let mut memo = Memo::default();
                 for item in parcel.items() {
                     let (shown, carried) = match item {
                         Item::InterestUpdate(wants) => {
@@ -189,8 +195,8 @@ impl Server {
                         Item::Shown(shown, carried) => (Some(shown), carried),
                         Item::InDeliveryBatch(shown, carried) => {
                             let new = || DeliveryBatch::new(carried.scope, carried.publisher);
-                            let (batch, message) =
-                                (batch.get_or_insert_with(new), carried.uniform.first);
+                            let batch = batch.get_or_insert_with(new);
+                            let message = carried.uniform.first;
                             if router.receive_in_delivery_batch(batch, shown, &message, &mut memo) {
                                 continue;
                             }
@@ -246,7 +252,8 @@ impl Server {
 
 #[test]
 fn a_delivery_batch_has_the_effects_of_the_general_destination() {
-    let (mut in_delivery_batch, mut to_route) = (0, 0);
+    let mut in_delivery_batch = 0;
+    let mut to_route = 0;
     for seed in 0..300 {
         let pending = [4000, 20_000, 1 << 20][usize::try_from(seed % 3).unwrap()];
         let [mut short, mut general] = [true, false].map(|uses| Server::new(uses, pending));

@@ -153,7 +153,8 @@ impl Router {
         next.tail.write_to(&mut tail);
         let tail = Bytes::from(tail);
         let uniform = UniformBatch::of_one(next.tail.written(next.subject, &tail));
-        let (shared, picks) = (Some(&tail), std::iter::empty());
+        let shared = Some(&tail);
+        let picks = std::iter::empty();
         match next.shown {
             Some(shown) => (self.lanes).send_shown(shard, shown, &uniform, shared, routing, picks),
             None => self.lanes.send(shard, &uniform, shared, routing, picks),
@@ -170,7 +171,8 @@ impl Router {
         let Some(link) = self.links.get(slot) else {
             return false;
         };
-        let (account, tail) = (batch.scope.account(), next.tail);
+        let account = batch.scope.account();
+        let tail = next.tail;
         let name = link.name_of(account, self.interest.accounts());
         let shown = next.shown.filter(|_| delivery::is_ack(tail.reply()));
         let words = [next.subject, tail.reply(), shown.unwrap_or_default()];

@@ -167,7 +167,8 @@ impl<W: Watch> Delivering<'_, W> {
         picks: &[(Slot, usize)],
         plain: bool,
     ) {
-        let (message, routing) = (&copy.uniform.first, &copy.routing);
+        let message = &copy.uniform.first;
+        let routing = &copy.routing;
         // The answers to the requests of other servers and clusters do not pass this one.
         let is_own = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
             && routing.hops < HANDED_ON;
@@ -200,7 +201,8 @@ impl<W: Watch> Delivering<'_, W> {
         if is_down && kind != RequestKind::DirectGet && has_others() {
             return;
         }
-        let (account, now) = (routing.scope.account(), self.outboxes.now());
+        let account = routing.scope.account();
+        let now = self.outboxes.now();
         let place = self.links.awaited.place_of(link);
         let is_known = place.is_some_and(|it| self.links.awaited.all[it].account == account);
         if !is_known && !self.carries_answers(link, account) {
@@ -209,7 +211,8 @@ impl<W: Watch> Delivering<'_, W> {
         let awaited = &mut self.links.awaited;
         let place = place.unwrap_or_else(|| awaited.begin(link, account, now));
         let own = &mut awaited.all[place];
-        (own.account, own.asked_at) = (account, now);
+        own.account = account;
+        own.asked_at = now;
         if kind == RequestKind::DirectGet && own.gets != Gets::Bare {
             let is_bare = memchr::memmem::find(message.payload(), b"no_hdr").is_some();
             own.gets = if is_bare {
@@ -275,7 +278,8 @@ impl Router {
 
     /// Does one slice of looking for lost requests, if it is time. The caller answers them.
     pub fn take_lost_requests(&mut self) -> Vec<LostRequest> {
-        let (awaited, now) = (&mut self.links.awaited, self.now);
+        let awaited = &mut self.links.awaited;
+        let now = self.now;
         if awaited.look_at.is_none_or(|at| at > now) {
             return Vec::new();
         }

@@ -166,7 +166,8 @@ mod tests {
     }
 
     fn lost(request_log: RequestLog, now: Now) -> Vec<String> {
-        let (mut matching, mut all) = (Matching::new(request_log), Vec::new());
+        let mut matching = Matching::new(request_log);
+        let mut all = Vec::new();
         while !matching.is_done() {
             all.extend(matching.go_on(7, now));
         }
@@ -194,7 +195,8 @@ mod tests {
     #[test]
     fn the_newest_open_requests_are_lost_and_no_answered_one() {
         for (seed, pages_max) in (0..12).zip([1, 3, 100].into_iter().cycle()) {
-            let (mut rng, mut request_log) = (Rng::from_seed(seed), RequestLog::default());
+            let mut rng = Rng::from_seed(seed);
+            let mut request_log = RequestLog::default();
             let mut open = Vec::new();
             for number in 0..5000 {
                 open.push(format!("_INBOX.{number:0>40}"));

@@ -84,7 +84,8 @@ impl Router {
     #[inline(never)]
     pub(super) fn report_orphans(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
         let uniform = copy.uniform.beginning(count);
-        let (first, account) = (&copy.uniform.first, copy.routing.scope.account());
+        let first = &copy.uniform.first;
+        let account = copy.routing.scope.account();
         let system = self.interest.accounts().system();
         let is_request = match account == system {
             true => is_for_leader(first.subject),
@@ -118,7 +119,8 @@ impl Router {
             true => Scope::new(system, Audience::ROUTED),
             false => Scope::published(system),
         };
-        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        let mut tail = Vec::new();
+        let mut memo = Memo::default();
         for one in uniform.singly().filter(|one| is_awaited(&one.first)) {
             if must_wait {
                 self.charge(price::OPERATION);
@@ -147,7 +149,8 @@ impl Router {
             return;
         }
         let scope = Scope::published(self.interest.accounts().system());
-        let (mut tail, mut memo) = (Vec::new(), Memo::default());
+        let mut tail = Vec::new();
+        let mut memo = Memo::default();
         for waiting in std::mem::take(&mut self.orphans).all {
             if self.has_orphan_listener(&waiting.subject) {
                 for reply in &waiting.replies {

@@ -30,19 +30,22 @@ fn with_orphans(count: usize) -> Router {
         stall: false,
     };
     let mut routers = lanes::build(2, 4).into_iter().map(|lanes| {
-        let (accounts, secrets) = (Arc::clone(&accounts), Secrets::from_seed(7));
+        let accounts = Arc::clone(&accounts);
+        let secrets = Secrets::from_seed(7);
         let mut router = Router::new(lanes, accounts, limits, false, secrets);
         for slot in [CLIENT, LISTENER, ROUTE] {
             router.outboxes.open(slot);
         }
         router
     });
-    let (mut from, mut to) = (routers.next().unwrap(), routers.next().unwrap());
+    let mut from = routers.next().unwrap();
+    let mut to = routers.next().unwrap();
     to.links.add(route());
     let layer = Layer::own(AccountId::GLOBAL);
     from.peer_wants(ShardId(1), &InterestUpdate::new(layer, b"S.a", b"", 1));
     for _ in 0..count {
-        let (slot, mut tail) = (CLIENT, Vec::new());
+        let slot = CLIENT;
+        let mut tail = Vec::new();
         let publisher = Publisher {
             sender: Sender::new(ShardId(0), ConnectionId { slot, reuse: 0 }),
             scope: Scope::published(AccountId::GLOBAL),
@@ -112,7 +115,8 @@ fn orphans_without_a_listener_are_forgotten() {
 
 #[test]
 fn waiting_orphans_stay_within_their_limit() {
-    let (mut router, count) = (with_orphans(0), WAITING_BYTES_MAX / REPLY_BYTES);
+    let mut router = with_orphans(0);
+    let count = WAITING_BYTES_MAX / REPLY_BYTES;
     let subject = orphans::prefix(Some("$G")) + "S.a";
     for _ in 0..count {
         router.orphans.keep(subject.as_bytes(), b"inbox", Now::ZERO);

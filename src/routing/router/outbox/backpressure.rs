@@ -34,7 +34,9 @@ impl Outboxes {
         {
             return;
         }
-        let (share, nearly_full, now) = (self.share, self.limits.pending / 4 * 3, self.now);
+        let share = self.share;
+        let nearly_full = self.limits.pending / 4 * 3;
+        let now = self.now;
         let outbox = &mut self.boxes[slot.index()];
         let is_nearly_full = outbox.pending + outbox.held > nearly_full;
         let pause = if is_nearly_full && now.since(outbox.progress) < STUCK_AFTER {

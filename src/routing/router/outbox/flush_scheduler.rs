@@ -95,7 +95,8 @@ impl SendQueue {
         }
         let next = (self.bytes_left > 0).then(|| self.slots.pop_front())?;
         if self.served != next || self.helping_left == 0 {
-            (self.served, self.helping_left) = (next, SEND_HELPING_BYTES);
+            self.served = next;
+            self.helping_left = SEND_HELPING_BYTES;
         }
         next
     }
@@ -166,7 +167,8 @@ impl Outboxes {
     pub fn next_heavy(&mut self) -> Option<Slot> {
         loop {
             let slot = self.waiting.heavy.pop()?;
-            let (queue, outbox) = (&mut self.queue, &mut self.boxes[slot.index()]);
+            let queue = &mut self.queue;
+            let outbox = &mut self.boxes[slot.index()];
             let beyond_half = outbox.pending.saturating_sub(self.limits.pending / 2);
             if !outbox.needs_budget() || beyond_half > EXCUSED_BYTES_MAX {
                 return Some(slot);
@@ -185,7 +187,8 @@ impl Outboxes {
     /// Pauses a publisher until the shard has caught up, if an outbox waits for the shard and not
     /// for its client. Says whether that is the case.
     pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
-        let (queue, outbox) = (&mut self.queue, &self.boxes[slot.index()]);
+        let queue = &mut self.queue;
+        let outbox = &self.boxes[slot.index()];
         let waits_for_shard = queue.is_behind && outbox.needs_budget();
         if waits_for_shard && !self.pauses.contains(&(publisher, Pause::Long)) {
             self.pauses.push_back((publisher, Pause::Long));

@@ -113,7 +113,8 @@ impl Outboxes {
         let Some(batch) = (!is_moving).then(|| outbox.full.remove(place)).flatten() else {
             return Some(BacklogEntry::default());
         };
-        let (held, dropped) = (lossy.len() + batch.len(), lossy.dropped);
+        let held = lossy.len() + batch.len();
+        let dropped = lossy.dropped;
         let entries = lossy.add(&batch, outbox.dialect);
         lossy.drop_beyond(self.limits.pending);
         outbox.pending -= held - lossy.len();
@@ -158,7 +159,8 @@ impl LossyBacklog {
     /// Adds the messages and lines of a batch. Returns their number.
     fn add(&mut self, batch: &SendBatch, dialect: Dialect) -> usize {
         let whole = batch.slices(0).collect::<Vec<_>>().concat();
-        let (mut rest, mut count) = (&whole[..], 0);
+        let mut rest = &whole[..];
+        let mut count = 0;
         while let Some(feed) = memchr::memchr(b'\n', rest) {
             let message = dialect.read_line(&rest[..=feed]);
             let body = message.map_or(0, |message| message.size + b"\r\n".len());
@@ -172,7 +174,8 @@ impl LossyBacklog {
                 is_message: message.is_some(),
                 key,
             });
-            (rest, count) = (behind, count + 1);
+            rest = behind;
+            count = count + 1;
         }
         assert!(rest.is_empty(), "a batch that is not fixed has whole lines");
         count
@@ -284,10 +287,8 @@ mod tests {
         }
 
         fn deliver(&mut self, subject: usize, number: usize) {
-            let (head, tail) = (
-                format!("MSG s.{subject} 1 "),
-                format!("1000\r\n{number:<1000}\r\n"),
-            );
+            let head = format!("MSG s.{subject} 1 ");
+            let tail = format!("1000\r\n{number:<1000}\r\n");
             let outboxes = &mut self.outboxes;
             match outboxes.deliver(SLOT, head.as_bytes(), tail.as_bytes(), None, 1000) {
                 Delivered::OverShare => outboxes.over_share(SLOT, Sender::server(ShardId(0))),
@@ -319,7 +320,9 @@ mod tests {
                 self.read();
             }
             let text = str::from_utf8(&self.got).expect("text");
-            let (mut lines, mut messages, mut pongs) = (text.lines(), Vec::new(), 0);
+            let mut lines = text.lines();
+            let mut messages = Vec::new();
+            let mut pongs = 0;
             while let Some(line) = lines.next() {
                 let Some(subject) = line.strip_prefix("MSG s.") else {
                     assert_eq!(line, "PONG");
@@ -345,7 +348,8 @@ mod tests {
             steps in prop::collection::vec((0usize..400, 0usize..4), 1..20),
         ) {
             let policy = if keeps_last { SlowPolicy::KeepLast } else { SlowPolicy::DropOldest };
-            let (mut client, mut sent) = (Client::new(policy), 0);
+            let mut client = Client::new(policy);
+            let mut sent = 0;
             for (messages, reads) in &steps {
                 for _ in 0..*messages {
                     client.deliver(sent % 7, sent);

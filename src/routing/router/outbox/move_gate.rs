@@ -52,7 +52,9 @@ impl Outboxes {
         self.forget(id.slot);
         let outbox = &mut self.boxes[id.slot.index()];
         assert!(!outbox.in_flight, "a batch stays until it is sent");
-        (outbox.accepts, outbox.is_dirty, outbox.is_heavy) = (false, false, false);
+        outbox.accepts = false;
+        outbox.is_dirty = false;
+        outbox.is_heavy = false;
         outbox.in_flight = true;
         self.gates.push(Gate {
             id,
@@ -223,7 +225,8 @@ mod tests {
 
     /// The outboxes of the old shard 0 and the new shard 1, in the middle of a move.
     fn moving() -> (Outboxes, Outboxes) {
-        let (mut old, mut new) = (outboxes(), outboxes());
+        let mut old = outboxes();
+        let mut new = outboxes();
         old.open(ID.slot);
         write(&mut old, b"before ");
         let moved = old.leave(ID, ShardId(1), shards(&[0, 1]));

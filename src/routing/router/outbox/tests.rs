@@ -37,7 +37,8 @@ proptest! {
         operations in prop::collection::vec((0u8..4, 1usize..40_000), 1..60),
     ) {
         let mut outboxes = opened();
-        let (mut flat, mut sent) = (Vec::new(), Vec::new());
+        let mut flat = Vec::new();
+        let mut sent = Vec::new();
         let mut in_flight: Option<(SendBatch, usize)> = None;
         let drain = std::iter::repeat_n([(2u8, 40_000usize), (3, 40_000)], 200).flatten();
         for (kind, size) in operations.into_iter().chain(drain) {

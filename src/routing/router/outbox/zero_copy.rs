@@ -54,7 +54,8 @@ impl ZeroCopy {
 }
 
 fn contains(whole: &[u8], part: &[u8]) -> bool {
-    let (whole, part) = (whole.as_ptr_range(), part.as_ptr_range());
+    let whole = whole.as_ptr_range();
+    let part = part.as_ptr_range();
     whole.start <= part.start && part.end <= whole.end
 }
 

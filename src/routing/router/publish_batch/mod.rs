@@ -168,14 +168,16 @@ impl Router {
         carried: &CarriedPublishBatch<'_>,
         memo: &mut Memo,
     ) -> usize {
-        let (batch, scope) = (carried.batch, carried.scope);
+        let batch = carried.batch;
+        let scope = carried.scope;
         let first = batch.subjects().next();
         let route = first.and_then(|(subject, _)| self.route(scope, subject, memo));
         let Some(mut route) = route.filter(|it| !matches!(it.destination, Destination::Shards(_)))
         else {
             return 0;
         };
-        let (mut traffic, mut count) = (Traffic::default(), 0);
+        let mut traffic = Traffic::default();
+        let mut count = 0;
         for (subject, size) in batch.subjects() {
             if !route.follows(self, subject, memo) {
                 break;

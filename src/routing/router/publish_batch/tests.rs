@@ -62,7 +62,8 @@ impl Server {
             stall: false,
         };
         let router = |lanes| {
-            let (accounts, secrets) = (Arc::clone(&accounts), Secrets::from_seed(7));
+            let accounts = Arc::clone(&accounts);
+            let secrets = Secrets::from_seed(7);
             let mut router = Router::new(lanes, accounts, limits, false, secrets);
             router.outboxes.open(CLIENT);
             router.outboxes.open(SINK);
@@ -90,7 +91,9 @@ impl Server {
 
     /// Gives a shard a route to the leader of streams with these subjects.
     fn add_route(&mut self, shard: usize, patterns: &[&str], pending_max: usize) {
-        let (router, slot, account) = (&mut self.routers[shard], ROUTE, AccountId::GLOBAL);
+        let router = &mut self.routers[shard];
+        let slot = ROUTE;
+        let account = AccountId::GLOBAL;
         router.outboxes.open(slot);
         router.links.add(route(slot, pending_max));
         let mut wanted = LinkInterest::new(slot, LinkLayer::RoutesAndHubs);
@@ -108,7 +111,9 @@ impl Server {
 
     /// Ends the route. Returns its bytes, and the requests that are lost with it.
     fn end_route(&mut self, shard: usize) -> (Vec<u8>, Vec<LostRequest>) {
-        let (router, mut bytes, mut lost) = (&mut self.routers[shard], Vec::new(), Vec::new());
+        let router = &mut self.routers[shard];
+        let mut bytes = Vec::new();
+        let mut lost = Vec::new();
         while let Some(batch) = router.outboxes.take(ROUTE) {
             bytes.extend(batch.slices(0).flatten());
             router.outboxes.sent(ROUTE, batch.len());
@@ -122,8 +127,10 @@ impl Server {
 
     /// Publishes with a budget of `steps` for each batch.
     fn publish(&mut self, mut bytes: &[u8], steps: u32) {
-        let (router, mut memo) = (&mut self.routers[0], Memo::default());
-        let (slot, reuse) = (CLIENT, 0);
+        let router = &mut self.routers[0];
+        let mut memo = Memo::default();
+        let slot = CLIENT;
+        let reuse = 0;
         let sender = Sender::new(ShardId(0), ConnectionId { slot, reuse });
         while let Some((message, len)) = next_publish(bytes, &LIMITS, &mut LineMemo::default()) {
             let publisher = |memo| Publisher {
@@ -133,7 +140,8 @@ impl Server {
                 memo,
             };
             router.grant(Budget::of(steps));
-            let (reader, mut first) = (PublishBatchReader::new(bytes, OfClient, LIMITS), memo);
+            let reader = PublishBatchReader::new(bytes, OfClient, LIMITS);
+            let mut first = memo;
             let admits =
                 |one: &Message<'_>, _: &mut Budget| self.takes_publish_batches && one.size() != 7;
             let taken =
@@ -205,7 +213,8 @@ fn take_in(router: &mut Router, from: ShardId, item: Item<'_>, steps: u32) {
 }
 
 fn wire(rng: &mut Rng, count: u32) -> Vec<u8> {
-    let (mut text, mut start) = (String::new(), "a");
+    let mut text = String::new();
+    let mut start = "a";
     for number in 0..count {
         if rng.below(12) == 0 {
             start = ["a", "a.x", "a.y", "$JS.ACK.x", "$JS.ACK.x.y"][rng.below(5) as usize];
@@ -215,7 +224,8 @@ fn wire(rng: &mut Rng, count: u32) -> Vec<u8> {
             subject += [".x", ".y", ".z", ".1", ".22", ".*", "."][rng.below(7) as usize];
         }
         let payload = "p".repeat(rng.below(30) as usize);
-        let (len, total) = (payload.len(), payload.len() + 12);
+        let len = payload.len();
+        let total = payload.len() + 12;
         text += &match rng.below(3) {
             0 => format!("PUB {subject} {len}\r\n{payload}\r\n"),
             1 => format!("PUB {subject} r.{number} {len}\r\n{payload}\r\n"),
@@ -230,13 +240,15 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
     let mut in_publish_batches = 0;
     for seed in 0..200 {
         let [(expected, _), (effects, count)] = [false, true].map(|takes_publish_batches| {
-            let (mut server, mut rng) = (Server::new(takes_publish_batches), Rng::from_seed(seed));
+            let mut server = Server::new(takes_publish_batches);
+            let mut rng = Rng::from_seed(seed);
             server
                 .routers
                 .iter_mut()
                 .for_each(link_preparation::do_without_names);
             for key in 0..4 {
-                let (shard, slot) = (rng.below(2), [SINK, SINK, CLIENT][rng.below(3) as usize]);
+                let shard = rng.below(2);
+                let slot = [SINK, SINK, CLIENT][rng.below(3) as usize];
                 let pattern = PATTERNS[rng.below(12) as usize];
                 let id = server.subscribe((shard as usize, slot), pattern, key);
                 if rng.below(8) == 0 {
@@ -263,12 +275,15 @@ fn a_publish_batch_has_the_effects_of_its_messages() {
 
 #[test]
 fn a_route_gets_the_same_lines_and_has_the_same_trail() {
-    let (mut in_publish_batches, mut lost) = (0, 0);
+    let mut in_publish_batches = 0;
+    let mut lost = 0;
     for seed in 0..200 {
         let [(expected, _), (effects, count)] = [false, true].map(|takes_publish_batches| {
-            let (mut server, mut rng) = (Server::new(takes_publish_batches), Rng::from_seed(seed));
+            let mut server = Server::new(takes_publish_batches);
+            let mut rng = Rng::from_seed(seed);
             let patterns = [(); 3].map(|()| PATTERNS[rng.below(12) as usize]);
-            let (shard, room) = (rng.below(2) as usize, [900, 1 << 20][rng.below(2) as usize]);
+            let shard = rng.below(2) as usize;
+            let room = [900, 1 << 20][rng.below(2) as usize];
             server.add_route(shard, &patterns, room);
             server.exchange(1 << 20);
             server.publish(&wire(&mut rng, 100), 1 << 20);
@@ -279,7 +294,8 @@ fn a_route_gets_the_same_lines_and_has_the_same_trail() {
             )
         });
         assert_eq!(effects, expected, "seed {seed}");
-        (in_publish_batches, lost) = (in_publish_batches + count, lost + effects.1.1.len());
+        in_publish_batches = in_publish_batches + count;
+        lost = lost + effects.1.1.len();
     }
     assert!(
         in_publish_batches > 1000 && lost > 100,

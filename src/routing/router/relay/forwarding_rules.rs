@@ -30,7 +30,8 @@ impl Links {
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
         let is_linked = routing.publisher.origin() == Origin::Link;
         let id = routing.publisher.connection().filter(|_| is_linked)?;
-        let (shard, slot) = (routing.publisher.shard, id.slot);
+        let shard = routing.publisher.shard;
+        let slot = id.slot;
         let link = match shard == self.shard {
             true => self.get(slot),
             false => self.directory.get(LinkPlace { shard, slot }),
@@ -80,7 +81,8 @@ impl Links {
 
     /// The mark in front of a reply subject on a link.
     fn mark_for(&self, link: &OpenLink, copy: &Copy<'_>, outboxes: &Outboxes) -> Option<Mark> {
-        let (relay, reply) = (self.relay.as_ref()?, copy.uniform.first.reply());
+        let relay = self.relay.as_ref()?;
+        let reply = copy.uniform.first.reply();
         if reply.is_empty() || is_ack(reply) {
             return None;
         }
@@ -117,7 +119,8 @@ impl OpenLink {
         queue: &[u8],
         accounts: &Accounts,
     ) -> bool {
-        let (account, subject) = (copy.routing.scope.account(), copy.uniform.first.subject);
+        let account = copy.routing.scope.account();
+        let subject = copy.uniform.first.subject;
         match self.importer_from(account) {
             None => self.terms.exports(account, subject, queue),
             Some(own) => imported(accounts, own, account, subject)
@@ -154,7 +157,8 @@ impl<W: Watch> Delivering<'_, W> {
         let Some(link) = link.filter(|link| self.links.may_pass(link, &copy.routing)) else {
             return false;
         };
-        let (account, first) = (copy.routing.scope.account(), &copy.uniform.first);
+        let account = copy.routing.scope.account();
+        let first = &copy.uniform.first;
         if let Some(importer) = link.importer_from(account) {
             return self.import_to_leaf(copy, slot, importer, &names.collect::<Vec<_>>());
         }
@@ -193,13 +197,12 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let marked =
             |mark: Option<Mark>, text| mark.map_or_else(|| Vec::from(text), |it| it.before(text));
-        let (subject, reply) = (
-            marked(of_subject, first.subject),
-            marked(of_reply, first.reply()),
-        );
+        let subject = marked(of_subject, first.subject);
+        let reply = marked(of_reply, first.reply());
         for one in copy.uniform.singly() {
-            let (mut tail, headers, payload) =
-                (Vec::new(), one.first.headers(), one.first.payload());
+            let mut tail = Vec::new();
+            let headers = one.first.headers();
+            let payload = one.first.payload();
             let uniform = UniformBatch::of_one(Message::write(
                 &subject, &reply, headers, payload, &mut tail,
             ));
@@ -222,8 +225,10 @@ impl<W: Watch> Delivering<'_, W> {
         importer: AccountId,
         mut names: &[&[u8]],
     ) -> bool {
-        let (accounts, first) = (self.subscribers.accounts(), &copy.uniform.first);
-        let (exporter, mut is_wanted) = (copy.routing.scope.account(), false);
+        let accounts = self.subscribers.accounts();
+        let first = &copy.uniform.first;
+        let exporter = copy.routing.scope.account();
+        let mut is_wanted = false;
         let has_qos = may_have_copies(copy.uniform);
         let lacks_copy = has_qos && !imports_copy(accounts, importer, exporter, first.subject);
         for subject in imported(accounts, importer, exporter, first.subject) {

@@ -22,7 +22,8 @@ impl Links {
     /// The link of `account` that leads to the same hub as `link`, or to another server of its
     /// cluster.
     fn edge_to_hub_of(&self, link: &OpenLink, account: AccountId) -> Option<&Edge> {
-        let (hub, leafs) = (link.edge.as_ref()?, &self.relay.as_ref()?.leafs);
+        let hub = link.edge.as_ref()?;
+        let leafs = &self.relay.as_ref()?.leafs;
         let here = leafs.get(&account).into_iter().flat_map(|it| &it.by_origin);
         here.filter_map(|(_, slot)| self.get(*slot))
             .chain(self.directory.leafs_from(account, Arc::default()))
@@ -64,7 +65,8 @@ impl<W: Watch> Delivering<'_, W> {
         let may_name_account = audience == Audience::SERVED || audience.is_of_peer();
         let mut is_sent = false;
         for one in copy.uniform.singly() {
-            let (message, accounts) = (&one.first, self.subscribers.accounts());
+            let message = &one.first;
+            let accounts = self.subscribers.accounts();
             // The hub may find the header in lines that are read in another way here.
             let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
             if name.is_some() && !may_name_account {
@@ -78,7 +80,9 @@ impl<W: Watch> Delivering<'_, W> {
             let Some(block) = block else {
                 continue;
             };
-            let (subject, reply, mut tail) = (message.subject, message.reply(), Vec::new());
+            let subject = message.subject;
+            let reply = message.reply();
+            let mut tail = Vec::new();
             let renamed = Message::write(subject, reply, &block, message.payload(), &mut tail);
             let copy = Copy {
                 uniform: &UniformBatch::of_one(renamed),

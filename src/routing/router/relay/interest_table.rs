@@ -296,7 +296,8 @@ mod tests {
             changes in prop::collection::vec((0..2_usize, 0..7_usize, 0..3_usize), 0..40),
             first_name in 0..2_usize,
         ) {
-            let (mut table, mut held) = (InterestTable::default(), BTreeSet::new());
+            let mut table = InterestTable::default();
+            let mut held = BTreeSet::new();
             let sources = [&INNER[..], &LEAFS[..]].concat();
             let heard = |table: &InterestTable, name| -> Vec<bool> {
                 listeners().map(|it| table.weight(name, it) > 0).collect()

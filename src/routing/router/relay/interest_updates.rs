@@ -258,7 +258,8 @@ pub fn tell_relayed_next(
     router.links.relay = Some(relay);
     router.interest.budget.charge(steps);
     if let Some(edge) = router.links.get_mut(slot).and_then(|it| it.edge.as_mut()) {
-        (edge.has_list_begun, edge.is_listed) = (true, has_more.is_none());
+        edge.has_list_begun = true;
+        edge.is_listed = has_more.is_none();
     }
     has_more.is_some()
 }
@@ -323,10 +324,12 @@ impl InterestLine<'_> {
             return None;
         }
         if cursor.account != *account {
-            (cursor.account, cursor.table) = (*account, TableCursor::default());
+            cursor.account = *account;
+            cursor.table = TableCursor::default();
         }
         let Some(name) = table.next(&mut cursor.table, link.listener()) else {
-            (cursor.account, cursor.table) = (AccountId(account.0 + 1), TableCursor::default());
+            cursor.account = AccountId(account.0 + 1);
+            cursor.table = TableCursor::default();
             return Some(());
         };
         let entry = entry_of(*account, name);

@@ -63,7 +63,8 @@ impl MessageOrigin {
     fn unpack(&mut self, packed: &[u8]) {
         let ([turn, has_mark], rest) = packed.split_first_chunk().unwrap_or((&[0; 2], b""));
         let (mark, origin) = Mark::from_bytes(rest).filter(|_| *has_mark > 0).unzip();
-        (self.api_turn, self.mark) = (TURNS[usize::from(*turn)], mark);
+        self.api_turn = TURNS[usize::from(*turn)];
+        self.mark = mark;
         origin.unwrap_or(rest).clone_into(&mut self.origin);
     }
 }
@@ -121,7 +122,8 @@ pub fn pass_from(router: &mut Router, shard: ShardId) {
         && *next != relay.passing
     {
         let passing = &mut relay.passing;
-        (passing.mark, passing.api_turn) = (next.mark, next.api_turn);
+        passing.mark = next.mark;
+        passing.api_turn = next.api_turn;
         passing.origin.clone_from(&next.origin);
         router.lanes.set_passing(|into| passing.pack(into));
     }
@@ -150,7 +152,8 @@ mod tests {
         for api_turn in TURNS {
             for mark in [Some(Mark::new("east", "one")), None] {
                 for origin in ["a cluster with a long name", "x", ""] {
-                    let (origin, mut packed) = (origin.as_bytes().to_vec(), Vec::new());
+                    let origin = origin.as_bytes().to_vec();
+                    let mut packed = Vec::new();
                     let passing = MessageOrigin {
                         origin,
                         mark,

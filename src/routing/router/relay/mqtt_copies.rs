@@ -123,7 +123,8 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let mut tail = Vec::with_capacity(message.tail.len() + NOTE_ROOM_BYTES);
         let written = copied.write_note(message, &mut tail);
-        let (line_len, header_len) = (written.line_len, written.header_len);
+        let line_len = written.line_len;
+        let header_len = written.header_len;
         let noted = NotedTail {
             copied,
             tail: Bytes::from(tail),

@@ -123,7 +123,8 @@ pub fn relay(
         return;
     }
     if relayed.weights.is_empty() {
-        (relayed.informed, relayed.catching_up) = (router.links.readers_for(relayed.kind), None);
+        relayed.informed = router.links.readers_for(relayed.kind);
+        relayed.catching_up = None;
     }
     let name = interest_table::name_of(entry.pattern, entry.queue);
     let key = (entry.account, name, tag.into());
@@ -180,7 +181,8 @@ fn share_shift(
     if before == after || readers.is_empty() {
         return;
     }
-    let (own, (source, origin)) = (router.lanes.shard(), relayed.source_of(tag));
+    let own = router.lanes.shard();
+    let (source, origin) = relayed.source_of(tag);
     if readers != ShardSet::only(own) {
         let number = SOURCES.iter().position(|one| *one == source);
         let number = number.expect("the source is a link") as u64;

@@ -123,7 +123,8 @@ pub fn begin_reply_route(
     let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
         return;
     };
-    let (name, is_gateway) = (link.name(), leaf.is_none());
+    let name = link.name();
+    let is_gateway = leaf.is_none();
     // nats-server does not do that with the responses of service imports.
     let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
     // Only the shard of the link knows whether the reply route has been replaced. What it has
@@ -170,7 +171,8 @@ fn recipients_of_reply(
 
 /// Follows what `begin_reply_route` has announced, on any shard.
 pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
-    let (account, reply) = (wants.layer.account(), wants.pattern);
+    let account = wants.layer.account();
+    let reply = wants.pattern;
     let (mark, mut facts) = Mark::from_bytes(wants.queue).expect("a shard has packed it");
     let numbers = facts.numbers().expect("they follow the mark");
     let [number, is_accepted_leaf, is_detour, ends_at] = numbers;

@@ -37,7 +37,8 @@ fn routes(router: &mut Router) -> Vec<(u64, bool)> {
             let subject = pattern
                 .replace('#', &number.to_string())
                 .replace(['*', '>'], "x");
-            let (interest, subject) = (&mut router.interest, subject.as_bytes());
+            let interest = &mut router.interest;
+            let subject = subject.as_bytes();
             let known = interest.answer(scope, subject, &mut Memo::default());
             let shards = known.expect("a subject").answer.shards().bits();
             routes.push((shards, interest.is_heard_in_group(scope, subject, b"q")));
@@ -49,9 +50,11 @@ fn routes(router: &mut Router) -> Vec<(u64, bool)> {
 proptest! {
     #[test]
     fn a_shard_can_leave_at_any_moment(seed in any::<u64>()) {
-        let (mut rng, mut now) = (Rng::from_seed(seed), Now::ZERO);
+        let mut rng = Rng::from_seed(seed);
+        let mut now = Now::ZERO;
         // Two shards have subscriptions, the third has an index, and three stand by.
-        let (mut all, shared) = (routers(6, 1000), SharedInterest::new(ShardId(3)));
+        let mut all = routers(6, 1000);
+        let shared = SharedInterest::new(ShardId(3));
         for router in &mut all {
             router.interest.do_without_names();
             begin(router, shared.clone());
@@ -59,7 +62,8 @@ proptest! {
         let mut subscriptions = Vec::new();
         for _ in 0..600 {
             now = now.after(Duration::from_micros(1));
-            let (owner, any) = (rng.below(2) as usize, rng.below(6) as usize);
+            let owner = rng.below(2) as usize;
+            let any = rng.below(6) as usize;
             match rng.below(8) {
                 0 | 1 => {
                     let number = rng.below(NUMBERS).to_string();

@@ -405,12 +405,15 @@ impl Replies {
             self.entries[last].next = key;
         }
         let entry = &mut self.entries[key];
-        (entry.previous, entry.next) = (last, NONE);
+        entry.previous = last;
+        entry.next = NONE;
     }
 
     fn unlink(&mut self, key: u32) {
         let entry = &self.entries[key];
-        let (list, previous, next) = (entry.list as usize, entry.previous, entry.next);
+        let list = entry.list as usize;
+        let previous = entry.previous;
+        let next = entry.next;
         match previous {
             NONE => self.lists[list].first = next,
             before => self.entries[before].next = next,

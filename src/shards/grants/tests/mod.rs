@@ -35,7 +35,8 @@ fn ruling_in(
     written.publish.allow = Some(vec!["open.>".to_owned(), "$JS.>".to_owned()]);
     let permissions = Permissions::new(&written.of_user("ann").expect("valid"));
     let accounts = Accounts::compile(accounts, AccountId::SYSTEM).expect("valid");
-    let (account, options) = (accounts.get(own).expect("it is there"), Options::default());
+    let account = accounts.get(own).expect("it is there");
+    let options = Options::default();
     let mut asked = Vec::new();
     loop {
         let judge = Judge {

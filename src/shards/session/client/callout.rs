@@ -10,7 +10,9 @@ use trunkline_routing::auth::{Delegation, Nonce};
 impl Client {
     /// Server and client, for the request.
     pub(super) fn introduce(&self, delegation: &Delegation, settings: &Settings) -> Value {
-        let (endpoint, profile, info) = (&self.user.endpoint, &self.user.profile, &settings.info);
+        let endpoint = &self.user.endpoint;
+        let profile = &self.user.profile;
+        let info = &settings.info;
         let options = &profile.options;
         let nonce = settings.directory(endpoint.kind).nonce(endpoint.number);
         let nonce = nonce.filter(|_| !options.signature.is_empty());

@@ -33,9 +33,12 @@ impl Client {
         if self.user.endpoint.kind.is_leaf() {
             return;
         }
-        let (settings, id) = (context.settings, self.user.account());
-        let (user, account) = (self.user.profile.user(), settings.accounts.name(id));
-        let (is_system, before) = (settings.system == Some(id), self.throttle.take());
+        let settings = context.settings;
+        let id = self.user.account();
+        let user = self.user.profile.user();
+        let account = settings.accounts.name(id);
+        let is_system = settings.system == Some(id);
+        let before = self.throttle.take();
         self.throttle = settings
             .limiters
             .throttle((user, account), is_system, before);
@@ -71,9 +74,11 @@ impl Client {
     /// Lets the messages that `bytes` begin with pay. `None` if all of them may be published.
     #[inline(never)]
     pub(super) fn find_cut(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Option<Cut> {
-        let (limits, mut memo) = (self.parse_limits(context), LineMemo::default());
+        let limits = self.parse_limits(context);
+        let mut memo = LineMemo::default();
         let throttle = self.throttle.as_mut()?;
-        let (mut at, mut messages) = (0, 0);
+        let mut at = 0;
+        let mut messages = 0;
         for _ in 0..AHEAD_MAX {
             let left = Some(&bytes[at..]).filter(|left| !left.is_empty())?;
             context.router.charge(price::NODE);

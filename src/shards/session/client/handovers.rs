@@ -25,7 +25,8 @@ impl Client {
             self.awaits_leader_since = since.filter(|_| is_any_under_way(context));
             return false;
         }
-        let (accounts, account) = (&context.settings.accounts, self.user.account());
+        let accounts = &context.settings.accounts;
+        let account = self.user.account();
         let announced = [
             handovers::prefix(accounts.name(account)).as_bytes(),
             subject,

@@ -49,10 +49,8 @@ impl Client {
         account: AccountId,
         context: &mut Context<'_>,
     ) -> Result<Box<Client>, CloseReason> {
-        let (address, kind) = (
-            PeerAddress::Network(facts.address),
-            ConnectionType::Leafnode,
-        );
+        let address = PeerAddress::Network(facts.address);
+        let kind = ConnectionType::Leafnode;
         let mut client = Box::new(Client::new(id, facts.link.number, address, kind, context));
         client.user.profile.options.name = facts.server_name.as_str().into();
         client.user.profile.is_remote = true;
@@ -81,12 +79,14 @@ impl Client {
             if how.is_leaf {
                 self.user.endpoint.kind = ConnectionType::LeafnodeWebsocket;
             }
-            (self.login.stage, self.tls_offer) = (Stage::Unauthorized, how.tls);
+            self.login.stage = Stage::Unauthorized;
+            self.tls_offer = how.tls;
             self.leaf.get_or_insert_default().compression =
                 how.keeps_frames.then_some(Compression::Off);
         }
         let agreed = self.leaf.get_or_insert_default().compression;
-        let (settings, endpoint) = (context.settings, &self.user.endpoint);
+        let settings = context.settings;
+        let endpoint = &self.user.endpoint;
         let own = own_compression(settings);
         let shown = agreed
             .filter(|agreed| *agreed == Compression::Off || !matches!(own, Compression::Auto(_)))
@@ -102,7 +102,8 @@ impl Client {
 
     /// What each `INFO` for a leaf node says.
     pub(in crate::session) fn leaf_info(&self, context: &Context<'_>) -> RouteInfo {
-        let (info, topology) = (&context.settings.info, &context.settings.info.topology);
+        let info = &context.settings.info;
+        let topology = &context.settings.info.topology;
         let has_tls =
             self.tls_offer.is_required && self.user.endpoint.kind == ConnectionType::Leafnode;
         let own_url = topology

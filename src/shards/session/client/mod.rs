@@ -89,7 +89,8 @@ impl Client {
         kind: ConnectionType,
         context: &mut Context<'_>,
     ) -> Client {
-        let (now, settings) = (context.now, context.settings);
+        let now = context.now;
+        let settings = context.settings;
         let endpoint = Endpoint {
             kind,
             ..Endpoint::new(id, number, address, now)

@@ -80,7 +80,8 @@ impl Role for Client {
             let text = "TLS handshake complete";
             context.log.debug(|| self.user.endpoint.line(text));
             context.log.debug(|| {
-                let (version, suite) = (secured.version, secured.cipher_suite);
+                let version = secured.version;
+                let suite = secured.cipher_suite;
                 let text = format!("TLS version {version}, cipher suite {suite}");
                 self.user.endpoint.line(&text)
             });

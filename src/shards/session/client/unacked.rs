@@ -49,7 +49,8 @@ impl Unacked {
 impl Client {
     /// The connection ends, or is about to.
     pub(crate) fn give_back_deliveries(&mut self, context: &mut Context<'_>) {
-        let (all, mut tail) = (self.unacked.0.take(), Vec::new());
+        let all = self.unacked.0.take();
+        let mut tail = Vec::new();
         for subject in all.iter().flat_map(|it| it.iter().flatten()) {
             tail.clear();
             let message = Message::write(subject, b"", b"", DISCONNECTED, &mut tail);

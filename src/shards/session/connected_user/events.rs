@@ -38,7 +38,8 @@ pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) 
 
 /// Tells the other clusters that an account has a leaf node. A nats-server loads the account then.
 fn report_leaf(account: &str, context: &mut Context<'_>) {
-    let (settings, status) = (context.settings, context.status);
+    let settings = context.settings;
+    let status = context.status;
     let subject = LeafConnected::subject(account);
     let subject = subject.as_bytes();
     let system = settings.system;
@@ -152,7 +153,8 @@ fn publish(
 }
 
 fn event(user: &ConnectedUser, ending: Option<Why<'_>>, context: &mut Context<'_>) -> Vec<u8> {
-    let (settings, status) = (context.settings, context.status);
+    let settings = context.settings;
+    let status = context.status;
     let time = rfc3339(status.wall.at(context.now));
     let mut info = user.info(Detail::Full, settings, status);
     info.server.clear();

@@ -131,7 +131,9 @@ impl ConnectedUser {
             return true;
         }
         let message = &uniform.first;
-        let (reply, headers, payload) = (message.reply(), message.headers(), message.payload());
+        let reply = message.reply();
+        let headers = message.headers();
+        let payload = message.payload();
         context.router.charge(headers.len() / price::HEADER_BYTES);
         if let Some(headers) = envelope::without_claims(headers) {
             context.router.charge(payload.len() / price::COPIED);

@@ -107,10 +107,8 @@ impl ConnectedUser {
     }
 
     fn inquire(&self, topic: Topic, purpose: Purpose, context: &mut Context<'_>) {
-        let (granted, account) = (
-            self.granted.as_ref().expect("it has grants"),
-            self.account(),
-        );
+        let granted = self.granted.as_ref().expect("it has grants");
+        let account = self.account();
         let inquiry = Inquiry {
             account,
             api: context
@@ -129,7 +127,8 @@ impl ConnectedUser {
 
     /// Judges a message, and keeps the pass that it earns.
     fn judge(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> Result<Ruling, Stop> {
-        let (id, now) = (self.account(), context.now);
+        let id = self.account();
+        let now = context.now;
         let granted = self.granted.as_deref_mut().expect("it has grants");
         let (permissions, state) = granted.parts().expect("it has grants");
         let account = context
@@ -198,7 +197,8 @@ impl ConnectedUser {
                 return self.publish_qualified::<TRACED>(uniform, context);
             }
             Ok(Ruling::Rewrite(body)) => {
-                let (reply, mut tail) = (self.qualified_reply(attempt.reply, context), Vec::new());
+                let reply = self.qualified_reply(attempt.reply, context);
+                let mut tail = Vec::new();
                 let message = Message::write(
                     attempt.subject,
                     reply.as_deref().unwrap_or(attempt.reply),
@@ -296,7 +296,8 @@ impl ConnectedUser {
 
     #[cold]
     fn refuse_attempt(&self, attempt: Attempt<'_>, error: ApiError, context: &mut Context<'_>) {
-        let (subject, is_forbidden) = (attempt.subject, error.code == 403);
+        let subject = attempt.subject;
+        let is_forbidden = error.code == 403;
         let line = ErrorReply::PublishRefused(subject);
         context.traces.note_refusal(&error.description);
         let mut failure = failures::of_error(Outcome::RefusedRequest, &error);

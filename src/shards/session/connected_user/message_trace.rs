@@ -32,10 +32,8 @@ impl ConnectedUser {
     #[inline]
     pub(super) fn may_ask_for_trace(&self, uniform: &UniformBatch<'_>) -> bool {
         let first = &uniform.first;
-        let (start, len) = (
-            first.line_len as usize,
-            first.header_len.unwrap_or(0) as usize,
-        );
+        let start = first.line_len as usize;
+        let len = first.header_len.unwrap_or(0) as usize;
         let context = self.member.rules.traces_contexts;
         uniform
             .tails()
@@ -64,21 +62,26 @@ impl ConnectedUser {
                 Treatment::Plain | Treatment::Marked => {
                     let block = headers::with(message.headers(), DESTINATION, DISABLED.as_bytes());
                     let mut tail = Vec::new();
-                    let (reply, payload) = (message.reply(), message.payload());
+                    let reply = message.reply();
+                    let payload = message.payload();
                     let message =
                         Message::write(message.subject, reply, &block, payload, &mut tail);
                     self.publish_further::<false>(&UniformBatch::of_one(message), None, context);
                 }
                 Treatment::Traced(traced) => {
-                    let (mut one, mut shared, mut tail) = (one, shared, Vec::new());
+                    let mut one = one;
+                    let mut shared = shared;
+                    let mut tail = Vec::new();
                     // Other servers read the destination from the header.
                     if user_inbox::is_qualified(&traced.destination) {
                         let block =
                             headers::with(message.headers(), DESTINATION, &traced.destination);
-                        let (reply, payload) = (message.reply(), message.payload());
+                        let reply = message.reply();
+                        let payload = message.payload();
                         let own =
                             Message::write(message.subject, reply, &block, payload, &mut tail);
-                        (one, shared) = (UniformBatch::of_one(own), None);
+                        one = UniformBatch::of_one(own);
+                        shared = None;
                     }
                     context.traces.begin(*traced, context.now);
                     self.publish_further::<true>(&one, shared, context);
@@ -132,7 +135,8 @@ impl ConnectedUser {
     ) -> bool {
         let mut memo = self.member.memo;
         let publisher = self.publisher(&mut memo, context.router);
-        let (settings, status) = (context.settings, context.status);
+        let settings = context.settings;
+        let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
         context.services.publish_traced(
             context.router,

@@ -349,10 +349,8 @@ impl ConnectedUser {
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
             return false;
         }
-        let (pattern, queue) = (
-            interest.pattern_of_subscription(id).1,
-            interest.queue_of(id),
-        );
+        let pattern = interest.pattern_of_subscription(id).1;
+        let queue = interest.queue_of(id);
         let known = user_inbox::unqualified(pattern);
         let pattern = known.as_deref().unwrap_or(pattern);
         if permissions.may_subscribe(pattern, queue) {
@@ -363,7 +361,8 @@ impl ConnectedUser {
             }
             return overlaps;
         }
-        let (subject, queue) = (pattern.to_vec(), queue.to_vec());
+        let subject = pattern.to_vec();
+        let queue = queue.to_vec();
         let sid = interest.subscription(id).sid.clone();
         let sid = sid.as_slice();
         let traced = Some(&self.endpoint);
@@ -378,7 +377,8 @@ impl ConnectedUser {
             b"" => String::new(),
             queue => format!(" using queue {}", quoted(queue)),
         };
-        let (subject, sid) = (quoted(&subject), quoted(sid));
+        let subject = quoted(&subject);
+        let sid = quoted(sid);
         let user = self.profile.proven_user();
         let text = format!("Removed sub {subject}{using} (sid {sid}) for {user} - not authorized");
         context.log.add(Level::Info, text);
@@ -407,7 +407,8 @@ impl ConnectedUser {
             None if self.profile.has_nkey() => little.account.clone(),
             None => String::new(),
         };
-        let (endpoint, options) = (&self.endpoint, &self.profile.options);
+        let endpoint = &self.endpoint;
+        let options = &self.profile.options;
         let others = settings.options.gateway.iter().flat_map(|own| {
             let names = own.gateways.iter().map(|other| &other.name);
             names.filter(|name| **name != own.name).cloned()

@@ -208,7 +208,8 @@ impl ConnectedUser {
 
     /// What the router must know of this user, with a memo that is not kept.
     pub(super) fn publisher<'m>(&self, memo: &'m mut Memo, router: &Router) -> Publisher<'m> {
-        let (account, echo) = (self.member.rules.account, self.profile.options.echo);
+        let account = self.member.rules.account;
+        let echo = self.profile.options.echo;
         publisher(&self.endpoint, account, echo, memo, router)
     }
 
@@ -223,7 +224,8 @@ impl ConnectedUser {
     ) -> bool {
         let mut memo = self.member.memo;
         let publisher = self.publisher(&mut memo, context.router);
-        let (settings, status) = (context.settings, context.status);
+        let settings = context.settings;
+        let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
         context
             .services
@@ -310,7 +312,8 @@ impl ConnectedUser {
     /// responds.
     #[cold]
     fn introduce_as_responder(&self, subject: &[u8], context: &mut Context<'_>) {
-        let (settings, status) = (context.settings, context.status);
+        let settings = context.settings;
+        let status = context.status;
         let describe = |detail| self.info(detail, settings, status);
         let account = self.member.rules.account;
         context

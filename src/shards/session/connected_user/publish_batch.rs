@@ -40,7 +40,8 @@ impl ConnectedUser {
         limits: Limits,
         context: &mut Context<'_>,
     ) -> PublishBatchTaken {
-        let (rules, options) = (self.member.rules, &self.profile.options);
+        let rules = self.member.rules;
+        let options = &self.profile.options;
         let account = context.settings.accounts.get(rules.account);
         let mappings = account
             .filter(|_| rules.has_mappings)
@@ -74,7 +75,8 @@ impl ConnectedUser {
                 && (message.header_len.is_none() || !asks_for_more(message.headers()))
                 && (!has_rules || keeps_rules(message, budget))
         };
-        let (router, memo) = (&mut *context.router, &mut self.member.memo);
+        let router = &mut *context.router;
+        let memo = &mut self.member.memo;
         let publisher = publisher(&self.endpoint, rules.account, options.echo, memo, router);
         let reader = PublishBatchReader::new(bytes, OfClient, limits);
         router.publish_batch(publisher, subject, reader, admits)

@@ -54,7 +54,8 @@ impl ConnectedUser {
         context: &mut Context<'_>,
     ) -> Option<Vec<u8>> {
         let own = self.qualified_inbox(reply)?;
-        let (account, slot) = (self.account(), self.endpoint.id.slot);
+        let account = self.account();
+        let slot = self.endpoint.id.slot;
         let granted = self.granted.as_deref_mut()?;
         if !granted.grants.as_ref()?.is_own_inbox(reply) {
             context
@@ -84,7 +85,8 @@ impl ConnectedUser {
         let message = &uniform.first;
         let reply = self.qualified_reply(message.reply(), context);
         let state = self.granted.as_ref().and_then(|it| it.grants.as_ref());
-        let (subject, mut pull) = (message.subject, None);
+        let subject = message.subject;
+        let mut pull = None;
         let with_origin = match (
             origin_missing_at(subject),
             &state.expect("it has grants").ack_route,
@@ -118,7 +120,8 @@ impl ConnectedUser {
             }
             return with_origin.is_some();
         }
-        let (mut payload, mut tail) = (message.payload(), Vec::new());
+        let mut payload = message.payload();
+        let mut tail = Vec::new();
         if pull.is_some() {
             let ack = Message::write(subject, b"", b"", b"+ACK", &mut tail);
             self.route(&UniformBatch::of_one(ack), None, context);
@@ -143,8 +146,9 @@ impl ConnectedUser {
     ) -> PublishBatchTaken {
         let granted = self.granted.as_deref().expect("it has grants");
         let state = granted.grants.as_deref().expect("it has grants");
-        let (mut copy, mut ends, mut start) =
-            (Vec::with_capacity(2 * PUBLISH_BATCH_BYTES), Vec::new(), 0);
+        let mut copy = Vec::with_capacity(2 * PUBLISH_BATCH_BYTES);
+        let mut ends = Vec::new();
+        let mut start = 0;
         for (message, place) in PublishBatchReader::new(bytes, OfClient, limits) {
             let inbox = state.inbox.parts(message.reply());
             if copy.len() > PUBLISH_BATCH_BYTES

@@ -67,7 +67,8 @@ impl ConnectedUser {
         uniform: &UniformBatch<'_>,
         context: &mut Context<'_>,
     ) {
-        let (mut headers, mut tail) = (Vec::new(), Vec::new());
+        let mut headers = Vec::new();
+        let mut tail = Vec::new();
         for (one, done) in uniform.singly().zip(1..) {
             let own = &one.first;
             headers.clear();

@@ -17,7 +17,8 @@ use trunkline_routing::services::Requester;
 impl ConnectedUser {
     /// Describes this client to the streams, if they will report its request to `subject`.
     pub(super) fn introduce_as_requester(&self, subject: &[u8], context: &mut Context<'_>) {
-        let (account, router) = (self.member.rules.account, &mut *context.router);
+        let account = self.member.rules.account;
+        let router = &mut *context.router;
         if may_be_audited(subject)
             && (may_enter_history(subject) || router.is_wanted(account, AUDIT_SUBJECT.as_bytes()))
         {

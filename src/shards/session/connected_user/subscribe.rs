@@ -58,7 +58,8 @@ impl ConnectedUser {
     ) -> Result<(), ErrorReply<'s>> {
         let inbox = self.qualified_inbox(subscribe.subject);
         let member = &mut self.member;
-        let (rules, subscriptions) = (&member.rules, &mut member.subscriptions);
+        let rules = &member.rules;
+        let subscriptions = &mut member.subscriptions;
         let subject = subscribe.subject;
         let is_above = |max| subject::tokens(subject).count() > max;
         if context
@@ -102,11 +103,10 @@ impl ConnectedUser {
         let Some(subject) = renamed.filter(|_| !interest.is_spent(id)) else {
             return;
         };
-        let (queue, sid) = (
-            interest.queue_of(id).to_vec(),
-            interest.subscription(id).sid.clone(),
-        );
-        let (left, subscriptions) = (interest.deliveries_left(id), &mut self.member.subscriptions);
+        let queue = interest.queue_of(id).to_vec();
+        let sid = interest.subscription(id).sid.clone();
+        let left = interest.deliveries_left(id);
+        let subscriptions = &mut self.member.subscriptions;
         let subscribe = Subscribe {
             subject: &subject,
             queue: &queue,
@@ -131,7 +131,8 @@ impl ConnectedUser {
     ) {
         match error {
             ErrorReply::SubscriptionTooDeep(subject) => {
-                let (subject, sid) = (quoted(subject), String::from_utf8_lossy(subscribe.sid));
+                let subject = quoted(subject);
+                let sid = String::from_utf8_lossy(subscribe.sid);
                 let text = format!(
                     "Subscription Violation Too Many Tokens - Subject {subject}, SID {sid}"
                 );
@@ -159,7 +160,8 @@ impl ConnectedUser {
             b"" => String::new(),
             queue => format!(", Queue: {}", quoted(queue)),
         };
-        let (subject, sid) = (quoted(subject), String::from_utf8_lossy(sid));
+        let subject = quoted(subject);
+        let sid = String::from_utf8_lossy(sid);
         let text = format!("Subscription Violation - Subject {subject}{queue}, SID {sid}");
         self.endpoint.log_seldom(&text, context);
     }

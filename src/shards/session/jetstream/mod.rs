@@ -77,7 +77,9 @@ struct Streams<'a> {
 impl Receiver for Streams<'_> {
     #[inline]
     fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>) {
-        let (jetstream, id, message) = (&mut *self.jetstream, arrival.id, &arrival.message);
+        let jetstream = &mut *self.jetstream;
+        let id = arrival.id;
+        let message = &arrival.message;
         let mut clients = Clients {
             router: context.router,
             account: self.account,
@@ -344,7 +346,8 @@ impl JetStreamSession {
     fn work(&mut self, context: &mut Context<'_>) {
         if self.port.is_resting() {
             // A purge of the account goes on.
-            let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+            let port = &mut self.port;
+            let own = (self.account, self.endpoint.id.slot);
             self.jetstream
                 .poll_shard_outputs(|output| carry_out(output, port, own, context));
             self.jetstream.rest();
@@ -386,7 +389,8 @@ impl JetStreamSession {
     /// Begins and ends subscriptions, then sends what the streams have to say.
     fn speak(&mut self, context: &mut Context<'_>) {
         self.tell_places(context);
-        let (port, own) = (&mut self.port, (self.account, self.endpoint.id.slot));
+        let port = &mut self.port;
+        let own = (self.account, self.endpoint.id.slot);
         let mut messages = self
             .jetstream
             .poll_outputs(|output| carry_out(output, port, own, context));
@@ -408,7 +412,8 @@ impl JetStreamSession {
     }
 
     fn give_out_files(&mut self, context: &mut Context<'_>) {
-        let (id, requests) = (self.endpoint.id, &mut context.requests.wal);
+        let id = self.endpoint.id;
+        let requests = &mut context.requests.wal;
         self.jetstream
             .take_wal_requests(|request| requests.push((id, request)));
     }

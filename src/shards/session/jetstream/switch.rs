@@ -54,7 +54,8 @@ pub(super) fn change_gate(
             from,
         } => {
             interests.retain(|id| !port.is_shared(*id));
-            let (to, mut lets_in) = (router.lanes.shard(), ShardSet::EMPTY);
+            let to = router.lanes.shard();
+            let mut lets_in = ShardSet::EMPTY;
             lets_in.insert(to);
             let gate = gate(stream, interests, lets_in);
             router.outboxes.add_sink_gate(slot, gate);
@@ -77,8 +78,10 @@ pub(super) fn change_gate(
 impl JetStreamSession {
     /// A shard has switched, which may be this one. The stream leaves this shard or comes to it.
     pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
-        let (slot, stream) = (self.endpoint.id.slot, switch.stream);
-        let (lanes, outboxes) = (&context.router.lanes, &mut context.router.outboxes);
+        let slot = self.endpoint.id.slot;
+        let stream = switch.stream;
+        let lanes = &context.router.lanes;
+        let outboxes = &mut context.router.outboxes;
         let lets_in = outboxes.sink_gate(slot, stream.0);
         if lanes.shard() == switch.from {
             lets_in.remove(switch.by);

@@ -23,7 +23,8 @@ pub(super) type Due = (InterestId, Option<u64>);
 
 impl Port {
     pub(in crate::session) fn listen_for_holds(&mut self, context: &mut Context<'_>) {
-        let (id, pattern) = (HOLDS, SUBJECT.into());
+        let id = HOLDS;
+        let pattern = SUBJECT.into();
         self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
     }
 

@@ -112,7 +112,8 @@ impl Holds {
         let weight = usize::try_from(receiver.weight(id)).unwrap_or(1);
         let mut burst: Option<Burst> = None;
         for message in taken.filter_map(|index| batch.get(index)) {
-            let (sender, bytes) = (message.sender, 0);
+            let sender = message.sender;
+            let bytes = 0;
             if let Some(ended) = burst.take_if(|one| one.sender != sender) {
                 self.hold(ended, waiting, context);
             }
@@ -150,7 +151,8 @@ impl Holds {
         if self.behind.is_empty() {
             return Now::NEVER;
         }
-        let (now, mark) = (context.now, mark_of(&context.settings.capacity));
+        let now = context.now;
+        let mark = mark_of(&context.settings.capacity);
         context.router.charge(self.behind.len() * price::NODE);
         let outboxes = &mut context.router.outboxes;
         let mut next = Now::NEVER;

@@ -153,7 +153,8 @@ impl Port {
             // The subscription of the last messages, and where these begin.
             let mut span: Option<(InterestId, usize)> = None;
             while may_go_on && let Some(message) = batch.get(index) {
-                let (id, sender) = (InterestId(message.key), message.sender);
+                let id = InterestId(message.key);
+                let sender = message.sender;
                 if let Some((ended, from)) = span.take_if(|(last, _)| *last != id) {
                     self.holds
                         .note(ended, &batch, from..index, receiver, context);
@@ -200,7 +201,8 @@ impl Port {
 
     /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
     pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
-        let (reply, headers) = (ask.reply.as_bytes(), ask.headers.as_bytes());
+        let reply = ask.reply.as_bytes();
+        let headers = ask.headers.as_bytes();
         if !ask.is_for_origin || is_for_session_stores(&ask.to) {
             self.outlet(context).send(&Outgoing {
                 to: &ask.to,
@@ -229,7 +231,8 @@ impl Port {
         payload: &[u8],
         context: &mut Context<'_>,
     ) {
-        let (router, system) = (&mut *context.router, context.settings.accounts.system());
+        let router = &mut *context.router;
+        let system = context.settings.accounts.system();
         if is_reserved(subject.as_bytes()) || is_for_session_stores(subject.as_bytes()) {
             return;
         }

@@ -37,8 +37,10 @@ impl Port {
 
 impl Outlet for PortOutlet<'_, '_> {
     fn send(&mut self, message: &Outgoing<'_>) -> bool {
-        let (router, services) = (&mut *self.context.router, &mut *self.context.services);
-        let (port, to) = (&mut *self.port, message.to);
+        let router = &mut *self.context.router;
+        let services = &mut *self.context.services;
+        let port = &mut *self.port;
+        let to = message.to;
         if is_for_session_stores(to) && !message.is_of_service && !is_for_api_answers(to) {
             router.counters.dropped_no_interest += 1;
             self.count(failures::misaddressed(to));
@@ -79,7 +81,8 @@ impl PortOutlet<'_, '_> {
     /// Publishes a message for any recipients. Returns whether a subscription has got it.
     #[inline(never)]
     fn publish(&mut self, outgoing: &Outgoing<'_>) -> bool {
-        let (router, services) = (&mut *self.context.router, &mut *self.context.services);
+        let router = &mut *self.context.router;
+        let services = &mut *self.context.services;
         let port = &mut *self.port;
         let &Outgoing {
             to,

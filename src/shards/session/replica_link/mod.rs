@@ -74,7 +74,8 @@ impl ReplicaLink {
         facts: ReplicaLinkFacts,
         context: &mut Context<'_>,
     ) -> ReplicaLink {
-        let (now, settings) = (context.now, context.settings);
+        let now = context.now;
+        let settings = context.settings;
         let budget = settings.capacity.replication.limit();
         let timer = context.requests.replica_links.add(id, &facts, budget, now);
         let address = PeerAddress::Network(facts.address);
@@ -82,7 +83,8 @@ impl ReplicaLink {
             link: Some(Family::Routes),
             ..Endpoint::new(id, facts.link.number, address, now)
         };
-        let (name, shard) = (&facts.server_name, facts.their_shard.0);
+        let name = &facts.server_name;
+        let shard = facts.their_shard.0;
         let text = format!("Replica link created to shard {shard} of {name:?}");
         context.log.debug(|| endpoint.line(&text));
         ReplicaLink {
@@ -101,7 +103,8 @@ impl ReplicaLink {
 
     /// A firewall may forget one connection to a server, and keep the others.
     fn look(&mut self, context: &mut Context<'_>) -> Handled {
-        let (id, now) = (self.endpoint.id, context.now);
+        let id = self.endpoint.id;
+        let now = context.now;
         let options = context.settings.options.jetstream.as_ref();
         let timeouts = Timeouts {
             unreachable: options.map_or(Duration::MAX, |it| it.unreachable_timeout),
@@ -176,7 +179,8 @@ impl Role for ReplicaLink {
     }
 
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool {
-        let (reason, requests) = (ending.reason, &mut *context.requests);
+        let reason = ending.reason;
+        let requests = &mut *context.requests;
         requests.replica_links.remove(self.endpoint.id, context.now);
         let was_silent = reason.is_silence();
         let news = LinkNews::Ended { was_silent };

@@ -83,7 +83,8 @@ impl ReplicaLinks {
         frame: Frame,
         context: &mut Context<'_>,
     ) -> Option<Frame> {
-        let (links, now) = (&mut context.requests.replica_links, context.now);
+        let links = &mut context.requests.replica_links;
+        let now = context.now;
         let here = context.router.lanes.shard();
         let wanted = links.places.named_by(peer, to.stream).unwrap_or(here);
         let mut way = links.open.iter().position(|it| it.leads_to(peer, wanted));
@@ -175,7 +176,9 @@ impl ReplicaLinks {
         now: Now,
     ) -> Result<usize, Malformed> {
         let place = self.place_of(id).expect("a link is listed until it ends");
-        let (link, here, mut rest) = (&mut self.open[place], router.lanes.shard(), bytes);
+        let link = &mut self.open[place];
+        let here = router.lanes.shard();
+        let mut rest = bytes;
         loop {
             let mut outbox = Outbox(&mut router.outboxes, id.slot);
             match link.channel.read(&mut rest, &mut outbox, now)? {

@@ -90,11 +90,13 @@ impl Watch {
 
     /// `is_late` says whether the beats of the other server are late.
     pub(super) fn look(&mut self, is_late: bool, timeouts: Timeouts, now: Now) -> Finding {
-        let (has_sent, next) = (self.timer.has_sent.take(), now.after(LOOK_EVERY));
+        let has_sent = self.timer.has_sent.take();
+        let next = now.after(LOOK_EVERY);
         if std::mem::take(&mut self.is_heard) {
             // The last frame may have left after the last byte came.
             self.timer.look_at.set(has_sent.then_some(next));
-            (self.silence, self.send_queue) = (Duration::ZERO, None);
+            self.silence = Duration::ZERO;
+            self.send_queue = None;
             return Finding::Heard;
         }
         self.timer.look_at.set(Some(next));

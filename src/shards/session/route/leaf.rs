@@ -146,10 +146,8 @@ impl Route {
             _ => Some(Arc::new(Permissions::new(&written))),
         };
         let account = self.facts.share.pinned_account().unwrap_or_default();
-        let (domain, default) = (
-            &settings.info.domain,
-            settings.options.default_js_domains.get(account),
-        );
+        let domain = &settings.info.domain;
+        let default = settings.options.default_js_domains.get(account);
         // An account with this domain as its default has no JetStream here.
         let answers_here = settings.info.jetstream && !domain.is_empty() && default != Some(domain);
         let own_api = answers_here.then(|| format!("$JS.{domain}.API."));
@@ -177,8 +175,10 @@ impl Route {
         let Some(leaf) = &self.leaf else {
             return;
         };
-        let (account, accounts) = (leaf.account(), &context.settings.accounts);
-        let (own, theirs) = (&context.settings.info, self.facts.edge.as_ref());
+        let account = leaf.account();
+        let accounts = &context.settings.accounts;
+        let own = &context.settings.info;
+        let theirs = self.facts.edge.as_ref();
         // A hub without JetStream may be in a cluster that has it.
         let would_extend = theirs.is_some_and(|edge| {
             edge.domain == own.domain && (edge.has_jetstream || self.kind == LinkKind::Hub)
@@ -286,7 +286,8 @@ impl Route {
             context.router.counters.dropped_no_interest += 1;
             return 1;
         }
-        let (mut headers, mut tail) = (message.headers().to_vec(), Vec::new());
+        let mut headers = message.headers().to_vec();
+        let mut tail = Vec::new();
         let is_status = message.payload().is_empty() && sender::is_plain_status(&headers);
         if let Some(leaf) = self
             .leaf
@@ -347,10 +348,8 @@ impl Route {
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let (subject, link) = (
-            uniform.first.subject,
-            context.router.links.get(self.endpoint.id.slot),
-        );
+        let subject = uniform.first.subject;
+        let link = context.router.links.get(self.endpoint.id.slot);
         let terms = link.map(|link| &link.terms);
         let permissions = terms.and_then(|terms| terms.permissions.as_ref());
         let steps = permissions.map_or(0, |permissions| permissions.price_of_publish());
@@ -446,7 +445,9 @@ impl Route {
         announced: Announced<'_>,
         context: &mut Context<'_>,
     ) -> Handled {
-        let (text, queue, settings) = (announced.pattern, announced.queue, context.settings);
+        let text = announced.pattern;
+        let queue = announced.queue;
+        let settings = context.settings;
         let finds_loops = text.starts_with(LOOP_PREFIX);
         if finds_loops && announced.weight > 0 && text == loop_subject(account, settings) {
             return Err(self.refuse_loop(context));
@@ -542,10 +543,8 @@ impl Route {
         };
         leaf.has_old_imported = false;
         let account = leaf.account();
-        let (mut new, mut old) = (
-            BTreeMap::<ImportSubscription, u32>::new(),
-            Vec::<ImportSubscription>::new(),
-        );
+        let mut new = BTreeMap::<ImportSubscription, u32>::new();
+        let mut old = Vec::<ImportSubscription>::new();
         for (entry, own, weight) in self.remote_interest.relayed().iter() {
             if !own.is_empty() {
                 old.push((
@@ -580,7 +579,8 @@ impl Route {
         let Some(leaf) = &mut self.leaf else {
             return Ok(());
         };
-        let (account, settings) = (leaf.account(), context.settings);
+        let account = leaf.account();
+        let settings = context.settings;
         // A server with JetStream has dropped the subscriptions of a hub for its own domain.
         if self.facts.is_dialled && before.options.joined_domain != settings.options.joined_domain {
             return Err(CloseReason::Reconfigured);
@@ -637,8 +637,8 @@ impl Route {
         }
         if let Some(leaf) = &mut self.leaf {
             let user = leaf.client.user_mut();
-            (user.member.published, user.endpoint.round_trip) =
-                (self.received, self.facts.round_trip);
+            user.member.published = self.received;
+            user.endpoint.round_trip = self.facts.round_trip;
             user.leave(ending, context);
         }
     }
@@ -676,7 +676,8 @@ pub(super) fn renew_implicit_interest(
     settings: &Settings,
     router: &mut Router,
 ) {
-    let (subject, group) = (loop_subject(account, settings), api_group(settings));
+    let subject = loop_subject(account, settings);
+    let group = api_group(settings);
     interest_updates::renew_implicit_interest(router, account, &subject, &group);
 }
 

@@ -77,7 +77,8 @@ impl Listing {
         if let Some(cursor) = &mut self.relayed {
             return interest_updates::tell_relayed_next(router, slot, cursor, self.before.as_ref());
         }
-        let (before, mut steps) = (self.before.as_ref(), 0);
+        let before = self.before.as_ref();
+        let mut steps = 0;
         let is_skipped = |entry: Entry<'_>| match &self.wanted {
             Wanted::All => false,
             Wanted::NewlyImported => {

@@ -40,7 +40,8 @@ impl Route {
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        let (mut count, first) = (uniform.count, &uniform.first);
+        let mut count = uniform.count;
+        let first = &uniform.first;
         if let Some(account) = self.account_named(account, context) {
             let is_marked = || may_be_marked(first.subject) || may_be_marked(first.reply());
             count = if context.router.links.relays() && is_marked() {
@@ -124,8 +125,9 @@ impl Route {
             }
             return self.publish_of_leaf(account, uniform, shared, groups, context);
         }
-        let (router, services, first) =
-            (&mut *context.router, &mut *context.services, &uniform.first);
+        let router = &mut *context.router;
+        let services = &mut *context.services;
+        let first = &uniform.first;
         if is_measured(first.reply()) {
             services.note_arrival(router, account, first.reply());
         }
@@ -145,10 +147,8 @@ impl Route {
         router: &Router,
     ) -> Option<Copied> {
         uniform.first.header_len?;
-        let (terms, subject) = (
-            &router.links.get(self.endpoint.id.slot)?.terms,
-            uniform.first.subject,
-        );
+        let terms = &router.links.get(self.endpoint.id.slot)?.terms;
+        let subject = uniform.first.subject;
         (terms.permissions.is_some() && may_have_copies(uniform) && terms.imports(account, subject))
             .then(|| terms.incoming_copy(account, subject))
             .filter(|copied| *copied != Copied::Along)
@@ -165,7 +165,8 @@ impl Route {
         context: &mut Context<'_>,
     ) -> usize {
         self.warn_of_missing_copy(account, &uniform.first, context);
-        let (payload_max, own) = (context.settings.payload_max, self.own_size_limit());
+        let payload_max = context.settings.payload_max;
+        let own = self.own_size_limit();
         let mut done = 0;
         for one in uniform.singly() {
             context.router.charge(one.first.tail.len() / price::COPIED);
@@ -190,10 +191,8 @@ impl Route {
         message: &Message<'_>,
         context: &mut Context<'_>,
     ) {
-        let (options, name) = (
-            &context.settings.options,
-            context.settings.accounts.name(account),
-        );
+        let options = &context.settings.options;
+        let name = context.settings.accounts.name(account);
         if options.mqtt.is_some()
             && Envelope::read(message.headers()).has_copy(message.subject)
             && !delivery::is_ack(message.reply())
@@ -218,10 +217,12 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let name = context.settings.accounts.name(account);
-        let (router, slot) = (&mut *context.router, self.endpoint.id.slot);
+        let router = &mut *context.router;
+        let slot = self.endpoint.id.slot;
         router.charge(price::LOOK_UP + message.tail.len() / price::COPIED);
         let (to, subject) = Mark::split(message.subject).unzip();
-        let (own, is_leaf) = (router.links.own_mark(), self.kind.is_leaf());
+        let own = router.links.own_mark();
+        let is_leaf = self.kind.is_leaf();
         let to = to.filter(|_| !is_leaf);
         let is_from_gateway = self.kind == LinkKind::GatewayIn;
         // The other recipients have got the reply of a Trunkline already.
@@ -237,10 +238,8 @@ impl Route {
             }
         }
         let (mark, reply) = Mark::split(message.reply()).unzip();
-        let (subject, reply) = (
-            subject.unwrap_or(message.subject),
-            reply.unwrap_or_else(|| message.reply()),
-        );
+        let subject = subject.unwrap_or(message.subject);
+        let reply = reply.unwrap_or_else(|| message.reply());
         if may_be_marked(subject) || may_be_marked(reply) {
             router.counters.dropped_no_interest += 1;
             return self
@@ -294,12 +293,15 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let (reply, shown) = delivery::split_reply(message.reply()).unzip();
-        let (mut tail, mut memo) = (Vec::new(), Memo::default());
-        let (headers, payload) = (message.headers(), message.payload());
+        let mut tail = Vec::new();
+        let mut memo = Memo::default();
+        let headers = message.headers();
+        let payload = message.payload();
         let message = reply.map_or(*message, |it| {
             Message::write(message.subject, it, headers, payload, &mut tail)
         });
-        let (router, services) = (&mut *context.router, &mut *context.services);
+        let router = &mut *context.router;
+        let services = &mut *context.services;
         let sender = match self.leaf {
             Some(_) => Sender::link(router.lanes.shard(), self.endpoint.id),
             None => Sender::server(router.lanes.shard()),
@@ -410,7 +412,8 @@ impl Route {
     ) {
         let router = &mut *context.router;
         router.charge(message.tail.len() / price::COPIED);
-        let (headers, payload) = (message.headers(), message.payload());
+        let headers = message.headers();
+        let payload = message.payload();
         let parts = Parts {
             reply,
             headers,
@@ -426,7 +429,8 @@ impl Route {
         }
         let mut tail = Vec::with_capacity(message.tail.len());
         let message = Message::write(message.subject, reply, headers, payload, &mut tail);
-        let (uniform, plain) = (UniformBatch::of_one(message), self.is_plain(groups));
+        let uniform = UniformBatch::of_one(message);
+        let plain = self.is_plain(groups);
         let publisher = self.publisher(account, router);
         let routed = router.publish_routed(publisher, &uniform, None, groups, plain, Shown(shown));
         if routed.is_response {
@@ -450,7 +454,8 @@ impl Route {
         way: Way<'_>,
         context: &mut Context<'_>,
     ) {
-        let (router, services) = (&mut *context.router, &mut *context.services);
+        let router = &mut *context.router;
+        let services = &mut *context.services;
         let (shown, journal) = match way {
             Way::Plain => (None, None),
             Way::Shown(shown) => (Some(shown), None),

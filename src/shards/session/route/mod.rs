@@ -240,7 +240,8 @@ impl Route {
     }
 
     pub fn record(&self, router: &Router) -> RouteRecord {
-        let (slot, outboxes) = (self.endpoint.id.slot, &router.outboxes);
+        let slot = self.endpoint.id.slot;
+        let outboxes = &router.outboxes;
         let sent_at = outboxes.delivered_at(slot).unwrap_or(Now::ZERO);
         RouteRecord {
             facts: self.facts.clone(),
@@ -266,7 +267,8 @@ impl Route {
         let mut found = Vec::new();
         let applied = self.remote_interest.applied();
         let next = applied.describe(&router.interest, from, count, |account, pattern, queue| {
-            let (pattern, queue) = (pattern.into(), queue.into());
+            let pattern = pattern.into();
+            let queue = queue.into();
             found.push(RemoteSubscription {
                 account,
                 pattern,
@@ -478,7 +480,8 @@ impl Route {
     /// Follows the round trip with `s2_auto`, and a reload. Only a new link can gain or lose the
     /// framing of S2.
     fn choose_compression(&mut self, context: &mut Context<'_>) {
-        let (facts, options) = (&mut self.facts, &context.settings.options);
+        let facts = &mut self.facts;
+        let options = &context.settings.options;
         let own = match self.kind {
             LinkKind::Route => options.cluster.as_ref().map(|own| own.compression),
             _ if facts.is_dialled => None,
@@ -646,7 +649,8 @@ impl Ingest for Route {
             takes_uniform_batches: whole.is_none() && !context.log.trace,
         };
         let mut tries = PublishBatchTries::default();
-        let (mut taken, received_before) = (0, self.received.messages);
+        let mut taken = 0;
+        let received_before = self.received.messages;
         self.batch = None;
         while taken < bytes.len() {
             let (op, len) = match parser::parse_as(&bytes[taken..], &limits, self.kind.is_leaf()) {

@@ -52,7 +52,9 @@ impl Route {
         context: &mut Context<'_>,
     ) -> Route {
         facts.link.shard = context.router.lanes.shard();
-        let (now, settings, kind) = (context.now, context.settings.links(&facts), facts.kind());
+        let now = context.now;
+        let settings = context.settings.links(&facts);
+        let kind = facts.kind();
         let address = PeerAddress::Network(facts.address);
         let endpoint = Endpoint {
             link: Some(kind.family()),
@@ -190,7 +192,8 @@ impl Route {
                 dropped: 0,
             },
         );
-        let (name, cluster) = (&facts.server_name, cluster.map_or("", String::as_str));
+        let name = &facts.server_name;
+        let cluster = cluster.map_or("", String::as_str);
         let text = match self.kind {
             LinkKind::Route => "Route connection created".to_owned(),
             LinkKind::GatewayIn => {

@@ -251,7 +251,8 @@ impl RemoteInterest {
         leads: bool,
         router: &mut Router,
     ) -> Result<(), Ignored> {
-        let (key, bytes) = ((account, subject.into()), ENTRY_BYTES + 2 * subject.len());
+        let key = (account, subject.into());
+        let bytes = ENTRY_BYTES + 2 * subject.len();
         if self.kind != LinkKind::Route || self.led.contains(&key) == leads {
             return Ok(());
         }
@@ -282,7 +283,8 @@ impl RemoteInterest {
 
     /// Ends the interest that is not exported among some patterns, from the number `from` on.
     fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
-        let (mut refused, mut steps) = (Vec::new(), CHECKED_AT_ONCE as usize * price::PICK);
+        let mut refused = Vec::new();
+        let mut steps = CHECKED_AT_ONCE as usize * price::PICK;
         let check = |account, pattern: &[u8], queue: &[u8]| {
             steps += price::PERMISSION;
             if !self.exports(account, pattern, queue, router) {
@@ -356,7 +358,9 @@ impl RemoteInterest {
         let Some((name, origins)) = last.and_then(|last| self.next_kept(&last)) else {
             return Ok(());
         };
-        let (name, weight, origins) = (name.clone(), origins.weight(), origins.weights.clone());
+        let name = name.clone();
+        let weight = origins.weight();
+        let origins = origins.weights.clone();
         let account = router.interest.accounts().named(&name.account);
         let mut applied = Ok(());
         if let (Some(account), Some(pattern)) = (account, Pattern::new(&name.pattern)) {
@@ -424,7 +428,8 @@ impl RemoteInterest {
     }
 
     pub(super) fn arrive(&mut self, link: Slot, applied: LinkInterest, router: &mut Router) {
-        (self.link, self.applied) = (link, applied);
+        self.link = link;
+        self.applied = applied;
         for (account, subject) in &self.led {
             router.set_leader(*account, subject, link, true);
         }

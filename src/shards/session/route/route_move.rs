@@ -55,14 +55,18 @@ impl Route {
             self.endpoint.id.slot,
             self.remote_interest.applied(),
         );
-        (self.stage, self.memo, self.batch) = (Stage::Arriving, Memo::default(), None);
+        self.stage = Stage::Arriving;
+        self.memo = Memo::default();
+        self.batch = None;
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }
 
     /// The session has come to the shard of the context.
     pub(crate) fn arrive_as(&mut self, arrival: (Move, MovedLink), context: &mut Context<'_>) {
-        let (id, settings) = (arrival.0.new_id, context.settings);
-        (self.endpoint.id, self.facts.link.shard) = (id, arrival.0.to);
+        let id = arrival.0.new_id;
+        let settings = context.settings;
+        self.endpoint.id = id;
+        self.facts.link.shard = arrival.0.to;
         if let Some(leaf) = &mut self.leaf {
             leaf.client().arrive(id, &[], context);
         }

@@ -55,7 +55,8 @@ impl Route {
         let link = context.router.links.get_mut(self.endpoint.id.slot);
         let border = link.and_then(|link| link.terms.border.as_mut());
         if let (Some(limit), Some(border), Some(edge)) = (limit, border, &mut self.facts.edge) {
-            (border.size_limit, edge.size_limit) = (limit, Some(limit));
+            border.size_limit = limit;
+            edge.size_limit = Some(limit);
         }
     }
 
@@ -77,10 +78,8 @@ impl Route {
             .of_message(&oversized.subject, b"")
             .with_detail(&detail);
         self.endpoint.count(failure, context);
-        let (key, line) = (
-            "Dropped a message for max_payload",
-            self.endpoint.line(&text),
-        );
+        let key = "Dropped a message for max_payload";
+        let line = self.endpoint.line(&text);
         context.log.add_seldom(context.now, Level::Error, key, line);
     }
 }

@@ -46,7 +46,8 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let settings = context.settings;
-        let (system, block) = (settings.accounts.system(), message.headers());
+        let system = settings.accounts.system();
+        let block = message.headers();
         let steps = price::LOOK_UP + block.len() * price::JSON_BYTE;
         context.router.charge(steps);
         // A nats-server with JetStream carries out the request too.
@@ -89,7 +90,8 @@ impl Route {
             // Also one that is loaded, so that it stays.
             context.requests.wanted_accounts.push(name);
         }
-        let (router, services) = (&mut *context.router, &mut *context.services);
+        let router = &mut *context.router;
+        let services = &mut *context.services;
         let sender = Sender::link(router.lanes.shard(), self.endpoint.id);
         let error = match account {
             Some(id) if has_streams(id) => {

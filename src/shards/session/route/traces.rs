@@ -120,7 +120,8 @@ impl Route {
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) {
-        let (router, mut journal) = (&mut *context.router, context.traces.journal());
+        let router = &mut *context.router;
+        let mut journal = context.traces.journal();
         let plain = self.is_plain(groups);
         let publisher = self.publisher(account, router);
         let routed = match &mut journal {
@@ -149,7 +150,8 @@ impl Route {
         let Some(request) = TraceRequest::read(message.headers()) else {
             return Treatment::Plain;
         };
-        let (only, accounts) = (request.is_only(), &context.settings.accounts);
+        let only = request.is_only();
+        let accounts = &context.settings.accounts;
         // The server of the publisher has marked a message that it has not sampled.
         let destination = request.destination.clone().or_else(|| {
             let trace = accounts.get(account)?.message_trace.as_ref()?;

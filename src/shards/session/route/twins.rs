@@ -103,7 +103,9 @@ impl Route {
             remote_account: edge.map_or("", |edge| &edge.remote_account),
             is_dialled: self.facts.is_dialled,
         };
-        let (mut worst, mut now, mut replaced) = (Verdict::Joins, context.now, Vec::new());
+        let mut worst = Verdict::Joins;
+        let mut now = context.now;
+        let mut replaced = Vec::new();
         let links = &context.router.links;
         for other in links.of_origin(account, origin) {
             let verdict = Twin::of(other).map_or(Verdict::Joins, |other| own.after(other));
@@ -129,7 +131,8 @@ impl Route {
     pub(super) fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
         let links = &context.router.links;
         let link = links.get(self.endpoint.id.slot);
-        let (mut worst, mut steps) = (Verdict::Joins, 0);
+        let mut worst = Verdict::Joins;
+        let mut steps = 0;
         if let Some((link, (account, origin))) = link.zip(link.and_then(OpenLink::leaf_of)) {
             for twin in links.of_origin(account, origin) {
                 worst = worst.max(beside(link, twin)?);

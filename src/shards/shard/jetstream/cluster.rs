@@ -46,8 +46,10 @@ impl crate::shard::Shard {
 
 impl Sessions {
     fn cluster_setup(&self) -> Option<Setup> {
-        let (settings, options) = (&self.settings, &self.settings.options);
-        let (jetstream, cluster) = (options.jetstream.as_ref()?, options.cluster.as_ref()?);
+        let settings = &self.settings;
+        let options = &self.settings.options;
+        let jetstream = options.jetstream.as_ref()?;
+        let cluster = options.cluster.as_ref()?;
         let gateways = options.gateway.iter().flat_map(|own| {
             let others = own.gateways.iter().filter(|other| other.name != own.name);
             others.map(|other| (other.name.clone(), other.urls.len()))

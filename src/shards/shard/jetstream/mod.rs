@@ -383,7 +383,8 @@ impl Sessions {
             }
             Err(why) => format!("is left out, and its files stay: {why}"),
         };
-        let (stream, account) = (&directory.stream, &directory.account);
+        let stream = &directory.stream;
+        let account = &directory.account;
         let text = format!("Stream {stream:?} of account {account:?} {what}");
         self.log.add(Level::Warn, text);
     }
@@ -424,8 +425,10 @@ impl Sessions {
             return Some(*id);
         }
         let known = self.settings.accounts.get(account)?;
-        let (limits, server) = (known.jetstream?, Arc::new(server_of(&self.settings)?));
-        let (name, location) = (known.name.to_string(), self.location_of(&known.name));
+        let limits = known.jetstream?;
+        let server = Arc::new(server_of(&self.settings)?);
+        let name = known.name.to_string();
+        let location = self.location_of(&known.name);
         let seed = self.members.jetstream_accounts.secrets.next_u64();
         let jetstream = match self.settings.options.is_replicated() {
             true => JetStreamAccount::in_cluster(account, &name, server, limits, location, seed),

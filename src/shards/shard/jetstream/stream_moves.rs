@@ -16,7 +16,8 @@ pub struct HostedStream {
 impl Shard {
     /// The streams that have worked since the last call, each with its steps.
     pub fn take_stream_work(&mut self) -> Vec<(HostedStream, u64)> {
-        let (sessions, mut all) = (&mut self.sessions, Vec::new());
+        let sessions = &mut self.sessions;
+        let mut all = Vec::new();
         for slot in std::mem::take(&mut sessions.members.jetstream_accounts.active) {
             let report = |account, id, steps| all.push((HostedStream { account, id }, steps));
             sessions.with_jetstream_session(sessions.slots.id_of(slot), |jetstream, _| {
@@ -28,7 +29,8 @@ impl Shard {
 
     /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
     pub fn move_stream(&mut self, stream: HostedStream, to: ShardId) -> bool {
-        let (sessions, mut has_begun) = (&mut self.sessions, false);
+        let sessions = &mut self.sessions;
+        let mut has_begun = false;
         let jetstream = sessions
             .members
             .jetstream_accounts
@@ -46,10 +48,8 @@ impl Shard {
 
     /// Whether a stream is about to leave this shard, or on its way to it.
     pub fn has_moving_streams(&self) -> bool {
-        let (jetstream_accounts, slots) = (
-            &self.sessions.members.jetstream_accounts,
-            &self.sessions.slots,
-        );
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let slots = &self.sessions.slots;
         let mut jetstream_accounts = jetstream_accounts.all_from(AccountId::default(), slots);
         jetstream_accounts.any(|(_, jetstream)| jetstream.has_moving_streams())
     }

@@ -26,7 +26,8 @@ impl Shard {
             .range(from..)
             .next()
             .map(|(account, id)| (*account, *id))?;
-        let (mut streams, mut last) = (Vec::new(), None);
+        let mut streams = Vec::new();
+        let mut last = None;
         self.sessions.with_jetstream_session(id, |session, _| {
             last = session.list_for_archive(after, &mut streams);
         });

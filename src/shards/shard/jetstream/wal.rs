@@ -107,7 +107,8 @@ impl Shard {
 
     /// A batch is durable, or its write has failed.
     pub fn wal_written(&mut self, write: Write, result: Result<(), FileError>) {
-        let (now, own) = (self.sessions.now, self.sessions.wal());
+        let now = self.sessions.now;
+        let own = self.sessions.wal();
         own.orders_out -= 1;
         own.wal.written(write, result, now);
         own.wal.take_results(&mut own.outputs);
@@ -116,7 +117,8 @@ impl Shard {
 
     /// The work of an [`Effect::WalChore`] is done.
     pub fn wal_chore_done(&mut self, id: ChoreId, result: Result<(), FileError>) {
-        let (now, own) = (self.sessions.now, self.sessions.wal());
+        let now = self.sessions.now;
+        let own = self.sessions.wal();
         own.orders_out -= 1;
         own.wal.chore_done(id, result, now);
         own.wal.take_results(&mut own.outputs);
@@ -125,7 +127,8 @@ impl Shard {
 
     /// The work of an [`Effect::File`] is done.
     pub fn file_done(&mut self, mut done: FileDone) {
-        let (now, own) = (self.sessions.now, self.sessions.wal());
+        let now = self.sessions.now;
+        let own = self.sessions.wal();
         own.orders_out -= 1;
         let owner = Owner::new(done.session, done.log);
         own.wal.file_done(owner, done.ticket, &mut done.result, now);
@@ -185,7 +188,8 @@ impl Sessions {
     /// The server stops, and the sessions have given their last orders.
     pub(in crate::shard) fn stop_wal(&mut self) {
         self.feed_wal();
-        let (now, own) = (self.now, self.wal());
+        let now = self.now;
+        let own = self.wal();
         own.is_stopping = true;
         own.wal.stop(now);
     }
@@ -199,7 +203,8 @@ impl Sessions {
     fn run_wal(&mut self) {
         if self.has_wal_work() {
             self.feed_wal();
-            let (now, own) = (self.now, self.wal());
+            let now = self.now;
+            let own = self.wal();
             own.wal.take_outputs(now, &mut own.outputs);
             self.follow_wal();
         }
@@ -207,7 +212,8 @@ impl Sessions {
 
     /// Gives the WAL what the sessions have asked for.
     fn feed_wal(&mut self) {
-        let (now, own) = (self.now, &mut self.members.jetstream_accounts.wal);
+        let now = self.now;
+        let own = &mut self.members.jetstream_accounts.wal;
         for (session, request) in self.requests.wal.drain(..) {
             self.router.charge(price::LOOK_UP);
             let owner = |stream| Owner::new(session, LogId::Stream(StreamId(stream)));
@@ -233,7 +239,8 @@ impl Sessions {
         for output in outputs.drain(..) {
             match output {
                 Output::File(owner, order) => {
-                    let (session, log) = (owner.session(), owner.log);
+                    let session = owner.session();
+                    let log = owner.log;
                     self.wal().orders_out += 1;
                     self.effects.push(Effect::File(FileWork {
                         session,

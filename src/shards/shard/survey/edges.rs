@@ -135,7 +135,8 @@ impl EdgeRecord {
 
 impl Survey<'_> {
     pub(super) fn edges(&self, from: &EdgeCursor, wanted: &WantedEdges) -> SurveyPage {
-        let (links, first) = (&self.sessions.router.links, Slot(from.slot));
+        let links = &self.sessions.router.links;
+        let first = Slot(from.slot);
         if wanted.family == Family::Leafs {
             return self.edges_among(links.edges_from(first), from, wanted);
         }
@@ -152,7 +153,9 @@ impl Survey<'_> {
         from: &EdgeCursor,
         wanted: &WantedEdges,
     ) -> SurveyPage {
-        let (mut edges, mut next, mut work) = (Vec::new(), None, 0);
+        let mut edges = Vec::new();
+        let mut next = None;
+        let mut work = 0;
         for link in links {
             let slot = link.id.slot.0;
             if work >= WORK_MAX {

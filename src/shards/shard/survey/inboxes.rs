@@ -68,7 +68,8 @@ impl Survey<'_> {
         [stream, after]: &[Box<str>; 2],
         inboxes: &Inboxes,
     ) -> SurveyPage {
-        let (mut found, mut looks) = (Vec::new(), 0);
+        let mut found = Vec::new();
+        let mut looks = 0;
         let Some(jetstream) = self.jetstream_of(account) else {
             return SurveyPage::ConsumersOfClient { found, next: None };
         };
@@ -83,7 +84,8 @@ impl Survey<'_> {
                     looks += 1;
                 });
                 found.extend(is_own.then(|| [name.to_owned(), consumer.to_owned()]));
-                (last, looks) = (consumer, looks + 1);
+                last = consumer;
+                looks = looks + 1;
                 if looks >= SURVEYED_CONNECTIONS {
                     is_cut = true;
                     break;

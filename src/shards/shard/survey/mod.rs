@@ -637,7 +637,9 @@ impl<'a> Survey<'a> {
         let interest = &self.sessions.router.interest;
         let bound = interest.subscription_bound();
         let end = from.saturating_add(SURVEYED_SUBSCRIPTIONS).min(bound);
-        let (mut matching, mut bytes, mut compared) = (0, 0, 0);
+        let mut matching = 0;
+        let mut bytes = 0;
+        let mut compared = 0;
         let mut found = Vec::new();
         let mut next = (end < bound).then_some(end);
         for (id, slot) in interest.subscriptions_in(from..end) {

@@ -6,11 +6,11 @@ use trunkline_base::limits::SURVEYED_STREAMS;
 impl Survey<'_> {
     /// An account without replicas counts as one, so that the page stays short.
     pub(super) fn replicas(&self, from: &StreamCursor) -> SurveyPage {
-        let (jetstream_accounts, slots) = (
-            &self.sessions.members.jetstream_accounts,
-            &self.sessions.slots,
-        );
-        let (mut replicas, mut next, mut room) = (Vec::new(), None, SURVEYED_STREAMS);
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let slots = &self.sessions.slots;
+        let mut replicas = Vec::new();
+        let mut next = None;
+        let mut room = SURVEYED_STREAMS;
         for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
             if room == 0 {
                 let after = String::new();

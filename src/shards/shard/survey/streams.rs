@@ -51,10 +51,8 @@ impl Survey<'_> {
     }
 
     pub(super) fn stream_totals(&self, from: AccountId) -> SurveyPage {
-        let (jetstream_accounts, slots) = (
-            &self.sessions.members.jetstream_accounts,
-            &self.sessions.slots,
-        );
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let slots = &self.sessions.slots;
         let mut jetstream_accounts = jetstream_accounts.all_from(from, slots);
         let mut totals = StreamTotals::default();
         for (account, jetstream) in jetstream_accounts.by_ref().take(SURVEYED_ACCOUNTS) {
@@ -71,10 +69,8 @@ impl Survey<'_> {
         let mut room = SURVEYED_STREAMS;
         let mut accounts = Vec::new();
         let mut after = from.after.as_str();
-        let (jetstream_accounts, slots) = (
-            &self.sessions.members.jetstream_accounts,
-            &self.sessions.slots,
-        );
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let slots = &self.sessions.slots;
         for (account, jetstream) in jetstream_accounts.all_from(from.account, slots) {
             if room == 0 {
                 let after = String::new();
@@ -169,7 +165,9 @@ impl Survey<'_> {
         stream: &str,
         after: &str,
     ) -> SurveyPage {
-        let (mut consumers, mut next, jetstream) = (Vec::new(), None, self.jetstream_of(account));
+        let mut consumers = Vec::new();
+        let mut next = None;
+        let jetstream = self.jetstream_of(account);
         let streams = jetstream.into_iter().flat_map(|jetstream| {
             jetstream
                 .stream_names_from(stream)
@@ -181,10 +179,8 @@ impl Survey<'_> {
                 break;
             }
             if has_consumers {
-                let (after, room) = (
-                    if name == stream { after } else { "" },
-                    SURVEYED_CONSUMERS - consumers.len(),
-                );
+                let after = if name == stream { after } else { "" };
+                let room = SURVEYED_CONSUMERS - consumers.len();
                 consumers.extend(jetstream.consumers_after(
                     name,
                     after,
@@ -225,10 +221,8 @@ impl Survey<'_> {
     }
 
     pub(super) fn jetstream_of(&self, account: AccountId) -> Option<&JetStreamAccount> {
-        let (jetstream_accounts, slots) = (
-            &self.sessions.members.jetstream_accounts,
-            &self.sessions.slots,
-        );
+        let jetstream_accounts = &self.sessions.members.jetstream_accounts;
+        let slots = &self.sessions.slots;
         jetstream_accounts.of(account, slots)
     }
 

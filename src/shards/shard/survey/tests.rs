@@ -67,7 +67,9 @@ fn flush(shard: &mut Shard) {
 
 fn all_ranked(shard: &Shard, wanted: &WantedConnections) -> (Vec<Ranked>, usize, usize) {
     let wanted = Arc::new(wanted.clone());
-    let (mut all, mut of_account, mut pieces) = (Vec::new(), 0, 0);
+    let mut all = Vec::new();
+    let mut of_account = 0;
+    let mut pieces = 0;
     let mut from = Some(0);
     while let Some(next) = from {
         let wanted = Arc::clone(&wanted);
@@ -92,7 +94,8 @@ fn all_subscriptions(
     wanted: WantedSubscriptions,
 ) -> (Vec<SubscriptionRecord>, usize) {
     let wanted = Arc::new(wanted);
-    let (mut all, mut matching) = (Vec::new(), 0);
+    let mut all = Vec::new();
+    let mut matching = 0;
     let mut from = Some(0);
     while let Some(next) = from {
         let survey_query = SurveyQuery::Subscriptions {
@@ -530,7 +533,8 @@ fn accounts_count_messages_of_closed_connections() {
         "CONNECT {\"verbose\":false,\"user\":\"u\",\"pass\":\"p\"}\r\nSUB a 1\r\nSUB b 2\r\nPUB a 3\r\nabc\r\nPUB c 2\r\nab\r\n",
     );
     let of_last = |shard: &Shard| {
-        let (mut all, mut from) = (Vec::new(), Some(0));
+        let mut all = Vec::new();
+        let mut from = Some(0);
         while let Some(next) = from {
             let SurveyPage::Accounts { counts, next, .. } =
                 shard.answer(&SurveyQuery::Accounts { from: next })

@@ -6,7 +6,8 @@ use trunkline_configuration::config::Options;
 #[test]
 fn a_pedantic_client_gets_an_error_for_each_invalid_message_of_a_run() {
     let mut driven = Driven::new(&Options::default());
-    let (publisher, subscriber) = (driven.join(r#"{"verbose":false}"#), driven.join(QUIET));
+    let publisher = driven.join(r#"{"verbose":false}"#);
+    let subscriber = driven.join(QUIET);
     driven.say(subscriber, "SUB a.* 1\r\n");
     for (subject, errors) in [("a.b", 0), ("a.*", 3)] {
         driven.say(publisher, &format!("PUB {subject} 1\r\nx\r\n").repeat(3));

@@ -378,12 +378,14 @@ fn connections_above_a_new_limit_are_closed_in_slices_newest_first() {
     driven.shard.keep_at_most(500);
     assert!(!driven.shard.is_reloading());
     driven.shard.keep_at_most(100);
-    let (mut last, mut turns) = (500, 0);
+    let mut last = 500;
+    let mut turns = 0;
     while driven.shard.is_reloading() {
         driven.run_chores(10_000);
         let now = driven.shard.snapshot().connections;
         assert!(now + 20 > last, "{last} and then {now}");
-        (last, turns) = (now, turns + 1);
+        last = now;
+        turns = turns + 1;
         assert!(
             driven
                 .shard

@@ -335,7 +335,8 @@ pub async fn push_consumers(servers: Arc<Servers>) -> Outcome {
         shares.iter().all(|share| !share.is_empty()),
         "every member gets a share",
     )?;
-    let (mut seen, mut wanted) = (shares.concat(), numbers(200));
+    let mut seen = shares.concat();
+    let mut wanted = numbers(200);
     seen.sort();
     wanted.sort();
     check_equal(seen, wanted, "each message once in the group")?;

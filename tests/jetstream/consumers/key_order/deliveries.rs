@@ -17,7 +17,8 @@ on_1_2_and_4_shards!(
 
 fn a_key_has_one_message_in_flight(shards: u32) {
     let server = StoringServer::start(Launch::trunkline(shards));
-    let (mut client, mut other) = (server.client(), server.client());
+    let mut client = server.client();
+    let mut other = server.client();
     for storage in ["file", "memory"] {
         create(&mut client, json!({ "storage": storage }), json!({}));
         publish(&mut client, "a.x a.y b.x a.x b.y.z none none");
@@ -63,7 +64,8 @@ fn a_push_consumer_keeps_the_order(shards: u32) {
 fn a_waiting_pull_gets_the_next_message_of_a_freed_key() {
     let (server, mut client) = start(json!({}), json!({}));
     publish(&mut client, "a.x a.x");
-    let (first, mut other) = (fetch_one(&mut client), server.client());
+    let first = fetch_one(&mut client);
+    let mut other = server.client();
     other.pull("S", "C", "1");
     expect_soon(&mut client, INFO, "/num_waiting", 1);
     client.send(&first.reply, "", &[], b"");
@@ -199,7 +201,8 @@ fn other_keys_come_behind(stuck: u64) {
     }
     expect_messages(&mut client, stuck + OTHERS);
 
-    let (first, mut others) = (fetch_one(&mut client), Vec::new());
+    let first = fetch_one(&mut client);
+    let mut others = Vec::new();
     assert_eq!(sequence_of(&first), 1);
     for _ in 0..OTHERS / 50 {
         for message in client.fetch("S", "C", 50, PATIENCE) {

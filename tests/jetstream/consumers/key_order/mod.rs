@@ -32,7 +32,8 @@ fn start(stream: Value, consumer: Value) -> (StoringServer, ApiClient) {
 /// Creates the stream `S` and its consumer `C`, each with these further fields. The key is the
 /// second token.
 fn create(client: &mut ApiClient, mut stream: Value, consumer: Value) {
-    (stream["name"], stream["subjects"]) = (json!("S"), json!(["s.>"]));
+    stream["name"] = json!("S");
+    stream["subjects"] = json!(["s.>"]);
     client.must("STREAM.CREATE.S", &stream.to_string());
     let answer = configure(client, consumer);
     assert!(answer["error"].is_null(), "{answer}");

@@ -67,7 +67,8 @@ impl Disk {
         let Ok(mut file) = File::options().read(true).write(true).open(path) else {
             return;
         };
-        let (inode, mut content) = (file.metadata().expect("a file").ino(), Vec::new());
+        let inode = file.metadata().expect("a file").ino();
+        let mut content = Vec::new();
         file.read_to_end(&mut content).expect("a file");
         let mut flushed = self.flushed.lock().expect("no panic");
         if flushed.get(&inode).is_none_or(|last| last.copy < copy) {
@@ -227,7 +228,8 @@ impl Stage<'_> {
     fn check(&mut self, stream: usize) {
         let state = self.client.state(&format!("S{stream}"));
         let [first, last] = ["first_seq", "last_seq"].map(|key| state[key].as_u64());
-        let (first, last) = (first.expect("a number"), last.expect("a number"));
+        let first = first.expect("a number");
+        let last = last.expect("a number");
         let acknowledged = std::mem::replace(&mut self.last[stream], last);
         assert!(last == acknowledged || last == acknowledged + 1, "{state}");
         assert!(state["lost"].is_null(), "{state}");

@@ -45,7 +45,8 @@ fn random_systems_deliver_what_nats_server_does() {
         (_, Some(_)) => Box::new(SystemTime::UNIX_EPOCH.elapsed().expect("a clock").as_secs()..),
         _ => Box::new(USUAL_SEEDS.into_iter()),
     };
-    let (began, mut failed) = (Instant::now(), Vec::new());
+    let began = Instant::now();
+    let mut failed = Vec::new();
     for seed in seeds.take_while(|_| span.is_none_or(|span| began.elapsed() < span)) {
         let plan = Plan::of(seed);
         eprintln!("seed {seed}: {}", plan.summary());
@@ -63,7 +64,9 @@ fn compare(plan: &Plan, rng: &mut Rng) -> Result<(), String> {
     systems.iter().for_each(|system| system.await_links(plan));
     let [mut theirs, mut ours] = systems.each_ref().map(|it| Clients::join(plan, it));
     let mut operators = systems[1].operators(plan);
-    let (began, mut agreed, mut moved) = (Instant::now(), 0, 0);
+    let began = Instant::now();
+    let mut agreed = 0;
+    let mut moved = 0;
     while agreed < 2 {
         let expected = theirs.round(plan);
         let found = thread::scope(|scope| {

@@ -35,7 +35,9 @@ impl System {
     }
 
     fn config(&self, plan: &Plan, site: usize, server: usize) -> String {
-        let (own, nodes, name) = (&plan.sites[site], &self.sites[site], format!("s{site}"));
+        let own = &plan.sites[site];
+        let nodes = &self.sites[site];
+        let name = format!("s{site}");
         let mut config = self.keys.config(own.rules, &nodes[server].name);
         if own.servers > 1 {
             config += &cluster(&name, nodes);

@@ -60,7 +60,8 @@ impl Clients {
     pub(super) fn round(&mut self, plan: &Plan) -> Tally {
         self.round += 1;
         let sent = self.send_all(plan);
-        let (mut tally, mut quiet) = (Tally::default(), 0);
+        let mut tally = Tally::default();
+        let mut quiet = 0;
         while quiet < QUIET_LOOKS {
             thread::sleep(LOOK_EVERY);
             quiet += 1;

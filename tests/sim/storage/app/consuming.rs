@@ -61,7 +61,8 @@ impl Workers {
 
     /// Sends the request for a durable consumer at once. Returns whether it has succeeded.
     pub(in crate::storage) fn create(&self, config: &Value) -> impl Future<Output = bool> + use<> {
-        let (app, stream) = (self.app.clone(), Rc::clone(&self.stream));
+        let app = self.app.clone();
+        let stream = Rc::clone(&self.stream);
         let (index, call, body) = self.announce(config);
         let subject = format!("$JS.API.{call}");
         let answer = app.ask(&stream, app.some_client(), [&subject, ""], &bytes_of(&body));
@@ -87,7 +88,8 @@ impl Workers {
 
     /// Tells the model and the subscribers of a consumer. Returns its place, and the request.
     fn announce(&self, config: &Value) -> (usize, String, Value) {
-        let (app, stream) = (&self.app, &*self.stream);
+        let app = &self.app;
+        let stream = &*self.stream;
         match (
             config["deliver_subject"].as_str(),
             config["deliver_group"].as_str(),
@@ -110,7 +112,8 @@ impl Workers {
 
     /// Asks to delete the newest consumer.
     pub(in crate::storage) fn delete_one(&self) {
-        let (app, stream) = (self.app.clone(), Rc::clone(&self.stream));
+        let app = self.app.clone();
+        let stream = Rc::clone(&self.stream);
         let Some(index) = app
             .record(&stream)
             .consumers
@@ -142,7 +145,9 @@ impl Workers {
     }
 
     pub(in crate::storage) fn pull_from(&self, consumer: &str, batch: u32) {
-        let (app, stream, client) = (&self.app, &self.stream, self.app.some_client());
+        let app = &self.app;
+        let stream = &self.stream;
+        let client = self.app.some_client();
         let body = match app.chance(40) {
             true => json!({"batch": batch, "no_wait": true}),
             false => json!({"batch": batch, "expires": 200_000_000}),
@@ -220,7 +225,8 @@ impl Workers {
         let place = consumers
             .position(|it| it.name == words[5])
             .expect("a consumer of ours");
-        let (consumer, sent) = (&mut record.consumers[place], &record.messages[number]);
+        let consumer = &mut record.consumers[place];
+        let sent = &record.messages[number];
         let checked = consumer.delivered(
             numbers,
             sent,
@@ -238,7 +244,9 @@ impl Workers {
     }
 
     pub(in crate::storage) fn reply(&self, job: &Job, reply: Reply) {
-        let (app, stream, sequence) = (&self.app, &self.stream, job.numbers.sequence);
+        let app = &self.app;
+        let stream = &self.stream;
+        let sequence = job.numbers.sequence;
         let (is_known, is_push) = {
             let record = &mut *app.record(stream);
             record.busy_at = record.context.now;
@@ -256,11 +264,13 @@ impl Workers {
             (is_known, consumer.plan.is_push)
         };
 
-        let (client, subject) = (job.message.client, &job.message.reply);
+        let client = job.message.client;
+        let subject = &job.message.reply;
         match reply {
             Reply::DoubleAck if is_known => {
                 let answer = app.ask(stream, client, [subject, ""], b"+ACK");
-                let (workers, place) = (self.clone(), job.consumer);
+                let workers = self.clone();
+                let place = job.consumer;
                 app.spawn(async move {
                     if answer.await.is_some_and(|it| it.status() == 0) {
                         workers.app.count("confirmed acks");
@@ -322,7 +332,8 @@ impl Workers {
 
     /// Fetches and finishes everything, and checks that no consumer has left anything out.
     pub(in crate::storage) async fn drain(&self) -> Checked {
-        let (app, stream) = (&self.app, &*self.stream);
+        let app = &self.app;
+        let stream = &*self.stream;
         self.finish_held();
         let longest_wait = {
             let record = app.record(stream);
@@ -331,9 +342,11 @@ impl Workers {
             waits.max().unwrap_or_default() + record.context.clock_error
         };
 
-        let (mut deadline, mut least) = (app.deadline().extend(longest_wait), u64::MAX);
+        let mut deadline = app.deadline().extend(longest_wait);
+        let mut least = u64::MAX;
         loop {
-            let (mut left, mut can_go_on) = (0, false);
+            let mut left = 0;
+            let mut can_go_on = false;
             let names: Vec<String> = {
                 let record = app.record(stream);
                 let there = record.consumers.iter().filter(|it| it.is_there());

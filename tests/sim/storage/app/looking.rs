@@ -113,10 +113,8 @@ impl App {
     }
 
     async fn try_picture(&self, stream: &str) -> Checked<Option<Picture>> {
-        let (call, body) = (
-            format!("STREAM.INFO.{stream}"),
-            json!({"subjects_filter": ">"}),
-        );
+        let call = format!("STREAM.INFO.{stream}");
+        let body = json!({"subjects_filter": ">"});
         let is_led = |info: &Value| {
             info["state"].is_object()
                 && (self.plan.is_single() || info["cluster"]["leader"].is_string())
@@ -186,7 +184,8 @@ impl App {
 
     /// `None` if an answer is an error, or does not come.
     async fn read_in_one_batch(&self, stream: &str) -> Checked<Option<Vec<u64>>> {
-        let (client, inbox) = (self.some_client(), Inbox::default());
+        let client = self.some_client();
+        let inbox = Inbox::default();
         let reply = format!("read.{}", self.record(stream).context.tick);
         let sid = self.subscribe(client, &reply, &inbox);
         let body = bytes_of(&json!({"seq": 1, "batch": 1_000_000}));
@@ -223,7 +222,8 @@ impl App {
     }
 
     async fn read_one_by_one(&self, stream: &str) -> Checked<Option<Vec<u64>>> {
-        let (mut sequences, mut from) = (Vec::new(), 1);
+        let mut sequences = Vec::new();
+        let mut from = 1;
         loop {
             let body = json!({"seq": from, "next_by_subj": ">"});
             let answer = self.call(&format!("STREAM.MSG.GET.{stream}"), &body).await;

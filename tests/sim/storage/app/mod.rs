@@ -163,7 +163,8 @@ impl App {
 
     /// `None` if nothing comes in time, or the inbox is closed.
     pub(super) async fn next_within<T>(&self, inbox: &Inbox<T>, time: Duration) -> Option<T> {
-        let (end, mut has_timer) = (self.now().after(time), false);
+        let end = self.now().after(time);
+        let mut has_timer = false;
         poll_fn(|context| match inbox.poll(context) {
             Poll::Pending if self.now() >= end => Poll::Ready(None),
             Poll::Pending if !has_timer => {

@@ -62,7 +62,8 @@ impl App {
     ) -> impl Future<Output = Option<Heard>> + use<> {
         self.record(stream).open_requests += 1;
         let answer = self.request(client, subject_and_lines, payload);
-        let (app, stream) = (self.clone(), stream.to_owned());
+        let app = self.clone();
+        let stream = stream.to_owned();
         async move {
             let answer = answer.await;
             app.record(&stream).open_requests -= 1;
@@ -133,7 +134,8 @@ impl App {
         let message = self.note_attempt(stream, number, client);
         let words = [&*message.subject, &message.headers];
         let answer = self.ask(stream, client, words, &message.payload);
-        let (app, stream) = (self.clone(), stream.to_owned());
+        let app = self.clone();
+        let stream = stream.to_owned();
         async move {
             let Some(answer) = answer.await.filter(|it| !it.is_outcome_unknown()) else {
                 app.check_served(&stream, None)?;
@@ -168,7 +170,8 @@ impl App {
             has_id: true,
             ..Message::to(subject)
         };
-        let (number, mut deadline) = (self.new_message(stream, message, 50), self.deadline());
+        let number = self.new_message(stream, message, 50);
+        let mut deadline = self.deadline();
         loop {
             match self.store(stream, number, self.some_client()).await? {
                 Some(sequence) => return Ok(sequence),
@@ -243,7 +246,8 @@ impl App {
         let subject = format!("$JS.API.STREAM.{call}.{stream}");
         let answer = self.ask(stream, self.some_client(), [&subject, ""], &bytes_of(&body));
 
-        let (app, stream) = (self.clone(), stream.to_owned());
+        let app = self.clone();
+        let stream = stream.to_owned();
         self.spawn(async move {
             let answer = answer.await.map(|it| it.json()).unwrap_or_default();
             let has_succeeded = answer["success"] == true;
@@ -285,7 +289,8 @@ impl App {
         let subject = format!("$JS.API.{subject}");
         let answer = self.ask(stream, client, [&subject, ""], &bytes_of(&body));
 
-        let (app, stream) = (self.clone(), stream.to_owned());
+        let app = self.clone();
+        let stream = stream.to_owned();
         async move {
             let answer = answer.await;
             app.check_served(&stream, answer.as_ref())?;
@@ -308,7 +313,8 @@ impl App {
         let context = self.record(stream).context;
         let is_unsent = self.plan.is_single() && !self.stage().cluster.servers[0].is_up();
         let got = self.get(stream, &get, way, client);
-        let (app, stream) = (self.clone(), stream.to_owned());
+        let app = self.clone();
+        let stream = stream.to_owned();
         self.spawn(async move {
             let got = match got.await? {
                 Got::Message(1) if app.plan.mutant == Mutant::IndexAsAbsence => Got::Nothing,

@@ -109,7 +109,8 @@ impl Links {
         self.replica_links.cut(one, other, rngs);
         for cable in &mut self.cables[cables_between(one, other)] {
             if chance(&mut rngs.faults, 80) {
-                (cable.is_cut, cable.cut_until) = (true, until);
+                cable.is_cut = true;
+                cable.cut_until = until;
             }
         }
     }
@@ -258,7 +259,8 @@ impl Cable {
                 boot != server.boot || !server.is_up() || server.host.sockets[socket].is_closed()
             })
         };
-        let (has_left, is_dark) = (is_gone(from), servers[from.server].is_dark);
+        let has_left = is_gone(from);
+        let is_dark = servers[from.server].is_dark;
         to.plug = to.plug.filter(|_| !is_gone(to));
         let Some((_, socket)) = to.plug else {
             from.whole.clear();
@@ -292,8 +294,9 @@ impl Cable {
             let shards = u32::try_from(server.host.shards.len()).expect("few");
             let shard = ShardId(u8::try_from(rngs.faults.below(shards)).expect("few"));
             let socket = server.host.sockets.len();
-            (end.plug, end.partial, end.whole) =
-                (Some((server.boot, socket)), Vec::new(), VecDeque::new());
+            end.plug = Some((server.boot, socket));
+            end.partial = Vec::new();
+            end.whole = VecDeque::new();
             let facts = LinkFacts {
                 edge: None,
                 link: Link { number, shard },

@@ -66,7 +66,8 @@ impl Cluster {
 
     /// Everything goes on a little. If nothing can, the time does, at most until `limit`.
     pub(super) fn step(&mut self, limit: Now) -> Checked {
-        let (now, rngs) = (self.now, &mut self.rngs);
+        let now = self.now;
+        let rngs = &mut self.rngs;
         let mut is_busy = self.links.step(&mut self.servers, now, rngs)?;
         for server in &mut self.servers {
             if !server.is_up() && server.down_until <= now {

@@ -86,7 +86,8 @@ impl ReplicaLinks {
             }
         }
         for link in &mut self.open {
-            let (one, other) = (link.ends[0].server, link.ends[1].server);
+            let one = link.ends[0].server;
+            let other = link.ends[1].server;
             let routes = [route(one, other), route(other, one)];
             for side in 0..2 {
                 link.is_cut |= routes[side] == Route::Down;
@@ -94,7 +95,8 @@ impl ReplicaLinks {
                 link.ends[side].release_delayed(now);
                 let passes = |side: usize| routes[side] == Route::Open && !link.is_forgotten;
                 let is_dark = servers[link.ends[1 - side].server].is_dark;
-                let (sends, hears) = (passes(side), passes(1 - side) && !is_dark);
+                let sends = passes(side);
+                let hears = passes(1 - side) && !is_dark;
                 link.ends[side].measure((sends, hears), servers, now);
                 if link.is_cut || sends {
                     is_busy |= link.carry(side, servers, rngs);
@@ -136,7 +138,8 @@ impl ReplicaLinks {
         }
         self.made += 1;
         let ends = [0, 1].map(|side| {
-            let ((server, shard), (other, their_shard)) = (ends[side], ends[1 - side]);
+            let (server, shard) = ends[side];
+            let (other, their_shard) = ends[1 - side];
             let facts = ReplicaLinkFacts {
                 link: Link {
                     number: ClientNumber(u64::MAX / 2 - self.made),
@@ -202,7 +205,8 @@ impl Connection {
             self.ends[side].sent.clear();
             return false;
         }
-        let (server, socket) = (self.ends[1 - side].server, self.ends[1 - side].socket);
+        let server = self.ends[1 - side].server;
+        let socket = self.ends[1 - side].socket;
         let from = &mut self.ends[side];
         let has_left = !from.is_open(servers) && !servers[from.server].is_dark;
         let socket = &mut servers[server].host.sockets[socket];
@@ -240,7 +244,8 @@ impl End {
             self.packet_at = now;
         }
         if self.is_open(servers) {
-            let (host, silence) = (&mut servers[self.server].host, now.since(self.packet_at));
+            let host = &mut servers[self.server].host;
+            let silence = now.since(self.packet_at);
             host.answer_for_kernel(self.socket, silence, !sends || !hears);
         }
     }

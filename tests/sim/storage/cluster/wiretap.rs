@@ -94,7 +94,8 @@ pub(super) fn without_checks(sent: &[u8]) -> Option<Vec<u8>> {
     let (tokens, bytes, mut frame) = frame_in(sent)?;
     match &mut frame.body {
         Body::Raft(it) | Body::Quiesce(it) if [APPEND, HEARTBEAT, REST].contains(&bytes[1]) => {
-            (it.commit_term, it.reject_hint) = (0, 0);
+            it.commit_term = 0;
+            it.reject_hint = 0;
         }
         Body::Snapshot(_, SnapshotStep::Accept { takes_checks, .. }) => *takes_checks = false,
         _ => return None,
@@ -134,10 +135,8 @@ pub(super) fn old_read_index(sent: &[u8]) -> Option<Vec<u8>> {
 
 /// The subject and the bytes of a stream's frame, as if its receiver had sent it.
 fn turned_back(tokens: &[&str], frame: Frame) -> Option<(String, Vec<u8>)> {
-    let (peer, stream) = (
-        Peer(u64::from_str_radix(tokens[1], 16).ok()?),
-        tokens.get(2)?,
-    );
+    let peer = Peer(u64::from_str_radix(tokens[1], 16).ok()?);
+    let stream = tokens.get(2)?;
     let subject = format!("{PREFIX}{}.{:x}.{stream}", tokens[0], frame.peer.0);
     let turned = Frame {
         peer,
@@ -165,7 +164,8 @@ impl Wiretap {
             return Ok(());
         };
         self.last_frame_at = now;
-        let (kind, stream) = (bytes[1], tokens.get(2).copied().unwrap_or("catalog"));
+        let kind = bytes[1];
+        let stream = tokens.get(2).copied().unwrap_or("catalog");
         if trace_level() > 1 {
             trace(now, || {
                 format!("n{server} > {stream:.7} {}", describe(&frame))
@@ -186,7 +186,8 @@ impl Wiretap {
         };
         self.campaigns += u64::from(kind == PRE_VOTE);
         let key = (tokens[0].to_owned(), stream.to_owned(), frame.group);
-        let (group, term) = (self.groups.entry(key).or_default(), message.term);
+        let group = self.groups.entry(key).or_default();
+        let term = message.term;
         if self.victim != Some(server) && ![PRE_VOTE, PRE_VOTE_RESPONSE].contains(&kind) {
             let is_vote = kind == VOTE_RESPONSE && !message.reject;
             if let Some((before, candidate, then)) = group.votes.get(&frame.from).copied() {
@@ -220,7 +221,8 @@ impl Wiretap {
         for entry in &message.entries {
             let mut hasher = DefaultHasher::new();
             (entry.term, &entry.data[..]).hash(&mut hasher);
-            let (index, hash) = (entry.index, hasher.finish());
+            let index = entry.index;
+            let hash = hasher.finish();
             let is_kept = group
                 .committed
                 .get(&index)

@@ -40,7 +40,8 @@ impl Content {
             report,
         } = opened;
         let next = log.next_sequence();
-        let (mut from, mut bytes) = (1, Vec::new());
+        let mut from = 1;
+        let mut bytes = Vec::new();
         for steps in 0.. {
             assert!(steps < 100_000, "{from} is never read: {log:?}");
             log.flush();

@@ -86,7 +86,8 @@ impl Disks {
         let folder = grown
             .find(|it| it.has_stream() && !it.matches_checkpoint() && !it.shows_torn_erasure())?;
         let named = folder.checkpoint().map(|checkpoint| checkpoint.files);
-        let (name, files) = (&folder.directory.stream, folder.disk.list());
+        let name = &folder.directory.stream;
+        let files = folder.disk.list();
         Some(format!("{name} has {files:?}, its checkpoint {named:?}"))
     }
 

@@ -181,7 +181,8 @@ impl WalDisk {
             let end = at + write.bytes().len();
             self.last_writes.insert(write.file.wal, (write.file, end));
         }
-        let (files, rng) = (&mut self.stored.files, &mut self.rng);
+        let files = &mut self.stored.files;
+        let rng = &mut self.rng;
         let mut put = |file: FileName, at: u64, bytes: &[u8]| {
             let at = usize::try_from(at).expect("small");
             assert!(at % BLOCK == 0 && bytes.len().is_multiple_of(BLOCK));

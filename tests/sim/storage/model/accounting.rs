@@ -64,7 +64,8 @@ impl Losses {
 
     fn follow(&mut self, lost: &LostWork, now: Now) -> Compared {
         if total(lost) != self.shown {
-            (self.shown, self.changed_at) = (total(lost), now);
+            self.shown = total(lost);
+            self.changed_at = now;
         }
         within("stored lost work", self.shown, self.stored..)
     }
@@ -311,7 +312,8 @@ impl Record {
             return Ok(());
         }
 
-        let (mut least, mut most) = (0, self.unseen(picture));
+        let mut least = 0;
+        let mut most = self.unseen(picture);
         for (sequence, gone) in gone.iter().filter(|(_, it)| it.by_limit) {
             let is_acked = self.consumers.iter().any(|it| it.may_release(*sequence));
             least += u64::from(!gone.by_order && !is_acked);
@@ -375,7 +377,8 @@ impl Record {
             self.limits.retention == Retention::Limits && self.limits.max_per_subject.is_some();
         let counts_all =
             self.counts_whole_life() && consumer.plan.policy != Policy::None && !may_overwrite;
-        let (mut least, mut most) = (0, self.unseen(picture));
+        let mut least = 0;
+        let mut most = self.unseen(picture);
         for (sequence, gone) in gone
             .iter()
             .filter(|(_, it)| it.by_limit && consumer.wants(it.message))

@@ -86,7 +86,8 @@ impl Model {
 
     /// A client has read a message of a stream. Returns its number there.
     pub(super) fn read(&mut self, stream: &str, sequence: u64, message: &Heard) -> Checked<usize> {
-        let (subject, payload) = (&message.subject, &message.payload);
+        let subject = &message.subject;
+        let payload = &message.payload;
         if payload.is_empty() && !message.header("Nats-Marker-Reason").is_empty() {
             return self.stream(stream).see_marker(sequence, subject);
         }

@@ -135,9 +135,11 @@ impl Picture {
     }
 
     fn check_order(&self, record: &Record) -> Checked {
-        let (mut sequences, mut publishers) = (BTreeMap::new(), BTreeMap::new());
+        let mut sequences = BTreeMap::new();
+        let mut publishers = BTreeMap::new();
         for (sequence, number) in &self.messages {
-            let (name, message) = (&record.name, &record.messages[*number]);
+            let name = &record.name;
+            let message = &record.messages[*number];
             let other = sequences.insert(number, sequence);
             Rule::Once.check(other.is_none() || message.may_repeat, || {
                 format!("{name} has message {number} at {other:?} and at {sequence}")
@@ -156,8 +158,10 @@ impl Picture {
     }
 
     fn check_state(&self, record: &Record) -> Checked {
-        let (limits, shown) = (&record.limits, &self.state);
-        let (mut by_subject, mut bytes) = (BTreeMap::new(), 0);
+        let limits = &record.limits;
+        let shown = &self.state;
+        let mut by_subject = BTreeMap::new();
+        let mut bytes = 0;
         for number in self.messages.values() {
             let message = &record.messages[*number];
             *by_subject.entry(message.subject.clone()).or_insert(0) += 1;

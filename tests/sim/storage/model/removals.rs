@@ -72,7 +72,8 @@ impl Record {
     }
 
     pub(super) fn may_be_beyond_limits(&self, sequence: u64, last: u64) -> bool {
-        let (limits, message) = (&self.limits, self.message_at(sequence));
+        let limits = &self.limits;
+        let message = self.message_at(sequence);
         let latest = self.context.now.after(self.context.clock_error);
         if self
             .lifetime(message)
@@ -89,7 +90,9 @@ impl Record {
             return false;
         }
 
-        let (mut known, mut same, mut bytes) = (0, 0, message.bytes());
+        let mut known = 0;
+        let mut same = 0;
+        let mut bytes = message.bytes();
         for (_, seen) in self.seen.range(sequence + 1..) {
             let later = &self.messages[seen.message];
             known += 1;
@@ -114,7 +117,8 @@ impl Record {
 
     /// Whether the consumers may have no further use for a message.
     fn may_be_released(&self, sequence: u64) -> bool {
-        let (message, mut consumers) = (self.message_at(sequence), self.consumers.iter());
+        let message = self.message_at(sequence);
+        let mut consumers = self.consumers.iter();
         match self.limits.retention {
             Retention::Limits => false,
             Retention::WorkQueue => {
@@ -131,7 +135,8 @@ impl Record {
 
     /// Why a message must be gone, if it must. The stream has come to rest.
     pub(super) fn must_be_gone(&self, sequence: u64) -> Option<String> {
-        let (seen, message) = (&self.seen[&sequence], self.message_at(sequence));
+        let seen = &self.seen[&sequence];
+        let message = self.message_at(sequence);
         let mut removals = self.removals.iter();
         if let Some(removal) = removals.find(|it| it.must_hit(sequence, seen, message)) {
             return Some(format!("{removal:?}"));

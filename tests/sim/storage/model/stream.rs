@@ -242,7 +242,8 @@ impl Record {
             return Ok(());
         }
 
-        let (name, first) = (&self.name, seen.message);
+        let name = &self.name;
+        let first = seen.message;
         let rule = match [first, number].map(|it| self.messages[it].batch.is_empty()) {
             [true, true] => Rule::OneHistory,
             _ => Rule::Atomic,
@@ -272,7 +273,8 @@ impl Record {
         sequence: u64,
         is_new: bool,
     ) -> Checked {
-        let (name, life) = (&self.name, self.context.life.number);
+        let name = &self.name;
+        let life = self.context.life.number;
         let message = &mut self.messages[number];
         // A restart or a new replica may forget the id of a message that is removed.
         if let Some((stored_in, stored)) = message.stored.filter(|_| self.is_exact) {

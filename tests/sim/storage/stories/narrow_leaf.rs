@@ -249,7 +249,8 @@ impl World {
 
     /// Everything goes on a little. If nothing can, the time does, at most until `end`.
     fn step(&mut self, end: Now) {
-        let (mut next, mut is_busy) = (end, false);
+        let mut next = end;
+        let mut is_busy = false;
         for side in [HUB, LEAF] {
             let server = &mut self.servers[side];
             server.host.all_turns(self.now, &mut self.rngs);

@@ -65,7 +65,8 @@ fn command(app: &App, servers: &[usize]) {
 
 /// The fault lasts until all are healed.
 fn strike(app: &App, all: &[usize]) {
-    let (one, other) = (app.pick(all), app.pick(all));
+    let one = app.pick(all);
+    let other = app.pick(all);
     let kind = app.range(0, 8);
     trace(app.now(), || format!("FAULT {kind} of n{one} and n{other}"));
     match kind {

@@ -151,7 +151,8 @@ fn restart(app: &App, places: &[usize], how: End) {
 /// Waits for the next leader of any group, but not for long.
 async fn await_election(app: &App) {
     let elections = || app.stage().cluster.links.wiretap.seen.of("elections");
-    let (before, end) = (elections(), app.now().after(Duration::from_secs(3)));
+    let before = elections();
+    let end = app.now().after(Duration::from_secs(3));
     while elections() == before && app.now() < end {
         app.next_step().await;
     }
@@ -163,7 +164,8 @@ async fn judge(app: &App, flushed: Option<u64>) -> Checked {
     let next = publish(app).await?;
     settle(app).await?;
     let picture = app.picture("S").await?;
-    let (may_lose, is_reported) = (flushed.is_some(), !picture.lost.is_empty());
+    let may_lose = flushed.is_some();
+    let is_reported = !picture.lost.is_empty();
     Rule::LossIsReported.check(
         is_reported == may_lose && (next > EARLY_SEQUENCES_MAX) == may_lose,
         || format!("it goes on at {next}, and reports a loss: {is_reported}"),

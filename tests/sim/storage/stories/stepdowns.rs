@@ -218,10 +218,8 @@ async fn perform(app: &App, stream: &str, step: Step) -> Value {
             app.call(&call.replace("{}", stream), &body).await
         }
         Fetch(ack) => {
-            let (inbox, subject) = (
-                Inbox::default(),
-                format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.C"),
-            );
+            let inbox = Inbox::default();
+            let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.C");
             let sid = app.subscribe(0, "pull", &inbox);
             app.sleep(Duration::from_millis(100)).await;
             app.say_with_reply(0, &subject, "pull", &bytes_of(&json!({"no_wait": true})));

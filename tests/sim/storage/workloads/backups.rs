@@ -110,7 +110,8 @@ async fn back_up(app: &App, name: &str) -> Checked<Backup> {
 }
 
 async fn try_backup(app: &App, name: &str) -> Option<Backup> {
-    let (client, inbox) = (app.some_client(), Inbox::default());
+    let client = app.some_client();
+    let inbox = Inbox::default();
     let subject = format!("backup.{}", app.record(name).context.tick);
     let sid = app.subscribe(client, &subject, &inbox);
     let body = json!({"deliver_subject": subject, "chunk_size": 1024, "window_size": 2048});
@@ -120,7 +121,8 @@ async fn try_backup(app: &App, name: &str) -> Option<Backup> {
         .map(|it| it.json())
         .filter(|it| it["state"].is_object());
 
-    let (mut bytes, mut is_whole) = (Vec::new(), false);
+    let mut bytes = Vec::new();
+    let mut is_whole = false;
     while answer.is_some()
         && let Some(chunk) = app.next_within(&inbox, TIMEOUT).await
     {
@@ -193,7 +195,8 @@ async fn replace(app: &App, name: &str, backup: &Backup) -> Checked {
 
 /// Returns the first answer that is not empty.
 async fn try_restore(app: &App, name: &str, backup: &Backup) -> Option<Value> {
-    let (client, call) = (app.some_client(), format!("$JS.API.STREAM.RESTORE.{name}"));
+    let client = app.some_client();
+    let call = format!("$JS.API.STREAM.RESTORE.{name}");
     let answer = app
         .request(client, [&call, ""], &bytes_of(&backup.request))
         .await?

@@ -42,7 +42,8 @@ pub(super) async fn run(app: App) -> Checked {
 
 /// Perhaps the client asks for the stream's state right behind its message.
 fn publish(app: &App) {
-    let (name, client) = (app.pick(&["N0", "N1"]), app.some_client());
+    let name = app.pick(&["N0", "N1"]);
+    let client = app.some_client();
     if app.is_waiting(name) {
         return;
     }

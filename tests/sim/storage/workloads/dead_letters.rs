@@ -44,7 +44,8 @@ pub(super) async fn run(app: App) -> Checked {
 
         workers.drain().await?;
         let failed: Vec<Id> = {
-            let (record, acknowledged) = (app.record("J"), acknowledged.borrow());
+            let record = app.record("J");
+            let acknowledged = acknowledged.borrow();
             let failed = record.seen.iter().filter(|it| !acknowledged.contains(it.0));
             failed.map(|it| ("J".to_owned(), it.1.message)).collect()
         };

@@ -31,7 +31,8 @@ pub(super) async fn run(app: App) -> Checked {
         }
 
         app.stage().model.add_stream(&config).is_fed = true;
-        let (mut original, mut sequence) = (Original::new(), 0);
+        let mut original = Original::new();
+        let mut sequence = 0;
         for _ in 0..app.range(20, 120) {
             sequence += u64::from(app.pick(&[1, 1, 1, 4_u32]));
             original.insert(sequence, app.new_message(&name, Message::to(&name), 300));
@@ -65,7 +66,8 @@ pub(super) async fn run(app: App) -> Checked {
 
 /// One session. Returns whether the stream has everything.
 async fn fill(app: &App, name: &str, original: &Original) -> Checked<bool> {
-    let (client, call) = (app.some_client(), format!("$JS.API.STREAM.FILL.{name}"));
+    let client = app.some_client();
+    let call = format!("$JS.API.STREAM.FILL.{name}");
     let known = app.record(name).last_seen();
     let answer = app.request(client, [&call, ""], b"").await;
     let answer = answer.map(|it| it.json()).unwrap_or_default();
@@ -105,7 +107,8 @@ async fn fill(app: &App, name: &str, original: &Original) -> Checked<bool> {
 }
 
 fn chunk(app: &App, name: &str, number: u64, messages: &[(u64, usize)]) -> Vec<u8> {
-    let (record, mut chunk) = (app.record(name), number.to_le_bytes().to_vec());
+    let record = app.record(name);
+    let mut chunk = number.to_le_bytes().to_vec();
     let skips = app.plan.mutant == Mutant::FillSkips && number == 1 && messages.len() > 1;
     for (sequence, number) in &messages[usize::from(skips)..] {
         let message = NewMessage {

@@ -104,11 +104,10 @@ async fn connect_surely(app: &App, numbers: &Rc<RefCell<Numbers>>) -> Checked<Co
 
 /// Connects and subscribes.
 async fn connect(app: &App, numbers: &Rc<RefCell<Numbers>>) -> Option<Connection> {
-    let (heartbeats, deliveries) = (Inbox::<Heard>::default(), Inbox::default());
-    let (client, id) = (
-        app.some_client(),
-        format!("_INBOX.{}", app.rng().next_u64()),
-    );
+    let heartbeats = Inbox::<Heard>::default();
+    let deliveries = Inbox::default();
+    let client = app.some_client();
+    let id = format!("_INBOX.{}", app.rng().next_u64());
     let mut own = Connection {
         client,
         sids: vec![
@@ -220,7 +219,8 @@ fn publish(app: &App, connection: &Connection, numbers: &Rc<RefCell<Numbers>>) {
         [&subject, ""],
         &request.encode_to_vec(),
     );
-    let (own, numbers) = (app.clone(), Rc::clone(numbers));
+    let own = app.clone();
+    let numbers = Rc::clone(numbers);
     app.spawn(async move {
         if let Some(answer) = answer.await.filter(|it| it.status() == 0)
             && protocol::PublishAck::decode(&answer.payload[..])

@@ -393,7 +393,8 @@ fn accounts_get_numbers_limits_and_users() {
     assert_eq!(names, ["$G", "$SYS", "A", "B", "copy"]);
     assert_eq!(options.system_account, AccountId(3));
     assert_eq!(users(&options)[0].account, AccountId(2));
-    let (a, b) = (&options.accounts[2], &options.accounts[3]);
+    let a = &options.accounts[2];
+    let b = &options.accounts[3];
     assert_eq!(a.nkey.as_deref(), Some(ACCOUNT_KEY));
     assert_eq!(
         a.limits,

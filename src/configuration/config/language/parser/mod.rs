@@ -392,7 +392,8 @@ impl<'a, 'b> Parser<'a, 'b> {
 
     /// Stores a value whose parts have been counted.
     fn put_closed(&mut self, position: Position, value: Value) {
-        let (order, is_respelled) = (self.reading.entries, self.is_respelled);
+        let order = self.reading.entries;
+        let is_respelled = self.is_respelled;
         let open = self.innermost();
         open.weight = open.weight.saturating_add(value.weight());
         open.depth = open.depth.max(value.depth() + 1);
@@ -452,7 +453,8 @@ impl Open {
     }
 
     fn close(self) -> Value {
-        let (weight, depth) = (self.weight, self.depth);
+        let weight = self.weight;
+        let depth = self.depth;
         match self.container {
             Container::Map(entries) => Value::Map(Rc::new(Map {
                 entries,

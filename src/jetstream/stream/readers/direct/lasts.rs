@@ -114,7 +114,8 @@ impl Lasts {
             let Some(end) = stream.log.find_time(time) else {
                 return Some(stream.pause(to));
             };
-            (self.before_time, self.up_to) = (None, end - 1);
+            self.before_time = None;
+            self.up_to = end - 1;
         }
         let mut slice = Slice::new(stream.log, LASTS_MAX);
         while slice.goes_on(stream.log) {

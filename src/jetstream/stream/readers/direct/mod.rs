@@ -294,7 +294,9 @@ impl Batch {
             let Some(from) = stream.log.find_time(time) else {
                 return stream.pause(to);
             };
-            (self.since, self.next, self.count) = (None, from, Count::new(from));
+            self.since = None;
+            self.next = from;
+            self.count = Count::new(from);
         }
         let slice = stream.log.slice();
         loop {

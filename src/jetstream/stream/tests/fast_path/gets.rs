@@ -28,7 +28,9 @@ fn put(number: u32, rng: &mut Rng) -> Message {
 
 fn random_get(rng: &mut Rng) -> Message {
     let mut subject = format!("{PREFIX}.{}", key(rng.below(KEYS + 200)));
-    let (mut reply, mut headers, mut body) = (format!("reader.{}", rng.below(1000)), "", "");
+    let mut reply = format!("reader.{}", rng.below(1000));
+    let mut headers = "";
+    let mut body = "";
     match rng.below(120) {
         0 => subject = format!("{PREFIX}.a.*"),
         1 => subject = format!("{PREFIX}.>"),
@@ -77,7 +79,8 @@ impl World {
 
 #[test]
 fn runs_of_gets_change_no_answer() {
-    let (mut asked, mut followers) = (0, 0);
+    let mut asked = 0;
+    let mut followers = 0;
     for seed in 0..4 {
         let mut rng = Rng::from_seed(seed);
         let history = 1 + seed / 2;

@@ -115,7 +115,8 @@ impl World {
     fn publish_in_runs(&mut self, mut messages: &[Message], bytes_max: u64, now: u64) -> usize {
         let mut followers = 0;
         while let Some((first, all)) = messages.split_first() {
-            let (first, mut rest) = (publication(first), Listed { all, next: 0 });
+            let first = publication(first);
+            let mut rest = Listed { all, next: 0 };
             let quota = self.quota();
             let mut intake = self.stream.intake();
             let further = intake.publish_plain(&first, &mut rest, bytes_max, &quota, at(now));
@@ -143,7 +144,8 @@ impl World {
 
     /// Runs the stream until it rests. Returns the messages of each client, in their order.
     fn settle(&mut self, now: u64) -> Vec<[String; 4]> {
-        let (stream, mut heard) = (&mut self.stream, Vec::new());
+        let stream = &mut self.stream;
+        let mut heard = Vec::new();
         for _ in 0..100_000 {
             let mut has_more = stream.run(&Quota::UNLIMITED, at(now)) == Rest::More;
             has_more |= stream.dispatcher().run_consumers(at(now), &mut Everybody) == Rest::More;
@@ -153,7 +155,8 @@ impl World {
                 true
             });
             has_more |= stream.catch_up();
-            let (log, mut orders) = (stream.log_mut(), Vec::new());
+            let log = stream.log_mut();
+            let mut orders = Vec::new();
             if log.durable() < log.end() {
                 log.flush();
             }
@@ -178,7 +181,8 @@ impl World {
             (counts.pending, counts.ack_pending)
         };
         let left: Vec<_> = self.stream.consumers().iter().map(left).collect();
-        let (state, last_id) = (self.stream.core.state(), &self.stream.admission.last_id);
+        let state = self.stream.core.state();
+        let last_id = &self.stream.admission.last_id;
         format!("{state:?} {left:?} {last_id:?}")
     }
 }
@@ -216,9 +220,11 @@ fn random_message(rng: &mut Rng, subject: &mut String) -> Message {
 /// Returns how many messages there were, and how many have followed the first one of a message
 /// batch.
 fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
-    let (mut rng, mut subject) = (Rng::from_seed(seed), "a.0.0".to_owned());
+    let mut rng = Rng::from_seed(seed);
+    let mut subject = "a.0.0".to_owned();
     let mut worlds = [(); 2].map(|()| World::new(case, seed.is_multiple_of(2)));
-    let (mut names, mut counts) = (Vec::new(), [0, 0]);
+    let mut names = Vec::new();
+    let mut counts = [0, 0];
     for round in 1..=ROUNDS {
         let now = round * 30 * MILLISECOND;
         if names.len() < 5 && rng.below(3) == 0 {
@@ -273,10 +279,12 @@ fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
 #[test]
 fn runs_change_no_answer_and_no_delivery() {
     for case in CASES {
-        let (mut messages, mut followers) = (0, 0);
+        let mut messages = 0;
+        let mut followers = 0;
         for seed in 0..SEEDS {
             let [all, further] = compare(case, seed);
-            (messages, followers) = (messages + all, followers + further);
+            messages = messages + all;
+            followers = followers + further;
         }
         // A stream or an account that stays full checks each message.
         let stays_full = case.1 < u64::MAX || case.0.contains("new");

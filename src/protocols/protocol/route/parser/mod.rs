@@ -154,7 +154,8 @@ fn message<'a>(
     let written_len = words.0.len();
     let size_text = words.last()?;
     let size = parse_number(size_text).ok_or(RouteError::BadArguments)?;
-    let (mut header_text, mut header_len) = (&b""[..], 0);
+    let mut header_text = &b""[..];
+    let mut header_len = 0;
     if has_header_len {
         header_text = words.last()?;
         let len = parse_number(header_text).filter(|len| *len <= size);

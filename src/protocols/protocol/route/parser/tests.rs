@@ -37,8 +37,10 @@ fn shown(bytes: &[u8], limits: &RouteLimits) -> String {
     };
     let text = |bytes| String::from_utf8_lossy(bytes).into_owned();
     let groups: Vec<String> = groups.names().map(text).collect();
-    let (account, subject) = (text(account), text(message.subject));
-    let (groups, tail) = (groups.join(","), text(message.tail));
+    let account = text(account);
+    let subject = text(message.subject);
+    let groups = groups.join(",");
+    let tail = text(message.tail);
     format!("{account} {subject} [{groups}] {tail}")
 }
 
@@ -130,7 +132,8 @@ fn shown_as(bytes: &[u8], limits: &RouteLimits, is_leaf: bool) -> Result<String,
         panic!("{} is unfinished", bytes.escape_ascii());
     };
     assert_eq!(len, bytes.len());
-    let (text, mut scratch) = (String::from_utf8_lossy, Vec::new());
+    let text = String::from_utf8_lossy;
+    let mut scratch = Vec::new();
     let (origin, account, groups, message) = match op {
         RouteOp::Messages { account, uniform } => {
             (&b""[..], account, Groups::default(), uniform.first)
@@ -187,7 +190,8 @@ fn the_interest_of_leaf_nodes_is_written_for_leaf_nodes_and_for_routes() {
         (["shop", "A"], "q", 2, "LS+ shop A s q 2\r\n"),
         (["shop", ""], "", 0, "LS- shop s\r\n"),
     ] {
-        let (names, mut line) = (names.map(str::as_bytes), Vec::new());
+        let names = names.map(str::as_bytes);
+        let mut line = Vec::new();
         writer::write_leaf_interest(names, b"s", queue.as_bytes(), weight, &mut line);
         assert_eq!(String::from_utf8_lossy(&line), expected);
     }
@@ -218,7 +222,9 @@ proptest! {
         keeps_headers: bool,
         is_leaf: bool,
     ) {
-        let (mut tail, mut kept_tail, mut bytes) = (Vec::new(), Vec::new(), Vec::new());
+        let mut tail = Vec::new();
+        let mut kept_tail = Vec::new();
+        let mut bytes = Vec::new();
         let [reply, headers, payload] = [&reply, &headers, &payload].map(|part| part.as_bytes());
         let message = Message::write(b"s", reply, headers, payload, &mut tail);
         let headers = if keeps_headers { headers } else { b"" };
@@ -245,7 +251,8 @@ proptest! {
         payload in "[a-z\r\n]{0,9}",
         groups in proptest::collection::vec("[a-z+|]{1,3}", 0..3),
     ) {
-        let (mut tail, mut bytes) = (Vec::new(), Vec::new());
+        let mut tail = Vec::new();
+        let mut bytes = Vec::new();
         let parts = [&reply, &headers, &payload].map(|part| part.as_bytes());
         let message = Message::write(b"s", parts[0], parts[1], parts[2], &mut tail);
         writer::write_head(b"A", &message, true, &mut bytes);

@@ -44,7 +44,8 @@ fn join(
 ) -> Result<Joined, Failure> {
     let chance = &mut Rng::from_seed(seed);
     let mut handshake = TlsHandshake::new(acceptor).unwrap();
-    let (mut incoming, mut outgoing) = (Vec::new(), Vec::new());
+    let mut incoming = Vec::new();
+    let mut outgoing = Vec::new();
     let mut said_early = false;
     loop {
         let mut sent = peer.sends();
@@ -99,7 +100,8 @@ fn open(
     sealed: &[u8],
     chance: &mut Rng,
 ) -> (Vec<u8>, Vec<u8>, Result<(), Ending>) {
-    let (mut plain, mut outgoing) = (Vec::new(), Vec::new());
+    let mut plain = Vec::new();
+    let mut outgoing = Vec::new();
     let mut left = sealed.to_vec();
     while !left.is_empty() {
         let later = left.split_off(cut(chance, &left));
@@ -291,7 +293,8 @@ fn only_pinned_keys_are_accepted() {
     );
     // The second certificate of Bob's chain proves nothing: every client may have a copy of it.
     let text = |name| String::from_utf8(world.text(name).to_vec()).unwrap();
-    let (chain, key) = (text("bob.pem") + &text("alice.pem"), text("bob.key"));
+    let chain = text("bob.pem") + &text("alice.pem");
+    let key = text("bob.key");
     world.put("both.pem", &chain);
     world.put("both.key", &key);
     let both = joined(&tls, &world, any_client(&world, Some("both"))).unwrap_err();

@@ -113,7 +113,8 @@ proptest! {
         budget in 1..400_usize,
     ) {
         let mut codec = Codec::default();
-        let (mut sent, mut expected) = (Vec::new(), Vec::new());
+        let mut sent = Vec::new();
+        let mut expected = Vec::new();
         for (payload, kind) in &parts {
             expected.extend_from_slice(payload);
             match kind {
@@ -278,8 +279,11 @@ fn wrapped(agreement: Agreement, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, V
         true => bytes.extend_from_slice(batch),
         false => framing.wrap(batch.chunks(1_000), codec, &mut bytes),
     }
-    let (mut plain, mut collected, mut sizes) = (Vec::new(), Vec::new(), Vec::new());
-    let (mut left, mut is_compressed) = (&bytes[..], false);
+    let mut plain = Vec::new();
+    let mut collected = Vec::new();
+    let mut sizes = Vec::new();
+    let mut left = &bytes[..];
+    let mut is_compressed = false;
     while !left.is_empty() {
         let (taken, head) = PartialHead::default().read(left).expect("a head");
         let head = head.expect("a whole head");

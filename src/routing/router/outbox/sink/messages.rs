@@ -145,7 +145,8 @@ impl SinkBatch {
         if shared.is_none() {
             self.copied.extend_from_slice(tail);
         }
-        let (is_ordinary, mut rare) = (trace.is_none() && !is_refused, NOT_RARE);
+        let is_ordinary = trace.is_none() && !is_refused;
+        let mut rare = NOT_RARE;
         if shared.is_some() || !is_ordinary {
             rare = short(self.rare.len());
             self.rare.push(Rare {
@@ -178,8 +179,10 @@ impl SinkBatch {
         let (Some(first), Some(last)) = (batch.places.first(), batch.places.last()) else {
             return 0;
         };
-        let (from, to) = (offsets(first)[0], offsets(last)[5]);
-        let (before, base) = (self.bytes, narrow(self.copied.len()));
+        let from = offsets(first)[0];
+        let to = offsets(last)[5];
+        let before = self.bytes;
+        let base = narrow(self.copied.len());
         let wire = &batch.bytes[from as usize..to as usize];
         self.copied.extend_from_slice(wire);
         let uniform = self.join_run((key, sender.origin(), false), true, batch.places.len());

@@ -126,7 +126,8 @@ impl Outboxes {
         {
             return has_copy;
         }
-        let (before, sender) = (sink.pending, message.sender);
+        let before = sink.pending;
+        let sender = message.sender;
         if before > 2 * BYTES_MAX {
             return false;
         }
@@ -216,7 +217,8 @@ impl Outboxes {
         let batch = sink.batches.pop_front();
         if batch.is_none() {
             assert_eq!(sink.pending, 0, "pending bytes are in a batch");
-            (sink.is_announced, sink.credit) = (false, 0);
+            sink.is_announced = false;
+            sink.credit = 0;
         }
         batch
     }

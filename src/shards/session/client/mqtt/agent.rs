@@ -100,7 +100,8 @@ impl Agent {
         context: &mut Context<'_>,
     ) -> Agent {
         context.router.outboxes.open_sink(id.slot);
-        let (number, now) = (draw(context.router), context.now);
+        let number = draw(context.router);
+        let now = context.now;
         context.requests.uplinks.of(account).store(0).channel.agent = number;
         let mut subscriptions = Subscriptions::new();
         let own = [
@@ -175,7 +176,8 @@ impl Agent {
             false => Vec::new(),
         };
         let store = uplink.store(index);
-        let (to, mut is_heard) = ((self.account, store.subject.as_bytes()), true);
+        let to = (self.account, store.subject.as_bytes());
+        let mut is_heard = true;
         let send = |frame: &[u8]| {
             is_heard &= publish_privately(to, frame, &mut store.memo, context.router);
             store.sent_since_beats += frame.len() as u64;
@@ -208,7 +210,8 @@ impl Agent {
 
     /// Asks the first store for as many stores as the configuration has.
     fn wish(&self, context: &mut Context<'_>) {
-        let (wanted, uplink) = (wanted_stores(context), self.uplink(context));
+        let wanted = wanted_stores(context);
+        let uplink = self.uplink(context);
         if wanted > uplink.layout.count {
             let frame = uplink.store(0).channel.signal_with(Kind::Wish, &wanted);
             self.signal(0, &frame, context);
@@ -230,8 +233,10 @@ impl Agent {
         if index == 0 {
             self.wish(context);
         }
-        let (now, uplink) = (context.now, self.uplink(context));
-        let (layout, number) = (uplink.layout, uplink.number());
+        let now = context.now;
+        let uplink = self.uplink(context);
+        let layout = uplink.layout;
+        let number = uplink.number();
         // Only the first store knows whether the account still has the others.
         let may_create = index == 0 || uplink.store(0).is_open;
         let lacks_filters = index == 0 && !uplink.lease.knows_filters();
@@ -263,13 +268,15 @@ impl Agent {
         if trouble.is_empty() {
             UNANSWERED.clone_into(trouble);
         }
-        let (options, stream) = (&context.settings.options, stream_of(index));
+        let options = &context.settings.options;
+        let stream = stream_of(index);
         let subject = match options.mqtt_domain(context.settings.accounts.name(self.account)) {
             "" => format!("$JS.API.STREAM.CREATE.{stream}"),
             domain => format!("$JS.{domain}.API.STREAM.CREATE.{stream}"),
         };
         let config = stream_config_of(index, options.mqtt_replicas());
-        let (body, mut tail) = (config.to_string(), Vec::new());
+        let body = config.to_string();
+        let mut tail = Vec::new();
         let request = Message::write(
             subject.as_bytes(),
             reply.as_bytes(),
@@ -309,15 +316,14 @@ impl Agent {
     }
 
     fn hear_frame(&mut self, frame: &Frame<'_>, context: &mut Context<'_>) {
-        let (index, uplink) = (
-            store_of_generation(frame.generation),
-            context.requests.uplinks.touch(self.account),
-        );
+        let index = store_of_generation(frame.generation);
+        let uplink = context.requests.uplinks.touch(self.account);
         let store = uplink.stores.get_mut(usize::from(index));
         let Some(store) = store.filter(|it| it.channel.generation == frame.generation) else {
             return;
         };
-        (store.silence, store.leave_requests_seen) = (Duration::ZERO, 0);
+        store.silence = Duration::ZERO;
+        store.leave_requests_seen = 0;
         if uplink.outage.is_cut_off {
             uplink.outage.is_cut_off = uplink.longest_silence() >= CUT_OFF_SILENCE_MIN;
         }
@@ -334,7 +340,9 @@ impl Agent {
         if frame.kind == Kind::Reset || !store.channel.receive(frame) {
             return self.reset(index, context);
         }
-        (store.has_news, store.heard_at, store.excused) = (true, context.now, 0);
+        store.has_news = true;
+        store.heard_at = context.now;
+        store.excused = 0;
         let confirmed = store.channel.confirmed();
         let done = store
             .leave_requests
@@ -366,7 +374,8 @@ impl Agent {
             return;
         };
         let bytes = uplink.change_layout(layout);
-        (uplink.outage.is_cut_off, uplink.outage.has_old_store) = (false, false);
+        uplink.outage.is_cut_off = false;
+        uplink.outage.has_old_store = false;
         context
             .router
             .charge(usize::try_from(bytes).unwrap_or(usize::MAX) / price::COPIED);
@@ -383,7 +392,8 @@ impl Agent {
 
     /// Tries to open the channel to a store, gives it up, or sends a beat.
     fn tick_store(&mut self, index: u8, timeout: Duration, context: &mut Context<'_>) {
-        let (now, uplink) = (context.now, self.uplink(context));
+        let now = context.now;
+        let uplink = self.uplink(context);
         let StoreChannel {
             is_open,
             heard_at,
@@ -466,7 +476,8 @@ impl Role for Agent {
     }
 
     fn tick(&mut self, context: &mut Context<'_>) -> Handled {
-        let (now, is_behind_link) = (context.now, cut_off::can_be_cut_off(self.account, context));
+        let now = context.now;
+        let is_behind_link = cut_off::can_be_cut_off(self.account, context);
         let uplink = context.requests.uplinks.of(self.account);
         let keeps_filters = is_behind_link && uplink.lease.knows_filters();
         let idle_max = if keeps_filters {

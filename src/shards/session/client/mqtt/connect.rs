@@ -54,7 +54,8 @@ impl Client {
         {
             return self.log_in_device(context);
         }
-        let (endpoint, mut properties) = (&self.user.endpoint, Vec::new());
+        let endpoint = &self.user.endpoint;
+        let mut properties = Vec::new();
         let nonce = context
             .settings
             .directory(endpoint.kind)
@@ -167,10 +168,8 @@ impl Client {
             };
             self.device().will = subject.as_deref().map(with);
         }
-        let (account, is_behind_link) = (
-            self.user.account(),
-            can_be_cut_off(self.user.account(), context),
-        );
+        let account = self.user.account();
+        let is_behind_link = can_be_cut_off(self.user.account(), context);
         let uplink = context.requests.uplinks.touch(account);
         if uplink.is_overloaded() {
             return Err(device_of(&mut self.device).fail(
@@ -188,7 +187,8 @@ impl Client {
         uplink.connections += 1;
         (uplink.outage.by_id).extend(is_behind_link.then(|| id_entry(&self.user)));
         let device = self.device();
-        (device.stage, device.token) = (Stage::Claiming, agent::draw(context.router));
+        device.stage = Stage::Claiming;
+        device.token = agent::draw(context.router);
         device.check_at = Now::NEVER;
         // No other session can have an id that the server has made, so this claim cannot fail.
         let is_certain = device.has_assigned_id
@@ -196,7 +196,8 @@ impl Client {
             && !is_behind_link
             && uplink.has_lease(account, context.router);
         if is_certain {
-            (device.store_id, device.can_queue) = (uplink.lease.store_id, true);
+            device.store_id = uplink.lease.store_id;
+            device.can_queue = true;
             device.begin_layout(uplink.layout);
             let all = uplink.layout.all();
             device_of(&mut self.device).accept_device(&mut self.user, false, context);
@@ -217,9 +218,11 @@ fn take_credentials(
     context: &mut Context<'_>,
 ) {
     let password = connect.password;
-    let (endpoint, options) = (&user.endpoint, &mut user.profile.options);
+    let endpoint = &user.endpoint;
+    let options = &mut user.profile.options;
     let takes_tokens = context.settings.directory(endpoint.kind).takes_tokens();
-    (options.verbose, options.pedantic) = (false, false);
+    options.verbose = false;
+    options.pedantic = false;
     options.name = match connect.client_id {
         "" => context.services.event_id().into(),
         id => id.into(),
@@ -252,11 +255,9 @@ fn has_room_for(user: &ConnectedUser, will: &Will<'_>) -> bool {
 
 /// Whether the account should use the server's own JetStream, and may not.
 fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
-    let (options, accounts, id) = (
-        &context.settings.options,
-        &context.settings.accounts,
-        user.account(),
-    );
+    let options = &context.settings.options;
+    let accounts = &context.settings.accounts;
+    let id = user.account();
     !options.has_mqtt_elsewhere(accounts.name(id))
         && accounts
             .get(id)
@@ -271,7 +272,8 @@ impl Device {
         body: &[u8],
         context: &mut Context<'_>,
     ) -> Result<bool, Fault> {
-        let (version, options) = (packet::version(body)?, options_of(context));
+        let version = packet::version(body)?;
+        let options = options_of(context);
         self.version = version;
         let connect = packet::connect(body, version)?;
         let properties = connect.properties;
@@ -297,9 +299,10 @@ impl Device {
         self.packet_bytes_max = properties
             .number(kind::MAXIMUM_PACKET_SIZE)
             .unwrap_or(u32::MAX);
-        (self.keep_alive, self.is_bridge) = (connect.keep_alive, connect.is_bridge);
-        (self.is_clean_start, self.has_assigned_id) =
-            (connect.is_clean_start, connect.client_id.is_empty());
+        self.keep_alive = connect.keep_alive;
+        self.is_bridge = connect.is_bridge;
+        self.is_clean_start = connect.is_clean_start;
+        self.has_assigned_id = connect.client_id.is_empty();
         if connect.client_id.len() > CLIENT_ID_BYTES_MAX {
             return Err(Fault(
                 Reason::INVALID_CLIENT_ID,
@@ -366,7 +369,8 @@ impl Device {
         has_session: bool,
         context: &mut Context<'_>,
     ) {
-        let (slot, payload_max) = (user.endpoint.id.slot, user.member.rules.payload_max);
+        let slot = user.endpoint.id.slot;
+        let payload_max = user.member.rules.payload_max;
         let id = user.profile.options.name.as_bytes();
         let has_session = has_session && !self.is_clean_start;
         self.is_persistent = has_session || self.terms.expiry_seconds > 0;
@@ -379,7 +383,8 @@ impl Device {
             own: if self.is_persistent { from_of(id) } else { 0 },
         });
         context.router.outboxes.open_window(slot, window);
-        let (mut properties, rare) = (Vec::new(), self.rare.take().unwrap_or_default());
+        let mut properties = Vec::new();
+        let rare = self.rare.take().unwrap_or_default();
         let payload_max = u32::try_from(payload_max).unwrap_or(u32::MAX);
         for (is_told, kind, value) in [
             (
@@ -430,7 +435,8 @@ fn read_will(will: &Publish<'_>, from: u64, options: &Mqtt) -> Result<Box<[u8]>,
     if will.qos == 2 && options.rejects_qos2 {
         return Err(QOS_2_REJECTED);
     }
-    let (mut subject, mut headers) = (Vec::new(), Vec::new());
+    let mut subject = Vec::new();
+    let mut headers = Vec::new();
     topic::to_subject(will.topic, &mut subject)?;
     let envelope = Envelope {
         qos: will.qos,

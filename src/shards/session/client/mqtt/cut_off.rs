@@ -154,7 +154,8 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
             rivals.extend(same.take(room).map(|(_, handle)| (*handle, (since, token))));
         }
         Some(Notice::LacksFilters { agent }) if uplink.outage.is_cut_off => {
-            let (store_id, all) = (uplink.lease.store_id, uplink.lease.lasting_filters());
+            let store_id = uplink.lease.store_id;
+            let all = uplink.lease.lasting_filters();
             if let Some(all) = &all {
                 context.router.charge(all.len() / 4);
                 let filters = Notice::Filters {
@@ -180,7 +181,8 @@ pub(super) fn handle_notice(account: AccountId, mut payload: &[u8], context: &mu
 
 /// Publishes a will without the session store.
 pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut Context<'_>) {
-    let (headers, mut tail) = (headers_of_local_will(will, wall_of(context)), Vec::new());
+    let headers = headers_of_local_will(will, wall_of(context));
+    let mut tail = Vec::new();
     let will = Message::write(will.subject, b"", &headers, will.payload, &mut tail);
     (context.services).publish_as_server(context.router, account, &will);
 }
@@ -190,7 +192,8 @@ pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut 
 pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context<'_>) {
     loop {
         let uplink = context.requests.uplinks.of(account);
-        let (layout, store) = (uplink.layout, uplink.store(index));
+        let layout = uplink.layout;
+        let store = uplink.store(index);
         let Some((end, bytes)) = store.leave_requests.get_mut(store.leave_requests_seen) else {
             return;
         };
@@ -252,7 +255,8 @@ impl Device {
     /// Tells the other agents of a new connection. It is accepted after [`ANNOUNCEMENT_WAIT`].
     pub(super) fn connect_alone(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let store_id = (context.requests.uplinks.of(user.account()).lease).store_id;
-        (self.alone_since, self.waits_since) = (wall_of(context).max(1), context.now);
+        self.alone_since = wall_of(context).max(1);
+        self.waits_since = context.now;
         self.store_id = store_id;
         if let Some(spread) = &mut self.spread {
             spread.joining = None;

@@ -159,7 +159,8 @@ impl FilterSet {
                 });
             }
         }
-        let (number, filters) = (filter.number, &mut self.all);
+        let number = filter.number;
+        let filters = &mut self.all;
         filters.reserve_exact(usize::from(filters.is_empty()));
         filters.insert(place.unwrap_or_else(|free| free), filter);
         Ok((number, place.is_err()))

@@ -324,7 +324,8 @@ impl Client {
     /// Goes on after a pause.
     pub(super) fn resume_packets(&mut self, context: &mut Context<'_>) -> Handled {
         let device = self.device();
-        (device.is_held, device.heard_at) = (false, context.now);
+        device.is_held = false;
+        device.heard_at = context.now;
         self.handle_buffer(context)?;
         let is_held = self.device().is_held;
         self.intake
@@ -352,10 +353,8 @@ impl Client {
         }
         if device_of(&mut self.device).must_wait(&mut self.user, context) {
             self.device().is_held = true;
-            let (own, uplink) = (
-                as_sender(&self.user, context),
-                context.requests.uplinks.of(self.user.account()),
-            );
+            let own = as_sender(&self.user, context);
+            let uplink = context.requests.uplinks.of(self.user.account());
             uplink.hold(own, context.router);
         } else if context.router.is_spent() {
             self.intake.fall_behind();
@@ -409,13 +408,15 @@ impl Client {
 
     #[inline]
     fn handle_packet(&mut self, first: u8, body: &[u8], context: &mut Context<'_>) -> Handled {
-        let (version, stage) = (self.device().version, self.device().stage);
+        let version = self.device().version;
+        let stage = self.device().stage;
         let packet = packet::parse(first, body, version)
             .map_err(|it| device_of(&mut self.device).fail(&mut self.user, it, context))?;
         if context.log.trace && !matches!(packet, Packet::Auth(..)) {
             trace_packet(&self.user, &packet, context);
         }
-        let (device, user) = (device_of(&mut self.device), &mut self.user);
+        let device = device_of(&mut self.device);
+        let user = &mut self.user;
         let handled = match packet {
             Packet::Auth(reason, properties) => {
                 return self.authenticate(reason, properties, context);
@@ -459,7 +460,8 @@ impl Client {
 
     /// Does what is due.
     pub(super) fn tick_device(&mut self, context: &mut Context<'_>) -> Handled {
-        let (now, is_read) = (context.now, self.intake.is_open());
+        let now = context.now;
+        let is_read = self.intake.is_open();
         let device = self.device();
         if device.silence_ends_at() <= now {
             if is_read {
@@ -636,10 +638,8 @@ impl Device {
             .map(|it| it.0)
             .or_else(|| code_of(why, context.status.is_lame_duck))
         {
-            let (text, mut properties) = (
-                fault.map_or_else(|| why.to_string(), |it| it.1.to_owned()),
-                Vec::new(),
-            );
+            let text = fault.map_or_else(|| why.to_string(), |it| it.1.to_owned());
+            let mut properties = Vec::new();
             if text.len() + 16 <= packet_bytes_max as usize {
                 properties::put(
                     properties::REASON_STRING,

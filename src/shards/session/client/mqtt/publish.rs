@@ -90,7 +90,8 @@ impl Device {
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (slot, token) = (user.endpoint.id.slot, self.token);
+        let slot = user.endpoint.id.slot;
+        let token = self.token;
         while let Some((kept, count)) = context
             .router
             .outboxes
@@ -148,7 +149,8 @@ impl Device {
             ..
         } = publish;
         self.write_subject(&publish, subject)?;
-        let (is_persistent, store_id) = (self.is_persistent, self.store_id);
+        let is_persistent = self.is_persistent;
+        let store_id = self.store_id;
         if payload.len() > user.member.rules.payload_max {
             return Err(TOO_LARGE);
         }
@@ -159,10 +161,8 @@ impl Device {
             Answer::Ack(Ack::Puback),
             Answer::Ack(Ack::Pubrec),
         ][usize::from(qos)];
-        let (pending, is_once) = (
-            Pending::now(answer, id, Reason::SUCCESS),
-            qos == 2 && is_persistent,
-        );
+        let pending = Pending::now(answer, id, Reason::SUCCESS);
+        let is_once = qos == 2 && is_persistent;
         if qos == 2 && !self.accept_id(id, context)? && !is_persistent
             || is_once && self.holders_of(user, id, context)? != 0
         {
@@ -335,7 +335,9 @@ impl Device {
         may_get(user, &response, b"", context).then_some(())?;
         // The token is a secret, and this is not.
         let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.token.to_le_bytes()));
-        let (all, slot, account) = (format!("{inbox}.>"), user.endpoint.id.slot, user.account());
+        let all = format!("{inbox}.>");
+        let slot = user.endpoint.id.slot;
+        let account = user.account();
         let subscribe = Subscribe {
             subject: all.as_bytes(),
             queue: b"",
@@ -357,7 +359,8 @@ impl Device {
         reason: Reason,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (token, slot) = (self.token, user.endpoint.id.slot);
+        let token = self.token;
+        let slot = user.endpoint.id.slot;
         // A session that was imported from nats-server may wait for `PUBCOMP` with any identifier.
         let is_kept = id <= KEPT_ID_MAX || ack == Ack::Pubcomp && self.is_persistent;
         let outboxes = &mut context.router.outboxes;
@@ -404,10 +407,8 @@ impl Device {
             true => Reason::SUCCESS,
             false => Reason::ID_NOT_FOUND,
         };
-        let (token, pending) = (
-            self.token,
-            Pending::now(Answer::Ack(Ack::Pubcomp), id, reason),
-        );
+        let token = self.token;
+        let pending = Pending::now(Answer::Ack(Ack::Pubcomp), id, reason);
         if !self.is_persistent {
             return self.answer_in_turn(user, pending, context);
         }

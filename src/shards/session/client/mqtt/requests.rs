@@ -227,7 +227,8 @@ impl Device {
         count: u32,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (mut left, mut place) = (count, 0);
+        let mut left = count;
+        let mut place = 0;
         while left > 0
             && let Some(next) = self.pending.get_mut(place)
         {

@@ -151,7 +151,8 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let uplink = context.requests.uplinks.of(user.account());
-        let (layout, is_same_layout) = (uplink.layout, uplink.layout == self.layout());
+        let layout = uplink.layout;
+        let is_same_layout = uplink.layout == self.layout();
         let lost = match is_same_layout && self.generation != UNCLAIMED {
             true => uplink.reset_since(self.generation),
             false => Stores::MAX,
@@ -200,10 +201,8 @@ impl Device {
         is_renewal: bool,
         context: &mut Context<'_>,
     ) {
-        let (handle, uplink) = (
-            agent_handle(user),
-            context.requests.uplinks.touch(user.account()),
-        );
+        let handle = agent_handle(user);
+        let uplink = context.requests.uplinks.touch(user.account());
         self.generation = uplink.generation;
         let claim = Claim {
             token: self.token,
@@ -228,7 +227,8 @@ impl Device {
         };
         let alone_since = Added(self.alone_since);
         if let Some(joining) = self.spread.as_ref().and_then(|it| it.joining.as_ref()) {
-            let (is_clean_start, join) = (!joining.has_session, joining.join());
+            let is_clean_start = !joining.has_session;
+            let join = joining.join();
             let claim = Claim {
                 is_clean_start,
                 ..claim
@@ -330,7 +330,8 @@ impl Device {
     ) -> Result<(), Fault> {
         let is_behind_link = can_be_cut_off(user.account(), context);
         let uplink = context.requests.uplinks.of(user.account());
-        let (heard_at, is_cut_off) = (uplink.heard_at(), uplink.outage.is_cut_off);
+        let heard_at = uplink.heard_at();
+        let is_cut_off = uplink.outage.is_cut_off;
         let may_begin_alone = is_behind_link && (is_cut_off || uplink.may_become_cut_off());
         if self.is_taken_over {
             return Err(log_takeover(user, context));
@@ -413,7 +414,8 @@ impl Device {
         if self.generation == UNCLAIMED {
             return Ok(());
         }
-        let (token, in_flight_max) = (self.token, Added(max));
+        let token = self.token;
+        let in_flight_max = Added(max);
         let told = self.tell_store(
             user,
             To::ALL,
@@ -462,7 +464,8 @@ impl Device {
                 grant,
                 ..
             } => {
-                (self.store_id, self.can_queue) = (store_id, can_queue.0);
+                self.store_id = store_id;
+                self.can_queue = can_queue.0;
                 if self.filters.misses_retained() {
                     self.catches_up_at = context.now.after(CATCH_UP_AFTER);
                     self.check_within(user, CATCH_UP_AFTER, context);
@@ -550,7 +553,8 @@ impl Device {
         if self.stage != Stage::Connected || self.will.is_none() || self.is_taken_over {
             return Err(log_takeover(user, context));
         }
-        (self.is_taken_over, self.check_at) = (true, Now::NEVER);
+        self.is_taken_over = true;
+        self.check_at = Now::NEVER;
         self.check_within(user, LAST_READ, context);
         Ok(())
     }
@@ -562,7 +566,8 @@ impl Device {
         kept: &records::Delivery<'_>,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
-        let (content, slot) = (kept.content, user.endpoint.id.slot);
+        let content = kept.content;
+        let slot = user.endpoint.id.slot;
         let delivery = Delivery {
             subject: content.subject,
             reply: b"",

@@ -114,7 +114,8 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let store = 1 << index;
-        let (is_claiming, is_alone) = (self.stage == Stage::Claiming, self.alone_since != 0);
+        let is_claiming = self.stage == Stage::Claiming;
+        let is_alone = self.alone_since != 0;
         let spread = self.spread();
         let is_first_grant = spread.known & store == 0;
         (spread.known, spread.answered) = (spread.known | store, spread.answered | store);

@@ -177,7 +177,8 @@ impl Device {
         let Some(place) = self.filters.iter().position(|own| own.number == number) else {
             return Ok(());
         };
-        let (token, own) = (self.token, self.filters.remove(user, place, context));
+        let token = self.token;
+        let own = self.filters.remove(user, place, context);
         if self.spread.is_some() {
             let Subscription { group, pattern, .. } = own.subscription();
             let unanswered = Pending::now(Answer::None, 0, Reason::SUCCESS);
@@ -344,7 +345,8 @@ impl Device {
         qos: u8,
         context: &mut Context<'_>,
     ) -> bool {
-        let (account, settings) = (user.account(), context.settings);
+        let account = user.account();
+        let settings = context.settings;
         let awaits_invitation = self.awaits_invitation(group, context);
         if qos == 0 || awaits_invitation {
             // A member stays with the queue, which may have messages for it.
@@ -389,7 +391,8 @@ impl Device {
                 )?;
                 continue;
             };
-            let (place, token) = (self.filters.place_of(group, &pattern), self.token);
+            let place = self.filters.place_of(group, &pattern);
+            let token = self.token;
             let removed = place.map(|at| self.filters.remove(user, at, context));
             let had_queue = removed.is_some_and(|it| it.queued != Queued::None);
             let pending = Pending::now(
@@ -422,7 +425,8 @@ impl Device {
     /// Holds messages back until `release_for_suback`. Of several session stores, one may
     /// send before another has answered.
     fn hold_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
-        let (slot, is_spread) = (user.endpoint.id.slot, self.spread.is_some());
+        let slot = user.endpoint.id.slot;
+        let is_spread = self.spread.is_some();
         context.router.outboxes.with_window(slot, |window, _, _| {
             window.holds += 1;
             window.kept_holds = window.kept_holds.saturating_add(is_spread.into());

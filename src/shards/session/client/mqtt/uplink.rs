@@ -236,8 +236,11 @@ impl Uplink {
         self.generation += 1;
         let channel = Channel::new(self.number(), generation_of(self.generation, index));
         let store = self.store(index);
-        (store.channel, store.is_open, store.leave_requests_seen) = (channel, false, 0);
-        (store.pause, store.next_at) = (Duration::ZERO, Now::ZERO);
+        store.channel = channel;
+        store.is_open = false;
+        store.leave_requests_seen = 0;
+        store.pause = Duration::ZERO;
+        store.next_at = Now::ZERO;
         for (_, bytes) in std::mem::take(&mut store.leave_requests) {
             store.send_leave(&Request::read(&mut &bytes[..]).expect("it was written here"));
         }
@@ -256,7 +259,8 @@ impl Uplink {
             }
         }
         self.generation += 1;
-        let (number, generation) = (self.number(), self.generation);
+        let number = self.number();
+        let generation = self.generation;
         let new = each(layout.all()).map(|index| StoreChannel {
             channel: Channel::new(number, generation_of(generation, index)),
             ..StoreChannel::default()
@@ -346,7 +350,8 @@ impl Uplink {
     /// Whether the session store runs, and waits for this agent before it confirms a new filter.
     #[inline]
     pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
-        let (scope, memo) = (Scope::published(account), &mut self.witness_memo);
+        let scope = Scope::published(account);
+        let memo = &mut self.witness_memo;
         let witness = self.lease.witness_at(router.now());
         witness.is_some_and(|subject| router.interest.is_heard(scope, subject, memo))
     }

@@ -138,7 +138,8 @@ fn streams_with_much_metadata_are_listed_a_few_at_a_time() {
         shards[0].say(id, &create);
         run(&mut shards);
     }
-    let (mut pages, mut cursor) = (Vec::new(), Some(StreamCursor::default()));
+    let mut pages = Vec::new();
+    let mut cursor = Some(StreamCursor::default());
     while let Some(from) = cursor {
         let page = shards[0].shard.answer(&SurveyQuery::Streams { from });
         let SurveyPage::Streams { accounts, next } = page else {

@@ -96,7 +96,9 @@ fn each_message_is_stored_once_and_in_order_while_its_stream_moves() {
         }
         world.turn(0, &format!("SUB out 3\r\n{create}"));
         world.settle();
-        let (mut sent, mut asked, mut moves) = (vec![0; count as usize], 0, 0);
+        let mut sent = vec![0; count as usize];
+        let mut asked = 0;
+        let mut moves = 0;
         for _ in 0..400 {
             let index = rng.below(count) as usize;
             let number = sent[index];
@@ -112,7 +114,8 @@ fn each_message_is_stored_once_and_in_order_while_its_stream_moves() {
         }
         world.settle();
         assert!(moves > 3, "seed {seed}: {moves} moves");
-        let (heard, mut delivered) = (world.heard(0), vec![0; count as usize]);
+        let heard = world.heard(0);
+        let mut delivered = vec![0; count as usize];
         let lines: Vec<&str> = heard.lines().collect();
         for pair in lines
             .windows(2)

@@ -104,7 +104,8 @@ pub(super) async fn run(app: App) -> Checked {
 }
 
 async fn await_level(app: &App, sites: &[Latest]) -> Checked {
-    let (began, mut deadline) = (app.now(), app.deadline().extend(RETRY_MAX));
+    let began = app.now();
+    let mut deadline = app.deadline().extend(RETRY_MAX);
     while let Some(text) = sites.iter().find_map(|it| it.borrow().borrow().lag(began)) {
         deadline.pause(Rule::Archived, || text).await?;
     }
@@ -136,7 +137,8 @@ fn check_claims(shared: &Shared) -> Checked {
             let point = reader.point(&manifests, u64::MAX)?.unwrap_or_default();
             let lost = reader.messages(*stream, &point, &mut |_, _| Ok(()))?;
             if point.next <= *claimed || lost > 0 {
-                let (name, next) = (point.inventory.stream, point.next);
+                let name = point.inventory.stream;
+                let next = point.next;
                 return Err(format!(
                     "{name} calls {claimed} archived, and the archive has {lost} gaps before {next}"
                 ));
@@ -149,7 +151,8 @@ fn check_claims(shared: &Shared) -> Checked {
 
 fn restore(objects: &Objects, numbers: &[u64]) -> Result<Restored, String> {
     let deployment = open(objects)?.ok_or("the bucket is empty")?;
-    let (mut reader, mut restored) = (reader_of(&deployment)?, Restored::new());
+    let mut reader = reader_of(&deployment)?;
+    let mut restored = Restored::new();
     for &number in numbers {
         let Some(point) = reader.point(&deployment.manifests(number)?, u64::MAX)? else {
             continue;
@@ -186,7 +189,8 @@ async fn compare(app: &App, mut restored: Restored) -> Checked {
     for name in names {
         let messages = restored.remove(&name);
         Rule::Archived.check(messages.is_some(), || format!("the archive lacks {name}"))?;
-        let (messages, picture) = (messages.unwrap_or_default(), app.look(&name).await?);
+        let messages = messages.unwrap_or_default();
+        let picture = app.look(&name).await?;
         let is_file = app.record(&name).limits.is_file;
         let sequences = picture.messages.keys().filter(|_| is_file);
         Rule::Archived.check(sequences.eq(messages.keys()), || {

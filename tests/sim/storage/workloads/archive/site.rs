@@ -115,7 +115,8 @@ impl Site {
     }
 
     fn follow_list(&mut self) {
-        let (now, is_single) = (self.app.now(), self.app.plan.is_single());
+        let now = self.app.now();
+        let is_single = self.app.plan.is_single();
         let cluster = self.server().host.shards[0]
             .coordinator()
             .and_then(|it| it.cluster_number());
@@ -276,7 +277,8 @@ fn begin_jobs(app: &App, site: &Rc<RefCell<Site>>) {
     }
 
     while let Some(job) = archiver.take_job(app.now()) {
-        let (own, site) = (app.clone(), Rc::clone(site));
+        let own = app.clone();
+        let site = Rc::clone(site);
         app.spawn(async move {
             if let Some(job) = run_job(&own, &site, job).await {
                 site.borrow_mut()

@@ -73,7 +73,8 @@ fn request<T: Send + 'static>(
 
 impl Bucket for Remote {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
-        let (name, bytes) = (name.to_owned(), bytes.to_vec());
+        let name = name.to_owned();
+        let bytes = bytes.to_vec();
         request(move |site| site.write(name, Some(bytes)))
     }
 

@@ -65,7 +65,8 @@ impl History {
         delivery: Delivery,
         may_be_replaced: bool,
     ) -> Checked {
-        let (sequence, at) = (delivery.sequence, delivery.consumer_sequence);
+        let sequence = delivery.sequence;
+        let at = delivery.consumer_sequence;
         if !self.consumer_sequences.insert(at) {
             return Rule::KeyOrder.broken(format!("{delivery:?} repeats a consumer sequence"));
         }

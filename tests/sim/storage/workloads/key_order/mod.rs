@@ -91,7 +91,8 @@ fn key_of(subject: &str) -> Key {
 impl Clients {
     async fn create(app: &App) -> Checked<Clients> {
         // Removals and `max_deliver` would excuse much of what a mutant does.
-        let (mutant, is_true) = (app.plan.mutant, app.plan.mutant == Mutant::None);
+        let mutant = app.plan.mutant;
+        let is_true = app.plan.mutant == Mutant::None;
         let waits: &[u64] = if app.plan.is_single() {
             &[30_000, 30_000, 40, 5]
         } else {
@@ -187,10 +188,8 @@ impl Clients {
         };
         app.new_message("Y", Message::to(&subject), 200);
 
-        let (stored, state) = (
-            app.store("Y", number, app.some_client()),
-            Rc::clone(&self.state),
-        );
+        let stored = app.store("Y", number, app.some_client());
+        let state = Rc::clone(&self.state);
         app.spawn(async move {
             let Some(sequence) = stored.await? else {
                 return Ok(());
@@ -202,7 +201,8 @@ impl Clients {
 
     /// Deletes one of the last messages, or purges those before it, mostly of one key.
     fn remove(&self) {
-        let (app, state) = (&self.app, &mut *self.state.borrow_mut());
+        let app = &self.app;
+        let state = &mut *self.state.borrow_mut();
         // A purge up to 0 would remove all messages.
         let sequence = state
             .history
@@ -220,8 +220,10 @@ impl Clients {
     }
 
     fn take_delivery(&self, job: Job) -> Checked {
-        let (subject, numbers) = (&job.message.subject, job.numbers);
-        let (key, may_be_replaced) = (key_of(subject), subject.ends_with(REPLACED));
+        let subject = &job.message.subject;
+        let numbers = job.numbers;
+        let key = key_of(subject);
+        let may_be_replaced = subject.ends_with(REPLACED);
         if key.is_some() && numbers.count > 1 {
             self.app.count("redeliveries of keys");
         }
@@ -236,7 +238,8 @@ impl Clients {
 
     fn work_on(&self, job: Job) {
         const FINISHING: u32 = 70;
-        let (app, state) = (&self.app, &mut *self.state.borrow_mut());
+        let app = &self.app;
+        let state = &mut *self.state.borrow_mut();
         let key = key_of(&job.message.subject);
         let choice = match (key == Some(state.stuck), app.is_stormy()) {
             (true, false) => return,
@@ -266,7 +269,8 @@ impl Clients {
         let app = &self.app;
         // A wait outlasts a restart as a date, and the clock may have been set back.
         let longest_wait = self.setup.ack_wait + app.record("Y").context.clock_error;
-        let (mut deadline, mut least) = (app.deadline().extend(longest_wait), u64::MAX);
+        let mut deadline = app.deadline().extend(longest_wait);
+        let mut least = u64::MAX;
         loop {
             if !self.setup.is_push {
                 self.workers.pull_from("W", 50);
@@ -310,7 +314,8 @@ impl Clients {
             .flatten();
         let stored: u64 = counts.filter_map(|(_, count)| count.as_u64()).sum();
         let deferred = stored.saturating_sub(1);
-        let (order, key) = (&info["order_by"], format!("y.{}.>", state.stuck));
+        let order = &info["order_by"];
+        let key = format!("y.{}.>", state.stuck);
         let longest = &order["longest_blocked"][0];
         let is_named = order["blocked_keys"] == 1
             && longest["key"] == key

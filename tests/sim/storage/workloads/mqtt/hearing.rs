@@ -17,7 +17,8 @@ impl Devices {
         let Some(mut socket) = own.plug.and_then(|it| socket(&self.app, it)) else {
             return Ok(());
         };
-        let (is_v5, is_used) = (self.devices[own.device].plan.is_v5, own.ended_at.is_none());
+        let is_v5 = self.devices[own.device].plan.is_v5;
+        let is_used = own.ended_at.is_none();
         let sent = &mut socket.to_client;
         match &mut own.narrow {
             Some(narrow) => own.input.extend(narrow.carry(sent, self.now)),
@@ -63,9 +64,11 @@ impl Devices {
     }
 
     fn hear_connack(&mut self, connection: usize, has_session: bool) -> Checked {
-        let (now, own) = (self.tick(), &mut self.connections[connection]);
+        let now = self.tick();
+        let own = &mut self.connections[connection];
         own.accepted_at = Some(now);
-        let (index, device) = (own.device, &mut self.devices[own.device]);
+        let index = own.device;
+        let device = &mut self.devices[own.device];
         let expected = match own.is_clean_start {
             true => Some(false),
             false => device.has_session,
@@ -73,7 +76,8 @@ impl Devices {
         require(expected != Some(!has_session), Rule::Present, || {
             format!("{connection} hears \"session present\" as {has_session}")
         })?;
-        (device.has_session, device.wants_clean_start) = (Some(true), false);
+        device.has_session = Some(true);
+        device.wants_clean_start = false;
         if !has_session {
             device.session = Session {
                 began_at: now,
@@ -148,7 +152,8 @@ impl Devices {
     }
 
     fn hear_ack(&mut self, connection: usize, first: u8, id: u16, code: u8) -> Checked {
-        let (now, own) = (self.tick(), &mut self.connections[connection]);
+        let now = self.tick();
+        let own = &mut self.connections[connection];
         let session = &mut self.devices[own.device].session;
         if first == PUBREL {
             session.received.remove(&id);
@@ -179,7 +184,8 @@ impl Devices {
     }
 
     fn hear_change(&mut self, connection: usize, id: u16, code: u8) -> Checked {
-        let (now, own) = (self.tick(), &mut self.connections[connection]);
+        let now = self.tick();
+        let own = &mut self.connections[connection];
         let text = || format!("{connection} gets {code:x} for the change {id}");
         let change = own.changes.remove(&id);
         require(change.is_some(), Rule::Answered, text)?;

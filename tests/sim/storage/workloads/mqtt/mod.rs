@@ -145,7 +145,8 @@ impl Fleet {
         } else {
             3
         };
-        let (mut idle, mut deadline) = (0, self.app.deadline());
+        let mut idle = 0;
+        let mut deadline = self.app.deadline();
         loop {
             let before = self.devices().connect_first(count);
             self.app.sleep(PAUSE).await;
@@ -249,7 +250,8 @@ impl Fleet {
 
 impl Devices {
     fn new(app: &App) -> Devices {
-        let (run, plan) = (&app.plan, app.plan.devices.clone());
+        let run = &app.plan;
+        let plan = app.plan.devices.clone();
         let has_any = |faults: &[Fault]| faults.iter().any(|it| run.has(*it));
         let is_slow =
             run.pace >= Duration::from_millis(20) && has_any(&[Fault::Pause, Fault::StalledDisk]);
@@ -328,7 +330,8 @@ impl Devices {
         self.trace(connection, "is closed", &());
         let own = &mut self.connections[connection];
         own.plug = None;
-        let (device, is_used) = (own.device, own.ended_at.is_none());
+        let device = own.device;
+        let is_used = own.ended_at.is_none();
         let has_reason = has_server_ended || !is_used || own.is_overtaken || self.excuses.is_rough;
         if is_used {
             self.give_up(device);
@@ -352,7 +355,8 @@ impl Devices {
     /// What some device still waits for.
     fn awaited(&self) -> Option<String> {
         self.devices.iter().find_map(|device| {
-            let (own, session) = (&self.connections[device.connection?], &device.session);
+            let own = &self.connections[device.connection?];
+            let session = &device.session;
             let waits = own.accepted_at.is_none()
                 || !(own.changes.is_empty() && own.in_flight.is_empty())
                 || !(session.outgoing.is_empty() && session.received.is_empty());

@@ -54,7 +54,8 @@ impl Devices {
 
     /// What a device hears in place of these packets.
     pub(super) fn distort_heard(&mut self, connection: usize, all: Vec<Packet>) -> Vec<Packet> {
-        let (own, mut heard) = (&mut self.connections[connection], Vec::new());
+        let own = &mut self.connections[connection];
+        let mut heard = Vec::new();
         let outgoing = &self.devices[own.device].session.outgoing;
         for packet in all {
             match (self.app.plan.mutant, packet) {

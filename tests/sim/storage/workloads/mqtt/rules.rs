@@ -33,10 +33,8 @@ impl Devices {
         if publish.qos < 2 || !is_new || publish.is_retained {
             return Ok(());
         }
-        let (index, is_will) = (
-            self.connections[connection].device,
-            self.messages[number].is_will,
-        );
+        let index = self.connections[connection].device;
+        let is_will = self.messages[number].is_will;
         // A new leader does not know which wills of clean sessions the last one has published.
         let is_clean = !self.devices[self.messages[number].device]
             .plan
@@ -66,7 +64,8 @@ impl Devices {
 
     /// Whether a connection may get a message at all. Returns for how many filters.
     fn judge_right(&self, connection: usize, number: usize, publish: &Publish) -> Checked<usize> {
-        let (message, own) = (&self.messages[number], &self.connections[connection]);
+        let message = &self.messages[number];
+        let own = &self.connections[connection];
         let device = &self.devices[own.device];
         let text = || format!("{connection} gets {publish:?}, which is {message:?}");
         let is_denied = message.is_forbidden || own.is_restricted && message.topic == SECRET;
@@ -95,10 +94,8 @@ impl Devices {
         if message.is_repeated || message.is_late {
             return Ok(());
         }
-        let (topic, lanes) = (
-            message.topic.clone(),
-            &mut self.connections[connection].lanes,
-        );
+        let topic = message.topic.clone();
+        let lanes = &mut self.connections[connection].lanes;
         let lane = (message.connection, topic, message.qos, publish.qos > 0);
         let seen = lanes.entry(lane).or_default();
         let is_in_order = !seen.insert(number) || seen.last() == Some(&number);
@@ -286,7 +283,8 @@ impl Devices {
 
     /// Some member must have a message, unless one may have left with it.
     fn judge_group(&self, number: usize, message: &Message) -> Checked {
-        let (mut has_member, mut is_steady) = (false, !self.plan.has_short_queues);
+        let mut has_member = false;
+        let mut is_steady = !self.plan.has_short_queues;
         for device in self.devices.iter().filter(|it| it.plan.is_persistent()) {
             is_steady &= device.session.began_at < message.said_at;
             let all = device.session.subscriptions.iter();

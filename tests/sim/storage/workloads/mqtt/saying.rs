@@ -90,9 +90,12 @@ impl Devices {
         if !self.app.stage().cluster.servers.iter().any(|it| it.is_up()) {
             return;
         }
-        let (connection, said_at) = (self.connections.len(), self.tick());
-        let (own, rng) = (&mut self.devices[device], &mut self.rng);
-        let (plan, is_free) = (own.plan, device != WATCHER && !self.is_resting);
+        let connection = self.connections.len();
+        let said_at = self.tick();
+        let own = &mut self.devices[device];
+        let rng = &mut self.rng;
+        let plan = own.plan;
+        let is_free = device != WATCHER && !self.is_resting;
         if own.has_stray_claim && own.wants_clean_start && plan.is_persistent() {
             // That claim could end the new session unnoticed.
             return;
@@ -202,7 +205,8 @@ impl Devices {
     }
 
     fn subscribe_somehow(&mut self, device: usize, filter: &'static str) {
-        let (qos, is_shared) = (self.some_qos(), SHARED.contains(&filter));
+        let qos = self.some_qos();
+        let is_shared = SHARED.contains(&filter);
         let is_v5 = self.devices[device].plan.is_v5;
         let is_no_local = is_v5 && !is_shared && chance(&mut self.rng, 30);
         let qos = if is_shared { self.plan.usual_qos } else { qos };
@@ -245,7 +249,8 @@ impl Devices {
     /// Returns the connection, and the identifier for the packet.
     fn begin_change(&mut self, device: usize, filter: &'static str) -> (usize, u16) {
         let connection = self.devices[device].connection.expect("it is connected");
-        let (now, changes) = (self.tick(), &mut self.connections[connection].changes);
+        let now = self.tick();
+        let changes = &mut self.connections[connection].changes;
         let id = changes.last_key_value().map_or(1_000, |(last, _)| last + 1);
         changes.insert(id, (filter, now));
         (connection, id)
@@ -257,8 +262,10 @@ impl Devices {
             _ if device == WATCHER => 1,
             qos => qos,
         };
-        let (said_at, own) = (self.tick(), &mut self.devices[device]);
-        let (connection, number) = (own.connection.expect("it is there"), self.messages.len());
+        let said_at = self.tick();
+        let own = &mut self.devices[device];
+        let connection = own.connection.expect("it is there");
+        let number = self.messages.len();
         let outgoing = &mut own.session.outgoing;
         if outgoing.len() >= OUTGOING_MAX && device != WATCHER {
             return;

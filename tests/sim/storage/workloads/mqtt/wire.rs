@@ -105,7 +105,8 @@ impl Packet {
         let digits = 1 + input.iter().skip(1).position(|byte| *byte < 0x80)?;
         let length = (input[1..=digits].iter().rev())
             .fold(0, |length, byte| length << 7 | usize::from(byte & 0x7f));
-        let (first, body) = (input[0], input.get(1 + digits..=digits + length)?.to_vec());
+        let first = input[0];
+        let body = input.get(1 + digits..=digits + length)?.to_vec();
         input.drain(..=digits + length);
         let short = |at: usize| u16::from_be_bytes([body[at], body[at + 1]]);
         let behind_properties = |at: usize| match is_v5 {
@@ -119,7 +120,8 @@ impl Packet {
             // A wildcard has matched an answer of the JetStream API.
             0x30 if body[2..].starts_with(b"in/") => return Packet::take(input, is_v5),
             0x30..0x40 => {
-                let (qos, end) = (first >> 1 & 3, 2 + usize::from(short(0)));
+                let qos = first >> 1 & 3;
+                let end = 2 + usize::from(short(0));
                 let payload = text(behind_properties(end + 2 * usize::from(qos > 0)));
                 Packet::Publish(Publish {
                     topic: text(&body[2..end]),

@@ -86,7 +86,8 @@ async fn flood(app: App) -> Checked {
             app.next_step().await;
         }
         if app.plan.mutant == Mutant::DropInFlood && count == 100 {
-            let (stage, words) = (&mut *app.stage(), ["dropped", ""]);
+            let stage = &mut *app.stage();
+            let words = ["dropped", ""];
             stage
                 .clients
                 .subscribe(&mut stage.cluster, client, "dropped", &Default::default());

@@ -74,7 +74,8 @@ pub(super) async fn run(app: App) -> Checked {
 
 impl Clients {
     fn act(&mut self) {
-        let (app, client) = (self.app.clone(), self.app.some_client());
+        let app = self.app.clone();
+        let client = self.app.some_client();
         if self.plan.asks_nobody && app.plan.is_single() {
             self.ask_nobody(client);
         }
@@ -134,7 +135,8 @@ impl Clients {
             _ => "Nats-Batch",
         };
         for number in batch.clone() {
-            let (place, is_last) = (number - first + 1, number + 1 == batch.end);
+            let place = number - first + 1;
+            let is_last = number + 1 == batch.end;
             let mut headers = format!("{name}-Id: {first}\r\n{name}-Sequence: {place}\r\n");
             if is_last {
                 headers += &format!("{name}-Commit: 1\r\n");
@@ -210,7 +212,8 @@ impl Clients {
     }
 
     fn describe(&mut self) {
-        let (app, confirmed) = (&self.app, Rc::clone(&self.confirmed));
+        let app = &self.app;
+        let confirmed = Rc::clone(&self.confirmed);
         // An operator's update would undo our description, and ours its number of replicas.
         if app.plan.has(Fault::Scaling) || confirmed.take().is_none() {
             return;
@@ -225,7 +228,8 @@ impl Clients {
             &bytes_of(&config),
         );
 
-        let (described, is_single) = (self.described, app.plan.is_single());
+        let described = self.described;
+        let is_single = app.plan.is_single();
         app.spawn(async move {
             let has_succeeded = answer
                 .await

@@ -85,7 +85,8 @@ impl Plan {
 
     /// A consumer that the stream may have.
     pub(super) fn consumer(&self, name: &str, is_single: bool, rng: &mut Rng) -> Value {
-        let (is_queue, is_push) = (self.retention == "workqueue", chance(rng, 30));
+        let is_queue = self.retention == "workqueue";
+        let is_push = chance(rng, 30);
         let policy = match is_queue || !is_push {
             true => "explicit",
             false => *pick(rng, &["none", "all", "explicit"]),
