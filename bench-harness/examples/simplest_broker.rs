@@ -129,8 +129,9 @@ impl Broker {
 
 /// All reply subjects of a client have one key, which lacks their last token.
 fn key(subject: &[u8]) -> &[u8] {
-    match subject.starts_with(INBOX) {
-        true => &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)],
-        false => subject,
+    if subject.starts_with(INBOX) {
+        &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)]
+    } else {
+        subject
     }
 }

@@ -157,9 +157,10 @@ pub fn write_hgrm(histogram: &Histogram<u64>, out: &mut impl Write) -> io::Resul
         let value = us(float(step.value_iterated_to().min(histogram.max())));
         let quantile = step.quantile_iterated_to();
         write!(out, "{value:>12.3} {quantile:>14.12} {count:>10}")?;
-        match quantile < 1.0 {
-            true => writeln!(out, " {:>14.2}", 1.0 / (1.0 - quantile))?,
-            false => writeln!(out)?,
+        if quantile < 1.0 {
+            writeln!(out, " {:>14.2}", 1.0 / (1.0 - quantile))?
+        } else {
+            writeln!(out)?
         }
     }
     writeln!(

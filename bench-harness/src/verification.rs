@@ -41,9 +41,10 @@ impl Track {
     pub fn note(&mut self, sequence: u32) {
         #[expect(clippy::cast_possible_truncation, reason = "the sequence's own width")]
         let is_next = sequence == self.next as u32;
-        match is_next {
-            true => self.next += 1,
-            false => self.note_trouble(sequence),
+        if is_next {
+            self.next += 1;
+        } else {
+            self.note_trouble(sequence)
         }
     }
 
@@ -151,9 +152,10 @@ impl GroupTrack {
         self.count += 1;
         self.sum = self.sum.wrapping_add(sequence);
         self.squares = self.squares.wrapping_add(sequence.wrapping_mul(sequence));
-        match sequence >= self.above {
-            true => self.above = sequence + 1,
-            false => self.late += 1,
+        if sequence >= self.above {
+            self.above = sequence + 1;
+        } else {
+            self.late += 1;
         }
     }
 

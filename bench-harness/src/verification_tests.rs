@@ -97,10 +97,11 @@ proptest! {
         for sequence in answers {
             let is_first = waiting.remove(&sequence);
             prop_assert_eq!(open.answer(sequence), is_first);
-            match sequence < asked {
-                true => again += u64::from(!is_first),
-                false => never += 1,
-            }
+            if sequence < asked {
+again += u64::from(!is_first);
+} else {
+never += 1;
+}
         }
         prop_assert_eq!(open.count(), waiting.len() as u64);
         let verdict = open.verdict(true);

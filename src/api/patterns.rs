@@ -88,9 +88,10 @@ impl<'a> Comparison<'a> {
     /// At the limit.
     pub(super) fn look_at(&self, bytes: &[u8]) -> Result<(), ApiError> {
         self.meter.count(price_of_node(bytes));
-        match self.meter.has_reached(self.end) {
-            true => Err(unsupported("so many wildcards to compare")),
-            false => Ok(()),
+        if self.meter.has_reached(self.end) {
+            Err(unsupported("so many wildcards to compare"))
+        } else {
+            Ok(())
         }
     }
 }

@@ -184,9 +184,10 @@ impl Deployment {
         enough: usize,
         parse: impl Fn(&str) -> Option<(N, u64)>,
     ) -> Result<Vec<N>, Error> {
-        let enough = match self.discarded.is_empty() {
-            true => enough,
-            false => usize::MAX,
+        let enough = if self.discarded.is_empty() {
+            enough
+        } else {
+            usize::MAX
         };
         let listed = self.bucket.list(&self.whole_name(folder), enough)?;
         let all = listed.iter().filter_map(|it| parse(&it.name));
@@ -274,9 +275,12 @@ impl Deployment {
 
     pub(crate) fn get(&self, path: &str) -> Result<Vec<u8>, Error> {
         let name = self.whole_name(path);
-        let open = |object| match path.starts_with(BUNDLES) {
-            true => bundles::open(&self.key, &name, object),
-            false => frames::open(&self.key, &name, object),
+        let open = |object| {
+            if path.starts_with(BUNDLES) {
+                bundles::open(&self.key, &name, object)
+            } else {
+                frames::open(&self.key, &name, object)
+            }
         };
         let Some(cache) = &self.cache else {
             return open(self.bucket.get(&name)?);

@@ -508,9 +508,12 @@ impl Survey {
             };
         };
         let own = reached.place;
-        let is_lost = |it: &Upload| match it.manifest == own.manifest {
-            true => it.place() > own,
-            false => follows(&it.manifest, &own.manifest),
+        let is_lost = |it: &Upload| {
+            if it.manifest == own.manifest {
+                it.place() > own
+            } else {
+                follows(&it.manifest, &own.manifest)
+            }
         };
         if reached.broken_after.is_some() || record.is_some() && past.any(is_lost) {
             return Standing::Broken(reached.broken_after.unwrap_or(reached.time));

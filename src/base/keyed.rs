@@ -64,9 +64,10 @@ impl Keyed {
 /// For tables whose order does not matter, such as those made from the configuration.
 impl Default for Keyed {
     fn default() -> Keyed {
-        match IS_REPEATABLE.get() {
-            true => Keyed::with_seed(0),
-            false => Keyed::with_seed(OF_THE_PROCESS.0),
+        if IS_REPEATABLE.get() {
+            Keyed::with_seed(0)
+        } else {
+            Keyed::with_seed(OF_THE_PROCESS.0)
         }
     }
 }

@@ -132,9 +132,10 @@ fn ask_server(options: &Options) -> Result<(), String> {
             "{scheme}://{address}/{}",
             options.monitor_base_path.trim_matches('/')
         );
-        let query = match options.is_replicated() {
-            true => "?js-server-only=true",
-            false => "",
+        let query = if options.is_replicated() {
+            "?js-server-only=true"
+        } else {
+            ""
         };
         // The certificate is for the server's public name, and the request has no secret.
         return ask_page(&(page_url(&base) + query), true);

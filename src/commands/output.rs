@@ -33,8 +33,9 @@ pub fn show_error(text: impl Display) {
 
 /// The status of a command that has ended with `own`. It is no success if output was lost.
 pub fn exit_status(own: ExitCode) -> ExitCode {
-    match own == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
-        true => ExitCode::FAILURE,
-        false => own,
+    if own == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
+        ExitCode::FAILURE
+    } else {
+        own
     }
 }

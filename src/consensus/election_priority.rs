@@ -55,15 +55,16 @@ impl Group {
         }
         let raft = &self.node.raft;
         let election = self.election;
-        let can_be_won = || match is_candidate {
-            true => {
+        let can_be_won = || {
+            if is_candidate {
                 let voters = || self.members().voters();
                 let up = voters().filter(|it| known_peers.is_up(it.peer)).count();
                 let refusals = raft.prs().tally_votes().1;
                 up >= majority(voters().count()) + refusals
                     && (refusals == 0 || !self.has_suspect_votes())
+            } else {
+                raft.vote != own && self.voted_for().is_some_and(|it| known_peers.is_up(it))
             }
-            false => raft.vote != own && self.voted_for().is_some_and(|it| known_peers.is_up(it)),
         };
         let is_open = election.is_open
             && election.term == raft.term

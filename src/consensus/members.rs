@@ -103,9 +103,12 @@ impl Members {
             .0
             .iter()
             .filter(|member| self.get(member.id) != Some(**member));
-        let mut all = gone.chain(come.map(|member| match member.is_voter {
-            true => (member.id, ConfChangeType::AddNode),
-            false => (member.id, ConfChangeType::AddLearnerNode),
+        let mut all = gone.chain(come.map(|member| {
+            if member.is_voter {
+                (member.id, ConfChangeType::AddNode)
+            } else {
+                (member.id, ConfChangeType::AddLearnerNode)
+            }
         }));
         let (node_id, change_type) = all.next().filter(|_| all.next().is_none())?;
         let change = ConfChangeSingle {

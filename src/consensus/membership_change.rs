@@ -69,9 +69,10 @@ impl Group {
             self.propose_members(&members, now);
             return MembershipChange::UnderWay;
         }
-        match self.has_voters_on(wanted) && !wanted.contains(&self.me) {
-            true => MembershipChange::MustHandOver,
-            false => MembershipChange::UnderWay,
+        if self.has_voters_on(wanted) && !wanted.contains(&self.me) {
+            MembershipChange::MustHandOver
+        } else {
+            MembershipChange::UnderWay
         }
     }
 

@@ -245,9 +245,10 @@ impl BudgetShare {
     /// held.
     pub(super) fn awaited_max(&self) -> usize {
         let limit = self.limit();
-        match self.of_all(Use::Awaited) <= limit {
-            true => usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX),
-            false => 0,
+        if self.of_all(Use::Awaited) <= limit {
+            usize::try_from((limit / 4).min(LACKED_BYTES_MAX)).unwrap_or(usize::MAX)
+        } else {
+            0
         }
     }
 
@@ -312,9 +313,12 @@ impl Group {
 
     /// The replica on this server is the member `id`, so any other member there is gone for good.
     pub(super) fn note_replica(&mut self, peer: Peer, id: u64) {
-        let is_lost = |it: &&Member| match it.peer == peer {
-            true => it.id != id,
-            false => self.share.lost.contains(&it.id),
+        let is_lost = |it: &&Member| {
+            if it.peer == peer {
+                it.id != id
+            } else {
+                self.share.lost.contains(&it.id)
+            }
         };
         let lost = self.members().0.iter().filter(is_lost);
         self.share.lost = lost.map(|it| it.id).collect();
@@ -350,9 +354,10 @@ impl Group {
     #[inline]
     pub fn awaited_bytes(&self) -> u64 {
         let bytes = self.share.held[Use::Awaited as usize];
-        match bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
-            true => bytes,
-            false => 0,
+        if bytes > 0 && self.share.budget.as_deref().is_some_and(Budget::is_crowded) {
+            bytes
+        } else {
+            0
         }
     }
 
@@ -381,10 +386,13 @@ impl Group {
         let share = &self.share;
         let cache = self.node.store();
         let unstored = share.held[Use::Unstored as usize] + bytes;
-        let has_memory = || match share.has_fault {
-            // Its bytes may stay for long, and must leave room for the other streams.
-            true => share.of_all(Use::Unstored) <= share.limit() / 8,
-            false => self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first()),
+        let has_memory = || {
+            if share.has_fault {
+                // Its bytes may stay for long, and must leave room for the other streams.
+                share.of_all(Use::Unstored) <= share.limit() / 8
+            } else {
+                self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first())
+            }
         };
         let is_amid_proposal = || {
             let unstable = self.node.raft.raft_log.unstable_entries().last();
@@ -419,9 +427,10 @@ impl Group {
         let after = |index: u64| cache.bytes_after(index.max(stored)) as u64;
         let all = cache.bytes() as u64;
         let needed = after(stored);
-        let shared = match self.is_leader() {
-            true => needed,
-            false => after(log.committed).saturating_sub(after(log.persisted)),
+        let shared = if self.is_leader() {
+            needed
+        } else {
+            after(log.committed).saturating_sub(after(log.persisted))
         };
         let lacked = (self.share.awaited_after).map_or(0, |it| cache.bytes_after(it) as u64);
         let awaited = lacked.saturating_sub(needed);

@@ -363,7 +363,7 @@ impl RaftLog {
     }
 
     fn number(&mut self, change: Change) -> Update {
-        self.given = self.given + 1;
+        self.given += 1;
         self.unwritten = Unwritten::Nothing;
         Update {
             stream: self.stream,

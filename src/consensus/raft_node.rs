@@ -352,9 +352,10 @@ impl Group {
             self.add_suspicion(&mut message);
             message.reject |= message.msg_type == MessageType::MsgAppend && self.wants_written();
             let to = message.to;
-            match self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
-                true => self.send(to, Body::Quiesce(message)),
-                false => self.send(to, Body::Raft(message)),
+            if self.is_quiescent() && message.msg_type == MessageType::MsgHeartbeat {
+                self.send(to, Body::Quiesce(message))
+            } else {
+                self.send(to, Body::Raft(message))
             }
         }
     }

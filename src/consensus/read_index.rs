@@ -92,9 +92,10 @@ impl Group {
         own.repeat_at = now.after(REPEAT_AFTER);
         let round = own.begun;
         self.hurry_flush();
-        match self.is_leader() {
-            true => self.take_question(leader, term, round),
-            false => self.send(leader, Body::ReadQuestion { round, term }),
+        if self.is_leader() {
+            self.take_question(leader, term, round)
+        } else {
+            self.send(leader, Body::ReadQuestion { round, term })
         }
         Some(round)
     }
@@ -189,9 +190,10 @@ impl Group {
         let index = self.committed();
         let term = self.term();
         let answer = ReadIndex { round, index };
-        match member == self.identity().member {
-            true => self.note_answer(answer),
-            false => self.send(member, Body::ReadAnswer { answer, term }),
+        if member == self.identity().member {
+            self.note_answer(answer)
+        } else {
+            self.send(member, Body::ReadAnswer { answer, term })
         }
     }
 

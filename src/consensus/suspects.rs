@@ -217,13 +217,14 @@ impl Group {
                 .is_none()
                 && self.has_all_acknowledged(Suspicion::Torn, 0);
         // Only what a power cut takes from early logs has a known bound.
-        let cause = match self
+        let cause = if self
             .ballot
             .suspicions(self.suspicion())
             .any(|it| it == Suspicion::Torn)
         {
-            true => LossCause::LostMajority,
-            false => LossCause::PowerCut,
+            LossCause::LostMajority
+        } else {
+            LossCause::PowerCut
         };
         let witnesses = if is_whole { None } else { self.witnesses() };
         for vote in self.ballot.votes.clone() {

@@ -70,9 +70,10 @@ impl Timers {
     /// Lets another member try first. Only the first wait of a term is long, so that one which asks
     /// again and again, and cannot win, leaves gaps for the others.
     pub(super) fn stand_back(&mut self, term: u64, now: Now) {
-        match std::mem::replace(&mut self.stood_back_in, term) == term {
-            true => self.put_off_by(VOTE_WAIT, now),
-            false => self.put_off_by(ATTEMPT_WAIT_MAX, now),
+        if std::mem::replace(&mut self.stood_back_in, term) == term {
+            self.put_off_by(VOTE_WAIT, now)
+        } else {
+            self.put_off_by(ATTEMPT_WAIT_MAX, now)
         }
     }
 
@@ -114,9 +115,10 @@ impl Group {
     }
 
     pub(super) fn quiesce_with_leader(&mut self, leader: u64, now: Now) {
-        match self.node.raft.leader_id == leader && !self.is_leader() {
-            true => self.timers.is_quiescent = true,
-            false => self.wake(now),
+        if self.node.raft.leader_id == leader && !self.is_leader() {
+            self.timers.is_quiescent = true;
+        } else {
+            self.wake(now)
         }
     }
 

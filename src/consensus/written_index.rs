@@ -152,9 +152,10 @@ impl Group {
 
     /// The last entry that a leader may answer, or have answered, before its commit.
     pub(super) fn last_early_entry(&self) -> u64 {
-        match self.wants_written() {
-            true => self.last().0,
-            false => self.written.asked_up_to.min(self.last().0),
+        if self.wants_written() {
+            self.last().0
+        } else {
+            self.written.asked_up_to.min(self.last().0)
         }
     }
 }

@@ -108,11 +108,10 @@ impl Draft {
         }
         for (number, stream) in &self.streams {
             let name = format!("s{number:x}");
-            match stream.phase == Phase::Deleted && stream.holders.is_empty() {
-                true => Change::RemoveState(name.as_bytes()).write(&mut out),
-                false => {
-                    Change::PutState(name.as_bytes(), &messages::write(stream)).write(&mut out)
-                }
+            if stream.phase == Phase::Deleted && stream.holders.is_empty() {
+                Change::RemoveState(name.as_bytes()).write(&mut out)
+            } else {
+                Change::PutState(name.as_bytes(), &messages::write(stream)).write(&mut out)
             }
         }
         for (name, value) in &self.definitions {
@@ -280,9 +279,10 @@ impl Catalog {
             .filter(|it| it.external.is_none())
         {
             let mirrors = account.mirrors.entry(origin.name.clone()).or_default();
-            match is_added {
-                true => mirrors.insert(stream.name().to_owned()),
-                false => mirrors.remove(stream.name()),
+            if is_added {
+                mirrors.insert(stream.name().to_owned())
+            } else {
+                mirrors.remove(stream.name())
             };
             if mirrors.is_empty() {
                 account.mirrors.remove(&origin.name);
@@ -304,9 +304,12 @@ impl Catalog {
             account.claims.remove(&subjects);
             self.unfounded.remove(&stream.number);
         }
-        let change = |sum: &mut u64, by: u64| match is_added {
-            true => *sum = sum.saturating_add(by),
-            false => *sum = sum.saturating_sub(by),
+        let change = |sum: &mut u64, by: u64| {
+            if is_added {
+                *sum = sum.saturating_add(by);
+            } else {
+                *sum = sum.saturating_sub(by);
+            }
         };
         for (place, peer) in stream.wanted.iter().enumerate() {
             let load = self.loads.entry(*peer).or_default();

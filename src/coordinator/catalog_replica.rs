@@ -160,9 +160,10 @@ impl CatalogReplica {
                 .group
                 .successor(known_peers, now, |peer| wanted.contains(&peer))
         {
-            let why = match must_go {
-                true => "this server leaves the group",
-                false => "this server is stopping, or its disk is full, slow or failing",
+            let why = if must_go {
+                "this server leaves the group"
+            } else {
+                "this server is stopping, or its disk is full, slow or failing"
             };
             replica.group.transfer(next.id, why, now);
         }

@@ -170,12 +170,13 @@ impl Context {
         if asked.audited.is_none() {
             asked.body = Base64Bytes::default();
         }
-        match asked.origin == self.known_peers.me {
-            true => self.answer_here(Box::new(asked), payload, is_refusal),
-            false => self.send(
+        if asked.origin == self.known_peers.me {
+            self.answer_here(Box::new(asked), payload, is_refusal)
+        } else {
+            self.send(
                 asked.origin,
                 &ControlMessage::Answer(Box::new(asked), Base64Bytes(payload), is_refusal),
-            ),
+            )
         }
     }
 

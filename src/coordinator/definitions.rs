@@ -38,9 +38,10 @@ impl Definitions {
         self.changed
             .extend(of_consumer.map(|(_, name)| (number, name.to_owned())));
         let has_stream = log.states().contains_key(format!("s{number:x}").as_bytes());
-        match !has_stream && of_stream(log, number).next().is_some() {
-            true => self.orphaned.insert(number),
-            false => self.orphaned.remove(&number),
+        if !has_stream && of_stream(log, number).next().is_some() {
+            self.orphaned.insert(number)
+        } else {
+            self.orphaned.remove(&number)
         };
     }
 }

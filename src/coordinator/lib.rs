@@ -656,9 +656,10 @@ impl Coordinator {
 
     /// Gives a message to the coordinator of a server, which may be this one.
     fn deliver(&mut self, to: Peer, control: ControlMessage) {
-        match to == self.context.known_peers.me {
-            true => self.handle_control(control),
-            false => self.context.send(to, &control),
+        if to == self.context.known_peers.me {
+            self.handle_control(control)
+        } else {
+            self.context.send(to, &control)
         }
     }
 

@@ -77,9 +77,10 @@ impl WaitingRequests {
     }
 
     pub(super) fn next_time(&self) -> Now {
-        match self.waiting.is_empty() {
-            true => Now::NEVER,
-            false => self.retry_at.unwrap_or(Now::ZERO),
+        if self.waiting.is_empty() {
+            Now::NEVER
+        } else {
+            self.retry_at.unwrap_or(Now::ZERO)
         }
     }
 

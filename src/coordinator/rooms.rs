@@ -112,9 +112,10 @@ impl RoomReports {
             let covered = [0, FILES].map(|kind| {
                 let own = &room.led[kind];
                 let (bytes, digest) = find(&report.followed, known_peers.me, kind);
-                match own.digest.load(Relaxed) == digest {
-                    true => bytes - own.brought.load(Relaxed),
-                    false => own.grown.load(Relaxed),
+                if own.digest.load(Relaxed) == digest {
+                    bytes - own.brought.load(Relaxed)
+                } else {
+                    own.grown.load(Relaxed)
                 }
             });
             self.heard.insert(from, (report, covered));

@@ -104,11 +104,11 @@ impl StoreFigures {
 
     /// A stream has read, or has tried to.
     pub(super) fn note_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
-        match has_failed {
-            true => self
-                .unreadable()
-                .insert(stream.number, (stream, Instant::now())),
-            false => self.unreadable().remove(&stream.number),
+        if has_failed {
+            self.unreadable()
+                .insert(stream.number, (stream, Instant::now()))
+        } else {
+            self.unreadable().remove(&stream.number)
         };
     }
 

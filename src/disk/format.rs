@@ -174,9 +174,10 @@ impl Format {
 
     pub(super) fn number(self) -> u8 {
         let bits = [self.is_replicated, self.has_layers, self.has_sessions].map(u8::from);
-        match self.has_wal {
-            true => NEWEST,
-            false => 3 + bits[0] + 2 * bits[1] + 4 * bits[2],
+        if self.has_wal {
+            NEWEST
+        } else {
+            3 + bits[0] + 2 * bits[1] + 4 * bits[2]
         }
     }
 

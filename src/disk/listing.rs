@@ -174,8 +174,9 @@ pub(super) fn segments_in(
 
 /// The length of a file's content.
 fn length_of(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
-    match store.has_layers() {
-        true => LogFile::open(store, path, false)?.length(),
-        false => Ok(fs::metadata(path)?.len()),
+    if store.has_layers() {
+        LogFile::open(store, path, false)?.length()
+    } else {
+        Ok(fs::metadata(path)?.len())
     }
 }

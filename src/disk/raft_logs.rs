@@ -76,20 +76,22 @@ pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
         fs::remove_dir_all(store.of(directory))?;
         progress::advance();
     }
-    match all.is_empty() {
-        true => Ok(()),
-        false => File::open(parent(store))?.sync_all(),
+    if all.is_empty() {
+        Ok(())
+    } else {
+        File::open(parent(store))?.sync_all()
     }
 }
 
 /// The names under which a fault of this directory is reported. The catalog has none.
 pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
-    match store.is_internal(directory) {
-        true => StreamDirectory {
+    if store.is_internal(directory) {
+        StreamDirectory {
             account: String::new(),
             stream: String::new(),
             number: directory.number,
-        },
-        false => directory.clone(),
+        }
+    } else {
+        directory.clone()
     }
 }

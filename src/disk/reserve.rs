@@ -290,15 +290,16 @@ impl Reserve {
 
     fn tell(&self, is_full: bool) {
         let store = self.store.path().display();
-        self.logger.log(match is_full {
-            true => Record::new(
+        self.logger.log(if is_full {
+            Record::new(
                 Level::Error,
                 format!("Store: the disk of {store} is full: file streams take no messages"),
-            ),
-            false => Record::new(
+            )
+        } else {
+            Record::new(
                 Level::Info,
                 format!("Store: the disk of {store} has space again"),
-            ),
+            )
         });
     }
 

@@ -88,9 +88,10 @@ impl Unsynced {
             drop(waiting);
             file.sync_data()?;
         }
-        match has_failed {
-            true => Err(io::Error::other("earlier writes could not be flushed")),
-            false => Ok(()),
+        if has_failed {
+            Err(io::Error::other("earlier writes could not be flushed"))
+        } else {
+            Ok(())
         }
     }
 

@@ -59,11 +59,12 @@ pub(super) async fn answer(
         let failure = Failure::new(StatusCode::FORBIDDEN, "origin not allowed");
         return client.failures.refuse(failure);
     }
-    let mut response = match origin.is_some() && head.method == Method::OPTIONS {
-        true => preflight(&head),
-        false => perform(&head, body, client)
+    let mut response = if origin.is_some() && head.method == Method::OPTIONS {
+        preflight(&head)
+    } else {
+        perform(&head, body, client)
             .await
-            .unwrap_or_else(|failure| client.failures.refuse(failure)),
+            .unwrap_or_else(|failure| client.failures.refuse(failure))
     };
     if let Some(origin) = origin {
         let names: Vec<&str> = response.headers().keys().map(HeaderName::as_str).collect();
@@ -165,12 +166,15 @@ impl Call {
 fn route(head: &Parts) -> Result<Route, Failure> {
     let path = head.uri.path().strip_prefix("/v1/").unwrap_or_default();
     let (kind, rest) = path.split_once('/').unwrap_or((path, ""));
-    let only = |methods: &str| match methods.split(", ").any(|method| head.method == method) {
-        true => Ok(()),
-        false => Err(
-            Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("use {methods}"))
-                .with(header::ALLOW, methods),
-        ),
+    let only = |methods: &str| {
+        if methods.split(", ").any(|method| head.method == method) {
+            Ok(())
+        } else {
+            Err(
+                Failure::new(StatusCode::METHOD_NOT_ALLOWED, format!("use {methods}"))
+                    .with(header::ALLOW, methods),
+            )
+        }
     };
     Ok(match kind {
         "openapi.json" => {

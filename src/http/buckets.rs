@@ -51,12 +51,13 @@ impl Key {
     ) -> Result<Response, Failure> {
         if head.method == Method::GET {
             let entry = self.last(session).await?;
-            return match entry.has_value() {
-                true => Ok(tagged(
+            return if entry.has_value() {
+                Ok(tagged(
                     message::shown(StatusCode::OK, entry.message),
                     entry.revision,
-                )),
-                false => Err(Failure::new(StatusCode::NOT_FOUND, "no such key")),
+                ))
+            } else {
+                Err(Failure::new(StatusCode::NOT_FOUND, "no such key"))
             };
         }
         if head.method == Method::DELETE {
@@ -181,11 +182,12 @@ pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
         text.chars()
             .all(|one| one.is_ascii_alphanumeric() || signs.contains(one))
     };
-    match has_only(bucket, "-_") && has_only(key, "-_/=.") {
-        true => Ok(()),
-        false => Err(Failure::bad(
+    if has_only(bucket, "-_") && has_only(key, "-_/=.") {
+        Ok(())
+    } else {
+        Err(Failure::bad(
             "a bucket has letters, digits, - and _; a key also /, = and dots",
-        )),
+        ))
     }
 }
 

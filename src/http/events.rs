@@ -66,9 +66,10 @@ impl EventStream {
     /// Waits for a message, and adds those that have come with it.
     async fn gather(&mut self) -> Result<(), Failure> {
         while self.batch.len() < BATCH_BYTES {
-            let heard = match self.batch.is_empty() {
-                true => Some(self.session.hear().await),
-                false => poll_once(self.session.hear()).await,
+            let heard = if self.batch.is_empty() {
+                Some(self.session.hear().await)
+            } else {
+                poll_once(self.session.hear()).await
             };
             match heard.transpose()? {
                 Some(Heard::Message(message)) if message.subscription == EVENTS => {

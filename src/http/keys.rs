@@ -53,9 +53,10 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
             continue;
         };
         let key = message.subject.splitn(3, '.').nth(2).unwrap_or_default();
-        match is_deletion(&message) {
-            true => keys.remove(key),
-            false => keys.insert(key.to_owned()),
+        if is_deletion(&message) {
+            keys.remove(key)
+        } else {
+            keys.insert(key.to_owned())
         };
         bytes += KEY_BYTES + key.len();
         if bytes > LIST_BYTES_MAX {

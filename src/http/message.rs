@@ -36,11 +36,12 @@ impl Word {
 
     fn checked(text: &str, fits: fn(Pattern<'_>) -> bool) -> Result<Word, Failure> {
         let is_one_word = !text.contains(|letter: char| letter == ' ' || letter.is_control());
-        match is_one_word && Pattern::new(text.as_bytes()).is_some_and(fits) {
-            true => Ok(Word(text.to_owned())),
-            false => Err(Failure::bad(format!(
+        if is_one_word && Pattern::new(text.as_bytes()).is_some_and(fits) {
+            Ok(Word(text.to_owned()))
+        } else {
+            Err(Failure::bad(format!(
                 "{text:?} is not a valid subject here"
-            ))),
+            )))
         }
     }
 
@@ -115,9 +116,10 @@ fn header_block(http: &HeaderMap) -> Vec<u8> {
             lines.extend([spelled(name).as_bytes(), b": ", value.as_bytes(), b"\r\n"].concat());
         }
     }
-    match lines.is_empty() {
-        true => lines,
-        false => [b"NATS/1.0\r\n", &lines[..], b"\r\n"].concat(),
+    if lines.is_empty() {
+        lines
+    } else {
+        [b"NATS/1.0\r\n", &lines[..], b"\r\n"].concat()
     }
 }
 

@@ -41,9 +41,10 @@ pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
 
 /// Fails for the status with which the grants refuse a direct get.
 pub(super) fn check_status(reply: &ReceivedMessage) -> Result<(), Failure> {
-    match has_status(reply, "403") {
-        true => Err(Failure::new(StatusCode::FORBIDDEN, description_of(reply)).already_counted()),
-        false => Ok(()),
+    if has_status(reply, "403") {
+        Err(Failure::new(StatusCode::FORBIDDEN, description_of(reply)).already_counted())
+    } else {
+        Ok(())
     }
 }
 

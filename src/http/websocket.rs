@@ -81,9 +81,10 @@ async fn open(
         ))),
     };
     client.hand_over(theirs, Some(relayed)).await;
-    let mut response = match is_http2 {
-        true => empty(StatusCode::OK),
-        false => switch_protocols(&request),
+    let mut response = if is_http2 {
+        empty(StatusCode::OK)
+    } else {
+        switch_protocols(&request)
     };
     tokio::task::spawn_local(pass_on(hyper::upgrade::on(request), ours, asking));
     for (name, value) in upgrade::agreed_headers(accepted.agreement, policy) {

@@ -258,9 +258,10 @@ impl Pool {
         let max = self.max.load(Relaxed);
         let lease = |taken: u64| {
             let free = max.saturating_sub(taken);
-            match free > PLENTY {
-                true => bytes.max(LEASE).min(free),
-                false => bytes.min(free),
+            if free > PLENTY {
+                bytes.max(LEASE).min(free)
+            } else {
+                bytes.min(free)
             }
         };
         let add = |taken| Some(taken + lease(taken));

@@ -29,9 +29,10 @@ impl StreamId {
 impl LogId {
     /// The log in a directory of the store of a cluster.
     pub fn of_directory(directory: &StreamDirectory) -> LogId {
-        match directory.account == RAFT_ACCOUNT && directory.number != StreamId::CATALOG.0 {
-            true => LogId::Raft(StreamId(!directory.number)),
-            false => LogId::Stream(StreamId(directory.number)),
+        if directory.account == RAFT_ACCOUNT && directory.number != StreamId::CATALOG.0 {
+            LogId::Raft(StreamId(!directory.number))
+        } else {
+            LogId::Stream(StreamId(directory.number))
         }
     }
 

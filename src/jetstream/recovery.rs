@@ -198,9 +198,10 @@ fn write_checkpoint(stream: &mut impl StreamFiles, opened: &Opened) {
 
 fn log_damage(opened: &Opened, log: impl Fn(Level, &str)) {
     let report = &opened.report;
-    let fate = match opened.states.contains_key(trunkline_log::MARK_STATE) {
-        true => "on this replica",
-        false => "and lost",
+    let fate = if opened.states.contains_key(trunkline_log::MARK_STATE) {
+        "on this replica"
+    } else {
+        "and lost"
     };
     for range in &report.lost {
         let first = range.start();

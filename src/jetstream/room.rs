@@ -161,9 +161,10 @@ impl PeerRoom {
     }
 
     fn slack(&self, kind: usize) -> i64 {
-        match self.has_reported.load(Relaxed) {
-            true => self.slack[kind].load(Relaxed),
-            false => UNLIMITED,
+        if self.has_reported.load(Relaxed) {
+            self.slack[kind].load(Relaxed)
+        } else {
+            UNLIMITED
         }
     }
 
@@ -295,9 +296,10 @@ impl Claim {
     /// For a leader with so many bytes: the room of the followers that complete its majority.
     #[inline]
     pub fn majority_room(&self, bytes: u64) -> MajorityRoom {
-        match self.leader == Leader::Here && self.majority > 1 && self.is_short() {
-            true => self.find_majority_room(signed(bytes) - signed(self.bytes)),
-            false => MajorityRoom::UNLIMITED,
+        if self.leader == Leader::Here && self.majority > 1 && self.is_short() {
+            self.find_majority_room(signed(bytes) - signed(self.bytes))
+        } else {
+            MajorityRoom::UNLIMITED
         }
     }
 

@@ -93,9 +93,12 @@ impl Report {
             fields["text"] = text.into();
             return (self.output.show)(&fields.to_string());
         }
-        let visible = |one: char| match is_hidden(one) {
-            true => one.escape_default().to_string(),
-            false => one.to_string(),
+        let visible = |one: char| {
+            if is_hidden(one) {
+                one.escape_default().to_string()
+            } else {
+                one.to_string()
+            }
         };
         (self.output.show)(&text.chars().map(visible).collect::<String>());
     }

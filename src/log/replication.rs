@@ -249,7 +249,7 @@ impl Replication {
             && let Some(lead) = &mut self.lead
         {
             lead.needs_commit = true;
-            self.position = self.position + 1;
+            self.position += 1;
         }
     }
 
@@ -291,11 +291,11 @@ impl Replication {
     /// Holds the orders of a batch, among those from `from` on, until its last entry is committed.
     pub(crate) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
         let lead = self.lead.as_ref();
-        match lead.is_some_and(|lead| lead.committed.applied.index < self.submitted.index) {
-            true => self
-                .held
-                .extend(orders.extract_if(from.., |order| order.is_append)),
-            false => orders.append(&mut self.held),
+        if lead.is_some_and(|lead| lead.committed.applied.index < self.submitted.index) {
+            self.held
+                .extend(orders.extract_if(from.., |order| order.is_append))
+        } else {
+            orders.append(&mut self.held)
         }
     }
 

@@ -214,9 +214,10 @@ impl Transfer {
         let source = self.open_source(directory)?;
         staging::check_movable(directory)?;
         self.convert(&source, directory, say, |staging, say| {
-            let kept = staging.swap(match self.is_export {
-                true => "trunkline",
-                false => "nats-server",
+            let kept = staging.swap(if self.is_export {
+                "trunkline"
+            } else {
+                "nats-server"
             })?;
             say(&format!(
                 "{shown} is a store of {brand} now. The old one is {}: remove it when you no \
@@ -237,9 +238,10 @@ impl Transfer {
         to: &Path,
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        match nats_server::reader::names_in(&to.join(STORE))?.is_empty() {
-            true => self.import_channels(from, to, say),
-            false => Err(streaming_files::refusal(from, to)),
+        if nats_server::reader::names_in(&to.join(STORE))?.is_empty() {
+            self.import_channels(from, to, say)
+        } else {
+            Err(streaming_files::refusal(from, to))
         }
     }
 
@@ -250,9 +252,10 @@ impl Transfer {
         to: &Path,
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        match from.canonicalize().ok() == to.canonicalize().ok() {
-            true => staging::check_empty(to)?,
-            false => staging::check_free(from, to)?,
+        if from.canonicalize().ok() == to.canonicalize().ok() {
+            staging::check_empty(to)?
+        } else {
+            staging::check_free(from, to)?
         }
         let source = Store::Streaming(StreamingStore::open(from, self, say)?);
         self.convert(&source, to, say, |staging, say| {
@@ -267,9 +270,10 @@ impl Transfer {
     }
 
     fn brand(&self) -> &'static str {
-        match self.is_export {
-            true => "nats-server",
-            false => "Trunkline",
+        if self.is_export {
+            "nats-server"
+        } else {
+            "Trunkline"
         }
     }
 
@@ -318,15 +322,14 @@ impl Transfer {
                 source.root().display()
             ));
         }
-        match is_whole {
-            true => {
-                finish(&staging, say)?;
-                self.warn_of_clusters(say);
-            }
-            false => say(
+        if is_whole {
+            finish(&staging, say)?;
+            self.warn_of_clusters(say);
+        } else {
+            say(
                 "Nothing was written. --dry-run names all streams that cannot move, and --skip \
                  STREAM leaves one out",
-            ),
+            )
         }
         Ok(is_whole)
     }
@@ -361,9 +364,10 @@ impl Transfer {
             }
             !is_skipped
         });
-        Ok(match self.is_export {
-            true => nats_mqtt::split(entries),
-            false => nats_mqtt::join(entries),
+        Ok(if self.is_export {
+            nats_mqtt::split(entries)
+        } else {
+            nats_mqtt::join(entries)
         })
     }
 
@@ -396,13 +400,14 @@ impl Transfer {
         staging: &Staging,
         say: &mut dyn FnMut(&str),
     ) -> Result<bool, String> {
-        let target = match self.is_export {
-            true => Store::Nats(staging.create_store()?),
-            false => Store::Own(OwnStore::new(StoreDirectory::open_for(
+        let target = if self.is_export {
+            Store::Nats(staging.create_store()?)
+        } else {
+            Store::Own(OwnStore::new(StoreDirectory::open_for(
                 staging.path(),
                 None,
                 &self.keys,
-            )?)?),
+            )?)?)
         };
         let mut copy = |status: &Status| {
             for entry in entries {
@@ -575,11 +580,12 @@ impl Transfer {
             let consumers: Vec<_> = consumers.collect();
             (stream.created, stream.last, consumers, &stream.sessions)
         });
-        match (found, tally) == (source, expected.1) {
-            true => Ok(()),
-            false => Err(Failure::Target(
+        if (found, tally) == (source, expected.1) {
+            Ok(())
+        } else {
+            Err(Failure::Target(
                 "its new files do not have what was written".to_owned(),
-            )),
+            ))
         }
     }
 

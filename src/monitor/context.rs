@@ -186,9 +186,10 @@ impl MonitorContext {
 
     /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.
     pub async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
-        match self.server_state.options.is_replicated() {
-            true => Ok(Some(self.surveyor.catalog().await?.unwrap_or_default())),
-            false => Ok(None),
+        if self.server_state.options.is_replicated() {
+            Ok(Some(self.surveyor.catalog().await?.unwrap_or_default()))
+        } else {
+            Ok(None)
         }
     }
 

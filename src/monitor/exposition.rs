@@ -21,18 +21,22 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     }
     let is_older = wants_older_text(headers);
     let is_gzip = takes_gzip(headers);
-    let convert = move |text: Vec<u8>| match is_older {
-        true => older_text(&String::from_utf8_lossy(&text)).into_bytes(),
-        false => text,
+    let convert = move |text: Vec<u8>| {
+        if is_older {
+            older_text(&String::from_utf8_lossy(&text)).into_bytes()
+        } else {
+            text
+        }
     };
     if is_older {
         reply.content_type = PROMETHEUS_TEXT;
     }
 
     if let Some(Pieces { held_bytes, rest }) = reply.pieces.take() {
-        let rest: Box<dyn Iterator<Item = _> + Send> = match is_gzip {
-            true => Box::new(compressed(rest.map(convert))),
-            false => Box::new(rest.map(convert)),
+        let rest: Box<dyn Iterator<Item = _> + Send> = if is_gzip {
+            Box::new(compressed(rest.map(convert)))
+        } else {
+            Box::new(rest.map(convert))
         };
         reply.pieces = Some(Pieces { held_bytes, rest });
         reply.is_gzip = is_gzip;

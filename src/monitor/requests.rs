@@ -18,11 +18,12 @@ impl Site {
             // This asks whether the server is there. Go's server answers it in the same way.
             return self.outgoing.send(Reply::page(TEXT, ""));
         }
-        let path_match = match names_its_host(request) {
-            true => resolve(uri.path(), &self.base_path, |path| {
+        let path_match = if names_its_host(request) {
+            resolve(uri.path(), &self.base_path, |path| {
                 pages::find(&self.routes, path)
-            }),
-            false => PathMatch::Invalid,
+            })
+        } else {
+            PathMatch::Invalid
         };
         let reply = match path_match {
             PathMatch::Page(path) => {

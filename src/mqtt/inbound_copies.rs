@@ -34,9 +34,10 @@ impl WaitingCopies {
         if envelope.store_id == core.partition.id {
             return;
         }
-        match core.partition.is_serving() && self.all.is_empty() {
-            true => store_copy(core, copy, envelope, io),
-            false => self.keep_copy(core, copy),
+        if core.partition.is_serving() && self.all.is_empty() {
+            store_copy(core, copy, envelope, io)
+        } else {
+            self.keep_copy(core, copy)
         }
     }
 

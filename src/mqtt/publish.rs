@@ -65,10 +65,13 @@ pub(crate) fn inject(
     let envelope = Envelope::read(content.headers);
     let marked = (envelope.qos > 0 || envelope.is_retained)
         .then(|| envelope::stored_by(content.headers, core.partition.id, content.subject))
-        .map(|block| match headers::has(&block, GROUPS) {
-            // Only a session store says whom a message is for.
-            true => headers::with(&block, GROUPS, b""),
-            false => block,
+        .map(|block| {
+            if headers::has(&block, GROUPS) {
+                // Only a session store says whom a message is for.
+                headers::with(&block, GROUPS, b"")
+            } else {
+                block
+            }
         });
     let headers = marked.as_deref().unwrap_or(content.headers);
     let stored = Content { headers, ..content };

@@ -64,9 +64,10 @@ impl StoredSession {
     /// Whether the session is over at `now`, in nanoseconds since the Unix epoch. A connection that
     /// holds it counts as just closed.
     pub fn has_ended(&self, now: u64) -> bool {
-        match self.0.is_held() {
-            true => self.0.terms.expiry_seconds == 0,
-            false => self.0.ends()[1].is_some_and(|at| at <= now),
+        if self.0.is_held() {
+            self.0.terms.expiry_seconds == 0
+        } else {
+            self.0.ends()[1].is_some_and(|at| at <= now)
         }
     }
 

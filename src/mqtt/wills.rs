@@ -83,9 +83,10 @@ struct UndecidedWills {
 pub fn headers_of_local_will(will: Content<'_>, wall: u64) -> Vec<u8> {
     let block = stamped_headers(will, wall);
     let envelope = Envelope::read(will.headers);
-    match envelope.qos > 0 || envelope.is_retained {
-        true => envelope::stored_by(&block, ELSEWHERE, will.subject),
-        false => block.into_owned(),
+    if envelope.qos > 0 || envelope.is_retained {
+        envelope::stored_by(&block, ELSEWHERE, will.subject)
+    } else {
+        block.into_owned()
     }
 }
 
@@ -133,13 +134,14 @@ impl Wills {
         let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
             && self.overdraft_bytes + bytes <= WILL_OVERDRAFT_BYTES_MAX;
         self.overdraft_bytes += if is_kept { bytes } else { 0 };
-        let content = match is_kept {
-            true => Content { headers, ..will },
-            false => Content {
+        let content = if is_kept {
+            Content { headers, ..will }
+        } else {
+            Content {
                 headers: b"",
                 payload: b"",
                 ..will
-            },
+            }
         };
         core.retained
             .retain(&mut core.messages, content, envelope.expiry, io);
@@ -231,13 +233,15 @@ impl Wills {
             .content;
         // A message that the next connection has retained meanwhile is newer.
         let retained = io.log.subject(&[RETAINED, will.subject].concat());
-        let headers = &match retained.is_some_and(|(_, state)| state.last >= since) {
-            true => headers::with(will.headers, "Nmqtt-Retain", b"0"),
-            false => will.headers.to_vec(),
+        let headers = &if retained.is_some_and(|(_, state)| state.last >= since) {
+            headers::with(will.headers, "Nmqtt-Retain", b"0")
+        } else {
+            will.headers.to_vec()
         };
-        match is_published {
-            true => self.store_local_will(core, Content { headers, ..will }, io),
-            false => self.publish_will(core, Content { headers, ..will }, io),
+        if is_published {
+            self.store_local_will(core, Content { headers, ..will }, io)
+        } else {
+            self.publish_will(core, Content { headers, ..will }, io)
         }
     }
 

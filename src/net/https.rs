@@ -50,9 +50,10 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
         None if tls.insecure => Vec::new(),
         None => ThisMachine.system_authorities()?,
     });
-    let verifier = match tls.insecure {
-        true => ServerVerifier::insecure(&provider),
-        false => ServerVerifier::new(authorities, &provider).map_err(|error| error.to_string())?,
+    let verifier = if tls.insecure {
+        ServerVerifier::insecure(&provider)
+    } else {
+        ServerVerifier::new(authorities, &provider).map_err(|error| error.to_string())?
     };
     let builder = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
@@ -71,9 +72,10 @@ pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, 
 fn certificates(path: &Path, read: ReadFile) -> Result<Vec<CertificateDer<'static>>, String> {
     let text = read(path)?;
     let all: Vec<_> = CertificateDer::pem_slice_iter(&text).flatten().collect();
-    match all.is_empty() {
-        true => Err(format!("{} has no certificate", path.display())),
-        false => Ok(all),
+    if all.is_empty() {
+        Err(format!("{} has no certificate", path.display()))
+    } else {
+        Ok(all)
     }
 }
 

@@ -71,9 +71,10 @@ impl DriverChoice {
 
     /// The driver that runs, once all shards are ready: never [`Io::Auto`].
     pub fn chosen(&self) -> Io {
-        match self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
-            true => Io::Epoll,
-            false => Io::IoUring,
+        if self.0.wanted == Io::Epoll || self.0.fallen_back.get().is_some() {
+            Io::Epoll
+        } else {
+            Io::IoUring
         }
     }
 

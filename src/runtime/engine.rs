@@ -121,12 +121,13 @@ pub(super) fn rehearse(shards: u8, wanted: Io) -> (u8, Option<io::Error>) {
         let (hold, held) = channel::<()>();
         let spawned = std::thread::Builder::new().spawn(move || {
             scheduler::ask_for_short_slices();
-            let built = match gets_ring_later(ShardId(number), wanted) {
-                true => Driver::on_io_uring().map(|driver| Engine {
+            let built = if gets_ring_later(ShardId(number), wanted) {
+                Driver::on_io_uring().map(|driver| Engine {
                     executor: None,
                     driver,
-                }),
-                false => Engine::on_io_uring(deadline, ShardId(number)),
+                })
+            } else {
+                Engine::on_io_uring(deadline, ShardId(number))
             };
             let (engine, outcome) = match built {
                 Ok(engine) => (Some(engine), Ok(())),

@@ -239,9 +239,10 @@ impl Idle {
 
     /// The odds for the present idle period.
     fn odds(&mut self) -> &mut i8 {
-        match self.awaits_disk {
-            true => &mut self.disk_odds,
-            false => &mut self.odds,
+        if self.awaits_disk {
+            &mut self.disk_odds
+        } else {
+            &mut self.odds
         }
     }
 

@@ -57,12 +57,13 @@ fn look_up(host: &str, port: u16) -> io::Result<SocketAddr> {
     let is_number = last.is_some_and(|last| {
         last.starts_with("0x") || last.bytes().all(|byte| byte.is_ascii_digit())
     });
-    let found = match is_number {
-        true => None,
-        false => (host, port)
+    let found = if is_number {
+        None
+    } else {
+        (host, port)
             .to_socket_addrs()
             .ok()
-            .and_then(|found| found.min_by_key(SocketAddr::is_ipv6)),
+            .and_then(|found| found.min_by_key(SocketAddr::is_ipv6))
     };
     found.ok_or_else(|| {
         let text = format!("lookup {host}: no such host");

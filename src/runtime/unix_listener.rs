@@ -100,9 +100,10 @@ fn set_group(path: &Path, group: u32) -> io::Result<()> {
         }
         let groups = getgroups().unwrap_or_default();
         let is_member = groups.iter().any(|own| own.as_raw() == group);
-        let remedy = match is_member || getegid().as_raw() == group || geteuid().is_root() {
-            true => "chown is not permitted; under systemd, add SystemCallFilter=@chown",
-            false => "the server's user must be in it; under systemd, add SupplementaryGroups=",
+        let remedy = if is_member || getegid().as_raw() == group || geteuid().is_root() {
+            "chown is not permitted; under systemd, add SystemCallFilter=@chown"
+        } else {
+            "the server's user must be in it; under systemd, add SupplementaryGroups="
         };
         let text = format!("cannot give the file to unix_socket_group {group}: {remedy}");
         io::Error::new(error.kind(), text)

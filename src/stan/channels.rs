@@ -237,9 +237,10 @@ impl Adapter {
         };
         let next = offset + page.streams.len();
         (page.streams.into_iter()).for_each(|stream| self.learn(stream.config));
-        match next > offset && next < page.total {
-            true => self.list_channels(next),
-            false => self.channels.is_listed = true,
+        if next > offset && next < page.total {
+            self.list_channels(next)
+        } else {
+            self.channels.is_listed = true;
         }
     }
 
@@ -535,9 +536,10 @@ impl Adapter {
                 let is_used = page.consumers.iter().any(|it| it.has_clients());
                 let is_whole = page.total <= page.consumers.len()
                     && page.missing.is_none_or(|names| names.is_empty());
-                match is_used || !is_whole {
-                    true => Duration::ZERO,
-                    false => Duration::MAX,
+                if is_used || !is_whole {
+                    Duration::ZERO
+                } else {
+                    Duration::MAX
                 }
             }),
         };

@@ -59,9 +59,10 @@ impl Clients {
     /// Whether the sender of a publish is registered.
     #[inline]
     pub(super) fn knows(&self, connection: &[u8], id: &str) -> bool {
-        match connection.is_empty() {
-            true => self.by_id.contains_key(id),
-            false => self.by_connection.contains_key(connection),
+        if connection.is_empty() {
+            self.by_id.contains_key(id)
+        } else {
+            self.by_connection.contains_key(connection)
         }
     }
 

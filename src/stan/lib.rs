@@ -270,9 +270,10 @@ impl Adapter {
         }
         let rest = self.depart_some(io).or(self.confirm_some(io));
         let rest = rest.or(self.serve_channels(io)).or(self.serve_groups(io));
-        match self.records.can_go_on(&io.log) || self.channels.are_due() {
-            true => Rest::More,
-            false => rest,
+        if self.records.can_go_on(&io.log) || self.channels.are_due() {
+            Rest::More
+        } else {
+            rest
         }
     }
 
@@ -369,9 +370,10 @@ impl Adapter {
 
     /// The reply subject of a request. Empty if the adapter must not send there.
     fn reply_of(&self, message: &Publication<'_>) -> Vec<u8> {
-        match self.subjects.may_send_to(message.reply) {
-            true => message.reply.to_vec(),
-            false => Vec::new(),
+        if self.subjects.may_send_to(message.reply) {
+            message.reply.to_vec()
+        } else {
+            Vec::new()
         }
     }
 

@@ -74,9 +74,10 @@ pub fn clients_config(options: &Streaming) -> StreamConfig {
 
 fn common_config(options: &Streaming) -> StreamConfig {
     StreamConfig {
-        storage: match options.is_in_memory {
-            true => Storage::Memory,
-            false => Storage::File,
+        storage: if options.is_in_memory {
+            Storage::Memory
+        } else {
+            Storage::File
         },
         max_consumers: -1,
         max_msgs: -1,
@@ -187,9 +188,10 @@ fn nanos(duration: Duration) -> Nanos {
 fn escaped(text: &str) -> String {
     let mut name = String::with_capacity(text.len());
     for byte in text.bytes() {
-        match byte.is_ascii_graphic() && !br".*>/\~%".contains(&byte) {
-            true => name.push(byte.into()),
-            false => _ = write!(name, "%{byte:02X}"),
+        if byte.is_ascii_graphic() && !br".*>/\~%".contains(&byte) {
+            name.push(byte.into())
+        } else {
+            _ = write!(name, "%{byte:02X}");
         }
     }
     name

@@ -198,9 +198,10 @@ impl Adapter {
             self.store(subject.clone(), unsent);
         }
         let channel = self.channels.get_mut(number);
-        match channel.unsent.is_empty() {
-            true => channel.unsent.shrink_to_fit(),
-            false => self.channels.touch(number),
+        if channel.unsent.is_empty() {
+            channel.unsent.shrink_to_fit()
+        } else {
+            self.channels.touch(number)
         }
         false
     }
@@ -217,13 +218,14 @@ impl Adapter {
 
     /// Passes the answer of a stream on.
     pub(super) fn take_stored(&mut self, number: u64, answer: &Publication<'_>) {
-        let error = match answer.payload.starts_with(br#"{"stream":"#) {
-            true => String::new(),
-            false => match calls::outcome(answer) {
+        let error = if answer.payload.starts_with(br#"{"stream":"#) {
+            String::new()
+        } else {
+            match calls::outcome(answer) {
                 Err(failure) if failure.code != 0 || !answer.headers.is_empty() => failure.text,
                 // A subscriber of the subject has answered. The stream will do so too.
                 _ => return,
-            },
+            }
         };
         if let Some(receipt) = self.publishes.sent.remove(&number) {
             self.publishes.bytes -= receipt.bytes;
@@ -266,8 +268,9 @@ fn stored_headers(reply: &str, of_request: &[u8]) -> String {
     if let Some((_, user)) = headers::iter(of_request).find(|it| it.0 == sender::NAME.as_bytes()) {
         lines += &format!("{}: {}\r\n", sender::NAME, String::from_utf8_lossy(user));
     }
-    match lines.is_empty() {
-        true => lines,
-        false => format!("NATS/1.0\r\n{lines}\r\n"),
+    if lines.is_empty() {
+        lines
+    } else {
+        format!("NATS/1.0\r\n{lines}\r\n")
     }
 }

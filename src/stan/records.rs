@@ -166,9 +166,10 @@ impl Adapter {
                 WhenDurable::Start(member) => self.start_member(member),
             }
         }
-        match self.records.is_reading {
-            true => Rest::Reading,
-            false => Rest::Idle,
+        if self.records.is_reading {
+            Rest::Reading
+        } else {
+            Rest::Idle
         }
     }
 }

@@ -69,8 +69,10 @@ struct World {
 }
 
 fn server(has_streaming: bool) -> Arc<Server> {
-    let mut options = Streaming::default();
-    options.max_channels = 3;
+    let mut options = Streaming {
+        max_channels: 3,
+        ..Streaming::default()
+    };
     options.limits.max_subscriptions = 8;
     let mut brief = options.limits;
     brief.max_inactivity = Duration::from_secs(3);
@@ -152,12 +154,11 @@ impl World {
             true
         });
         for sent in said {
-            match self.loss > 0
-                && !sent[0].starts_with(b"in.")
-                && below(&mut self.rng, self.loss) == 0
+            if self.loss > 0 && !sent[0].starts_with(b"in.") && below(&mut self.rng, self.loss) == 0
             {
-                true => self.calm_since = Now::NEVER,
-                false => self.travelling.push_back(sent),
+                self.calm_since = Now::NEVER;
+            } else {
+                self.travelling.push_back(sent)
             }
         }
         let count = max.min(self.travelling.len());
@@ -309,9 +310,10 @@ impl World {
     fn leave(&mut self) {
         let index = below(&mut self.rng, self.members.len());
         let of = &self.members.values().nth(index).expect("a member").request;
-        let way = match of.durable == "kept" || below(&mut self.rng, 2) == 0 {
-            true => "_STAN.subclose.test-cluster",
-            false => "_STAN.unsub.test-cluster",
+        let way = if of.durable == "kept" || below(&mut self.rng, 2) == 0 {
+            "_STAN.subclose.test-cluster"
+        } else {
+            "_STAN.unsub.test-cluster"
         };
         let request = UnsubscribeRequest {
             client_id: of.client_id.clone(),

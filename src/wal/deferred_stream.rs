@@ -279,9 +279,10 @@ impl<O: Copy + Ord> DeferredStream<O> {
             _ if order.is_append && self.has_void_records => Precondition::Forgotten,
             _ if order.is_append => Precondition::Settled,
             Work::Read { offset, bytes } if is_last => {
-                match offset.saturating_add(bytes) > self.tail.offset {
-                    true => Precondition::Settled,
-                    false => Precondition::Nothing,
+                if offset.saturating_add(bytes) > self.tail.offset {
+                    Precondition::Settled
+                } else {
+                    Precondition::Nothing
                 }
             }
             Work::List => Precondition::Settled,

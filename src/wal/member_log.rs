@@ -169,9 +169,10 @@ impl MemberLog {
         if self.written < self.entries.len() || !batch.takes(self.state.head.len()) {
             return false;
         }
-        match self.is_ended {
-            true => batch.end(stream, self.stamp),
-            false => batch.state(stream, self.stamp, &self.state, self.before(self.written)),
+        if self.is_ended {
+            batch.end(stream, self.stamp)
+        } else {
+            batch.state(stream, self.stamp, &self.state, self.before(self.written))
         }
         // The floor is exact only when that matters, as it takes a look at all entries.
         if std::mem::take(&mut self.again_before) > 0 || self.floor == 0 {
@@ -197,8 +198,8 @@ impl MemberLog {
                 batch.unfit = batch.unfit.max(RECORD_BYTES_MAX + own);
                 break;
             }
-            taken = taken + 1;
-            bytes = bytes + own;
+            taken += 1;
+            bytes += own;
             held.batch = batch.number;
         }
         if taken > 0 {

@@ -344,9 +344,10 @@ impl<O: Copy> MemberTable<O> {
 
     /// Offers the batch what waits in one queue. A member that does not fit goes to its end.
     pub(crate) fn fill(&mut self, batch: &mut Batch, is_urgent: bool) {
-        let queue = match is_urgent {
-            true => &mut self.urgent,
-            false => &mut self.queue,
+        let queue = if is_urgent {
+            &mut self.urgent
+        } else {
+            &mut self.queue
         };
         for _ in 0..queue.len() {
             if batch.is_full() {

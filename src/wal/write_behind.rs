@@ -215,9 +215,10 @@ impl<O: Copy + Ord> WriteBehind<O> {
             if let Some(early) = early.filter(|_| is_deferred && deferral == Deferral::Written) {
                 own.write_early(early, view);
             }
-            match is_deferred {
-                true => chain.clear(),
-                false => own.hold(owner, std::mem::take(&mut chain)),
+            if is_deferred {
+                chain.clear()
+            } else {
+                own.hold(owner, std::mem::take(&mut chain))
             }
         });
         self.commit_batches += u64::from(is_deferred);

@@ -262,9 +262,10 @@ impl<'a> Pair<'a> {
             let (since, _) = lasting.get_or_insert_with(|| (Instant::now(), names.clone()));
             let has_settled = unchanged_looks >= 8 && self.changed.elapsed() > patience;
             if has_settled || since.elapsed() > patience * 10 {
-                return match is_parted {
-                    true => Ending::Parted,
-                    false => Ending::Differed(Difference { step: index, names }),
+                return if is_parted {
+                    Ending::Parted
+                } else {
+                    Ending::Differed(Difference { step: index, names })
                 };
             }
         }

@@ -156,12 +156,11 @@ fn take(step: &Step, (user, client): (&str, &mut RawClient), last: &mut String) 
                     .then(|| message.body.windows(4).position(|end| end == b"\r\n\r\n"))
                     .flatten();
                 let (headers, payload) = message.body.split_at(end.map_or(0, |end| end + 4));
-                match is_answer(&message.subject) {
-                    true => shown(headers, payload),
-                    false => {
-                        *last = message.reply;
-                        shown_stored(&message.subject, last, headers, payload)
-                    }
+                if is_answer(&message.subject) {
+                    shown(headers, payload)
+                } else {
+                    *last = message.reply;
+                    shown_stored(&message.subject, last, headers, payload)
                 }
             }
             Err(error) => error.to_string(),

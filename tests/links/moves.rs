@@ -116,9 +116,10 @@ impl Flow {
             let word = text.split(' ').next().unwrap_or_default();
             let number: usize = word.parse().expect("a number");
             assert!(message.body == body_of(number), "{number} is damaged");
-            match message.sid == self.subject {
-                true => plain.push(number),
-                false => of_group.push(number),
+            if message.sid == self.subject {
+                plain.push(number)
+            } else {
+                of_group.push(number)
             }
         }
         assert_eq!(plain, numbers, "{}", self.subject);

@@ -193,9 +193,10 @@ fn an_encrypted_response_needs_no_known_signer(launch: Launch) {
         );
         let nats = json!({"jwt": service.user(json!({}), json!({}))});
         let response = service.response(&KeyPair::new_account(), nats);
-        match is_encrypted {
-            true => service.send(own.seal(response.as_bytes(), &theirs).expect("a box")),
-            false => service.send(response),
+        if is_encrypted {
+            service.send(own.seal(response.as_bytes(), &theirs).expect("a box"))
+        } else {
+            service.send(response)
         }
         assert_eq!(is_admitted(client), is_encrypted);
     }

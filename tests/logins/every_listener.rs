@@ -233,9 +233,10 @@ fn a_callout_decides_on_every_listener(launch: Launch) {
     let requests = 2 * house.doors.len();
     let serving = std::thread::spawn(move || {
         for _ in 0..requests {
-            match service.read()["connect_opts"]["pass"] == "right" {
-                true => service.grant(json!({"pub": {"deny": [SUBJECT]}}), json!({})),
-                false => service.respond(json!({"error": "no"})),
+            if service.read()["connect_opts"]["pass"] == "right" {
+                service.grant(json!({"pub": {"deny": [SUBJECT]}}), json!({}))
+            } else {
+                service.respond(json!({"error": "no"}))
             }
         }
         service

@@ -153,9 +153,10 @@ pub(super) fn may_publish(client: &mut RawClient, subject: &str) -> bool {
     client.send(b"PING\r\n").expect("the server reads");
     let line = client.line().expect("an answer");
     let is_denied = line.starts_with(b"-ERR 'Permissions Violation");
-    match is_denied {
-        true => client.expect_line("PONG"),
-        false => assert_eq!(line, b"PONG\r\n"),
+    if is_denied {
+        client.expect_line("PONG")
+    } else {
+        assert_eq!(line, b"PONG\r\n")
     }
     !is_denied
 }

@@ -73,12 +73,11 @@ fn a_burst_outlives_a_kill_before_its_flush_and_a_power_cut_is_reported() {
             let (mut cluster, _, last) = answered_bursts(1, 4, &is_stalled);
             cluster.stop_all("KILL");
             is_stalled.store(false, SeqCst);
-            let expected = match has_power {
-                true => (last + 1, None),
-                false => {
-                    lose_page_cache(&cluster[0]);
-                    (last + 1 + 65_536, Some(last + 1))
-                }
+            let expected = if has_power {
+                (last + 1, None)
+            } else {
+                lose_page_cache(&cluster[0]);
+                (last + 1 + 65_536, Some(last + 1))
             };
             assert_eq!(go_on(&mut cluster, last), expected);
         });

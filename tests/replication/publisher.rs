@@ -40,9 +40,10 @@ impl Ledger {
         eventually("all messages are acknowledged", || {
             let within = client.patience();
             let refusal = self.send_open(&mut client, within);
-            match self.open().is_empty() {
-                true => Ok(()),
-                false => Err(client.failed("a publish", refusal)),
+            if self.open().is_empty() {
+                Ok(())
+            } else {
+                Err(client.failed("a publish", refusal))
             }
         });
     }

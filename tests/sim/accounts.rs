@@ -180,9 +180,10 @@ impl Run {
         let text = token(&operator(), &subject, "account", claims, json!({}));
         let trust = self.settings.options.trust().expect("operators");
         let token = trust.verify(&key(account), &text).expect("a valid token");
-        match self.loader.is_in_use(token.key()) && !self.loses_updates {
-            true => self.loader.update(Arc::clone(&token)),
-            false => self.loader.forget_miss(token.key()),
+        if self.loader.is_in_use(token.key()) && !self.loses_updates {
+            self.loader.update(Arc::clone(&token))
+        } else {
+            self.loader.forget_miss(token.key())
         }
         self.stored[account] = Some(Stored {
             token,

@@ -270,9 +270,10 @@ impl Client {
         };
         let mut headers = None;
         if self.manners.headers && chance(rng, 40) {
-            let trace = match knobs.traces {
-                true if chance(rng, 50) => TRACED,
-                _ => "",
+            let trace = if knobs.traces && chance(rng, 50) {
+                TRACED
+            } else {
+                ""
             };
             let block = format!("NATS/1.0\r\nK: {}\r\n{trace}\r\n", range(rng, 0, 1_000));
             headers = Some(block.into_bytes());

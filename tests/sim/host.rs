@@ -119,9 +119,10 @@ impl Socket {
         if count > 0 {
             shard.batch_progressed(self.id, count);
         }
-        match done + count == batch.len() {
-            true => shard.batch_finished(self.id, batch),
-            false => self.in_flight = Some((batch, done + count)),
+        if done + count == batch.len() {
+            shard.batch_finished(self.id, batch)
+        } else {
+            self.in_flight = Some((batch, done + count));
         }
     }
 }
@@ -486,9 +487,10 @@ impl Host {
             return;
         }
         let count = u32::try_from(to_server.len()).expect("short texts");
-        let some = 1 + match chance(&mut rngs.kernel, 60) {
-            true => count - 1,
-            false => rngs.kernel.below(count),
+        let some = 1 + if chance(&mut rngs.kernel, 60) {
+            count - 1
+        } else {
+            rngs.kernel.below(count)
         };
         let taken = shard.receive(*id, &to_server.make_contiguous()[..some as usize]);
         to_server.drain(..taken);

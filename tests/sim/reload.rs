@@ -54,9 +54,10 @@ impl World {
             return;
         }
         self.reloads.count += 1;
-        let options = match self.knobs.has_accounts {
-            true => varied(geography::options(), self.reloads.count),
-            false => Options::default(),
+        let options = if self.knobs.has_accounts {
+            varied(geography::options(), self.reloads.count)
+        } else {
+            Options::default()
         };
         let settings = self.renewed(&options);
         for shard in 0..self.reloads.waiting.len() {

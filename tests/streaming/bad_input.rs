@@ -155,9 +155,10 @@ fn a_client_cannot_end_the_subscription_of_another() {
 fn the_subject_of_a_publish_names_its_channel_on_trunkline(launch: Launch) {
     let server = StanServer::start(launch, "");
     let mut client = server.client("me");
-    let expected = match server.is_trunkline() {
-        true => refused("stan: invalid publish request"),
-        false => Ok(()),
+    let expected = if server.is_trunkline() {
+        refused("stan: invalid publish request")
+    } else {
+        Ok(())
     };
     let message = client.message("secret", "");
     for subject in ["open", "open.secret", "secret.open", "nosecret", "SECRET"] {

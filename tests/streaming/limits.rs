@@ -67,9 +67,10 @@ fn an_offline_durable_takes_no_place_on_trunkline(launch: Launch) {
     let mut client = server.client("me");
     let durable = client.subscribe(named("a", "d", ""));
     assert_eq!(client.close_subscription(&durable), Ok(()));
-    let expected = match server.is_trunkline() {
-        true => Ok(()),
-        false => refused(TOO_MANY_SUBSCRIPTIONS),
+    let expected = if server.is_trunkline() {
+        Ok(())
+    } else {
+        refused(TOO_MANY_SUBSCRIPTIONS)
     };
     assert_eq!(client.try_subscribe(all_of("a")).map(drop), expected);
 }

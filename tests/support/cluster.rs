@@ -298,8 +298,9 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<T, Stri
 
 /// A result for [`eventually`]: what was `seen`, as the value or as the error.
 pub(crate) fn require<T: ToString>(holds: bool, seen: T) -> Result<T, String> {
-    match holds {
-        true => Ok(seen),
-        false => Err(seen.to_string()),
+    if holds {
+        Ok(seen)
+    } else {
+        Err(seen.to_string())
     }
 }

@@ -92,13 +92,12 @@ impl Service for Streams {
         if subject.starts_with(b"$JS.ACK.") {
             return self.acknowledge(subject);
         }
-        let (reply, header_length) = match publish.has_header {
-            true => {
-                let space = publish.options.iter().rposition(|byte| *byte == b' ');
-                let (reply, digits) = publish.options.split_at(space.unwrap_or(0));
-                (reply, decimal(&digits[1..]))
-            }
-            false => (publish.options, 0),
+        let (reply, header_length) = if publish.has_header {
+            let space = publish.options.iter().rposition(|byte| *byte == b' ');
+            let (reply, digits) = publish.options.split_at(space.unwrap_or(0));
+            (reply, decimal(&digits[1..]))
+        } else {
+            (publish.options, 0)
         };
         let Some(reply) = reply.get(1..) else {
             return;

@@ -118,12 +118,13 @@ impl Links {
 
     /// The two servers would have a JetStream each, and their clients would see different streams.
     pub(super) fn check(&self, scenario: &Scenario) -> Result<(), Failure> {
-        match scenario.jetstream.is_some() && !self.topology().is_routes() {
-            true => Err(failure(format!(
+        if scenario.jetstream.is_some() && !self.topology().is_routes() {
+            Err(failure(format!(
                 "{}: --leaf and --gateway do not work with streams",
                 scenario.name
-            ))),
-            false => Ok(()),
+            )))
+        } else {
+            Ok(())
         }
     }
 }

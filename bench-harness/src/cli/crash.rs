@@ -110,9 +110,10 @@ fn text(server: &str, replicas: u16, report: &Report) -> String {
         text += "  verified      no acknowledged message is missing, repeated, out of order or changed\n";
         return text;
     }
-    text += &match report.verdict.is_clean() {
-        true => "  FAILED\n".to_owned(),
-        false => format!("  FAILED        {}\n", report.verdict),
+    text += &if report.verdict.is_clean() {
+        "  FAILED\n".to_owned()
+    } else {
+        format!("  FAILED        {}\n", report.verdict)
     };
     for fault in &report.faults {
         text += &format!("  - {fault}\n");

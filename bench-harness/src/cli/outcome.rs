@@ -264,9 +264,10 @@ fn generator(record: &Record, cost: &GeneratorCost) -> String {
         1 => "1 thread".to_owned(),
         threads => format!("{threads} threads"),
     };
-    let cores = match record.generator_cores.is_empty() {
-        true => String::new(),
-        false => format!(" on {}", cores(&record.generator_cores)),
+    let cores = if record.generator_cores.is_empty() {
+        String::new()
+    } else {
+        format!(" on {}", cores(&record.generator_cores))
     };
     format!(
         "  generator   {} {each}, {threads}{cores}, the busiest one {:.0} % of the time\n",

@@ -74,9 +74,10 @@ pub(super) struct Arguments {
 
 pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let plan = arguments.plan()?;
-    let connections = match plan.loads.contains(&Load::TlsReconnect) {
-        true => plan.tls_clients.max(CONNECTIONS),
-        false => CONNECTIONS,
+    let connections = if plan.loads.contains(&Load::TlsReconnect) {
+        plan.tls_clients.max(CONNECTIONS)
+    } else {
+        CONNECTIONS
     };
     // Before the servers start, because they inherit the limit.
     allow_files(connections.into(), OTHER_FILES)?;
@@ -115,9 +116,10 @@ impl Arguments {
         let rounds = if servers.len() > 1 { PAIRS_MIN } else { 1 };
         Ok(Plan {
             servers,
-            loads: match self.loads.is_empty() {
-                true => Load::value_variants().to_vec(),
-                false => self.loads.clone(),
+            loads: if self.loads.is_empty() {
+                Load::value_variants().to_vec()
+            } else {
+                self.loads.clone()
             },
             shards: self.shards.clone(),
             placement: self.placement.clone(),

@@ -364,9 +364,10 @@ impl Rounds {
             _ => print(&text)?,
         }
         json.publish(|| Ok(serde_json::to_string_pretty(&trials)? + "\n"))?;
-        Ok(match stop.load(Ordering::Relaxed) {
-            true => ExitCode::from(INTERRUPTED),
-            false => ExitCode::SUCCESS,
+        Ok(if stop.load(Ordering::Relaxed) {
+            ExitCode::from(INTERRUPTED)
+        } else {
+            ExitCode::SUCCESS
         })
     }
 }

@@ -114,9 +114,10 @@ impl ServerCost {
     }
 
     fn plus(&self, other: &ServerCost) -> ServerCost {
-        let worse = match other.busiest_thread > self.busiest_thread {
-            true => other,
-            false => self,
+        let worse = if other.busiest_thread > self.busiest_thread {
+            other
+        } else {
+            self
         };
         let busiest_thread =
             (self.busiest_thread.and(other.busiest_thread)).and(worse.busiest_thread);

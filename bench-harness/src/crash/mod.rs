@@ -356,9 +356,10 @@ impl Killer<'_> {
         }
         let get = format!("STREAM.MSG.GET.{STREAM}");
         let answer = api.request(&get, &json!({ "seq": highest }))?;
-        Ok(match is_sound(&answer) {
-            true => None,
-            false => Some(format!("the message with sequence {highest} is damaged")),
+        Ok(if is_sound(&answer) {
+            None
+        } else {
+            Some(format!("the message with sequence {highest} is damaged"))
         })
     }
 

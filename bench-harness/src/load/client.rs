@@ -238,9 +238,10 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
 /// The bytes that a publisher writes at once. All stamps of a batch have one time of writing, so
 /// batches with stamps are smaller.
 fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
-    let most = match scenario.verify || scenario.latency {
-        true => 32 << 10,
-        false => 128 << 10,
+    let most = if scenario.verify || scenario.latency {
+        32 << 10
+    } else {
+        128 << 10
     };
     (BATCHES_BYTES_MAX / publishers.max(1)).clamp(4 << 10, most)
 }

@@ -179,16 +179,17 @@ impl<'a, W: Wire> Batch<'a, W> {
             .opening
             .iter()
             .all(|opening| opening.opener.stage == Stage::Connecting);
-        Err(match is_connecting {
-            true => LoadError::Unreachable {
+        Err(if is_connecting {
+            LoadError::Unreachable {
                 address,
                 source: io::ErrorKind::TimedOut.into(),
-            },
-            false => LoadError::Silent {
+            }
+        } else {
+            LoadError::Silent {
                 address,
                 protocol: W::PROTOCOL,
                 waited_s: self.timeout_s,
-            },
+            }
         })
     }
 }
@@ -196,9 +197,10 @@ impl<'a, W: Wire> Batch<'a, W> {
 /// Sockets can hold some 100,000 subscriptions. The server is silent until it has read them all.
 fn timeout_s(specs: &[Spec]) -> u64 {
     let most = specs.iter().map(|spec| spec.patterns.len()).max();
-    let least_s = match specs.iter().any(|spec| spec.mqtt.is_some()) {
-        true => STORING_TIMEOUT_S,
-        false => TIMEOUT_S,
+    let least_s = if specs.iter().any(|spec| spec.mqtt.is_some()) {
+        STORING_TIMEOUT_S
+    } else {
+        TIMEOUT_S
     };
     least_s + (most.unwrap_or(0) as u64 / 1000).min(SUBSCRIBING_S_MAX)
 }

@@ -150,11 +150,12 @@ impl fmt::Display for LoadError {
             }
             LoadError::ServerError { address, said } => {
                 write!(f, "the server at {address} sent an error: {said}")?;
-                match said.contains("Permissions Violation") {
-                    true => f.write_str(
+                if said.contains("Permissions Violation") {
+                    f.write_str(
                         ". Use subjects that are allowed for this user: --prefix, --subject, --inbox-prefix",
-                    ),
-                    false => Ok(()),
+                    )
+                } else {
+                    Ok(())
                 }
             }
             LoadError::JetStream {

@@ -76,8 +76,8 @@ impl WebSocket {
                 bytes.copy_within(at..at + len, kept);
                 kept += len;
             }
-            at = at + len;
-            self.left = self.left - len;
+            at += len;
+            self.left -= len;
         }
         Ok(kept)
     }

@@ -95,9 +95,10 @@ fn part(part: &Part<'_>) -> String {
     let (good, outcome) = part.outcome();
     let outcome = escaped(&outcome);
     let mut page = format!("## {}\n\n", escaped(&part.heading));
-    match good {
-        true => page.push_str(&format!("{outcome}\n")),
-        false => page.push_str(&format!("**{outcome}**\n")),
+    if good {
+        page.push_str(&format!("{outcome}\n"))
+    } else {
+        page.push_str(&format!("**{outcome}**\n"))
     }
     for (index, remark) in part.gate_remarks().iter().enumerate() {
         let gap = if index == 0 { "\n" } else { "" };
@@ -163,9 +164,10 @@ fn median(spread: Option<Spread>, unit: fn(f64) -> String) -> String {
 
 fn verification(series: &Series<'_>) -> String {
     let verification = series.verification();
-    match verification.failed() {
-        true => format!("**{verification}**"),
-        false => verification.to_string(),
+    if verification.failed() {
+        format!("**{verification}**")
+    } else {
+        verification.to_string()
     }
 }
 

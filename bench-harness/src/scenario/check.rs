@@ -58,15 +58,16 @@ impl Scenario {
 
     fn check_name(&self) -> Result<(), ScenarioError> {
         let is_word = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-        match self.name.chars().all(is_word) && self.name.starts_with(|c: char| c != '.') {
-            true => Ok(()),
-            false => fault(
+        if self.name.chars().all(is_word) && self.name.starts_with(|c: char| c != '.') {
+            Ok(())
+        } else {
+            fault(
                 "name",
                 format!(
                     "is {:?}, but may only have letters, digits, `-`, `_` and `.`: it is used for file names",
                     self.name
                 ),
-            ),
+            )
         }
     }
 
@@ -153,9 +154,10 @@ impl Scenario {
                 "has no meaning for streams; leave it out",
             );
         }
-        match jetstream.work.has_buckets() {
-            true => self.check_keys(jetstream),
-            false => Ok(()),
+        if jetstream.work.has_buckets() {
+            self.check_keys(jetstream)
+        } else {
+            Ok(())
         }
     }
 
@@ -398,37 +400,40 @@ impl Scenario {
         };
         // Wildcards reduce the number, but by how much is not known here, except for a share of 1.
         let subscriptions = u64::from(self.subjects.count) * holders;
-        match subscriptions > SUBSCRIPTIONS_MAX && self.subjects.wildcard_share < 1.0 {
-            true => fault(
+        if subscriptions > SUBSCRIPTIONS_MAX && self.subjects.wildcard_share < 1.0 {
+            fault(
                 "subjects.count",
                 format!(
                     "needs {subscriptions} subscriptions, but {SUBSCRIPTIONS_MAX} are the limit. Use fewer subjects or \
                      subscribers, `dealt` sharing, or `wildcard_share = 1`"
                 ),
-            ),
-            false => Ok(()),
+            )
+        } else {
+            Ok(())
         }
     }
 }
 
 fn within(field: &'static str, value: u32, least: u32, greatest: u32) -> Result<(), ScenarioError> {
-    match (least..=greatest).contains(&value) {
-        true => Ok(()),
-        false => fault(
+    if (least..=greatest).contains(&value) {
+        Ok(())
+    } else {
+        fault(
             field,
             format!("is {value}; it can be {least} to {greatest}"),
-        ),
+        )
     }
 }
 
 /// Also refuses NaN.
 fn range(field: &'static str, value: f64, least: f64, greatest: f64) -> Result<(), ScenarioError> {
-    match (least..=greatest).contains(&value) {
-        true => Ok(()),
-        false => fault(
+    if (least..=greatest).contains(&value) {
+        Ok(())
+    } else {
+        fault(
             field,
             format!("is {value}; it can be {least} to {greatest}"),
-        ),
+        )
     }
 }
 

@@ -93,11 +93,12 @@ impl Default for JetStream {
 impl JetStream {
     /// [`Scenario::exchange`] for this load.
     pub fn exchange(&self) -> Exchange {
-        match self.work.is_answered() {
-            true => Exchange::Request {
+        if self.work.is_answered() {
+            Exchange::Request {
                 in_flight: self.window,
-            },
-            false => Exchange::Publish,
+            }
+        } else {
+            Exchange::Publish
         }
     }
 

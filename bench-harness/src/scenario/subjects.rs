@@ -212,9 +212,10 @@ impl Names {
             out.push(b'.');
         }
         for place in 3..self.depth {
-            match is_filler_wild && place == 3 {
-                true => out.extend_from_slice(b"*."),
-                false => out.extend_from_slice(b"part."),
+            if is_filler_wild && place == 3 {
+                out.extend_from_slice(b"*.")
+            } else {
+                out.extend_from_slice(b"part.")
             }
         }
         // The class is a number, and the tag before it ends with a letter.
@@ -438,9 +439,10 @@ impl Zipf {
         let log = x.ln();
         let rest = 1.0 - self.exponent;
         let power = rest * log;
-        match power.abs() < 1e-8 {
-            true => log * (1.0 + power / 2.0),
-            false => power.exp_m1() / rest,
+        if power.abs() < 1e-8 {
+            log * (1.0 + power / 2.0)
+        } else {
+            power.exp_m1() / rest
         }
     }
 
@@ -448,9 +450,10 @@ impl Zipf {
     fn place(&self, area: f64) -> f64 {
         let rest = 1.0 - self.exponent;
         let power = (rest * area).max(-1.0);
-        match power.abs() < 1e-8 {
-            true => (area * (1.0 - power / 2.0)).exp(),
-            false => (power.ln_1p() / rest).exp(),
+        if power.abs() < 1e-8 {
+            (area * (1.0 - power / 2.0)).exp()
+        } else {
+            (power.ln_1p() / rest).exp()
         }
     }
 }

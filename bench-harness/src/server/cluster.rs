@@ -84,9 +84,10 @@ impl Cluster {
 
     /// Returns once the servers can create a stream together. All of them must run.
     pub(crate) fn wait_for_jetstream(&self, stop: &AtomicBool) -> Result<(), LoadError> {
-        match self.members.is_empty() {
-            true => Ok(()),
-            false => replicas::wait_for_placement(&self.target, JETSTREAM_WITHIN, stop),
+        if self.members.is_empty() {
+            Ok(())
+        } else {
+            replicas::wait_for_placement(&self.target, JETSTREAM_WITHIN, stop)
         }
     }
 

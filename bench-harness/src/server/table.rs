@@ -328,9 +328,10 @@ impl Server {
             server.config += &self.topology.config(member, members);
             return server;
         }
-        let (known, replicated) = match self.has_jetstream {
-            true => (members, &self.replicated[..]),
-            false => (&members[..1], &[][..]),
+        let (known, replicated) = if self.has_jetstream {
+            (members, &self.replicated[..])
+        } else {
+            (&members[..1], &[][..])
         };
         let url = |member: &Member| format!("nats://127.0.0.1:{}", member.link_port);
         let routes = known.iter().map(url).collect::<Vec<_>>().join(",");

@@ -99,12 +99,13 @@ impl Files<'_> {
                 self.block("tls", "cert_file: \"{certificate}\", key_file: \"{key}\"")
             }
         };
-        let accounts = match self.load.has_accounts() {
-            true => format!(
+        let accounts = if self.load.has_accounts() {
+            format!(
                 "accounts {{\n{}}}\n",
                 (0..ACCOUNTS).map(account).collect::<String>()
-            ),
-            false => String::new(),
+            )
+        } else {
+            String::new()
         };
         format!(
             "\nserver_name: {name}\n{blocks}{accounts}{}",

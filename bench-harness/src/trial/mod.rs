@@ -174,9 +174,10 @@ fn once(
     server: &Server,
     stop: &AtomicBool,
 ) -> Result<Values, TrialError> {
-    let server = &match trial.has_streams() {
-        true => server.with_jetstream(),
-        false => server.clone(),
+    let server = &if trial.has_streams() {
+        server.with_jetstream()
+    } else {
+        server.clone()
     };
     let cores = &plan.cores;
     let credentials = Credentials::default();
@@ -206,9 +207,10 @@ fn ratios(
         let ratio = |round| {
             let own = figure.of(round, first)?;
             let others = figure.of(round, other)?;
-            let (above, below) = match figure.is_rate() {
-                true => (own, others),
-                false => (others, own),
+            let (above, below) = if figure.is_rate() {
+                (own, others)
+            } else {
+                (others, own)
             };
             (above > 0.0 && below > 0.0).then(|| above / below)
         };

@@ -54,9 +54,10 @@ impl Storm {
 impl Trial for Storm {
     fn about(&self) -> String {
         let subscriptions = counted(self.patterns.len(), "subscription");
-        match self.is_joining {
-            true => format!("A server joins one with {subscriptions}, which is then killed."),
-            false => format!("A client makes {subscriptions}, and then closes its connection."),
+        if self.is_joining {
+            format!("A server joins one with {subscriptions}, which is then killed.")
+        } else {
+            format!("A client makes {subscriptions}, and then closes its connection.")
         }
     }
 

@@ -147,9 +147,10 @@ impl<'a> Client<'a> {
                 let ack = PublishAck::decode(bytes)?;
                 accepted("a message", &ack.error)?;
                 acknowledged += 1;
-                match ack.guid == guid(acknowledged) {
-                    true => Ok(()),
-                    false => Err(format!("ack {acknowledged} is for {:?}", ack.guid).into()),
+                if ack.guid == guid(acknowledged) {
+                    Ok(())
+                } else {
+                    Err(format!("ack {acknowledged} is for {:?}", ack.guid).into())
                 }
             })?;
         }
@@ -249,13 +250,13 @@ impl<'a> Client<'a> {
         subject: &str,
         each: &mut dyn FnMut(&[u8]) -> Outcome<()>,
     ) -> Outcome<()> {
-        self.receive(
-            wait,
-            &mut |message| match message.subject == subject.as_bytes() {
-                true => each(message.payload),
-                false => Err(format!("{} is unexpected", message.subject.escape_ascii()).into()),
-            },
-        )
+        self.receive(wait, &mut |message| {
+            if message.subject == subject.as_bytes() {
+                each(message.payload)
+            } else {
+                Err(format!("{} is unexpected", message.subject.escape_ascii()).into())
+            }
+        })
     }
 
     /// Answers heartbeats, and passes on all other messages.
@@ -283,9 +284,10 @@ impl<'a> Client<'a> {
         } else if self.heard.elapsed() > SILENCE_MAX {
             return Err(format!("it has sent nothing for {SILENCE_MAX:?}").into());
         }
-        match self.stop.load(Relaxed) {
-            true => Err("interrupted".into()),
-            false => result,
+        if self.stop.load(Relaxed) {
+            Err("interrupted".into())
+        } else {
+            result
         }
     }
 }

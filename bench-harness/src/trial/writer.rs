@@ -105,9 +105,10 @@ impl<'a> Writer<'a> {
             comparison.note(stored)
         })?;
         let (verdict, examples) = comparison.finish();
-        match verdict.is_clean() {
-            true => Ok(()),
-            false => Err(format!("verification failed: {verdict}\n{}", examples.join("\n")).into()),
+        if verdict.is_clean() {
+            Ok(())
+        } else {
+            Err(format!("verification failed: {verdict}\n{}", examples.join("\n")).into())
         }
     }
 

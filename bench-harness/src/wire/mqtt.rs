@@ -101,9 +101,10 @@ impl Wire for Mqtt {
             (user, _) => user.as_deref(),
         };
         let options = &self.options;
-        let mut flags = match options.is_persistent {
-            true => 0,
-            false => CLEAN_SESSION,
+        let mut flags = if options.is_persistent {
+            0
+        } else {
+            CLEAN_SESSION
         };
         let mut texts = vec![options.client_id.as_str()];
         if let Some(user) = user {
@@ -457,9 +458,10 @@ fn body_length(bytes: &[u8]) -> Result<(usize, usize), Stop> {
             return Ok((length, place + 1));
         }
     }
-    match bytes.len() < 4 {
-        true => Err(Stop::Incomplete),
-        false => Err(Stop::Broken),
+    if bytes.len() < 4 {
+        Err(Stop::Incomplete)
+    } else {
+        Err(Stop::Broken)
     }
 }
 

@@ -114,9 +114,10 @@ impl Wire for Nats {
         reply: Option<&[u8]>,
         payload: &[u8],
     ) -> usize {
-        match self.credentials.is_leaf {
-            true => out.extend_from_slice(b"LMSG "),
-            false => out.extend_from_slice(b"PUB "),
+        if self.credentials.is_leaf {
+            out.extend_from_slice(b"LMSG ")
+        } else {
+            out.extend_from_slice(b"PUB ")
         }
         write_subjects(out, subject, reply);
         decimal::write(out, payload.len() as u64);
@@ -265,9 +266,10 @@ impl Nats {
 
     fn parse_line<'a>(&mut self, received: &'a [u8]) -> Parsed<'a> {
         let Some(line) = line_of(received) else {
-            return match received.len() < LINE_LENGTH_MAX && self.could_begin(received) {
-                true => Parsed::Incomplete,
-                false => Parsed::Broken,
+            return if received.len() < LINE_LENGTH_MAX && self.could_begin(received) {
+                Parsed::Incomplete
+            } else {
+                Parsed::Broken
             };
         };
         let taken = line.len() + 2;
@@ -362,9 +364,10 @@ fn fields(line: &[u8], has_header: bool) -> Option<Fields> {
     }
     let number = |place: &Range<usize>| decimal::read(&text[place.clone()]);
     let last = number(&places[count.checked_sub(1)?])?;
-    let (header_length, least) = match has_header {
-        true => (number(&places[count.checked_sub(2)?])?, 5),
-        false => (0, 4),
+    let (header_length, least) = if has_header {
+        (number(&places[count.checked_sub(2)?])?, 5)
+    } else {
+        (0, 4)
     };
     let reply = match count.checked_sub(least)? {
         0 => None,

@@ -93,16 +93,18 @@ impl Wire for Resp {
     }
 
     fn subscribe(&mut self, out: &mut Vec<u8>, _id: u64, pattern: &str, _group: Option<&str>) {
-        match has_wildcard(pattern) {
-            true => write_command(out, &[b"PSUBSCRIBE", &glob(pattern)]),
-            false => write_command(out, &[b"SUBSCRIBE", pattern.as_bytes()]),
+        if has_wildcard(pattern) {
+            write_command(out, &[b"PSUBSCRIBE", &glob(pattern)])
+        } else {
+            write_command(out, &[b"SUBSCRIBE", pattern.as_bytes()])
         }
     }
 
     fn unsubscribe(&mut self, out: &mut Vec<u8>, _id: u64, pattern: &str) {
-        match has_wildcard(pattern) {
-            true => write_command(out, &[b"PUNSUBSCRIBE", &glob(pattern)]),
-            false => write_command(out, &[b"UNSUBSCRIBE", pattern.as_bytes()]),
+        if has_wildcard(pattern) {
+            write_command(out, &[b"PUNSUBSCRIBE", &glob(pattern)])
+        } else {
+            write_command(out, &[b"UNSUBSCRIBE", pattern.as_bytes()])
         }
     }
 
@@ -136,9 +138,10 @@ impl Resp {
         let line = reader.peek()?;
         if let Some(error) = line.strip_prefix(b"-") {
             reader.line()?;
-            return Ok(match is_version_denied(error) && !self.is_asking_in {
-                true => ready(None),
-                false => Handshake::Refused(String::from_utf8_lossy(error).into_owned()),
+            return Ok(if is_version_denied(error) && !self.is_asking_in {
+                ready(None)
+            } else {
+                Handshake::Refused(String::from_utf8_lossy(error).into_owned())
             });
         }
         if self.is_asking_in {

@@ -188,9 +188,10 @@ impl Limits {
     pub fn has_jetstream(&self) -> bool {
         let has_storage =
             |limits: &JetstreamLimits| limits.mem_storage != 0 || limits.disk_storage != 0;
-        match self.tiered_limits.is_empty() {
-            true => has_storage(&self.jetstream),
-            false => self.tiered_limits.values().any(has_storage),
+        if self.tiered_limits.is_empty() {
+            has_storage(&self.jetstream)
+        } else {
+            self.tiered_limits.values().any(has_storage)
         }
     }
 

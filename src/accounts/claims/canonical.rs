@@ -129,9 +129,10 @@ fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value,
         (Written::Scalar(value), Shape::Other) => value,
         _ => return Err(WRONG_TYPE),
     };
-    match kind_before.is_none_or(|before| before == discriminant(&value)) {
-        true => Ok(value),
-        false => Err(WRONG_TYPE),
+    if kind_before.is_none_or(|before| before == discriminant(&value)) {
+        Ok(value)
+    } else {
+        Err(WRONG_TYPE)
     }
 }
 

@@ -50,11 +50,12 @@ pub fn expand(
     let lists = [&rights.subscribe, &rights.publish].into_iter();
     let subjects = lists.flat_map(|rules| rules.allow.iter().flatten().chain(&rules.deny));
     let tokens: usize = subjects.map(|subject| subject.split('.').count()).sum();
-    match tokens <= TOKENS_MAX {
-        true => Ok(rights),
-        false => Err(format!(
+    if tokens <= TOKENS_MAX {
+        Ok(rights)
+    } else {
+        Err(format!(
             "template expansion exceeds limit: {TOKENS_MAX} subject tokens"
-        )),
+        ))
     }
 }
 

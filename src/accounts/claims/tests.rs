@@ -453,10 +453,11 @@ proptest! {
         let text = |minute: u64| format!("{:02}:{:02}:00", minute / 60, minute % 60);
         let window = Window { start: text(start), end: text(end) };
         let left = time_left(&[window], "UTC", Duration::from_secs(864_000 + now * 60));
-        let inside = |minute: u64| match start <= end {
-            true => (start + 1..end).contains(&minute),
-            false => minute > start || minute < end,
-        };
+        let inside = |minute: u64| if start <= end {
+(start + 1..end).contains(&minute)
+} else {
+minute > start || minute < end
+};
         let expected = inside(now).then(|| {
             let minutes = (1..=1440).find(|ahead| (now + ahead) % 1440 == end);
             Duration::from_secs(60 * minutes.expect("the end comes within a day"))

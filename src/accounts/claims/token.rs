@@ -124,9 +124,10 @@ impl Token {
             Body::Other(_) => is_old,
             _ => version < 2,
         };
-        let signed = match signs_claims_only {
-            true => claims,
-            false => &text[..header.len() + 1 + claims.len()],
+        let signed = if signs_claims_only {
+            claims
+        } else {
+            &text[..header.len() + 1 + claims.len()]
         };
         let issuer = KeyPair::from_public_key(&base.issuer);
         let issuer = issuer.map_err(|_| TokenError::WrongSignature)?;
@@ -268,9 +269,10 @@ fn body(claims: Value) -> Result<(i64, Body), TokenError> {
         Some(_) => return Err(TokenError::Not("object")),
     };
     let old_type: String = field(&claims, "type")?;
-    let (kind, version) = match old_type.is_empty() {
-        true => (field(&nats, "type")?, field(&nats, "version")?),
-        false => (old_type, 1),
+    let (kind, version) = if old_type.is_empty() {
+        (field(&nats, "type")?, field(&nats, "version")?)
+    } else {
+        (old_type, 1)
     };
     if version > VERSION_MAX {
         return Err(TokenError::NewerVersion);

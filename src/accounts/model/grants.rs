@@ -132,9 +132,12 @@ impl AssetGrant {
             Some(stem) if !name.starts_with('$') => (stem, name.get(..stem.len())),
             _ => (&*self.name, Some(name)),
         };
-        let is_same = |given: &str| match self.ignores_case {
-            true => given.eq_ignore_ascii_case(wanted),
-            false => given == wanted,
+        let is_same = |given: &str| {
+            if self.ignores_case {
+                given.eq_ignore_ascii_case(wanted)
+            } else {
+                given == wanted
+            }
         };
         kind == self.kind && given.is_some_and(is_same)
     }

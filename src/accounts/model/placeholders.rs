@@ -14,9 +14,10 @@ pub fn as_token(value: &str) -> String {
     let mut token = String::with_capacity(value.len());
     for (at, byte) in value.bytes().enumerate() {
         let is_special = b".*>%{}".contains(&byte) || at == 0 && b"$_".contains(&byte);
-        match byte.is_ascii_graphic() && !is_special {
-            true => token.push(byte.into()),
-            false => write!(token, "%{byte:02X}").expect("a string takes any text"),
+        if byte.is_ascii_graphic() && !is_special {
+            token.push(byte.into())
+        } else {
+            write!(token, "%{byte:02X}").expect("a string takes any text")
         }
     }
     token
@@ -26,9 +27,10 @@ pub fn as_token(value: &str) -> String {
 fn as_key(value: &str) -> String {
     let mut key = String::with_capacity(value.len());
     for byte in value.bytes() {
-        match byte.is_ascii_alphanumeric() || b"-_/".contains(&byte) {
-            true => key.push(byte.into()),
-            false => write!(key, "={byte:02X}").expect("a string takes any text"),
+        if byte.is_ascii_alphanumeric() || b"-_/".contains(&byte) {
+            key.push(byte.into())
+        } else {
+            write!(key, "={byte:02X}").expect("a string takes any text")
         }
     }
     key
@@ -38,9 +40,10 @@ fn as_key(value: &str) -> String {
 fn as_former_key(value: &str) -> String {
     let is_escape =
         |it: &[u8]| it[0] == b'=' && it[1..].iter().all(|it| b"0123456789ABCDEF".contains(it));
-    match value.as_bytes().windows(3).any(is_escape) {
-        true => as_key(value),
-        false => as_token(value),
+    if value.as_bytes().windows(3).any(is_escape) {
+        as_key(value)
+    } else {
+        as_token(value)
     }
 }
 

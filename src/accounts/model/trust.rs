@@ -225,9 +225,12 @@ impl Permissions {
     ) -> Option<Permissions> {
         let has_allowed = |rules: &Rules| rules.allow.iter().flatten().next().is_some();
         let has_rules = |rules: &Rules| !rules.deny.is_empty() || has_allowed(rules);
-        let read = |rules: &Rules| match has_rules(rules) {
-            true => SubjectRules::claimed(rules),
-            false => SubjectRules::default(),
+        let read = |rules: &Rules| {
+            if has_rules(rules) {
+                SubjectRules::claimed(rules)
+            } else {
+                SubjectRules::default()
+            }
         };
         let mut permissions = Permissions {
             publish: read(publish),
@@ -263,9 +266,12 @@ impl SubjectRules {
 }
 
 fn with_plain_spaces(rules: &Rules) -> Rules {
-    let plain = |entry: &String| match entry.bytes().any(|byte| byte.is_ascii_whitespace()) {
-        true => entry.split_ascii_whitespace().collect::<Vec<_>>().join(" "),
-        false => entry.clone(),
+    let plain = |entry: &String| {
+        if entry.bytes().any(|byte| byte.is_ascii_whitespace()) {
+            entry.split_ascii_whitespace().collect::<Vec<_>>().join(" ")
+        } else {
+            entry.clone()
+        }
     };
     let all = |entries: &Vec<String>| entries.iter().map(plain).collect::<Vec<String>>();
     Rules {

@@ -151,13 +151,14 @@ fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
         .first()
         .ok_or("is not for signatures: its alg is none that this type of key signs with")?;
     algorithms.retain(|name| allowed.iter().any(|it| it == name));
-    match algorithms.is_empty() {
-        true => Err(format!("is for {first}, which is not in algorithms")),
-        false => Ok(WebKey {
+    if algorithms.is_empty() {
+        Err(format!("is for {first}, which is not in algorithms"))
+    } else {
+        Ok(WebKey {
             id: text("kid").map(str::to_owned),
             algorithms,
             public,
-        }),
+        })
     }
 }
 

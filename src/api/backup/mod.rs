@@ -192,9 +192,10 @@ impl Reader {
         let mut rest = &self.plain.0[self.read..];
         let left = rest.len();
         let Some([name, time, sequence, headers, payload]) = rest.numbers() else {
-            return match left < HEAD_BYTES_MAX {
-                true => self.unpack(),
-                false => Err("an entry is malformed".to_owned()),
+            return if left < HEAD_BYTES_MAX {
+                self.unpack()
+            } else {
+                Err("an entry is malformed".to_owned())
             };
         };
         if name > NAME_BYTES_MAX || headers.saturating_add(payload) > bytes_max {
@@ -219,9 +220,10 @@ impl Reader {
             headers,
             payload,
         };
-        Ok(match entry == Entry::default() {
-            true => Next::End,
-            false => Next::Entry(entry),
+        Ok(if entry == Entry::default() {
+            Next::End
+        } else {
+            Next::Entry(entry)
         })
     }
 

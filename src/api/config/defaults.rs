@@ -82,9 +82,10 @@ pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError>
         return Ok(());
     }
     if config.pedantic {
-        return refuse(match has_markers {
-            true => "subject delete marker cannot be set if roll-ups are disabled",
-            false => "message scheduling cannot be set if roll-ups are disabled",
+        return refuse(if has_markers {
+            "subject delete marker cannot be set if roll-ups are disabled"
+        } else {
+            "message scheduling cannot be set if roll-ups are disabled"
         });
     }
     config.allow_rollup = true;

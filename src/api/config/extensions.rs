@@ -123,9 +123,10 @@ impl Extensions {
     /// earlier record, because an application may repeat it at each start.
     pub fn note_dropped(self, old: &Metadata, new: &mut Metadata, is_change: bool) {
         let dropped = self.in_use(old).filter(|key| !new.contains_key(*key));
-        let dropped = match is_change {
-            true => dropped.collect::<Vec<_>>().join(", "),
-            false => old.get(DROPPED_KEY).cloned().unwrap_or_default(),
+        let dropped = if is_change {
+            dropped.collect::<Vec<_>>().join(", ")
+        } else {
+            old.get(DROPPED_KEY).cloned().unwrap_or_default()
         };
         if !dropped.is_empty() {
             new.insert(DROPPED_KEY.to_owned(), dropped);

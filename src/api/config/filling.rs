@@ -30,9 +30,10 @@ impl StreamConfig {
 
     /// The subjects on which it takes publishes at present.
     pub fn served_subjects(&self) -> &[String] {
-        match self.is_filling() {
-            true => &[],
-            false => &self.subjects,
+        if self.is_filling() {
+            &[]
+        } else {
+            &self.subjects
         }
     }
 }
@@ -44,9 +45,10 @@ pub fn not_open() -> ApiError {
 
 /// Checks the mark in the configuration of a new stream.
 pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
-    match config.is_filling() && config.original_created().is_none_or(Time::is_zero) {
-        true => Err(STREAM_INVALID_CONFIG.with(format_args!("{FILLING_KEY} must be a time"))),
-        false => Ok(()),
+    if config.is_filling() && config.original_created().is_none_or(Time::is_zero) {
+        Err(STREAM_INVALID_CONFIG.with(format_args!("{FILLING_KEY} must be a time")))
+    } else {
+        Ok(())
     }
 }
 

@@ -180,9 +180,10 @@ impl StreamSource {
         let clashes = |(place, one): (usize, &str)| {
             filters().any(|(at, other)| at != place && (refusals.clash)(one, other))
         };
-        match filters().any(clashes) {
-            true => Err(refusals.overlap),
-            false => Ok(()),
+        if filters().any(clashes) {
+            Err(refusals.overlap)
+        } else {
+            Ok(())
         }
     }
 }
@@ -330,9 +331,10 @@ fn has_cycle<'a: 'b, 'b>(
             };
             let transforms = &origin.subject_transforms;
             let is_circular = stream.mirror.is_some()
-                || match transforms.is_empty() {
-                    true => takes_own(&origin.filter_subject),
-                    false => transforms.iter().any(|it| takes_own(&it.source)),
+                || if transforms.is_empty() {
+                    takes_own(&origin.filter_subject)
+                } else {
+                    transforms.iter().any(|it| takes_own(&it.source))
                 };
             if visited.contains(&*origin.name) && is_circular {
                 return true;

@@ -24,9 +24,12 @@ pub fn fill_in(
     around: &Surroundings<'_>,
     pedantic: bool,
 ) -> Result<(), ApiError> {
-    let refuse = |contradicts: bool, text: &str| match pedantic && contradicts {
-        true => Err(PEDANTIC.with(text)),
-        false => Ok(()),
+    let refuse = |contradicts: bool, text: &str| {
+        if pedantic && contradicts {
+            Err(PEDANTIC.with(text))
+        } else {
+            Ok(())
+        }
     };
     refuse(config.max_deliver < -1, "max_deliver must be set to -1")?;
     if config.max_deliver <= 0 {

@@ -52,9 +52,10 @@ impl KeyRule {
             _ => Token::Literal(token.into()),
         };
         let all: Box<[Token]> = pattern.tokens().map(token).collect();
-        match all.contains(&Token::Key) {
-            true => Ok(KeyRule::Tokens(all)),
-            false => Err("must be \"subject\", or a pattern with a * for each token of the key"),
+        if all.contains(&Token::Key) {
+            Ok(KeyRule::Tokens(all))
+        } else {
+            Err("must be \"subject\", or a pattern with a * for each token of the key")
         }
     }
 
@@ -122,11 +123,12 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
 
 /// The messages that wait are remembered by their keys, so another rule would lose them.
 pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
-    match KeyRule::of(old) == KeyRule::of(new) {
-        true => Ok(()),
-        false => Err(key_order_refusal(
+    if KeyRule::of(old) == KeyRule::of(new) {
+        Ok(())
+    } else {
+        Err(key_order_refusal(
             "can not be added, changed or removed by an update; create a new consumer",
-        )),
+        ))
     }
 }
 

@@ -114,9 +114,10 @@ impl PortableProgress {
                 let delivered = Delivered {
                     consumer_sequence: pending.consumer_sequence,
                     deliveries: pending.deliveries,
-                    wait: match pending.since_seconds > now_seconds {
-                        true => NotedWait::Until(since + ack_wait_millis(config)),
-                        false => NotedWait::Since(since),
+                    wait: if pending.since_seconds > now_seconds {
+                        NotedWait::Until(since + ack_wait_millis(config))
+                    } else {
+                        NotedWait::Since(since)
                     },
                 };
                 note(*sequence, delivered);

@@ -357,9 +357,10 @@ impl Reader<'_> {
                 first_deferred: self.number()?,
                 lingering: self.number()?,
             };
-            match key == SavedKey::default() {
-                true => keys.keys.remove(name),
-                false => keys.keys.insert(name.into(), key),
+            if key == SavedKey::default() {
+                keys.keys.remove(name)
+            } else {
+                keys.keys.insert(name.into(), key)
             };
         }
         Ok(())

@@ -88,9 +88,10 @@ impl Cron {
     fn has_day(&self, time: &ZonedDateTime) -> bool {
         let by_month = self.days.has(time.day());
         let by_week = self.weekdays.has(time.weekday().to_sunday_zero_offset());
-        match self.days.is_any || self.weekdays.is_any {
-            true => by_month && by_week,
-            false => by_month || by_week,
+        if self.days.is_any || self.weekdays.is_any {
+            by_month && by_week
+        } else {
+            by_month || by_week
         }
     }
 }

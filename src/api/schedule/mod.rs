@@ -79,9 +79,10 @@ impl Schedule {
             Schedule::Cron(cron) => cron.next(after),
         };
         let next = find(after)?;
-        match next < now && self.repeats() {
-            true => find(rounded(now)),
-            false => Some(next),
+        if next < now && self.repeats() {
+            find(rounded(now))
+        } else {
+            Some(next)
         }
     }
 }

@@ -91,11 +91,12 @@ impl Audit {
             let stream = upload.manifest.stream;
             let objects = all.get(&stream).unwrap_or(&none);
             let mut segments = upload.segments.as_deref().unwrap_or_default().iter();
-            let lost = match objects.manifests.iter().any(|it| it.0 == upload.manifest) {
-                true => segments
+            let lost = if objects.manifests.iter().any(|it| it.0 == upload.manifest) {
+                segments
                     .find(|it| !objects.segments.contains(it))
-                    .map(|it| it.path(stream)),
-                false => Some(upload.manifest.path()),
+                    .map(|it| it.path(stream))
+            } else {
+                Some(upload.manifest.path())
             };
             self.lost
                 .extend(lost.map(|path| (stream, deployment.missing(&path))));
@@ -119,9 +120,10 @@ impl Audit {
                 seconds: until.map(|it| newest.saturating_sub(it) / 1_000_000_000),
             });
         let all = self.unconfirmed.insert(all.collect());
-        Ok(match all.is_empty() {
-            true => survey.store_count().saturating_sub(1),
-            false => 0,
+        Ok(if all.is_empty() {
+            survey.store_count().saturating_sub(1)
+        } else {
+            0
         })
     }
 }

@@ -247,7 +247,7 @@ impl Archiver {
                 (self.unsent, self.has_bundle_out) = (Some(bundle), false)
             }
             (Work::Bundle(bundle), Ok(is_written)) => {
-                self.next_bundle = self.next_bundle + u64::from(is_written);
+                self.next_bundle += u64::from(is_written);
                 self.has_bundle_out = false;
                 for (number, follower, is_stored) in bundle.into_streams() {
                     let outcome = if is_stored {

@@ -165,7 +165,7 @@ impl Recorder {
                 head.name.base = base.content.0.number;
             }
         }
-        self.attempts = self.attempts + 1;
+        self.attempts += 1;
         self.is_out = true;
         Some(Draft {
             name: head.name,

@@ -117,8 +117,9 @@ pub fn open(key: &MasterKey, name: &str, object: Vec<u8>) -> Result<Vec<u8>, Err
         content.extend(part.open(key, name, bytes.to_vec())?);
         end = part.range.end;
     }
-    match end == object.len() {
-        true => Ok(content),
-        false => Err(Error::Damaged(name.to_owned())),
+    if end == object.len() {
+        Ok(content)
+    } else {
+        Err(Error::Damaged(name.to_owned()))
     }
 }

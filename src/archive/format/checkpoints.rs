@@ -241,9 +241,10 @@ impl Checkpoint {
         rest: &mut &[u8],
     ) -> Option<(Checkpoint, Option<CheckpointName>)> {
         let [interval, catalog, next_bundle, failed_since] = rest.numbers()?;
-        let base = match name.is_full() {
-            true => None,
-            false => Some(CheckpointName::of_numbers(name.store, rest.numbers()?)?),
+        let base = if name.is_full() {
+            None
+        } else {
+            Some(CheckpointName::of_numbers(name.store, rest.numbers()?)?)
         };
         let own = Checkpoint {
             name,

@@ -160,7 +160,7 @@ impl<'a> Reader<'a> {
                 if wanted == Some(sequence) {
                     each(sequence, &message)?;
                     wanted = alive.next();
-                    lost = lost - 1;
+                    lost -= 1;
                 }
             }
             Ok(())

@@ -67,9 +67,10 @@ impl SimBucket {
         let stalls = self.state().goes_wrong();
         self.pass(if stalls { 25 * SECOND } else { 1000 });
         let mut state = self.state();
-        match state.now < state.away_until || state.goes_wrong() {
-            true => Err(Error::Unavailable("refused".to_owned())),
-            false => Ok(state),
+        if state.now < state.away_until || state.goes_wrong() {
+            Err(Error::Unavailable("refused".to_owned()))
+        } else {
+            Ok(state)
         }
     }
 

@@ -111,7 +111,7 @@ fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
     let host = context.host;
     let mut room = 2 * context.settings.object_bytes;
     let mut open: Vec<&mut Draft> = drafts.iter_mut().collect();
-    let mut moved_at: _ = host.now();
+    let mut moved_at = host.now();
     while !open.is_empty() && host.now().since(moved_at) < PATIENCE {
         let mut has_moved = false;
         for draft in &mut open {
@@ -122,9 +122,10 @@ fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
             }
         }
         open.retain(|it| matches!(it.stage, Stage::Reading | Stage::Confirming(_)));
-        match has_moved {
-            true => moved_at = host.now(),
-            false => host.pause(),
+        if has_moved {
+            moved_at = host.now();
+        } else {
+            host.pause()
         }
     }
     // A stream that waits must not hold up the next bundle too.

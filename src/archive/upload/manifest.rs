@@ -114,9 +114,10 @@ impl Follower {
         self.drop_empty_segments();
         let inventory = &self.inventory;
         let segments = &self.inventory.segments;
-        let erasures = match self.are_erasures_due(now) {
-            true => &self.erasures[..],
-            false => &[],
+        let erasures = if self.are_erasures_due(now) {
+            &self.erasures[..]
+        } else {
+            &[]
         };
         for sequence in erasures {
             let segment = segments.get(segments.partition_point(|it| it.last < *sequence));

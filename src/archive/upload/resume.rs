@@ -20,9 +20,10 @@ use trunkline_log::tap::{Archived, Chunk, TapRequest, TapState, TappedStream};
 pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Uploader, Error> {
     let base = context.deployment.newest_manifest(stream.number)?;
     let point = readable(base, context)?;
-    let stored = match point.inventory.segments.is_empty() {
-        true => BTreeSet::new(),
-        false => context.deployment.segments(stream.number)?,
+    let stored = if point.inventory.segments.is_empty() {
+        BTreeSet::new()
+    } else {
+        context.deployment.segments(stream.number)?
     };
     let listed = point.inventory.segments.iter().map(|it| it.name);
     let outdated: BTreeSet<_> = listed.filter(|it| !stored.contains(it)).collect();

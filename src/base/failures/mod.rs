@@ -141,9 +141,10 @@ impl Failure {
         let text = text.into();
         Failure {
             reason,
-            text: match text.len() > TEXT_BYTES_MAX {
-                true => kept(&*text).into(),
-                false => text,
+            text: if text.len() > TEXT_BYTES_MAX {
+                kept(&*text).into()
+            } else {
+                text
             },
             count: 1,
             whom: Whom::default(),

@@ -167,9 +167,10 @@ impl Restorer<'_> {
         };
         let mut writer = StreamWriter::new(&self.store, directory, &stream.config).map_err(text)?;
         let goes_back = plan.acks_at < point.time;
-        let earlier = match goes_back {
-            true => reader.point_or_first(&one.manifests, plan.acks_at)?,
-            false => None,
+        let earlier = if goes_back {
+            reader.point_or_first(&one.manifests, plan.acks_at)?
+        } else {
+            None
         };
         let then = earlier.as_ref().filter(|it| it.time <= plan.acks_at);
         // A stream without a point of that moment may have had no message then.

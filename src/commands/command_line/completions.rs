@@ -141,9 +141,10 @@ fn server_flags() -> Vec<Arg> {
     {
         for name in row.flags.iter().copied() {
             let flag = server_flag(name, row);
-            flags.push(match name.len() > 1 && !dashed(name).starts_with("--") {
-                true => flag.long(format!("{ONE_DASH}{name}")),
-                false => flag,
+            flags.push(if name.len() > 1 && !dashed(name).starts_with("--") {
+                flag.long(format!("{ONE_DASH}{name}"))
+            } else {
+                flag
             });
         }
     }

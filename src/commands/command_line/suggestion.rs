@@ -62,8 +62,9 @@ fn signal(word: &str) -> Option<String> {
 
 fn for_a_shell(word: &str) -> String {
     let is_plain = |it: char| it.is_alphanumeric() || "./_-".contains(it);
-    match word.chars().all(is_plain) {
-        true => word.to_owned(),
-        false => format!("'{}'", word.replace('\'', r"'\''")),
+    if word.chars().all(is_plain) {
+        word.to_owned()
+    } else {
+        format!("'{}'", word.replace('\'', r"'\''"))
     }
 }

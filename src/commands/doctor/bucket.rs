@@ -51,16 +51,17 @@ fn try_bucket(bucket: &S3Bucket, options: &Archive) -> Result<String, String> {
     let read = bucket.get(&path);
     let listed = bucket.list("doctor/", usize::MAX);
     bucket.delete(&path)?;
-    match read? == content && listed?.iter().any(|it| it.name == name) {
-        true => Ok(format!(
+    if read? == content && listed?.iter().any(|it| it.name == name) {
+        Ok(format!(
             "{} has written, read, listed and deleted an object in {} ms",
             options.url(),
             clock.now().nanos() / 1_000_000
-        )),
-        false => Err(format!(
+        ))
+    } else {
+        Err(format!(
             "{} does not show an object that it has just taken",
             options.url()
-        )),
+        ))
     }
 }
 

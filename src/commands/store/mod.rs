@@ -68,7 +68,7 @@ fn run_words(
         }
     }
     let words: Vec<&str> = others.iter().map(String::as_str).collect();
-    let keys: _ = &transfer.keys;
+    let keys = &transfer.keys;
     let downgrade = |directory: &str, release: &str, say: &mut dyn FnMut(&str)| {
         let target = match release {
             "0.3" => downgrade::Target::WithoutWal,

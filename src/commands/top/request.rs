@@ -292,9 +292,10 @@ fn base_of_url(url: &str) -> Result<String, Refusal> {
 
 /// Quotes and line ends have other meanings in a table, so they cannot separate its cells.
 fn delimiter(text: &str) -> Result<String, &'static str> {
-    match text.is_empty() || text.contains(['"', '\n', '\r']) {
-        true => Err("expected a text without quotes and line ends, such as , or ;"),
-        false => Ok(text.to_owned()),
+    if text.is_empty() || text.contains(['"', '\n', '\r']) {
+        Err("expected a text without quotes and line ends, such as , or ;")
+    } else {
+        Ok(text.to_owned())
     }
 }
 

@@ -107,9 +107,10 @@ impl View {
             let has_event = event::poll(wait)?;
             // `crossterm` reads a key that came with a resize only with the next key: until then,
             // the terminal would be ready all the time.
-            awaited = match ready.contains(PollFlags::IN) && !has_event {
-                true => PollFlags::empty(),
-                false => PollFlags::IN,
+            awaited = if ready.contains(PollFlags::IN) && !has_event {
+                PollFlags::empty()
+            } else {
+                PollFlags::IN
             };
             wait = if has_event {
                 Duration::ZERO

@@ -40,9 +40,12 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
             let number = (u64::from(round) + 1).to_string();
             for cells in &table.lines {
                 let cells = cells.iter().zip(&table.columns);
-                let cells = cells.map(|(cell, column)| match column.is_number {
-                    true => Cow::from(cell),
-                    false => without_formula(cell),
+                let cells = cells.map(|(cell, column)| {
+                    if column.is_number {
+                        Cow::from(cell)
+                    } else {
+                        without_formula(cell)
+                    }
                 });
                 let cells: Vec<_> = std::iter::once(Cow::from(&number)).chain(cells).collect();
                 push(&delimited(&cells, delimiter));
@@ -55,9 +58,10 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
 /// Clients choose their names, and spreadsheets run a cell that begins with one of these signs.
 fn without_formula(text: &str) -> Cow<'_, str> {
     const SIGNS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
-    match text.trim_start().starts_with(SIGNS) {
-        true => Cow::Owned(format!("'{text}")),
-        false => Cow::Borrowed(text),
+    if text.trim_start().starts_with(SIGNS) {
+        Cow::Owned(format!("'{text}"))
+    } else {
+        Cow::Borrowed(text)
     }
 }
 

@@ -145,12 +145,13 @@ fn action(
     surroundings: &dyn Surroundings,
 ) -> Result<Action, String> {
     let (mut flags, mut words) = flags(normalise(arguments)?)?;
-    let store = match words
+    let store = if words
         .first()
         .is_some_and(|word| word.to_lowercase() == "doctor")
     {
-        true => read_behind_doctor(&words[1..], &mut flags)?,
-        false => None,
+        read_behind_doctor(&words[1..], &mut flags)?
+    } else {
+        None
     };
     let is_of_streaming = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
     let has_streaming = identity.is_streaming_server() || flags.iter().any(is_of_streaming);

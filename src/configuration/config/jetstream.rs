@@ -309,8 +309,8 @@ pub(in crate::config) fn friendly_bytes(bytes: u64) -> String {
     let mut unit = 1_u64;
     let mut power = 0_usize;
     while bytes / unit >= 1024 {
-        unit = unit * 1024;
-        power = power + 1;
+        unit *= 1024;
+        power += 1;
     }
     let Some(letter) = power
         .checked_sub(1)

@@ -85,9 +85,10 @@ fn with_port(authority: &str) -> Option<String> {
         Some((host, port)) if !is_bracketed || host.ends_with(']') => (host, port.parse().ok()?),
         _ => (authority, SYSLOG_PORT),
     };
-    let is_whole = match is_bracketed {
-        true => host.ends_with(']') && host.len() > 2,
-        false => !host.is_empty() && !host.contains(':'),
+    let is_whole = if is_bracketed {
+        host.ends_with(']') && host.len() > 2
+    } else {
+        !host.is_empty() && !host.contains(':')
     };
     (is_whole && port > 0).then(|| format!("{host}:{port}"))
 }

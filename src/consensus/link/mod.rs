@@ -202,9 +202,10 @@ impl Channel {
 
     /// Acknowledges what has come, and uses the room that the other end has made.
     pub fn finish_reading(&mut self, sink: &mut impl Sink, now: Now) {
-        let at_least = match self.trickle_at <= now {
-            true => TRICKLE_BYTES,
-            false => ACK_BYTES,
+        let at_least = if self.trickle_at <= now {
+            TRICKLE_BYTES
+        } else {
+            ACK_BYTES
         };
         if self.received - self.reported >= at_least {
             self.trickle_at = now.after(TRICKLE_AFTER);

@@ -114,9 +114,10 @@ impl Pacing {
         };
         // The other end does not acknowledge the last few bytes.
         let is_drained = end < self.acked + ACK_BYTES;
-        self.probe = match is_drained {
-            true => Probe::SentAt(now),
-            false => Probe::Draining(end),
+        self.probe = if is_drained {
+            Probe::SentAt(now)
+        } else {
+            Probe::Draining(end)
         };
         is_drained
     }

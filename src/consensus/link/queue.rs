@@ -107,7 +107,7 @@ impl Queue {
         });
         let bytes = cut.left.min(PART_BYTES);
         writer.part(self.number, bytes, &mut cut.chunks);
-        cut.left = cut.left - bytes;
+        cut.left -= bytes;
         self.credit = bytes;
         match cut.left {
             0 => self.list(cut.to),

@@ -254,11 +254,13 @@ impl Replica {
         let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
         log.meter.count(steps);
         self.group.ask_for_reports(log.is_early());
-        log.replicator()
-            .close_entry(|changes| match changes.is_empty() {
-                true => self.group.read(now),
-                false => self.group.propose_parts(changes, now),
-            });
+        log.replicator().close_entry(|changes| {
+            if changes.is_empty() {
+                self.group.read(now)
+            } else {
+                self.group.propose_parts(changes, now)
+            }
+        });
         self.close_at = Now::NEVER;
     }
 

@@ -391,9 +391,10 @@ impl Replica {
                 self.senders.push(SnapshotSender {
                     to,
                     number: self.rng.next_u64(),
-                    phase: match group.may_replace_files(to) {
-                        true => Phase::Verifying(1),
-                        false => Phase::Offered,
+                    phase: if group.may_replace_files(to) {
+                        Phase::Verifying(1)
+                    } else {
+                        Phase::Offered
                     },
                     from: 0,
                     told: 0,

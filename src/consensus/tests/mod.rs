@@ -287,9 +287,10 @@ fn foreign_frames_are_dropped() {
         };
         give(&mut receiver, &bytes_of(&sent));
         let found = (receiver.term(), receiver.last(), receiver.outbox.len());
-        let wanted = match is_taken {
-            true => (5, (2, 5), 1),
-            false => (1, (1, 1), 0),
+        let wanted = if is_taken {
+            (5, (2, 5), 1)
+        } else {
+            (1, (1, 1), 0)
         };
         assert_eq!(found, wanted, "{sent:?} at {member}");
     }

@@ -33,9 +33,10 @@ pub(super) fn read<T: ReadConfig + Serialize>(
     let mut sentences = Vec::new();
     let config = T::read(text.as_bytes(), unknown).map_err(|in_gos_words| {
         find_refused::<T>(&given, &[], unknown, &mut sentences);
-        match sentences.is_empty() {
-            true => in_gos_words,
-            false => sentences.join(" "),
+        if sentences.is_empty() {
+            in_gos_words
+        } else {
+            sentences.join(" ")
         }
     })?;
     if unknown == UnknownFields::Ignore {

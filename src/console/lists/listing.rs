@@ -186,9 +186,12 @@ impl Wanted {
     /// Whether the search is a subject that a stream with these subjects would store.
     pub(super) fn finds_subject<'a>(&self, mut subjects: impl Iterator<Item = &'a String>) -> bool {
         self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
-            subjects.any(|own| match is_literal {
-                true => matches(own.as_bytes(), wanted.as_bytes()),
-                false => intersection(own.as_bytes(), wanted.as_bytes()).is_some(),
+            subjects.any(|own| {
+                if *is_literal {
+                    matches(own.as_bytes(), wanted.as_bytes())
+                } else {
+                    intersection(own.as_bytes(), wanted.as_bytes()).is_some()
+                }
             })
         })
     }

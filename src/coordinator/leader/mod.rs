@@ -136,9 +136,10 @@ impl Leader {
         for (asked, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
             // The entry may be committed, or not. Only a creation can be made twice.
             let call = Call::of(asked.subject.as_bytes());
-            match is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
-                true => requests.hold(asked, context),
-                false => context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE),
+            if is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
+                requests.hold(asked, context)
+            } else {
+                context.refuse(asked, errors::CLUSTER_NOT_AVAILABLE)
             }
         }
         while let Some((asked, _)) = self.queue.pop() {

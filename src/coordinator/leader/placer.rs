@@ -198,9 +198,10 @@ impl Placer<'_> {
                 });
                 kept.truncate(usize::try_from(config.num_replicas).unwrap_or(1));
             }
-            let clusters = match is_moved {
-                true => self.context.known_peers.clusters_from(&[origin]),
-                false => vec![self.context.known_peers.cluster_of(&old.wanted)],
+            let clusters = if is_moved {
+                self.context.known_peers.clusters_from(&[origin])
+            } else {
+                vec![self.context.known_peers.cluster_of(&old.wanted)]
             };
             let wanted = self.place(config, self.bytes_of(old), &kept, &clusters)?;
             new.move_to(wanted, |peer| self.context.boot_of(peer));
@@ -340,9 +341,10 @@ impl Placer<'_> {
             let presence = self.context.known_peers.servers.get(peer);
             presence.is_some_and(|it| unmet_tags(&config, it).next().is_none())
         };
-        let peer = match server.is_empty() {
-            true => stream.wanted.iter().copied().min_by_key(suits),
-            false => self.context.known_peers.find(&server).filter(is_meant),
+        let peer = if server.is_empty() {
+            stream.wanted.iter().copied().min_by_key(suits)
+        } else {
+            self.context.known_peers.find(&server).filter(is_meant)
         };
         let peer = peer.ok_or(errors::CLUSTER_SERVER_NOT_MEMBER)?;
         if !stream.wanted.contains(&peer) {

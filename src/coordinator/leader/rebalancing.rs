@@ -144,9 +144,10 @@ impl Rebalancing {
         } else {
             self.sent.retain(|_, at| now.since(*at) < RESTS_FOR);
             let is_uneven = !self.plan(round, UNEVEN_PERCENT).steps.is_empty();
-            match std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
-                true => self.begin(false, round),
-                false => self.next_at = Some(now.after(look_every)),
+            if std::mem::replace(&mut self.was_uneven, is_uneven) && is_uneven {
+                self.begin(false, round)
+            } else {
+                self.next_at = Some(now.after(look_every));
             }
         }
     }

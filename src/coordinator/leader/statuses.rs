@@ -234,9 +234,10 @@ fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
         ),
         Wait::Operator { empty, absent } => {
             let servers: Vec<Peer> = empty.iter().chain(absent).copied().collect();
-            let awaited = match servers.is_empty() {
-                true => String::new(),
-                false => format!(" for the data of {}", known_peers.names(&servers)),
+            let awaited = if servers.is_empty() {
+                String::new()
+            } else {
+                format!(" for the data of {}", known_peers.names(&servers))
             };
             format!(
                 "has lost data on a majority of its replicas, and waits{awaited}. To go on with \

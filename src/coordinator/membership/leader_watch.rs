@@ -67,13 +67,14 @@ impl LeaderWatch {
         self.told_leader = Some(leader);
         context.outbox.log(
             Level::Info,
-            match leader == context.known_peers.me {
-                true => "Self is new JetStream cluster metadata leader".to_owned(),
-                false => format!(
+            if leader == context.known_peers.me {
+                "Self is new JetStream cluster metadata leader".to_owned()
+            } else {
+                format!(
                     "JetStream cluster new metadata leader: {}/{}",
                     context.known_peers.name(leader),
                     context.known_peers.cluster_of(&[leader])
-                ),
+                )
             },
         );
         true

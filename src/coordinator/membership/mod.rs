@@ -343,9 +343,10 @@ impl Membership {
                 (Some((cluster, ..)), Some(stale)) => {
                     let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
                     // Without a leader, the cluster may have to go on from these files.
-                    match has_leader || !stale.has_raft_log() {
-                        true => stale.give_up(has_leader && known.is_some(), removals),
-                        false => self.keep_or_rescue(stale, goes_on, detector, context),
+                    if has_leader || !stale.has_raft_log() {
+                        stale.give_up(has_leader && known.is_some(), removals)
+                    } else {
+                        self.keep_or_rescue(stale, goes_on, detector, context)
                     }
                 }
                 (None, Some(stale)) => self.keep_or_rescue(stale, goes_on, detector, context),

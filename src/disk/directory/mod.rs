@@ -269,9 +269,10 @@ impl StoreDirectory {
     pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
         let name = format!("\"name\":\"{FURTHER_STREAM_PREFIX}1\"");
         let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
-        match !self.has_further_stores() && pieces.iter().any(names_it) {
-            true => self.begin_further_stores(),
-            false => Ok(()),
+        if !self.has_further_stores() && pieces.iter().any(names_it) {
+            self.begin_further_stores()
+        } else {
+            Ok(())
         }
     }
 
@@ -470,9 +471,10 @@ impl StoreDirectory {
     /// Removes what a deletion has left under the name of a stream's directory. A replica that is
     /// repaired gets the same name again.
     pub(super) fn clear_remains(&self, stream: &Path) -> io::Result<()> {
-        match self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
-            true => removal::remove_remains(stream),
-            false => Ok(()),
+        if self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
+            removal::remove_remains(stream)
+        } else {
+            Ok(())
         }
     }
 

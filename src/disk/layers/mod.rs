@@ -203,9 +203,10 @@ impl LogFile {
                 .as_ref()
                 .is_some_and(|it| key.is_open(it.header))
         };
-        match self.packed.is_none() && store.key().is_none_or(is_open) {
-            true => Ok(()),
-            false => Err(CLOSED.into()),
+        if self.packed.is_none() && store.key().is_none_or(is_open) {
+            Ok(())
+        } else {
+            Err(CLOSED.into())
         }
     }
 

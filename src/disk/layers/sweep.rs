@@ -68,9 +68,10 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
     }
     let finish = || -> io::Result<()> {
         rustix::fs::syncfs(File::open(root)?)?;
-        match is_first_key {
-            true => fs::remove_file(root.join(HAS_PLAIN)),
-            false => Ok(()),
+        if is_first_key {
+            fs::remove_file(root.join(HAS_PLAIN))
+        } else {
+            Ok(())
         }
     };
     finish().map_err(|error| failure(root, &error))
@@ -148,8 +149,9 @@ fn files_of_log(directory: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn inside(path: &Path) -> io::Result<Vec<PathBuf>> {
-    match path.is_dir() {
-        true => fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect(),
-        false => Ok(Vec::new()),
+    if path.is_dir() {
+        fs::read_dir(path)?.map(|entry| Ok(entry?.path())).collect()
+    } else {
+        Ok(Vec::new())
     }
 }

@@ -101,11 +101,10 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
             last,
             ..
         } = state;
-        say(&match is_internal {
-            true => format!("{name}: {verdict}"),
-            false => {
-                format!("{name}: {verdict}, sequences {first} to {last}, messages: {messages}")
-            }
+        say(&if is_internal {
+            format!("{name}: {verdict}")
+        } else {
+            format!("{name}: {verdict}, sequences {first} to {last}, messages: {messages}")
         });
         if !faults.is_empty() {
             damaged += 1;
@@ -205,13 +204,12 @@ impl Checked {
         self.compare(of, found.directory.number, &found.files, opened);
         let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
         if is_unfinished && self.faults.is_empty() && found.others.is_empty() {
-            match found.files.is_empty() {
-                true => self
-                    .notes
-                    .push("its creation was not finished. A start removes it".into()),
-                false => self
-                    .faults
-                    .push("its files are cut, or were never finished".into()),
+            if found.files.is_empty() {
+                self.notes
+                    .push("its creation was not finished. A start removes it".into())
+            } else {
+                self.faults
+                    .push("its files are cut, or were never finished".into())
             }
         } else if !opened.states.contains_key(&b"."[..]) {
             let fault = "its configuration is lost, so the stream is offline";
@@ -251,9 +249,10 @@ impl Checked {
                 // Space that is reserved for later messages is zero.
                 let written = rest.iter().rposition(|byte| *byte != 0);
                 if let Some(last) = written {
-                    let assurance = match of.replay.has_unflushed_end(of.path) {
-                        true => "",
-                        false => ", and of which no client was told",
+                    let assurance = if of.replay.has_unflushed_end(of.path) {
+                        ""
+                    } else {
+                        ", and of which no client was told"
                     };
                     let note = format!(
                         "{name} ends with {} bytes of a write that was not finished{assurance}. A \

@@ -68,7 +68,7 @@ pub fn read_messages(
         for (sequence, message) in log.messages_in_file(file, &bytes) {
             if sequence > last {
                 each(sequence, &message)?;
-                missing = missing - 1;
+                missing -= 1;
                 last = sequence;
             }
         }

@@ -114,10 +114,11 @@ fn set_left_out_copies_aside(
         for found in copies {
             let path = store.of(&found.directory);
             let states = open(store, found, logger)?.states;
-            match has_been_in_cluster(&states) {
+            if has_been_in_cluster(&states) {
                 // A replica that lacks its first copy has no configuration, and replaces nothing.
-                true => has_replica |= Entry::read(&states).is_some(),
-                false => left_out.push(path),
+                has_replica |= Entry::read(&states).is_some()
+            } else {
+                left_out.push(path)
             }
         }
         for path in left_out.iter().filter(|_| has_replica) {

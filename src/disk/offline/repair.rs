@@ -121,9 +121,12 @@ fn repair(
     swapped.map_err(|error| Failure::Target(failure(path)(error)))?;
     let first = tally.first.unwrap_or(last + 1);
     let messages = tally.messages;
-    let lost = lost.into_iter().map(|(first, last)| match first == last {
-        true => format!("LOST: message {first}"),
-        false => format!("LOST: messages {first} to {last}"),
+    let lost = lost.into_iter().map(|(first, last)| {
+        if first == last {
+            format!("LOST: message {first}")
+        } else {
+            format!("LOST: messages {first} to {last}")
+        }
     });
     let old = format!(
         "its old files are in {}: remove them when you no longer need them",
@@ -190,9 +193,10 @@ impl Remains {
         {
             return Ok(None);
         }
-        match own.opened.states.contains_key(MARK_STATE) {
-            true => Err("it is a replica, and gets a new copy from the others. If none is left, run `trunkline store detach` first".to_owned().into()),
-            false => Ok(Some(own)),
+        if own.opened.states.contains_key(MARK_STATE) {
+            Err("it is a replica, and gets a new copy from the others. If none is left, run `trunkline store detach` first".to_owned().into())
+        } else {
+            Ok(Some(own))
         }
     }
 
@@ -225,16 +229,17 @@ impl Remains {
             .as_ref()
             .map_or_else(States::new, Checkpoint::states);
         let now = unix_seconds().unsigned_abs() * 1_000_000_000;
-        match self.does_it_fit {
-            true => RepairedStates::of(name, &noted, &Report::default(), &[], now, crate::SERVICES),
-            false => RepairedStates::of(
+        if self.does_it_fit {
+            RepairedStates::of(name, &noted, &Report::default(), &[], now, crate::SERVICES)
+        } else {
+            RepairedStates::of(
                 name,
                 &self.opened.states,
                 &self.opened.report,
                 &[&self.salvage.states, &noted],
                 now,
                 crate::SERVICES,
-            ),
+            )
         }
     }
 
@@ -262,9 +267,10 @@ impl Remains {
             while let Some((sequence, message)) = waiting.next_if(|(own, _)| *own < sequence) {
                 add(sequence, &message)?;
             }
-            match salvage.are_removed(sequence, sequence) {
-                true => Ok(()),
-                false => add(sequence, message),
+            if salvage.are_removed(sequence, sequence) {
+                Ok(())
+            } else {
+                add(sequence, message)
             }
         })?;
         for (sequence, message) in waiting {

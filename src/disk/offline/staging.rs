@@ -55,9 +55,10 @@ pub fn check_free(source: &Path, to: &Path) -> Result<(), String> {
     let existing = absolute.ancestors().find_map(|up| up.canonicalize().ok());
     let is_inside =
         |real: PathBuf| real.starts_with(&source) || source.starts_with(real.join(UNFINISHED));
-    match existing.is_some_and(is_inside) {
-        true => Err(format!("{} overlaps with the source", to.display())),
-        false => Ok(()),
+    if existing.is_some_and(is_inside) {
+        Err(format!("{} overlaps with the source", to.display()))
+    } else {
+        Ok(())
     }
 }
 
@@ -66,13 +67,14 @@ pub fn check_movable(parent: &Path) -> Result<(), String> {
     let root = parent.join(STORE);
     let own = fs::symlink_metadata(&root).map_err(failure(&root))?;
     let around = fs::metadata(parent).map_err(failure(parent))?;
-    match own.is_dir() && own.dev() == around.dev() {
-        true => Ok(()),
-        false => Err(format!(
+    if own.is_dir() && own.dev() == around.dev() {
+        Ok(())
+    } else {
+        Err(format!(
             "{} is a link or a mount point, and cannot be replaced. Use `trunkline store import` \
              or `store export` with another directory",
             root.display()
-        )),
+        ))
     }
 }
 
@@ -94,14 +96,16 @@ pub fn settle(parent: &Path) -> Result<(), String> {
             _ => continue,
         };
         let _lock = Staging::create(parent)?;
-        let is_unused = match was_ours {
-            true => directory::is_of_nats_server(&path).map_err(failure(&path))?,
-            false => directory::is_store(&path),
+        let is_unused = if was_ours {
+            directory::is_of_nats_server(&path).map_err(failure(&path))?
+        } else {
+            directory::is_store(&path)
         };
-        let settled = match is_unused {
+        let settled = if is_unused {
             // In one step, so that another kill leaves no part of it under this name.
-            true => fs::rename(&path, parent.join(UNFINISHED).join(STORE)),
-            false => fs::rename(&path, parent.join(kept)),
+            fs::rename(&path, parent.join(UNFINISHED).join(STORE))
+        } else {
+            fs::rename(&path, parent.join(kept))
         };
         settled.map_err(failure(&path))?;
     }

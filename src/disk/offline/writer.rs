@@ -41,9 +41,10 @@ impl<'a> StreamWriter<'a> {
 
     pub fn append(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure> {
         self.log.apply(&Change::Append(sequence, *message));
-        match self.log.waiting_bytes() < COMMIT_BATCH_BYTES {
-            true => Ok(()),
-            false => self.work(false),
+        if self.log.waiting_bytes() < COMMIT_BATCH_BYTES {
+            Ok(())
+        } else {
+            self.work(false)
         }
     }
 

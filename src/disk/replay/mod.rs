@@ -92,9 +92,10 @@ fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
 
 fn explain((path, error): Failure) -> String {
     let advice = ownership::advice(&path, &error);
-    let way_out = match path.extension().is_some_and(|ending| ending == "seg") {
-        true => ". To start without this stream, move its directory out of the store",
-        false => "",
+    let way_out = if path.extension().is_some_and(|ending| ending == "seg") {
+        ". To start without this stream, move its directory out of the store"
+    } else {
+        ""
     };
     let path = path.display();
     format!("Could not replay the write-ahead log of the store: {path}: {error}{advice}{way_out}")
@@ -180,10 +181,11 @@ impl Replay {
 
     /// Keeps later starts from writing the extents again. Only members need the files after that.
     fn retire_extents(&mut self, store: &StoreDirectory, logger: &Logger) -> io::Result<()> {
-        let is_wanted = match store.is_replicated() {
+        let is_wanted = if store.is_replicated() {
             // The other servers have what is lost of a member.
-            true => self.has_unused_extents,
-            false => !self.wal_faults.is_empty(),
+            self.has_unused_extents
+        } else {
+            !self.wal_faults.is_empty()
         };
         let is_kept = is_wanted && !self.directory.files.is_empty();
         let kept = is_kept.then(|| self.directory.keep_aside().ok());
@@ -192,9 +194,10 @@ impl Replay {
         if !self.witnesses.is_empty() {
             witness::remove(&self.store, &self.witnesses)?;
         }
-        match store.is_replicated() {
-            true => self.directory.mark(self.wal.run),
-            false => self.directory.remove(),
+        if store.is_replicated() {
+            self.directory.mark(self.wal.run)
+        } else {
+            self.directory.remove()
         }
     }
 

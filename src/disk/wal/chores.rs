@@ -57,11 +57,12 @@ impl ChoreJob {
                 let path = path_of(root, *file);
                 let mut make = || {
                     create_directory(disk)?;
-                    let open = match file.is_early_log() {
-                        true => store
+                    let open = if file.is_early_log() {
+                        store
                             .begin_early_logs()
-                            .and_then(|()| WalFile::make_cached(&path, file.bytes())),
-                        false => WalFile::make_with(&path, file.bytes(), *is_prewritten),
+                            .and_then(|()| WalFile::make_cached(&path, file.bytes()))
+                    } else {
+                        WalFile::make_with(&path, file.bytes(), *is_prewritten)
                     };
                     made = Some((*file, open?));
                     Ok(())

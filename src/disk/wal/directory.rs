@@ -229,9 +229,10 @@ impl WalDirectory {
     }
 
     pub(super) fn sync(&self) -> io::Result<()> {
-        match self.exists {
-            true => File::open(&self.path)?.sync_all(),
-            false => Ok(()),
+        if self.exists {
+            File::open(&self.path)?.sync_all()
+        } else {
+            Ok(())
         }
     }
 }

@@ -159,9 +159,10 @@ impl WalFile {
     }
 
     fn flush(&self) -> io::Result<()> {
-        match self.is_direct {
-            true => Ok(()),
-            false => self.file.sync_data(),
+        if self.is_direct {
+            Ok(())
+        } else {
+            self.file.sync_data()
         }
     }
 }

@@ -125,9 +125,10 @@ impl WriteJob {
     }
 
     pub(crate) fn perform(self, disk: &Disk) -> Done {
-        let result = match self.write.file.is_early_log() {
-            true => self.write_cached(disk),
-            false => self.write_durably(disk),
+        let result = if self.write.file.is_early_log() {
+            self.write_cached(disk)
+        } else {
+            self.write_durably(disk)
         };
         // The worker that removes the file must be the one that closes it.
         drop(self.file);

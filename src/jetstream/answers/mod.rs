@@ -40,9 +40,10 @@ pub struct Answer<'a> {
 impl Answer<'_> {
     /// The steps that it took to write. One with headers is a status, or a copy of a message.
     pub(super) fn price(&self) -> usize {
-        match self.headers.is_empty() {
-            true => self.payload.len() * price::JSON_BYTE,
-            false => 0,
+        if self.headers.is_empty() {
+            self.payload.len() * price::JSON_BYTE
+        } else {
+            0
         }
     }
 }

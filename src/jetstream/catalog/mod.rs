@@ -223,9 +223,10 @@ impl Catalog {
             if request.call.kind == Kind::Restore {
                 return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
             }
-            return match config::is_same(&existing.config, &config) {
-                true => Ok(Decision::Order(Order::Show(name.to_owned()))),
-                false => Err(errors::STREAM_NAME_IN_USE),
+            return if config::is_same(&existing.config, &config) {
+                Ok(Decision::Order(Order::Show(name.to_owned())))
+            } else {
+                Err(errors::STREAM_NAME_IN_USE)
             };
         }
         self.claims
@@ -300,9 +301,10 @@ impl Catalog {
             return Err(errors::NOT_EMPTY_REQUEST);
         }
         let name = request.call.stream;
-        match self.remove(name) {
-            true => Ok(Decision::Order(Order::Delete(name.to_owned()))),
-            false => Err(errors::STREAM_NOT_FOUND),
+        if self.remove(name) {
+            Ok(Decision::Order(Order::Delete(name.to_owned())))
+        } else {
+            Err(errors::STREAM_NOT_FOUND)
         }
     }
 

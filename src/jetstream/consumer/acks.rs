@@ -170,9 +170,10 @@ impl Consumer {
             }
             return;
         }
-        let worker = match self.orders_keys() && self.is_superseded(numbers) {
-            true => Worker::MayGoOn,
-            false => Worker::IsDone,
+        let worker = if self.orders_keys() && self.is_superseded(numbers) {
+            Worker::MayGoOn
+        } else {
+            Worker::IsDone
         };
         let settled = self.progress.settle(sequence, ending, worker, now);
         let may_sample = ending == Ending::Acknowledged;

@@ -37,9 +37,10 @@ pub enum Rest {
 impl Rest {
     /// Why a search of the log has ended without a result.
     pub(super) fn of_search(log: &Log) -> Rest {
-        match log.awaits_index() {
-            true => Rest::Reading,
-            false => Rest::More,
+        if log.awaits_index() {
+            Rest::Reading
+        } else {
+            Rest::More
         }
     }
 }
@@ -103,9 +104,10 @@ impl DeliveryFormat {
         if self.is_tracked {
             headers = tracked_len(headers);
         }
-        let shown = match self.headers_only {
-            true => headers_with_size(headers, payload),
-            false => headers + payload,
+        let shown = if self.headers_only {
+            headers_with_size(headers, payload)
+        } else {
+            headers + payload
         };
         subject + shown
     }
@@ -446,9 +448,10 @@ impl Consumer {
         if let Some((sequence, copy)) = self.displaced.first()
             && (stored == Next::End || sequence < self.cursor.next())
         {
-            return match copy.position > log.durable() {
-                true => Err(Stop::Rest(Rest::Undurable)),
-                false => Ok(sequence),
+            return if copy.position > log.durable() {
+                Err(Stop::Rest(Rest::Undurable))
+            } else {
+                Ok(sequence)
             };
         }
         match stored {

@@ -201,14 +201,12 @@ impl Consumer {
         if let Some((batch, to)) = gathered {
             amount = batch.amount;
             let sequences = &batch.sequences;
-            match self.awaits_acks() {
-                true => self
-                    .progress
-                    .note_batch(sequences, amount.messages, outcome.late, now),
-                false => {
-                    self.progress
-                        .note_batch_without_acks(amount.messages, sequences.last(), now)
-                }
+            if self.awaits_acks() {
+                self.progress
+                    .note_batch(sequences, amount.messages, outcome.late, now)
+            } else {
+                self.progress
+                    .note_batch_without_acks(amount.messages, sequences.last(), now)
             }
             self.activity.delivered(now);
             let count = usize::try_from(amount.messages).expect("a run is short");

@@ -56,9 +56,10 @@ impl Consumer {
     pub fn next_renewal(&self, now: Now) -> Now {
         let waits = self.progress.waits();
         let shortest = waits.steps.iter().min().unwrap_or(&waits.usual);
-        match self.awaits_acks() && !waits.usual.is_zero() {
-            true => now.after((*shortest / HELD_PART).max(RENEW_EVERY_MIN)),
-            false => Now::NEVER,
+        if self.awaits_acks() && !waits.usual.is_zero() {
+            now.after((*shortest / HELD_PART).max(RENEW_EVERY_MIN))
+        } else {
+            Now::NEVER
         }
     }
 

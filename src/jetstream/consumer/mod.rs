@@ -326,13 +326,14 @@ impl Consumer {
         cursor: Cursor,
         time: Moment,
     ) -> Consumer {
-        let side = match config.is_push() {
-            true => Side::Push(Box::new(Receiver::new(
+        let side = if config.is_push() {
+            Side::Push(Box::new(Receiver::new(
                 &config,
                 stream.message_bytes_max,
                 time.now,
-            ))),
-            false => Side::Pull(Box::new(Requests::new(&config))),
+            )))
+        } else {
+            Side::Pull(Box::new(Requests::new(&config)))
         };
         let keys = KeyRule::of(&config).map(|rule| Keys::new(rule, cursor.lasts_end()));
         let mut consumer = Consumer {
@@ -381,9 +382,10 @@ impl Consumer {
     /// Answers that show the consumer wait for it.
     #[inline]
     pub fn prepare(&mut self, log: &Log) -> Rest {
-        match self.is_prepared() {
-            true => Rest::Idle,
-            false => self.prepare_slice(log),
+        if self.is_prepared() {
+            Rest::Idle
+        } else {
+            self.prepare_slice(log)
         }
     }
 

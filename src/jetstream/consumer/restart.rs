@@ -172,9 +172,10 @@ impl Consumer {
                     self.progress.recall_delivery(sequence, time.now);
                 }
                 Next::Searching if log.awaits_index() || log.meter.has_reached(slice) => {
-                    return match self.cursor.next() > acked {
-                        true => Rest::Idle,
-                        false => Rest::of_search(log),
+                    return if self.cursor.next() > acked {
+                        Rest::Idle
+                    } else {
+                        Rest::of_search(log)
                     };
                 }
                 Next::Searching => {}

@@ -83,8 +83,9 @@ pub(super) fn is_ticket(to: &[u8]) -> bool {
 
 /// The client's own reply subject in a ticket, or any other subject as it is.
 pub(super) fn reply_in(to: &[u8]) -> &[u8] {
-    match is_ticket(to) {
-        true => &to[TICKET.len() + DIGITS..],
-        false => to,
+    if is_ticket(to) {
+        &to[TICKET.len() + DIGITS..]
+    } else {
+        to
     }
 }

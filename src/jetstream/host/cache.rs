@@ -114,9 +114,10 @@ impl HostCache {
             }
         }
         self.settle();
-        self.round_at = match self.holders.is_empty() {
-            true => Now::NEVER,
-            false => self.round_at.min(now),
+        self.round_at = if self.holders.is_empty() {
+            Now::NEVER
+        } else {
+            self.round_at.min(now)
         };
     }
 
@@ -164,9 +165,10 @@ impl HostCache {
 
     /// When [`HostCache::run`] has something to do.
     pub(super) fn next_time(&self) -> Now {
-        match self.round_laps > 0 || self.can_free() || self.bytes != self.share.bytes() {
-            true => Now::ZERO,
-            false => self.next_round(),
+        if self.round_laps > 0 || self.can_free() || self.bytes != self.share.bytes() {
+            Now::ZERO
+        } else {
+            self.next_round()
         }
     }
 }

@@ -95,9 +95,10 @@ impl CommitDelay {
 
     #[inline]
     pub(super) fn next_time(&self) -> Now {
-        match self.held.is_empty() {
-            true => Now::NEVER,
-            false => self.deadline,
+        if self.held.is_empty() {
+            Now::NEVER
+        } else {
+            self.deadline
         }
     }
 

@@ -28,15 +28,14 @@ impl StreamView<'_> {
             .as_open()
             .and_then(|it| it.stream.restore_failure_reply());
         if let Some((to, payload)) = of_restore {
-            match deletion_reply.to.is_empty() {
-                true => {
-                    deletion_reply = DeletionReply {
-                        to: to.into(),
-                        payload,
-                        is_refusal: true,
-                    }
+            if deletion_reply.to.is_empty() {
+                deletion_reply = DeletionReply {
+                    to: to.into(),
+                    payload,
+                    is_refusal: true,
                 }
-                false => self.context.responder.answer(to, b"", &payload),
+            } else {
+                self.context.responder.answer(to, b"", &payload)
             }
         }
 

@@ -59,9 +59,10 @@ impl Deleting {
             while let Some(answer) = answers.pop(durable) {
                 responder.answer(answer.to, answer.headers, answer.payload);
             }
-            answers.review(durable, |answer, is_report| match is_report {
-                true => responder.answer(answer.to, answer.headers, answer.payload),
-                false => {
+            answers.review(durable, |answer, is_report| {
+                if is_report {
+                    responder.answer(answer.to, answer.headers, answer.payload)
+                } else {
                     let payload = error_in_place_of(answer.payload, &error);
                     responder.answer(answer.to, b"", &payload);
                 }
@@ -70,9 +71,10 @@ impl Deleting {
         self.failures = self.failures.saturating_add(1);
         if self.failures == REVIEWS_MAX {
             let deletion_reply = std::mem::take(&mut self.deletion_reply);
-            let payload = match deletion_reply.is_refusal {
-                true => deletion_reply.payload,
-                false => error_in_place_of(&deletion_reply.payload, &error),
+            let payload = if deletion_reply.is_refusal {
+                deletion_reply.payload
+            } else {
+                error_in_place_of(&deletion_reply.payload, &error)
             };
             responder.answer(&deletion_reply.to, b"", &payload);
         }

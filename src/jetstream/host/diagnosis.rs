@@ -98,8 +98,9 @@ impl JetStreamAccount {
 }
 
 fn visit_inboxes(consumer: &Consumer, mut visit: impl FnMut(&[u8])) {
-    match consumer.config().is_push() {
-        true => visit(consumer.config().deliver_subject.as_bytes()),
-        false => consumer.visit_pulls(visit),
+    if consumer.config().is_push() {
+        visit(consumer.config().deliver_subject.as_bytes())
+    } else {
+        consumer.visit_pulls(visit)
     }
 }

@@ -37,9 +37,10 @@ impl HostContext {
     #[cold]
     pub(super) fn note_stopped_replica(&mut self, storage: Storage, is_disk: bool) {
         let limit = Limit::of_server(storage);
-        let cause = match is_disk && storage == Storage::File {
-            true => "the disk is full".to_owned(),
-            false => format!("{} is reached", limit.name()),
+        let cause = if is_disk && storage == Storage::File {
+            "the disk is full".to_owned()
+        } else {
+            format!("{} is reached", limit.name())
         };
         let line = format!(
             "JetStream resource limits exceeded for server: {cause}, so replicas of account {:?} \

@@ -44,9 +44,6 @@ impl StreamView<'_> {
             return self.request(first, None, clients);
         };
         self.slot.steps += (further * price::IN_RUN) as u64;
-        match must_run {
-            true => self.touch(),
-            false => self.count(),
-        }
+        if must_run { self.touch() } else { self.count() }
     }
 }

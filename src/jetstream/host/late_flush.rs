@@ -45,9 +45,10 @@ impl QuiescentFlushes {
 pub(super) fn age_max(stream: &Stream) -> Duration {
     let log = stream.log();
     let has_erased = log.stored().erased_at < log.applied().erased_at;
-    match has_erased || log.files().has_empty_files() || stream.is_disk_full() {
-        true => PROMPT_AGE_MAX,
-        false => AGE_MAX,
+    if has_erased || log.files().has_empty_files() || stream.is_disk_full() {
+        PROMPT_AGE_MAX
+    } else {
+        AGE_MAX
     }
 }
 

@@ -520,12 +520,13 @@ impl JetStreamAccount {
     /// When [`JetStreamAccount::run`] has something to do.
     pub fn poll_timeout(&self) -> Now {
         let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
-        match has_requests || !self.host.context.outbox.is_empty() {
-            true => Now::ZERO,
-            false => match &self.founding {
+        if has_requests || !self.host.context.outbox.is_empty() {
+            Now::ZERO
+        } else {
+            match &self.founding {
                 Some(own) => self.host.next_time().min(own.founder.next_time()),
                 None => self.host.next_time(),
-            },
+            }
         }
     }
 

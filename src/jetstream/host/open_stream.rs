@@ -87,9 +87,10 @@ impl OpenStream {
         self.stream.fit_segments(room);
         let has_renewed = self.stream.renew_outdated_state();
         let has_more = self.stream.run(room, time) == Rest::More;
-        self.held_back_since = match self.stream.is_amid_change() {
-            true => self.held_back_since.min(time.now),
-            false => Now::NEVER,
+        self.held_back_since = if self.stream.is_amid_change() {
+            self.held_back_since.min(time.now)
+        } else {
+            Now::NEVER
         };
         if self.held_back_since.after(HELD_BACK_MAX) <= time.now {
             return has_renewed || has_more || self.stream.can_go_on_with_change();
@@ -123,14 +124,16 @@ impl OpenStream {
             .stream
             .next_time()
             .map_or(Now::NEVER, |date| time.when(date));
-        let consumers = match self.stream.is_active() {
-            true => self.stream.consumers().next_time(),
-            false => Now::NEVER,
+        let consumers = if self.stream.is_active() {
+            self.stream.consumers().next_time()
+        } else {
+            Now::NEVER
         };
         let log = self.flush_at.min(self.retry_at);
-        let earliest = match self.stream.log().files().has_failed_reads() {
-            true => time.now.after(LOOK_AFTER),
-            false => Now::ZERO,
+        let earliest = if self.stream.log().files().has_failed_reads() {
+            time.now.after(LOOK_AFTER)
+        } else {
+            Now::ZERO
         };
         let log = log
             .min(self.review.map_or(Now::NEVER, |(at, _)| at))
@@ -179,12 +182,13 @@ impl OpenStream {
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
         // What a replica says waits for its Raft log, not for these files.
-        let (is_awaited, flush_after) = match stream.log().is_replicated() {
-            true => (
+        let (is_awaited, flush_after) = if stream.log().is_replicated() {
+            (
                 stream.has_full_commit_batch() || stream.crowds_memory(),
                 late_flush::age_max(stream),
-            ),
-            false => (stream.awaits_log(), FLUSH_AFTER),
+            )
+        } else {
+            (stream.awaits_log(), FLUSH_AFTER)
         };
         let is_due = std::mem::take(&mut self.is_flush_due)
             || is_awaited

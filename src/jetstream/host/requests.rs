@@ -265,9 +265,10 @@ impl StreamView<'_> {
         };
         let slot = &mut *self.slot;
         let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
-            return match call.is_of_asset() {
-                true => responder.answer_call(Some(&call), request.reply, OFFLINE_STATUS, b""),
-                false => responder.refuse(&call, request.reply, error_of(slot)),
+            return if call.is_of_asset() {
+                responder.answer_call(Some(&call), request.reply, OFFLINE_STATUS, b"")
+            } else {
+                responder.refuse(&call, request.reply, error_of(slot))
             };
         };
         let stream = &mut open.stream;

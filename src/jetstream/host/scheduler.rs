@@ -59,9 +59,10 @@ impl Scheduler {
 
     /// When a stream has something to do.
     pub(super) fn next_time(&self) -> Now {
-        match self.busy.is_empty() {
-            true => self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake),
-            false => Now::ZERO,
+        if self.busy.is_empty() {
+            self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
+        } else {
+            Now::ZERO
         }
     }
 

@@ -115,9 +115,10 @@ impl StreamHost {
         }
         let queued = QueuedMessage::new(message);
         let bytes = queued.size();
-        match self.has_room(key, bytes) {
-            true => self.enqueue(key, Queued::Message(id, queued), bytes),
-            false => self.refuse_busy(id, message),
+        if self.has_room(key, bytes) {
+            self.enqueue(key, Queued::Message(id, queued), bytes)
+        } else {
+            self.refuse_busy(id, message)
         }
         if self.streams[key].is_settled() {
             // So a backlog ends, however fast messages come.
@@ -339,29 +340,29 @@ impl StreamHost {
 
     /// The same, apart from the work of streams.
     fn next_own_time(&self) -> Now {
-        match self.context.can_load_for_start() || !self.context.deletions.is_freed() {
-            true => Now::ZERO,
-            false => {
-                let of_cluster = self
-                    .replicas
-                    .as_ref()
-                    .map_or(Now::NEVER, |it| it.next_time(self.context.cluster()));
-                self.context
-                    .usage
-                    .cache
-                    .next_time()
-                    .min(self.moves.next_time())
-                    .min(of_cluster)
-            }
+        if self.context.can_load_for_start() || !self.context.deletions.is_freed() {
+            Now::ZERO
+        } else {
+            let of_cluster = self
+                .replicas
+                .as_ref()
+                .map_or(Now::NEVER, |it| it.next_time(self.context.cluster()));
+            self.context
+                .usage
+                .cache
+                .next_time()
+                .min(self.moves.next_time())
+                .min(of_cluster)
         }
     }
 
     /// The next work for the files of a stream. Updates for the WAL of `shard` are set aside.
     pub(super) fn next_order(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
         let mut orders = Vec::new();
-        let now = match self.context.scheduler.is_stopping {
-            true => Now::NEVER,
-            false => self.context.responder.time.now,
+        let now = if self.context.scheduler.is_stopping {
+            Now::NEVER
+        } else {
+            self.context.responder.time.now
         };
         while self.context.scheduler.orders.is_empty() {
             let key = self.context.scheduler.changed.take()?;

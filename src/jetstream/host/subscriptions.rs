@@ -37,9 +37,10 @@ impl StreamView<'_> {
         // It may answer for its origin under these very subjects, in the queue group.
         let origin = slot.config().and_then(|it| it.mirror.as_ref());
         let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
-        match self.context.cluster.is_some() || is_namesake || slot.has_sharing_mirror {
-            true => InterestKind::Shared,
-            false => InterestKind::Own,
+        if self.context.cluster.is_some() || is_namesake || slot.has_sharing_mirror {
+            InterestKind::Shared
+        } else {
+            InterestKind::Own
         }
     }
 

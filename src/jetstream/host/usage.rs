@@ -185,9 +185,10 @@ impl Usage {
             || !config.sources.is_empty();
         let left_in = |pool: &Pool, lease: &mut Lease, needed: u64| {
             let leased = lease.extend(pool, used.bytes, needed);
-            match message.is_none() || has_batches || may_grow {
-                true => leased.saturating_add(pool.free()),
-                false => leased,
+            if message.is_none() || has_batches || may_grow {
+                leased.saturating_add(pool.free())
+            } else {
+                leased
             }
         };
         let of_server = left_in(server_pool, &mut used.of_server, needed);

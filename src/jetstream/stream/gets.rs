@@ -59,7 +59,7 @@ impl Stream {
             };
             key = next_key;
             to = next.reply;
-            further = further + 1;
+            further += 1;
         }
     }
 

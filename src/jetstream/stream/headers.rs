@@ -147,17 +147,19 @@ fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
 #[inline]
 pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
-    match has_status || publish_headers.requester.is_some() {
-        true => Cow::Owned(without(block, OWN)),
-        false => Cow::Borrowed(block),
+    if has_status || publish_headers.requester.is_some() {
+        Cow::Owned(without(block, OWN))
+    } else {
+        Cow::Borrowed(block)
     }
 }
 
 /// The headers of a message of a batch, without the level of the API that the batch requires.
 pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
-    match lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
-        true => Cow::Owned(without(block, REQUIRED_LEVEL)),
-        false => Cow::Borrowed(block),
+    if lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
+        Cow::Owned(without(block, REQUIRED_LEVEL))
+    } else {
+        Cow::Borrowed(block)
     }
 }
 
@@ -198,9 +200,10 @@ pub(super) fn copy_for_origin(
         write(out);
         out.extend_from_slice(b"\r\n");
     }
-    match out.len() == empty {
-        true => out.clear(),
-        false => out.extend_from_slice(b"\r\n"),
+    if out.len() == empty {
+        out.clear()
+    } else {
+        out.extend_from_slice(b"\r\n")
     }
 }
 

@@ -151,9 +151,10 @@ impl Stream {
         {
             self.jobs.listings.push_front(show);
         }
-        let mut rest = match self.jobs.listings.is_empty() {
-            true => Rest::Idle,
-            false => Rest::More,
+        let mut rest = if self.jobs.listings.is_empty() {
+            Rest::Idle
+        } else {
+            Rest::More
         };
         let mut unseen = self.jobs.others.len();
         let mut slice = Slice::new(&self.core.log, unseen.min(SHORT_JOBS_A_SLICE));
@@ -173,9 +174,10 @@ impl Stream {
             rest = rest.or(own);
         }
         // If all that were run wait for reads, the others get their turn when one of these is done.
-        match has_ended && !self.jobs.others.is_empty() && (unseen > 0 || rest == Rest::Idle) {
-            true => Rest::More,
-            false => rest,
+        if has_ended && !self.jobs.others.is_empty() && (unseen > 0 || rest == Rest::Idle) {
+            Rest::More
+        } else {
+            rest
         }
     }
 
@@ -186,9 +188,10 @@ impl Stream {
             Job::Delete(job) => job.run(core),
             Job::Trim => Ok(self.trim()),
             Job::TrimSubjects(job) => job.run(core),
-            Job::Free(dropped) => Ok(match dropped.free_some() {
-                true => Rest::Idle,
-                false => Rest::More,
+            Job::Free(dropped) => Ok(if dropped.free_some() {
+                Rest::Idle
+            } else {
+                Rest::More
             }),
             Job::Get(job) => Ok(job.run(&mut Reader::of(core))),
             Job::DirectGet(job) => Ok(job.run(&mut Reader::of(core))),

@@ -344,9 +344,10 @@ impl Stream {
     pub fn asset_bytes(&self) -> u64 {
         /// The states of the stream itself, at most. A consumer has two.
         const OWN_STATES: usize = 6;
-        let followed = match self.core.role == Role::Following && !self.core.has_service {
-            true => self.core.log.states().len().saturating_sub(OWN_STATES) / 2,
-            false => 0,
+        let followed = if self.core.role == Role::Following && !self.core.has_service {
+            self.core.log.states().len().saturating_sub(OWN_STATES) / 2
+        } else {
+            0
         };
         let consumers = self.core.consumers.bytes() + followed * crate::consumer::USUAL_BYTES;
         (self.core.config_bytes + consumers) as u64
@@ -418,9 +419,10 @@ impl Stream {
         if trimmed != Rest::More {
             rest = rest.or(self.run_jobs());
         }
-        match changes == Rest::Idle && !self.core.atomic.is_empty() {
-            true => Rest::More,
-            false => rest,
+        if changes == Rest::Idle && !self.core.atomic.is_empty() {
+            Rest::More
+        } else {
+            rest
         }
     }
 

@@ -210,9 +210,10 @@ impl Replies {
     /// The queue whose turn it is.
     #[inline]
     pub(super) fn next_queue(&mut self, durable: Position) -> &mut Answers {
-        match self.early.is_ready(durable) {
-            true => &mut self.early,
-            false => &mut self.ordered,
+        if self.early.is_ready(durable) {
+            &mut self.early
+        } else {
+            &mut self.ordered
         }
     }
 

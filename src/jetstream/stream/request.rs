@@ -57,9 +57,10 @@ impl Request<'_> {
         let mut wanted: ConsumerRequest = self.read(server)?;
         check_level(self)?;
         set_name(self, &mut wanted)?;
-        match wanted.config.num_replicas > 1 && !is_in_cluster {
-            true => Err(errors::STREAM_REPLICAS_NOT_SUPPORTED),
-            false => Ok(wanted),
+        if wanted.config.num_replicas > 1 && !is_in_cluster {
+            Err(errors::STREAM_REPLICAS_NOT_SUPPORTED)
+        } else {
+            Ok(wanted)
         }
     }
 
@@ -76,17 +77,19 @@ impl Request<'_> {
     pub(super) fn unpinning(&self, server: &Server) -> Result<UnpinRequest, ApiError> {
         check_level(self)?;
         let unpin: UnpinRequest = self.read(server)?;
-        match unpin.group.is_empty() {
-            true => Err(errors::INVALID_JSON.with("consumer group not specified")),
-            false => Ok(unpin),
+        if unpin.group.is_empty() {
+            Err(errors::INVALID_JSON.with("consumer group not specified"))
+        } else {
+            Ok(unpin)
         }
     }
 
     pub(super) fn purge(&self, server: &Server) -> Result<PurgeRequest, ApiError> {
         let options: PurgeRequest = self.options(server)?;
-        match options.sequence > 0 && options.keep > 0 {
-            true => Err(errors::BAD_REQUEST),
-            false => Ok(options),
+        if options.sequence > 0 && options.keep > 0 {
+            Err(errors::BAD_REQUEST)
+        } else {
+            Ok(options)
         }
     }
 
@@ -95,18 +98,20 @@ impl Request<'_> {
         let wanted: MessageRequest = self.needed(server)?;
         let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
         let is_empty = wanted.is_empty() || !wanted.multi_last.is_empty();
-        match has_batch || wanted.is_contradictory() || is_empty {
-            true => Err(errors::BAD_REQUEST),
-            false => Ok(wanted),
+        if has_batch || wanted.is_contradictory() || is_empty {
+            Err(errors::BAD_REQUEST)
+        } else {
+            Ok(wanted)
         }
     }
 
     /// Checks a request that must have no body.
     pub(super) fn no_options(&self) -> Result<(), ApiError> {
         check_level(self)?;
-        match json::is_empty(self.body) {
-            true => Ok(()),
-            false => Err(errors::NOT_EMPTY_REQUEST),
+        if json::is_empty(self.body) {
+            Ok(())
+        } else {
+            Err(errors::NOT_EMPTY_REQUEST)
         }
     }
 
@@ -116,9 +121,10 @@ impl Request<'_> {
         server: &Server,
     ) -> Result<T, ApiError> {
         check_level(self)?;
-        match json::has_options(self.body) {
-            true => self.read(server),
-            false => Ok(T::default()),
+        if json::has_options(self.body) {
+            self.read(server)
+        } else {
+            Ok(T::default())
         }
     }
 
@@ -176,9 +182,10 @@ fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), A
 }
 
 pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
-    match needs_higher_level(request.headers) {
-        true => Err(errors::REQUIRED_API_LEVEL),
-        false => Ok(()),
+    if needs_higher_level(request.headers) {
+        Err(errors::REQUIRED_API_LEVEL)
+    } else {
+        Ok(())
     }
 }
 

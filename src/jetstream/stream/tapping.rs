@@ -33,12 +33,12 @@ impl Stream {
         };
         if self.is_amid_change() {
             let end = self.core.log.next_sequence();
-            return match from < end {
-                true => self
-                    .core
+            return if from < end {
+                self.core
                     .log
-                    .answer_tap(TapRequest::Read { from, end, bytes }, time),
-                false => Err(TapRefusal::Wait),
+                    .answer_tap(TapRequest::Read { from, end, bytes }, time)
+            } else {
+                Err(TapRefusal::Wait)
             };
         }
         self.note_positions();

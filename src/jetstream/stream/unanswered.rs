@@ -63,9 +63,10 @@ impl Errors {
         match held.topic() {
             Topic::Service | Topic::Republished => {}
             Topic::Reply if payload.starts_with(API_START) => {
-                let error = match held.is_report() || !confirms_request(payload) {
-                    true => CLUSTER_NOT_AVAILABLE,
-                    false => outcome_unknown(),
+                let error = if held.is_report() || !confirms_request(payload) {
+                    CLUSTER_NOT_AVAILABLE
+                } else {
+                    outcome_unknown()
                 };
                 say(b"", &error_in_place_of(payload, &error));
             }
@@ -92,9 +93,10 @@ impl Unanswered {
 
     /// Takes note of the fate of that entry. No entry outlives a lost one.
     pub fn settle_entry(&mut self, is_committed: bool) {
-        match is_committed {
-            true => self.committed = self.entries.remove(0).0,
-            false => self.entries.clear(),
+        if is_committed {
+            self.committed = self.entries.remove(0).0;
+        } else {
+            self.entries.clear()
         }
     }
 

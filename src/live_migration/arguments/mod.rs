@@ -242,9 +242,12 @@ fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Settings>> {
 
 /// The flags of a live migration. The help of `migrate` shows them.
 pub fn flags() -> Vec<Arg> {
-    let name = |text: &str| match is_asset_name(text) {
-        true => Ok(text.to_owned()),
-        false => Err("that is no name of a stream"),
+    let name = |text: &str| {
+        if is_asset_name(text) {
+            Ok(text.to_owned())
+        } else {
+            Err("that is no name of a stream")
+        }
     };
     let names = |flag: Arg| {
         let flag = flag.action(ArgAction::Append).value_delimiter(',');

@@ -237,9 +237,10 @@ impl Connection {
         let work = first(self.write_all(writer), self.read_all(reader));
         if let Err(failure) = first(has_ended, work).await {
             let refusal = self.refusal.take();
-            self.close(match refusal.is_empty() {
-                true => failure,
-                false => Failure::passing(format!("{failure}, after the error {refusal:?}")),
+            self.close(if refusal.is_empty() {
+                failure
+            } else {
+                Failure::passing(format!("{failure}, after the error {refusal:?}"))
             });
         }
     }
@@ -308,9 +309,10 @@ impl Connection {
         let number = reply.subject.rsplit(|byte| *byte == b'.').next();
         let number = number.and_then(number_in).unwrap_or(0);
         if let Some((subject, sender)) = self.requests.borrow_mut().remove(&number) {
-            let _ = sender.send(match reply.headers.starts_with(b"NATS/1.0 503") {
-                true => Err(Failure::no_responders(&subject)),
-                false => Ok(reply.payload.to_vec()),
+            let _ = sender.send(if reply.headers.starts_with(b"NATS/1.0 503") {
+                Err(Failure::no_responders(&subject))
+            } else {
+                Ok(reply.payload.to_vec())
             });
         }
     }
@@ -325,9 +327,10 @@ impl Connection {
             let text = String::from_utf8_lossy(text).trim_matches('\'').to_owned();
             let mut requests = self.requests.borrow_mut();
             for (number, (subject, sender)) in std::mem::take(&mut *requests) {
-                match text.contains(&format!("Publish to {subject:?}")) {
-                    true => drop(sender.send(Err(Failure::lasting(&text)))),
-                    false => drop(requests.insert(number, (subject, sender))),
+                if text.contains(&format!("Publish to {subject:?}")) {
+                    drop(sender.send(Err(Failure::lasting(&text))))
+                } else {
+                    drop(requests.insert(number, (subject, sender)))
                 }
             }
             self.refusal.replace(text);

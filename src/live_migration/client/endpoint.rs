@@ -70,9 +70,10 @@ impl Settings {
         } else {
             &folder
         };
-        let path = match name.contains('/') || name.ends_with(".json") {
-            true => name.to_owned(),
-            false => format!("{folder}/nats/context/{name}.json"),
+        let path = if name.contains('/') || name.ends_with(".json") {
+            name.to_owned()
+        } else {
+            format!("{folder}/nats/context/{name}.json")
         };
         let settings: Settings = serde_json::from_str(&read_file(&path)?).map_err(|error| {
             let line = error.line();
@@ -119,9 +120,10 @@ impl Settings {
         let has_login = ["user", "token", "creds", "nkey"]
             .iter()
             .any(|it| fields.contains_key(*it));
-        match has_login && own.url.contains('@') {
-            true => Err(Failure::lasting("the URL has a login too")),
-            false => Ok(own),
+        if has_login && own.url.contains('@') {
+            Err(Failure::lasting("the URL has a login too"))
+        } else {
+            Ok(own)
         }
     }
 }
@@ -238,9 +240,10 @@ impl Endpoint {
             }
         }
         // The `nats` tool takes a user without a password for a token.
-        let (user, token) = match own.password.is_empty() && own.token.is_empty() {
-            true => ("", &own.user),
-            false => (&*own.user, &own.token),
+        let (user, token) = if own.password.is_empty() && own.token.is_empty() {
+            ("", &own.user)
+        } else {
+            (&*own.user, &own.token)
         };
         let texts = [
             ("jwt", &*jwt),
@@ -270,9 +273,10 @@ impl Address {
 
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.host.contains(':') {
-            true => write!(f, "[{}]:{}", self.host, self.port),
-            false => write!(f, "{}:{}", self.host, self.port),
+        if self.host.contains(':') {
+            write!(f, "[{}]:{}", self.host, self.port)
+        } else {
+            write!(f, "{}:{}", self.host, self.port)
         }
     }
 }
@@ -287,11 +291,12 @@ impl fmt::Debug for Endpoint {
 fn check_is_name(text: &str) -> Result<()> {
     let is_seed = KeyPair::from_seed(text.trim()).is_ok();
     let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
-    match is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
-        true => Err(Failure::lasting(
+    if is_seed || is_jwt || ["://", "\n", "-----"].iter().any(|it| text.contains(it)) {
+        Err(Failure::lasting(
             "a key, credentials or a URL stand where the name of a file or a context must",
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

@@ -150,9 +150,10 @@ impl Side {
 
     pub(crate) async fn stream_with(&self, name: &str, options: &Value) -> Result<StreamInfo> {
         let info = self.ask(&format!("STREAM.INFO.{name}"), options).await?;
-        match has_leader(&info) {
-            true => Ok(info),
-            false => Err(Failure::passing("the stream has no leader").at(self.name)),
+        if has_leader(&info) {
+            Ok(info)
+        } else {
+            Err(Failure::passing("the stream has no leader").at(self.name))
         }
     }
 
@@ -175,10 +176,11 @@ impl Side {
     ) -> Result<(Vec<ConsumerInfo>, Vec<String>)> {
         let known = self.passing_consumers.borrow().get(stream).cloned();
         let (mut passing, has_lacked) = known.unwrap_or_default();
-        let (mut all, mut silent) = match has_lacked {
+        let (mut all, mut silent) = if has_lacked {
             // A list would wait for the dead server each time.
-            true => self.consumers_one_by_one(stream, &passing).await?,
-            false => self.list(&format!("CONSUMER.LIST.{stream}")).await?,
+            self.consumers_one_by_one(stream, &passing).await?
+        } else {
+            self.list(&format!("CONSUMER.LIST.{stream}")).await?
         };
         let has_lacked = has_lacked || !silent.is_empty();
         let listed: BTreeSet<&String> = silent.iter().collect();

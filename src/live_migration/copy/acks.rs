@@ -269,10 +269,12 @@ mod tests {
     }
 
     fn consumer(age: u64, deliveries: u64, floor: u64) -> [ConsumerInfo; 1] {
-        let mut own = ConsumerInfo::default();
-        own.created = Time::since_epoch(0);
-        own.ts = Time::since_epoch(age * SECOND);
-        own.name = "c".to_owned();
+        let mut own = ConsumerInfo {
+            created: Time::since_epoch(0),
+            ts: Time::since_epoch(age * SECOND),
+            name: "c".to_owned(),
+            ..ConsumerInfo::default()
+        };
         own.delivered.consumer_seq = deliveries;
         own.ack_floor.stream_seq = floor;
         [own]

@@ -138,9 +138,10 @@ impl StreamCopy {
         let why = "the copy differs from what the old leader serves";
         // The copy may have replaced a message that the original has kept.
         self.is_careful |= self.original.config.known.max_msgs_per_subject > 0;
-        match std::mem::replace(&mut self.has_differed, true) {
-            true => Err(Failure::lasting(format!("{why}, also in a second copy"))),
-            false => self.void(why),
+        if std::mem::replace(&mut self.has_differed, true) {
+            Err(Failure::lasting(format!("{why}, also in a second copy")))
+        } else {
+            self.void(why)
         }
     }
 

@@ -292,9 +292,10 @@ impl StreamCopy {
             self.check_history(sides).await?;
         }
         let is_bulk = last.saturating_sub(position.max(first)) > reader::FEW && allows_bulk;
-        let _permit = match is_bulk {
-            true => sides.load.bulk.acquire().await.ok(),
-            false => None,
+        let _permit = if is_bulk {
+            sides.load.bulk.acquire().await.ok()
+        } else {
+            None
         };
         let began = Instant::now();
         let replaces = self.original.config.known.max_msgs_per_subject > 0 && !self.is_careful;
@@ -366,9 +367,10 @@ impl StreamCopy {
 
     /// Lets the copy serve, and give sequences behind `last`.
     pub(crate) async fn open(&self, sides: &Sides, last: u64) -> Result<()> {
-        let copy = match last > self.state.last_seq {
-            true => sides.new.stream(self.name()).await?,
-            false => None,
+        let copy = if last > self.state.last_seq {
+            sides.new.stream(self.name()).await?
+        } else {
+            None
         };
         if copy.is_some_and(|it| {
             it.config.known.is_filling() && it.state.last_seq >= self.state.last_seq
@@ -384,11 +386,12 @@ impl StreamCopy {
         config.sealed = self.original.config.known.sealed;
         let request = format!("STREAM.UPDATE.{}", self.name());
         let opened: StreamInfo = sides.new.ask(&request, &json!(config)).await?;
-        match opened.state.last_seq < self.state.last_seq {
-            true => Err(Failure::lasting(
+        if opened.state.last_seq < self.state.last_seq {
+            Err(Failure::lasting(
                 "the new side has lost the stream's messages in a restart",
-            )),
-            false => Ok(()),
+            ))
+        } else {
+            Ok(())
         }
     }
 

@@ -36,9 +36,10 @@ impl StreamCopy {
     pub(crate) async fn prove(&mut self, sides: &Sides) -> Result<Proof> {
         let mut asks_for_holes = self.original.state.num_deleted <= FEW_HOLES;
         // Long lists of many streams at once would take much memory.
-        let _permit = match asks_for_holes {
-            true => None,
-            false => sides.load.bulk.acquire().await.ok(),
+        let _permit = if asks_for_holes {
+            None
+        } else {
+            sides.load.bulk.acquire().await.ok()
         };
         loop {
             let options = json!({ "deleted_details": asks_for_holes });
@@ -63,9 +64,10 @@ impl StreamCopy {
             };
             let holes = &holes[..holes.partition_point(|hole| *hole <= last)];
             let knows_holes = asks_for_holes || state.num_deleted == 0;
-            let expected = match state.last_seq == last {
-                true => Some(state.messages),
-                false => knows_holes.then(|| (last + 1).saturating_sub(first + holes.len() as u64)),
+            let expected = if state.last_seq == last {
+                Some(state.messages)
+            } else {
+                knows_holes.then(|| (last + 1).saturating_sub(first + holes.len() as u64))
             };
             let mut session = self.take_session(sides).await?;
             if self.state.messages > 0 && self.state.first_seq < first {
@@ -90,9 +92,10 @@ impl StreamCopy {
             }
             self.doubted_since = None;
             return Ok(
-                match expected == Some(self.state.messages) && self.is_verified() {
-                    true => Proof::Equal,
-                    false => Proof::Open,
+                if expected == Some(self.state.messages) && self.is_verified() {
+                    Proof::Equal
+                } else {
+                    Proof::Open
                 },
             );
         }

@@ -117,7 +117,7 @@ pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Resu
         let batch = reader.read(sides, original, range, true, false).await?;
         sides.pay(batch.messages, batch.records.len() as u64).await;
         position = batch.last;
-        messages = messages + batch.messages;
+        messages += batch.messages;
     }
     let micros = u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX);
     Ok(
@@ -191,9 +191,10 @@ impl Reader {
             _ if took < Duration::from_secs(1) + 5 * round_trip => self.batch_bytes,
             _ => self.batch_bytes / 4,
         };
-        let most = match round_trip < NEAR {
-            true => NEAR_BATCH_BYTES_MAX,
-            false => *BATCH_BYTES.end(),
+        let most = if round_trip < NEAR {
+            NEAR_BATCH_BYTES_MAX
+        } else {
+            *BATCH_BYTES.end()
         };
         // A window that was not used has proven nothing about the link.
         let proven = (4 * batch.records.len() as u64).max(self.batch_bytes);
@@ -273,9 +274,10 @@ async fn get(
     if batch.last == end {
         return Ok(None);
     }
-    let next = match end < last {
-        true => sides.old.message(name, end + 1, Some(">")).await?,
-        false => None,
+    let next = if end < last {
+        sides.old.message(name, end + 1, Some(">")).await?
+    } else {
+        None
     };
     match next.filter(|it| it.seq <= last) {
         Some(message) if !is_spelled(sides, name, &message).await? => Ok(Some(message.seq)),
@@ -335,9 +337,10 @@ impl Batch {
             payload: delivery.payload,
             time,
         };
-        match self.replaces {
-            true => FillRecord::Replacement(sequence, message),
-            false => FillRecord::Change(Change::Append(sequence, message)),
+        if self.replaces {
+            FillRecord::Replacement(sequence, message)
+        } else {
+            FillRecord::Change(Change::Append(sequence, message))
         }
         .write(&mut self.records);
         let parts = [delivery.subject, delivery.headers, delivery.payload];

@@ -368,9 +368,10 @@ impl<'a> Closing<'a> {
         let last = old_side::await_publishes(old, &copy.original).await;
         self.look().await?;
         let original = &self.copy.original;
-        match original.state.last_seq >= last? && !configs::takes_publishes(original) {
-            true => Ok(()),
-            false => Err(Failure::passing("the stream still takes messages")),
+        if original.state.last_seq >= last? && !configs::takes_publishes(original) {
+            Ok(())
+        } else {
+            Err(Failure::passing("the stream still takes messages"))
         }
     }
 
@@ -417,9 +418,10 @@ impl<'a> Closing<'a> {
         let positions = origins::positions(self.own, (&earlier, later), sightings, &ends);
         let positions = positions.map_err(|origin| {
             let text = origins::unknown_position(self.own, later.name(), origin);
-            match round.began.elapsed() < POSITION_MAX {
-                true => Failure::passing(text),
-                false => Failure::obstacle(text),
+            if round.began.elapsed() < POSITION_MAX {
+                Failure::passing(text)
+            } else {
+                Failure::obstacle(text)
             }
         })?;
         self.copy.set_sources(sides, positions).await?;

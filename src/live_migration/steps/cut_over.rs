@@ -118,12 +118,11 @@ async fn close_and_open<'a>(
         Ok(fenced_at) => fenced_at,
         Err(failure) => {
             streams.iter().for_each(Closing::note_progress);
-            let undone = match followers.iter().all(|it| it.moved.is_empty()) {
-                true => "the cut-over is undone, and the old side serves again",
-                false => {
-                    "this run is undone, but the streams that have moved before serve on the new \
+            let undone = if followers.iter().all(|it| it.moved.is_empty()) {
+                "the cut-over is undone, and the old side serves again"
+            } else {
+                "this run is undone, but the streams that have moved before serve on the new \
                      side; run --cut-over again"
-                }
             };
             return Err(undo(&hold, &streams, is_alone, (failure, undone), report).await);
         }
@@ -302,9 +301,10 @@ async fn undo(
         Ok((forbidden, has_open))
     };
     let is_late = async {
-        match is_alone {
-            true => sleep(RECORD_WAIT).await,
-            false => std::future::pending().await,
+        if is_alone {
+            sleep(RECORD_WAIT).await
+        } else {
+            std::future::pending().await
         }
         Err(Failure::passing("the new side does not answer"))
     };

@@ -32,9 +32,10 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     all(each).await?;
     let seconds = estimate_seconds(accounts, &surveys).await?;
     let streams: usize = surveys.iter().map(|it| it.movable.len()).sum();
-    let verdict = match is_clear {
-        true => "Nothing stands in the way",
-        false => "The migration cannot begin yet",
+    let verdict = if is_clear {
+        "Nothing stands in the way"
+    } else {
+        "The migration cannot begin yet"
     };
     let text = format!(
         "{verdict}. Copying {} takes about {}",

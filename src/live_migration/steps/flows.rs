@@ -69,9 +69,12 @@ impl Flows {
             let subjects = configs::own_subjects(&all[place].copy.original);
             // A client does not see imports. The messages that have come through one show it.
             let seen = &all[place].copy.verified.sightings().republishers;
-            let feeds = |other: &usize| match is_near(place, *other) {
-                true => republishes_into(config(*other), &subjects),
-                false => seen.contains(all[*other].copy.name()),
+            let feeds = |other: &usize| {
+                if is_near(place, *other) {
+                    republishes_into(config(*other), &subjects)
+                } else {
+                    seen.contains(all[*other].copy.name())
+                }
             };
             own.extend(
                 republishers

@@ -268,9 +268,10 @@ impl<'a> Follower<'a> {
         self.copies.retain(|name, _| !own.run.has_lost(name));
         own.hear_acks().await;
         let mut unseen: BTreeSet<String> = self.copies.keys().cloned().collect();
-        let listed = match own.selection.streams.is_empty() {
-            true => own.sides.old.streams().await?,
-            false => Vec::new(),
+        let listed = if own.selection.streams.is_empty() {
+            own.sides.old.streams().await?
+        } else {
+            Vec::new()
         };
         let mut new = own.selection.streams.clone();
         for original in listed {

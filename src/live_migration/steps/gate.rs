@@ -49,12 +49,13 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
         .into_iter()
         .collect::<Result<_>>()?;
     is_clear &= !equal.contains(&false);
-    let text = match is_clear {
-        true => format!(
+    let text = if is_clear {
+        format!(
             "Nothing stands in the way. Copies with each message of their originals: {}",
             counted(equal.len(), "stream")
-        ),
-        false => "The cut-over cannot begin yet".to_owned(),
+        )
+    } else {
+        "The cut-over cannot begin yet".to_owned()
     };
     report.tell(
         "done",
@@ -89,9 +90,10 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
         .iter()
         .filter_map(|it| Some((it.copy.as_ref()?, &it.original)));
     let is_clear = survey.tell(own) & tell_of_clocks(own, answers);
-    let mut staying = match own.selection.has_all() {
-        true => Vec::new(),
-        false => persist(async || own.sides.old.streams().await).await?,
+    let mut staying = if own.selection.has_all() {
+        Vec::new()
+    } else {
+        persist(async || own.sides.old.streams().await).await?
     };
     staying.retain(|it| !own.selection.selects(it.name()));
     let each = survey.movable.iter().map(async |Movable { original, .. }| {
@@ -115,10 +117,11 @@ pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Resul
         for source in origins::unshown(own, original, sightings) {
             if origins::look_up(own, source).await.is_none() {
                 let text = origins::unknown_position(own, name, &source.name);
-                match sightings.is_some() {
-                    true => all.push(text),
-                    false => own.report.tell_of("note", name, format!("the cut-over may stop, if {text}")),
-                }
+                if sightings.is_some() {
+all.push(text)
+} else {
+own.report.tell_of("note", name, format!("the cut-over may stop, if {text}"))
+}
             }
         }
         for why in &all {

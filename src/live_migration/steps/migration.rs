@@ -111,9 +111,10 @@ impl Interruption {
     }
 
     pub(super) fn check(&self) -> Result<()> {
-        match self.0.load(Relaxed) {
-            true => Err(Failure::lasting("interrupted")),
-            false => Ok(()),
+        if self.0.load(Relaxed) {
+            Err(Failure::lasting("interrupted"))
+        } else {
+            Ok(())
         }
     }
 

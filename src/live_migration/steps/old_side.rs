@@ -187,10 +187,9 @@ async fn put_one_back(old: &Side, name: &str, epoch: u64, has_changed: &mut bool
         let resumed = set_pause(old, name, consumer, &Value::Null).await;
         result = result.and_then(|()| resumed.map_err(|it| it.at(stays(&consumer.name))));
     }
-    match silent.is_empty() {
-        true => result,
-        false => {
-            result.and_then(|()| Err(Failure::passing("no answer").at(stays(&silent.join(", ")))))
-        }
+    if silent.is_empty() {
+        result
+    } else {
+        result.and_then(|()| Err(Failure::passing("no answer").at(stays(&silent.join(", ")))))
     }
 }

@@ -89,9 +89,10 @@ pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Repor
     let is_dropped = all
         .filter(|it| it.overlaps(&given))
         .any(|it| it.drops_placement);
-    let earlier: Vec<&Selection> = match record.cut_overs.is_empty() {
-        true => record.followed.iter().collect(),
-        false => cut_overs.collect(),
+    let earlier: Vec<&Selection> = if record.cut_overs.is_empty() {
+        record.followed.iter().collect()
+    } else {
+        cut_overs.collect()
     };
     if given.has_all()
         && let Some((first, others)) = earlier.split_first()
@@ -210,9 +211,10 @@ impl<'a> Hold<'a> {
     pub(super) async fn confirm(&self) -> Result<()> {
         let asked_at = Instant::now();
         let record = read(&self.accounts[0].sides.new).await?;
-        match record.cut_overs.iter().any(|it| it.epoch == self.epoch) {
-            true => self.confirmed_at.set(asked_at),
-            false => return Err(Failure::lasting(TAKEN_OVER)),
+        if record.cut_overs.iter().any(|it| it.epoch == self.epoch) {
+            self.confirmed_at.set(asked_at)
+        } else {
+            return Err(Failure::lasting(TAKEN_OVER));
         }
         Ok(())
     }

@@ -142,9 +142,10 @@ impl Survey {
             own.report.tell_of("note", name, text);
         }
         for (name, why) in &self.blocked {
-            let text = match own.selection.streams.is_empty() {
-                true => format!("cannot move: {why}. Leave it out with --skip {name}"),
-                false => format!("cannot move: {why}"),
+            let text = if own.selection.streams.is_empty() {
+                format!("cannot move: {why}. Leave it out with --skip {name}")
+            } else {
+                format!("cannot move: {why}")
             };
             own.report.tell_of("blocked", name, text);
         }

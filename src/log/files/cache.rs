@@ -219,9 +219,10 @@ impl Cache {
 
     /// Frees the durable pieces that the end of the log has left behind.
     pub(super) fn free_written(&mut self, segments: &mut Segments) {
-        let kept = match self.unread_bytes.get() > WRITTEN_FOR_READERS {
-            true => WRITTEN_WITHOUT_READERS,
-            false => WRITTEN_FOR_READERS,
+        let kept = if self.unread_bytes.get() > WRITTEN_FOR_READERS {
+            WRITTEN_WITHOUT_READERS
+        } else {
+            WRITTEN_FOR_READERS
         };
         self.keep_written(kept, segments);
     }

@@ -205,9 +205,10 @@ impl CheckpointSource<'_> {
         if files.end_mark.is_wanted {
             let bytes = self.messages.segments.bytes();
             let is_due = own.is_outdated || own.last != Some((self.changes, bytes));
-            return is_due.then_some(match own.is_eager || bytes > SMALL_LOG_BYTES {
-                true => Kind::Whole,
-                false => Kind::Head,
+            return is_due.then_some(if own.is_eager || bytes > SMALL_LOG_BYTES {
+                Kind::Whole
+            } else {
+                Kind::Head
             });
         }
         if own.is_eager {
@@ -224,9 +225,10 @@ impl CheckpointSource<'_> {
         let expected = index / INDEX_FACTOR;
         let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
         // A start reads all of a log that is no longer than that.
-        match self.messages.bytes() > between {
-            true => (must_replace || own.written_since > between).then_some(Kind::Whole),
-            false => must_replace.then_some(Kind::Head),
+        if self.messages.bytes() > between {
+            (must_replace || own.written_since > between).then_some(Kind::Whole)
+        } else {
+            must_replace.then_some(Kind::Head)
         }
     }
 }
@@ -271,9 +273,10 @@ impl Checkpointer<'_> {
             return;
         };
         let own = &mut files.checkpoints;
-        let is_overtaken = match files.report.as_deref().is_some_and(Report::is_lasting) {
-            true => !own.is_void,
-            false => files.end_mark.is_wanted && own.last.is_none(),
+        let is_overtaken = if files.report.as_deref().is_some_and(Report::is_lasting) {
+            !own.is_void
+        } else {
+            files.end_mark.is_wanted && own.last.is_none()
         };
         if is_overtaken {
             own.give_up();
@@ -385,9 +388,10 @@ impl Checkpointer<'_> {
             own.is_cutting = true;
         }
         // That of a large log takes the last one's place in one step, and is durable then.
-        let file = match own.is_large {
-            true => FileNumber::CHECKPOINT_DRAFT,
-            false => FileNumber::CHECKPOINT,
+        let file = if own.is_large {
+            FileNumber::CHECKPOINT_DRAFT
+        } else {
+            FileNumber::CHECKPOINT
         };
         works.extend((offset == 0).then_some((file, Work::Make)));
         let pieces = vec![bytes];
@@ -396,10 +400,7 @@ impl Checkpointer<'_> {
             works.push((FileNumber::CHECKPOINT, Work::Replace { by: file }));
         }
         own.has_draft_file |= own.is_large;
-        own.out = Some(match is_last {
-            true => Out::LastSlice,
-            false => Out::Slice,
-        });
+        own.out = Some(if is_last { Out::LastSlice } else { Out::Slice });
         files.orders.add(Purpose::Checkpoint, works);
     }
 

@@ -100,12 +100,13 @@ impl Emptied {
             self.due.remove(number);
         }
         let unexpected = &self.unexpected;
-        let works = numbers
-            .iter()
-            .map(|number| match unexpected.contains(number) {
-                true => (*number, Work::Quarantine),
-                false => (*number, Work::Remove),
-            });
+        let works = numbers.iter().map(|number| {
+            if unexpected.contains(number) {
+                (*number, Work::Quarantine)
+            } else {
+                (*number, Work::Remove)
+            }
+        });
         let works = works.chain([(any, Work::SyncDirectory)]).collect();
         orders.add(Purpose::Remove(numbers), works);
     }

@@ -71,9 +71,10 @@ impl Manifests {
         for segment in segments.range(..basis.segments - 1) {
             let number = segment.number();
             let has_states = basis.oldest_value.is_some_and(|oldest| oldest <= number);
-            let status = match segment.alive() > 0 || has_states {
-                true => SegmentStatus::Needed,
-                false => SegmentStatus::Spare,
+            let status = if segment.alive() > 0 || has_states {
+                SegmentStatus::Needed
+            } else {
+                SegmentStatus::Spare
             };
             if !emptied.unexpected.contains(&number) {
                 closed.insert(number, status);

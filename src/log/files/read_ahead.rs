@@ -142,7 +142,7 @@ impl Files {
                 break;
             }
             let Some(offset) = segment.first_record_from(place) else {
-                index = index + 1;
+                index += 1;
                 place = 0;
                 continue;
             };

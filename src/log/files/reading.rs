@@ -166,12 +166,13 @@ impl Reader<'_> {
             .filter(|(file, _)| *file == segment.number());
         let skipped = last.and_then(|(_, end)| offset.checked_sub(end));
         let is_near = skipped.is_some_and(|bytes| (bytes as usize) < PIECE_BYTES / 4);
-        match is_near || segment.content.has_piece_before(offset) {
-            true => (
+        if is_near || segment.content.has_piece_before(offset) {
+            (
                 self.cache.room.clamp(RANDOM_READ_BYTES, PIECE_BYTES),
                 Origin::Replay,
-            ),
-            false => (RANDOM_READ_BYTES, Origin::Random),
+            )
+        } else {
+            (RANDOM_READ_BYTES, Origin::Random)
         }
     }
 
@@ -187,9 +188,10 @@ impl Reader<'_> {
     }
 
     fn damaged(&self) -> Lookup<'static> {
-        match self.holes.has_repairer {
-            true => Lookup::Reading,
-            false => Lookup::Damaged,
+        if self.holes.has_repairer {
+            Lookup::Reading
+        } else {
+            Lookup::Damaged
         }
     }
 

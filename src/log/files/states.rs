@@ -319,9 +319,10 @@ impl StateLocations {
 
     /// The values or the removals.
     fn like(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
-        match state.is_removed {
-            true => &mut self.removals,
-            false => &mut self.values,
+        if state.is_removed {
+            &mut self.removals
+        } else {
+            &mut self.values
         }
     }
 

@@ -105,13 +105,15 @@ impl BodyReader {
 
     /// Takes in the result of the read that [`Lack::Unread`] has named. No bytes end the file.
     pub(crate) fn feed(&mut self, bytes: Bytes) {
-        self.read_bytes = match bytes.is_empty() {
-            true => self.file_bytes,
-            false => self.read_bytes + length(bytes.len()),
+        self.read_bytes = if bytes.is_empty() {
+            self.file_bytes
+        } else {
+            self.read_bytes + length(bytes.len())
         };
-        self.unused = match self.unused.is_empty() {
-            true => bytes,
-            false => [&self.unused[..], &bytes[..]].concat().into(),
+        self.unused = if self.unused.is_empty() {
+            bytes
+        } else {
+            [&self.unused[..], &bytes[..]].concat().into()
         };
     }
 

@@ -199,7 +199,7 @@ pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
         let (record, later) = records.split_at_mut(bytes);
         seal(record, salt, offset);
         records = later;
-        offset = offset + length(bytes);
+        offset += length(bytes);
     }
 }
 

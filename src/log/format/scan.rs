@@ -107,9 +107,10 @@ impl Scan {
 
     /// How far the file of a closed segment was read, with its reserved space. 0 for the last one.
     pub(crate) fn closed_bytes(&self) -> u32 {
-        match self.is_followed {
-            true => length(self.limit),
-            false => 0,
+        if self.is_followed {
+            length(self.limit)
+        } else {
+            0
         }
     }
 
@@ -215,12 +216,11 @@ impl Scan {
         {
             return Some(self.salvage(at + record.len()));
         }
-        let end = match self.is_followed {
+        let end = if self.is_followed && self.known == 0 {
             // Space that was reserved and not used is zero.
-            true if self.known == 0 => {
-                self.skipped + self.data.iter().rposition(|byte| *byte != 0)? + 1
-            }
-            _ => self.known,
+            self.skipped + self.data.iter().rposition(|byte| *byte != 0)? + 1
+        } else {
+            self.known
         };
         (start < end).then(|| self.salvage(end))
     }

@@ -91,9 +91,10 @@ impl Log {
     #[inline]
     pub fn room_on(&self, disk: &DiskSpace) -> u64 {
         let room = disk.room().saturating_sub(self.files().room_for_copies());
-        match self.is_replicated() {
-            true => room.min(disk.room_for_entries()),
-            false => room,
+        if self.is_replicated() {
+            room.min(disk.room_for_entries())
+        } else {
+            room
         }
     }
 

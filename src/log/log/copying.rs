@@ -72,9 +72,10 @@ impl Log {
                     let segment = &self.messages.segments[index];
                     let limit = after.map(|next| next.base);
                     let limit = limit.unwrap_or(self.messages.next);
-                    match segment.alive() as u64 == limit - segment.base {
-                        true => limit,
-                        false => next + 1,
+                    if segment.alive() as u64 == limit - segment.base {
+                        limit
+                    } else {
+                        next + 1
                     }
                 }
                 _ => next + 1,

@@ -148,7 +148,7 @@ impl Log {
     /// The same for a message that has come at this time, which is the last one from now on.
     pub fn skip_at(&mut self, time: u64) -> Sequence {
         self.record(&Change::SkipTo(self.messages.next + 1, time));
-        self.messages.next = self.messages.next + 1;
+        self.messages.next += 1;
         self.messages.last_time = time;
         self.changes += 1;
         self.messages.next - 1

@@ -240,9 +240,10 @@ impl Log {
                 HoleContent::Unknown => false,
             };
             let holes = &mut self.files.as_mut().expect("it has holes").holes;
-            match is_due {
-                true => holes.open.push_back(hole),
-                false => holes.parked.push(hole),
+            if is_due {
+                holes.open.push_back(hole)
+            } else {
+                holes.parked.push(hole)
             }
         }
     }
@@ -306,9 +307,10 @@ impl Log {
         let filler = match hole.content {
             HoleContent::Unknown => Filler::Gap,
             HoleContent::Indexed { .. } if records.is_empty() => {
-                match self.contains(hole.sequences.start) {
-                    true => Filler::DamagedMessage,
-                    false => Filler::Empty,
+                if self.contains(hole.sequences.start) {
+                    Filler::DamagedMessage
+                } else {
+                    Filler::Empty
                 }
             }
             _ if self.wanted_count(hole, losses) > messages => Filler::DamagedMessage,

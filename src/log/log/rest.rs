@@ -17,9 +17,10 @@ pub enum Rest {
 impl Rest {
     /// Why a search of the log has ended without a result.
     pub fn of_search(log: &Log) -> Rest {
-        match log.awaits_index() {
-            true => Rest::Reading,
-            false => Rest::More,
+        if log.awaits_index() {
+            Rest::Reading
+        } else {
+            Rest::More
         }
     }
 

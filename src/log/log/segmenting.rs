@@ -34,9 +34,10 @@ impl Log {
     /// Chooses the length of segments for a log that can grow to `bytes_max`.
     pub fn fit_segments(&mut self, bytes_max: u64, is_disk_full: bool) {
         let by_held = (self.bytes() / HELD_PART).max(HELD_SEGMENT_BYTES_MIN);
-        let by_limit = match is_disk_full {
-            true => FULL_DISK_SEGMENT_BYTES,
-            false => (bytes_max / LIMIT_PART).max(LIMIT_SEGMENT_BYTES_MIN),
+        let by_limit = if is_disk_full {
+            FULL_DISK_SEGMENT_BYTES
+        } else {
+            (bytes_max / LIMIT_PART).max(LIMIT_SEGMENT_BYTES_MIN)
         };
         self.segment_bytes_fitting = usize::try_from(by_held.min(by_limit)).unwrap_or(usize::MAX);
         if let Some(files) = &mut self.files {

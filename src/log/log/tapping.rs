@@ -30,9 +30,10 @@ impl Log {
         };
         let new = self.messages.next - tap.horizon;
         let count = self.messages.len();
-        match new == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
-            true => TapState::Unchanged,
-            false => TapState::Changed(new.min(count) * (self.bytes() / count.max(1))),
+        if new == 0 && tap.removed.is_empty() && tap.changed_states.is_empty() {
+            TapState::Unchanged
+        } else {
+            TapState::Changed(new.min(count) * (self.bytes() / count.max(1)))
         }
     }
 
@@ -212,9 +213,10 @@ impl Log {
     }
 
     fn cut(&mut self, tap: &mut Tap, next: Sequence, time: u64) -> Cut {
-        match self.is_replicated() {
-            true => self.confirm_lead(),
-            false => self.require_flush(),
+        if self.is_replicated() {
+            self.confirm_lead()
+        } else {
+            self.require_flush()
         }
         tap.cut_at = self.end();
         let (last_time, messages) = match self.files {

@@ -213,9 +213,10 @@ impl Content {
 
     /// The end of the piece or the tail that has the record at `offset`.
     pub(crate) fn end_of_piece(&self, offset: u32) -> Option<u32> {
-        match offset >= self.tail_start {
-            true => Some(self.end()),
-            false => Some(self.pieces[self.piece_at(offset)?].end),
+        if offset >= self.tail_start {
+            Some(self.end())
+        } else {
+            Some(self.pieces[self.piece_at(offset)?].end)
         }
     }
 

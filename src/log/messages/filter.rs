@@ -29,9 +29,10 @@ impl Filter {
                 return Filter::all();
             }
             filter.is_literal = filter.is_all() && pattern.is_literal();
-            filter.prefix = match filter.is_all() && !pattern.is_literal() {
-                true => literal_prefix(pattern),
-                false => 0,
+            filter.prefix = if filter.is_all() && !pattern.is_literal() {
+                literal_prefix(pattern)
+            } else {
+                0
             };
             filter.patterns.push(pattern.as_bytes().into());
             filter.bytes += pattern.as_bytes().len();

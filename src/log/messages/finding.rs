@@ -213,7 +213,7 @@ impl Messages {
                 match self.ask((segment, summary), Question::Before(start), &mut matches) {
                     Ok(Some(side)) if side.count < *count => {
                         *before = first;
-                        *count = *count - side.count;
+                        *count -= side.count;
                         continue;
                     }
                     Ok(Some(Side {

@@ -55,9 +55,10 @@ impl Messages {
                     return true;
                 }
                 found.truncate(before);
-                at.0 = match filter.is_all() || self.matches_many(filter) {
-                    true => Progress::Scan(0),
-                    false => Progress::Walk(Box::default()),
+                at.0 = if filter.is_all() || self.matches_many(filter) {
+                    Progress::Scan(0)
+                } else {
+                    Progress::Walk(Box::default())
                 };
                 self.subjects(filter, at, found)
             }

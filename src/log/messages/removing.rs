@@ -187,9 +187,12 @@ impl Messages {
     fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
         let mut visits = 0;
         let index = self.segments.nearest(gone);
-        let search = |segment: &mut Segment| match segment.is_cold() {
-            true => None,
-            false => segment.neighbour(id, end, gone, &mut visits),
+        let search = |segment: &mut Segment| {
+            if segment.is_cold() {
+                None
+            } else {
+                segment.neighbour(id, end, gone, &mut visits)
+            }
         };
         let found = match end {
             Unknown::First => self.segments.range_mut(index..).find_map(search),

@@ -122,9 +122,10 @@ impl Messages {
     /// Whether all entries of a segment are in memory. If not, the read is ordered.
     #[inline]
     pub(super) fn has_entries(&self, segment: &Segment) -> bool {
-        match segment.is_evicted() {
-            true => _ = self.await_part(segment, Part::Whole),
-            false => segment.note_use(),
+        if segment.is_evicted() {
+            _ = self.await_part(segment, Part::Whole);
+        } else {
+            segment.note_use()
         }
         !segment.is_evicted()
     }

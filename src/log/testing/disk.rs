@@ -93,9 +93,10 @@ impl Disk {
         }
         let index = self.rng.below(count) as usize;
         let order = self.chains[index].pop_front()?;
-        let result = match self.is_one_in(self.failures) {
-            true => Err(self.fail(&order)),
-            false => self.execute(&order),
+        let result = if self.is_one_in(self.failures) {
+            Err(self.fail(&order))
+        } else {
+            self.execute(&order)
         };
         if result.is_err() {
             // The owner hears of the others as failed orders, too.

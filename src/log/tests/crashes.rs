@@ -364,9 +364,10 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         let is_cut = run.rng.below(2) == 0;
         let at = run.rng.below(length) as usize;
         let is_harmless = !is_cut && is_erased_at(run.disk.content(file).expect("a file"), at);
-        match is_cut {
-            true => run.disk.cut(file, at),
-            false => run.disk.flip_at(file, at),
+        if is_cut {
+            run.disk.cut(file, at)
+        } else {
+            run.disk.flip_at(file, at)
         }
         for round in 0..3 {
             let missing = run.recover_what_is_there();

@@ -110,7 +110,7 @@ impl Export {
         let mut last_time = 0;
         for (_, source) in logs {
             own.offsets.push(last);
-            last = last + source.last;
+            last += source.last;
             last_time = last_time.max(source.last_time);
         }
         if own.needs_messages() {
@@ -259,11 +259,12 @@ impl Export {
                 for owner in self.patterns.matching(subject, &Meter::default()) {
                     let (client, reader) = self.readers[owner as usize];
                     let reader = &mut self.clients[client].readers[reader];
-                    match reader.starts[place] <= own_sequence
+                    if reader.starts[place] <= own_sequence
                         || in_flight.binary_search(&client).is_ok()
                     {
-                        true => reader.pending.push(sequence),
-                        false => reader.next = sequence + 1,
+                        reader.pending.push(sequence)
+                    } else {
+                        reader.next = sequence + 1;
                     }
                 }
                 in_flight.clear();

@@ -44,9 +44,10 @@ pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     let mut others = Vec::new();
     let mut parts = BTreeMap::<String, Vec<Entry>>::new();
     for entry in entries {
-        match Part::named(&entry.name).is_some() || entry.name == STREAM {
-            true => parts.entry(entry.account.clone()).or_default().push(entry),
-            false => others.push(entry),
+        if Part::named(&entry.name).is_some() || entry.name == STREAM {
+            parts.entry(entry.account.clone()).or_default().push(entry)
+        } else {
+            others.push(entry)
         }
     }
     for (account, origins) in parts {

@@ -155,9 +155,10 @@ impl Writer for NatsWriter<'_> {
 
 /// nats-server uses names as they are.
 fn inside(directory: &Path, name: &str) -> Result<PathBuf, String> {
-    match ["", ".", ".."].contains(&name) || name.contains(['/', '\0']) {
-        true => Err(format!("nats-server can have no directory {name:?}")),
-        false => Ok(directory.join(name)),
+    if ["", ".", ".."].contains(&name) || name.contains(['/', '\0']) {
+        Err(format!("nats-server can have no directory {name:?}"))
+    } else {
+        Ok(directory.join(name))
     }
 }
 

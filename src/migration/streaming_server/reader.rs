@@ -129,9 +129,10 @@ impl<'a> ChannelReader<'a> {
         if let Some(plain) = keys.iter().find_map(|key| key.open(&message.data)) {
             message.data = plain;
         } else if seems_sealed(&message.data, sequence) {
-            let cause = match keys.is_empty() {
-                true => "name the old server's encryption_key, as a flag or in its file",
-                false => "the key does not open it",
+            let cause = if keys.is_empty() {
+                "name the old server's encryption_key, as a flag or in its file"
+            } else {
+                "the key does not open it"
             };
             return Err(format!(
                 "message {sequence} is encrypted: {cause}. If the old server has never had a key, \

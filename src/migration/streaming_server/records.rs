@@ -167,9 +167,10 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         self.position += read;
         if read < size.into() {
             // If a shorter body has this checksum, the record is whole and its size lies.
-            return Ok(Err(match self.crc.fits_a_prefix(&self.body, sum) {
-                true => Flaw::Size,
-                false => Flaw::Unfinished,
+            return Ok(Err(if self.crc.fits_a_prefix(&self.body, sum) {
+                Flaw::Size
+            } else {
+                Flaw::Unfinished
             }));
         }
         if self.crc.of(&self.body) != sum {
@@ -239,9 +240,10 @@ impl Crc {
     }
 
     pub fn of(&self, bytes: &[u8]) -> u32 {
-        match self.polynomial == Crc::KNOWN[0] {
-            true => crc32fast::hash(bytes),
-            false => self.of_prefixes(bytes).last().unwrap_or(0),
+        if self.polynomial == Crc::KNOWN[0] {
+            crc32fast::hash(bytes)
+        } else {
+            self.of_prefixes(bytes).last().unwrap_or(0)
         }
     }
 

@@ -124,9 +124,10 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
 fn message(record: Record<'_>) -> Result<(Delivery, u64), Flaw> {
     let message: Delivery = record.decode()?;
     let bytes = HEAD_BYTES + (record.body.len() + ENTRY_BYTES) as u64;
-    match is_sequence(message.sequence) {
-        true => Ok((message, bytes)),
-        false => Err(Flaw::Content),
+    if is_sequence(message.sequence) {
+        Ok((message, bytes))
+    } else {
+        Err(Flaw::Content)
     }
 }
 

@@ -28,12 +28,13 @@ impl StreamingStore {
         transfer: &Transfer,
         say: &mut dyn FnMut(&str),
     ) -> Result<StreamingStore, String> {
-        let mut lose = |what: String| match transfer.accepts_loss {
-            true => {
+        let mut lose = |what: String| {
+            if transfer.accepts_loss {
                 say(&format!("LOST: {what}"));
                 Ok(())
+            } else {
+                Err(format!("{what}. --accept-loss moves what is intact"))
             }
-            false => Err(format!("{what}. --accept-loss moves what is intact")),
         };
         let path = root.join(SERVER_FILE);
         let (crc, info) = read_info(&path, transfer.crc_polynomial)?;

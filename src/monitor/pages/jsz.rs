@@ -453,9 +453,12 @@ impl<'a> AccountDetail<'a> {
         let limits = limits.and_then(|account| account.jetstream);
         // nats-server shows limits in these places. Without a limit it shows the largest number,
         // and with tiers 0.
-        let shown = |limit: Option<i64>| match limits.is_some_and(|it| it.is_tier) {
-            true => 0,
-            false => limit.unwrap_or(-1).cast_unsigned(),
+        let shown = |limit: Option<i64>| {
+            if limits.is_some_and(|it| it.is_tier) {
+                0
+            } else {
+                limit.unwrap_or(-1).cast_unsigned()
+            }
         };
         let mut stats = Stats::of(std::iter::once(&of_account));
         let name = context.account_name(id);
@@ -472,9 +475,10 @@ impl<'a> AccountDetail<'a> {
         stats.reserved_storage = shown(limits.map(|limits| limits.max_storage));
         let mut stream_detail = Vec::new();
         if wanted.streams {
-            let mut all = match wanted.consumers {
-                true => scan.all_consumers(id, &of_account).await?,
-                false => BTreeMap::new(),
+            let mut all = if wanted.consumers {
+                scan.all_consumers(id, &of_account).await?
+            } else {
+                BTreeMap::new()
             };
             for stream in of_account.streams {
                 let cluster = cluster_of(context, &stream);
@@ -483,13 +487,15 @@ impl<'a> AccountDetail<'a> {
                     continue;
                 }
                 let own = &stream.config.name;
-                let consumers = match wanted.consumers && wanted.direct_consumers {
-                    true => scan.consumers(of_account.shards[own], id, own).await?,
-                    false => all.remove(own).unwrap_or_default(),
+                let consumers = if wanted.consumers && wanted.direct_consumers {
+                    scan.consumers(of_account.shards[own], id, own).await?
+                } else {
+                    all.remove(own).unwrap_or_default()
                 };
-                let troubles = match wanted.troubles {
-                    true => gravest_troubles(context, name, &stream, &consumers),
-                    false => BTreeMap::new(),
+                let troubles = if wanted.troubles {
+                    gravest_troubles(context, name, &stream, &consumers)
+                } else {
+                    BTreeMap::new()
                 };
                 stream_detail.push(StreamDetail::new(
                     name, stream, cluster, consumers, troubles, wanted,

@@ -12,9 +12,10 @@ use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
-    let detail = match query.boolean("subs")? {
-        true => EdgeDetail::Listed,
-        false => EdgeDetail::None,
+    let detail = if query.boolean("subs")? {
+        EdgeDetail::Listed
+    } else {
+        EdgeDetail::None
     };
     let name = query.text("acc");
     let state = &context.server_state;

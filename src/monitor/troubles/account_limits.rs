@@ -87,9 +87,10 @@ pub fn stored(census: &Census) -> BTreeMap<&str, Stored> {
         own.consumers = own.consumers.max(stream.consumers as u64);
         own.bytes += stream.bytes;
         let bytes = stream.bytes.saturating_mul(stream.replicas.unsigned_abs());
-        match stream.is_in_memory() {
-            true => own.memory_bytes += bytes,
-            false => own.file_bytes += bytes,
+        if stream.is_in_memory() {
+            own.memory_bytes += bytes;
+        } else {
+            own.file_bytes += bytes;
         }
     }
     all

@@ -32,9 +32,10 @@ pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {
     }
     let lag = status.lag(context.clock());
     if lag > LAG_MAX + 2 * options.interval {
-        let cause = match status.unreachable.is_none() && status.failed_streams.is_empty() {
-            true => ": the bucket takes them too slowly, or a first upload is under way",
-            false => "",
+        let cause = if status.unreachable.is_none() && status.failed_streams.is_empty() {
+            ": the bucket takes them too slowly, or a first upload is under way"
+        } else {
+            ""
         };
         let text = format!("lacks changes of the last {} s{cause}", lag.as_secs());
         all.push(Trouble::warning("archive_behind", text));

@@ -269,9 +269,10 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     let scan = context.surveyor.scan().await?;
     let mut census = Census::default();
     let server = &context.server_state.info.server_name;
-    let of_cluster = match context.server_state.options.is_replicated() {
-        true => scan.letter_subjects().await?,
-        false => BTreeSet::new(),
+    let of_cluster = if context.server_state.options.is_replicated() {
+        scan.letter_subjects().await?
+    } else {
+        BTreeSet::new()
     };
     for (id, found) in scan.streams().await? {
         let account = context.account_name(id);

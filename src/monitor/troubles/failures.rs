@@ -140,9 +140,12 @@ pub(super) fn of_logins(
         }
     }
 
-    let are_most = |sum: &&Recent| match sum.failure.reason.is_expected {
-        true => is_nearly_all(sum.failure.count, attempts_since(sum.first_at)),
-        false => is_most(sum.failure.count, attempts_since(sum.first_at)),
+    let are_most = |sum: &&Recent| {
+        if sum.failure.reason.is_expected {
+            is_nearly_all(sum.failure.count, attempts_since(sum.first_at))
+        } else {
+            is_most(sum.failure.count, attempts_since(sum.first_at))
+        }
     };
     let most = sums.values().filter(are_most);
     most.filter_map(|sum| trouble(sum, own, now)).collect()
@@ -186,9 +189,10 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
         _ => Trouble::warning("refused", text),
     };
     let trouble = Trouble {
-        level: match failure.reason.is_expected {
-            true => Level::Warning,
-            false => trouble.level,
+        level: if failure.reason.is_expected {
+            Level::Warning
+        } else {
+            trouble.level
         },
         failure: name_of(failure.reason),
         wider_reason: failure.reason.wider,

@@ -95,9 +95,10 @@ fn last(stream: &StreamInfo, lost: &LostTo) -> String {
 }
 
 fn trouble(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo) -> Trouble {
-    let found = match lost.age(wall(stream)) < CRITICAL_FOR {
-        true => Trouble::critical(kind, text),
-        false => Trouble::warning(kind, text),
+    let found = if lost.age(wall(stream)) < CRITICAL_FOR {
+        Trouble::critical(kind, text)
+    } else {
+        Trouble::warning(kind, text)
     };
     Trouble {
         lost: Some(lost.recent),

@@ -192,9 +192,10 @@ pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
     for left in &catalog.left_out {
         let text = format!("is left out on server {own}: {}", left.why);
-        let trouble = match left.is_superseded {
-            true => Trouble::warning("stream_left_out", text),
-            false => Trouble::critical("stream_left_out", text),
+        let trouble = if left.is_superseded {
+            Trouble::warning("stream_left_out", text)
+        } else {
+            Trouble::critical("stream_left_out", text)
         };
         all.push(trouble.of(&left.account, &left.stream, ""));
     }

@@ -118,9 +118,10 @@ impl StreamShares {
             return None;
         }
 
-        let why = match unwanted >= duplicates {
-            true => "its retention is interest, and no consumer wants them",
-            false => "they repeat the Nats-Msg-Id of an earlier message",
+        let why = if unwanted >= duplicates {
+            "its retention is interest, and no consumer wants them"
+        } else {
+            "they repeat the Nats-Msg-Id of an earlier message"
         };
         let text = format!("has not kept {unkept} of its last {published} messages: {why}");
         Some(Trouble::warning("nothing_kept", text))

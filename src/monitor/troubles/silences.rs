@@ -111,9 +111,10 @@ impl Silences {
             kept_until: before.map_or(0, |it| it.kept_until).max(now + seconds),
             covers,
         };
-        match self.merge(silence.clone()) {
-            true => Ok(silence),
-            false => Err("too many troubles are silenced or dismissed"),
+        if self.merge(silence.clone()) {
+            Ok(silence)
+        } else {
+            Err("too many troubles are silenced or dismissed")
         }
     }
 

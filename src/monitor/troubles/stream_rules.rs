@@ -62,9 +62,10 @@ pub fn of_stream(
         return [trouble].into_iter().chain(lost(info)).collect();
     }
     if info.config.is_filling() {
-        let text = match info.config.name == RECORD_NAME {
-            true => "has the record of a migration that has not ended",
-            false => "is being filled by a migration, and serves no client until the cut-over",
+        let text = if info.config.name == RECORD_NAME {
+            "has the record of a migration that has not ended"
+        } else {
+            "is being filled by a migration, and serves no client until the cut-over"
         };
         let found = [
             unhealthy,
@@ -426,9 +427,10 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
         } => {
             let count = messages(info.num_redelivered);
             let text = format!("delivers {count} again and again, and gets no ack");
-            match *deliveries >= DELIVERIES_CRITICAL && !is_planned {
-                true => Trouble::critical("redelivering", text),
-                false => Trouble::warning("redelivering", text),
+            if *deliveries >= DELIVERIES_CRITICAL && !is_planned {
+                Trouble::critical("redelivering", text)
+            } else {
+                Trouble::warning("redelivering", text)
             }
         }
         Stall::DeadLetters(why) => Trouble::critical(

@@ -167,9 +167,10 @@ impl Leases {
     pub(crate) fn note_peers(&mut self, agents: &mut Agents, are_listening: bool, io: &Io<'_>) {
         let now = io.time.now;
         let before = self.peers_until;
-        self.peers_until = match are_listening {
-            true => Some(now.after(PEERS_KEPT_FOR)),
-            false => before.filter(|until| *until > now),
+        self.peers_until = if are_listening {
+            Some(now.after(PEERS_KEPT_FOR))
+        } else {
+            before.filter(|until| *until > now)
         };
         match (before, self.peers_until) {
             (None, Some(_)) => self.cover(agents, b">", false, io),

@@ -119,9 +119,10 @@ impl Agents {
             agent.channel.push(welcome);
         }
         self.with_output.insert(frame.agent);
-        Some(match agent.channel.is_congested() {
-            true => BTreeSet::new(),
-            false => std::mem::take(&mut agent.waiting),
+        Some(if agent.channel.is_congested() {
+            BTreeSet::new()
+        } else {
+            std::mem::take(&mut agent.waiting)
         })
     }
 

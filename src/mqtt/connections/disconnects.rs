@@ -178,9 +178,10 @@ impl Connections {
         }
         core.leases.forget_ended(now);
         io.log.meter.count(core.agents.by_id.len() * price::NODE);
-        core.agents.review_at = match core.agents.by_id.is_empty() {
-            true => Now::NEVER,
-            false => now.after(SILENCE_MAX / 4),
+        core.agents.review_at = if core.agents.by_id.is_empty() {
+            Now::NEVER
+        } else {
+            now.after(SILENCE_MAX / 4)
         };
     }
 

@@ -89,9 +89,10 @@ impl LaggingSessions {
         for key in self.keys.iter().copied().collect::<Vec<_>>() {
             core.sessions.wake(key);
         }
-        self.review_at = match self.keys.is_empty() {
-            true => Now::NEVER,
-            false => io.time.now.after(LAG_REVIEWED_EVERY),
+        self.review_at = if self.keys.is_empty() {
+            Now::NEVER
+        } else {
+            io.time.now.after(LAG_REVIEWED_EVERY)
         };
     }
 }

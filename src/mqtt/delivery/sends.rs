@@ -127,13 +127,14 @@ pub(super) fn send_queued(
     // A start makes the queues from the subjects alone.
     let id = &core.sessions[from].id;
     let message = message.filter(|it| core.partition.addressees(it.content.headers).include(id));
-    match core.sessions[from]
+    if core.sessions[from]
         .durable
         .as_ref()
         .is_some_and(|durable| durable.returned.is_empty())
     {
-        true => drop(core.messages.dequeue(&mut core.sessions, from)),
-        false => core.sessions.note(from, Note::Retaken {}),
+        core.messages.dequeue(&mut core.sessions, from);
+    } else {
+        core.sessions.note(from, Note::Retaken {})
     }
     let origin = &core.sessions[from];
     let session = &core.sessions[to];
@@ -163,9 +164,10 @@ pub(super) fn send_queued(
         Some(delivery) => {
             let sent = Sent {
                 sequence,
-                retain: match delivery.is_retained {
-                    true => Retain::AsPublished,
-                    false => Retain::No,
+                retain: if delivery.is_retained {
+                    Retain::AsPublished
+                } else {
+                    Retain::No
                 },
                 group: number,
                 ..Sent::default()
@@ -220,13 +222,14 @@ fn send(core: &mut Core, key: Key, sent: Sent, delivery: Delivery<'_>, now: Now)
 fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
     let Moment { now, wall } = io.time;
     let id = sent.id;
-    let message = match sent.is_released {
-        true => None,
-        false => match io.log.get(sent.sequence) {
+    let message = if sent.is_released {
+        None
+    } else {
+        match io.log.get(sent.sequence) {
             Lookup::Reading => return Step::Reading,
             Lookup::Ready(stored) => Loaded::of(&stored, wall),
             Lookup::Gone | Lookup::Damaged => None,
-        },
+        }
     };
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();
     outgoing.unsent -= 1;

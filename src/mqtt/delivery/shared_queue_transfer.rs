@@ -182,9 +182,10 @@ impl Handovers {
             // By the clock, a session store that starts anew uses no number again.
             self.last_offer = io.time.wall.max(self.last_offer + 1);
         }
-        let number = match is_repeat {
-            true => core.sessions.handover(shared).number,
-            false => self.last_offer,
+        let number = if is_repeat {
+            core.sessions.handover(shared).number
+        } else {
+            self.last_offer
         };
         let id = &core.sessions[shared].id;
         let wall = io.time.wall;

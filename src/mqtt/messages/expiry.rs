@@ -121,9 +121,10 @@ impl Messages {
         failures: &mut Failures,
         io: &mut Io<'_>,
     ) -> Rest {
-        let rest = match io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
-            true => self.expiries.read_some(&mut io.log),
-            false => Rest::Idle,
+        let rest = if io.log.bytes() <= SMALL_BYTES || io.room < io.log.bytes() {
+            self.expiries.read_some(&mut io.log)
+        } else {
+            Rest::Idle
         };
         self.expiries.is_reading = false;
         let slice = io.log.slice();

@@ -97,9 +97,10 @@ impl Spreading {
         let wish = self.leader.wish.get_or_insert_with(|| SpreadRequest {
             count,
             heard_at: now,
-            holds_until: match core.agents.by_id.contains_key(&agent) {
-                true => now,
-                false => now.after(HOLD_MAX),
+            holds_until: if core.agents.by_id.contains_key(&agent) {
+                now
+            } else {
+                now.after(HOLD_MAX)
             },
             paused_until: now,
             creates_from: None,

@@ -162,14 +162,16 @@ impl Spreading {
                 _ => self.follow_lead(core, connections, is_repeat, io),
             };
             let next = pause.map_or(Now::NEVER, |pause| io.time.now.after(pause));
-            self.repeat_at = match is_repeat || pause.is_none() {
-                true => next,
-                false => next.min(self.repeat_at),
+            self.repeat_at = if is_repeat || pause.is_none() {
+                next
+            } else {
+                next.min(self.repeat_at)
             };
         }
-        match self.transfer.is_some() {
-            true => self.send_some(core, is_repeat, io),
-            false => Rest::Idle,
+        if self.transfer.is_some() {
+            self.send_some(core, is_repeat, io)
+        } else {
+            Rest::Idle
         }
     }
 
@@ -192,9 +194,10 @@ impl Spreading {
         } else if !is_serving && (is_repeat || is_first_run) {
             send_report(core, true, io);
         }
-        match core.partition.index < core.partition.state.target {
-            true => (!is_serving).then_some(REPEAT_EVERY),
-            false => Some(ASK_FOR_PLAN_EVERY),
+        if core.partition.index < core.partition.state.target {
+            (!is_serving).then_some(REPEAT_EVERY)
+        } else {
+            Some(ASK_FOR_PLAN_EVERY)
         }
     }
 

@@ -134,9 +134,10 @@ pub(super) fn send_report(core: &mut Core, wants_plan: bool, io: &Io<'_>) {
         index,
         family: state.family,
         target: state.target,
-        received: match index < state.count {
-            true => Stores::MAX,
-            false => state.received,
+        received: if index < state.count {
+            Stores::MAX
+        } else {
+            state.received
         },
         wants_plan,
     };

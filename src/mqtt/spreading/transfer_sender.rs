@@ -253,9 +253,10 @@ fn transfer_retained(
         let content = Content {
             subject: message.content.subject,
             headers: &message.with_time_left(message.content.headers.to_vec()),
-            payload: match message.has_expired() {
-                true => b"",
-                false => message.content.payload,
+            payload: if message.has_expired() {
+                b""
+            } else {
+                message.content.payload
             },
         };
         own.channel.push(&Request::GiveRetained { from, content });

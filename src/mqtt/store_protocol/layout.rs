@@ -43,9 +43,10 @@ impl Layout {
     /// The store of a topic.
     #[inline]
     pub fn store_of(self, subject: &[u8]) -> u8 {
-        match self.is_spread() {
-            true => store_among(self.count, subject),
-            false => 0,
+        if self.is_spread() {
+            store_among(self.count, subject)
+        } else {
+            0
         }
     }
 

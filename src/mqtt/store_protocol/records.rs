@@ -63,9 +63,10 @@ impl<'a, T: Record<'a>> Record<'a> for Option<T> {
     }
 
     fn read(from: &mut &'a [u8]) -> Option<Option<T>> {
-        match bool::read(from)? {
-            true => T::read(from).map(Some),
-            false => Some(None),
+        if bool::read(from)? {
+            T::read(from).map(Some)
+        } else {
+            Some(None)
         }
     }
 }
@@ -82,9 +83,10 @@ impl<'a, T: Record<'a> + Default> Record<'a> for Added<T> {
 
     #[inline]
     fn read(from: &mut &'a [u8]) -> Option<Added<T>> {
-        match from.is_empty() {
-            true => Some(Added::default()),
-            false => T::read(from).map(Added),
+        if from.is_empty() {
+            Some(Added::default())
+        } else {
+            T::read(from).map(Added)
         }
     }
 }

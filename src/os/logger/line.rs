@@ -67,9 +67,10 @@ impl Form {
             stamp.push(block, entry.when);
         }
         let label = level.label();
-        let _ = match self.coloured {
-            true => write!(block, "[\x1b[{}m{label}\x1b[0m] ", colour(*level)),
-            false => write!(block, "[{label}] "),
+        let _ = if self.coloured {
+            write!(block, "[\x1b[{}m{label}\x1b[0m] ", colour(*level))
+        } else {
+            write!(block, "[{label}] ")
         };
         block.push_str(&printable(ended(text)));
     }

@@ -121,9 +121,10 @@ impl LogFile {
                 }
             }
         }
-        let whole = match taken == lines.len() {
-            true => taken,
-            false => whole_lines(&lines[..taken]),
+        let whole = if taken == lines.len() {
+            taken
+        } else {
+            whole_lines(&lines[..taken])
         };
         if whole < taken {
             self.shorten(taken - whole);

@@ -121,10 +121,11 @@ pub fn are_reserved() -> bool {
 /// # Errors
 /// When the kernel refuses: the core may have gone meanwhile.
 pub fn pin_this_thread(core: Core) -> io::Result<()> {
-    match core_affinity::set_for_current(core_affinity::CoreId { id: core.0 }) {
-        true => Ok(()),
+    if core_affinity::set_for_current(core_affinity::CoreId { id: core.0 }) {
+        Ok(())
+    } else {
         // `core_affinity` gives no reason, but its last call is the one that has failed.
-        false => Err(io::Error::last_os_error()),
+        Err(io::Error::last_os_error())
     }
 }
 

@@ -82,9 +82,10 @@ impl ClientInfo {
 
     /// The name of the last account that the request has passed.
     pub fn last_account(&mut self) -> &mut String {
-        match self.service.is_empty() {
-            true => &mut self.account,
-            false => &mut self.service,
+        if self.service.is_empty() {
+            &mut self.account
+        } else {
+            &mut self.service
         }
     }
 }

@@ -226,9 +226,10 @@ impl ServerInfo {
 
     /// Appends `INFO {…}\r\n` for one client.
     pub fn write_line(&self, into: &mut Vec<u8>, to: &Addressee<'_>, occasion: Occasion) {
-        let urls = match self.is_for_websocket {
-            true => &self.topology.websocket_urls,
-            false => &self.topology.connect_urls,
+        let urls = if self.is_for_websocket {
+            &self.topology.websocket_urls
+        } else {
+            &self.topology.connect_urls
         };
         let fields = Fields {
             server_id: &self.server_id,

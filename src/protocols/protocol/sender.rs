@@ -17,10 +17,11 @@ pub fn is_sender(name: &[u8]) -> bool {
             .map_or(0, |last| last + 1);
         text[end.saturating_sub(NAME.len())..end].eq_ignore_ascii_case(NAME.as_bytes())
     };
-    match name.is_ascii() {
-        true => ends_with_name(name),
+    if name.is_ascii() {
+        ends_with_name(name)
+    } else {
         // Unicode has another letter whose capital is `S`.
-        false => ends_with_name(String::from_utf8_lossy(name).to_uppercase().as_bytes()),
+        ends_with_name(String::from_utf8_lossy(name).to_uppercase().as_bytes())
     }
 }
 
@@ -77,9 +78,10 @@ fn write_line(user: &str, into: &mut Vec<u8>) {
     into.extend_from_slice(NAME.as_bytes());
     into.extend_from_slice(b": ");
     for byte in user.bytes() {
-        match is_plain(byte) {
-            true => into.push(byte),
-            false => into.extend_from_slice(format!("%{byte:02X}").as_bytes()),
+        if is_plain(byte) {
+            into.push(byte)
+        } else {
+            into.extend_from_slice(format!("%{byte:02X}").as_bytes())
         }
     }
     into.extend_from_slice(CRLF);

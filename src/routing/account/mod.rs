@@ -186,9 +186,10 @@ impl Accounts {
     /// The accounts that differ from those `before`. If `before` is not the previous version, these
     /// are all accounts.
     pub fn changed_since(&self, before: &Accounts) -> Arc<BTreeSet<AccountId>> {
-        match self.succeeds(before) {
-            true => Arc::clone(&self.changed),
-            false => Arc::new(self.iter().map(|(id, _)| id).collect()),
+        if self.succeeds(before) {
+            Arc::clone(&self.changed)
+        } else {
+            Arc::new(self.iter().map(|(id, _)| id).collect())
         }
     }
 

@@ -67,9 +67,10 @@ impl Delegation {
 
     /// What pages and logs call a client whose user from the service has no name.
     pub fn shown_user<'a>(&'a self, connect: &'a ConnectOptions) -> &'a str {
-        let otherwise = match connect.token.is_empty() {
-            true => "",
-            false => "[REDACTED]",
+        let otherwise = if connect.token.is_empty() {
+            ""
+        } else {
+            "[REDACTED]"
         };
         self.named_user(connect).unwrap_or(otherwise)
     }

@@ -306,15 +306,16 @@ impl Directory {
         let identity = oidc.identity(token, claim)?;
         let name: Arc<str> = identity.verified_name().into();
         let configured = [Name::User(Arc::clone(&name)), Name::Nkey(name)];
-        match configured
+        if configured
             .iter()
             .any(|name| self.rules.user(name).is_some())
         {
-            true => Err(Refusal::Forbidden(
+            Err(Refusal::Forbidden(
                 LoginFault::Restricted,
                 "OIDC token refused: a configured user has its name; set name_prefix".to_owned(),
-            )),
-            false => Ok(self.guard(identity)),
+            ))
+        } else {
+            Ok(self.guard(identity))
         }
     }
 

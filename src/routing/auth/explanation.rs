@@ -67,12 +67,13 @@ impl Operation {
         };
         let pattern =
             Pattern::new(subject.as_bytes()).filter(|_| !subject.contains(char::is_whitespace));
-        match pattern.is_some_and(|pattern| queue.is_some() || pattern.is_literal()) {
-            true => Ok(Operation {
+        if pattern.is_some_and(|pattern| queue.is_some() || pattern.is_literal()) {
+            Ok(Operation {
                 subject: subject.to_owned(),
                 queue,
-            }),
-            false => Err(format!("{subject:?} is not a valid subject")),
+            })
+        } else {
+            Err(format!("{subject:?} is not a valid subject"))
         }
     }
 }

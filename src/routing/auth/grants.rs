@@ -133,9 +133,10 @@ pub(super) fn judge_subscription(
                 let entry = entry.as_bytes();
                 first != INBOX && first_token(entry) == first && covers(entry, pattern)
             };
-            match allowed.iter().any(names_it) {
-                true => return None,
-                false => (false, "with grants, the inboxes of others are closed"),
+            if allowed.iter().any(names_it) {
+                return None;
+            } else {
+                (false, "with grants, the inboxes of others are closed")
             }
         }
         [b"$JS", b"EVENT", _, b"STREAM" | b"CONSUMER", _, stream] if is_literal(stream) => {

@@ -93,9 +93,10 @@ impl KnownAccount {
         written: Option<model::Permissions>,
         old: Option<&Arc<Permissions>>,
     ) -> Option<Arc<Permissions>> {
-        let written = match self.has_callout {
-            true => without_requests(written),
-            false => written?,
+        let written = if self.has_callout {
+            without_requests(written)
+        } else {
+            written?
         };
         let same = old.filter(|old| *old.written() == written);
         Some(same.map_or_else(|| Arc::new(Permissions::of(written)), Arc::clone))
@@ -144,9 +145,10 @@ impl TokenRules {
         }
         let issues = user.issues(seconds(claim.now));
         if issues.are_blocking() {
-            let fault = match user.base.has_expired(seconds(claim.now)) {
-                true => LoginFault::ExpiredToken,
-                false => LoginFault::InvalidToken,
+            let fault = if user.base.has_expired(seconds(claim.now)) {
+                LoginFault::ExpiredToken
+            } else {
+                LoginFault::InvalidToken
             };
             let why = format!("User JWT no longer valid: {issues}");
             return Err(Refusal::Token(fault, why));
@@ -415,15 +417,16 @@ fn describe(
 }
 
 fn check_revocation(user: &Signed<User>, account: &TrustedAccount) -> Result<(), Refusal> {
-    match account
+    if account
         .claims
         .has_revoked(&user.base.subject, user.base.issued_at)
     {
-        true => Err(Refusal::Token(
+        Err(Refusal::Token(
             LoginFault::RevokedToken,
             "User authentication revoked".to_owned(),
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

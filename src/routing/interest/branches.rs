@@ -122,9 +122,10 @@ impl HashedDepths {
 
 /// Acks have a cell of their own, because the patterns of the API begin with the same token.
 fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
-    let first = match text.starts_with(ACK) {
-        true => ACK,
-        false => tokens(text).next().unwrap_or(text),
+    let first = if text.starts_with(ACK) {
+        ACK
+    } else {
+        tokens(text).next().unwrap_or(text)
     };
     let hash = hasher.hash_bytes(first) ^ Scope::published(account).salt();
     usize::from((hash >> 48) as u16) % CELLS
@@ -155,9 +156,10 @@ impl Interest {
         }
         let own = dots.count();
         let open_from = depth.open_from.saturating_sub(depth.named + 1);
-        let (dots_min, dots_max) = match own >= open_from {
-            true => (open_from, usize::MAX),
-            false => (own, own),
+        let (dots_min, dots_max) = if own >= open_from {
+            (open_from, usize::MAX)
+        } else {
+            (own, own)
         };
         Some(Branch {
             prefix,

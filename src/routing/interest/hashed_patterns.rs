@@ -123,9 +123,10 @@ impl HashedPatterns {
     /// The shards that want the literal pattern with this hash.
     #[inline]
     pub(super) fn of_literal(&self, layer: Layer, hash: u64) -> ShardSet {
-        match self.literals.is_empty() {
-            true => ShardSet::EMPTY,
-            false => self.literals.find(hash ^ layer.salt()),
+        if self.literals.is_empty() {
+            ShardSet::EMPTY
+        } else {
+            self.literals.find(hash ^ layer.salt())
         }
     }
 

@@ -129,9 +129,10 @@ impl Interest {
         }
         // Some patterns of links are not in the trie, and no walk has seen how far they reach.
         let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
-        let dot = match is_ack {
-            true => ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?,
-            false => memchr::memrchr(b'.', subject)?,
+        let dot = if is_ack {
+            ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?
+        } else {
+            memchr::memrchr(b'.', subject)?
         };
         let memo = self.general_answer(scope, &subject[..=dot], true)?;
         let general = self.cache.answer(memo);

@@ -123,18 +123,20 @@ impl Patterns {
 
     pub(super) fn key<'a>(&self, layer: Layer, pattern: Pattern<'a>) -> Key<'a> {
         let bytes = pattern.as_bytes();
-        let text = match pattern.is_literal() {
-            true => self.literal(bytes),
-            false => Text::Wildcard(pattern),
+        let text = if pattern.is_literal() {
+            self.literal(bytes)
+        } else {
+            Text::Wildcard(pattern)
         };
         Key { layer, text }
     }
 
     pub(super) fn key_of(&self, id: PatternId) -> Key<'_> {
         let wanted = &self.all[id];
-        let text = match wanted.is_wildcard() {
-            true => Text::Wildcard(wanted.as_pattern()),
-            false => self.literal(wanted.text()),
+        let text = if wanted.is_wildcard() {
+            Text::Wildcard(wanted.as_pattern())
+        } else {
+            self.literal(wanted.text())
         };
         let layer = wanted.layer();
         Key { layer, text }

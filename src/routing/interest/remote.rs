@@ -417,9 +417,10 @@ impl LinkInterest {
         announce: &mut impl FnMut(&InterestUpdate<'_>),
     ) {
         let before = interest.patterns[pattern].plain;
-        let after = match is_wanted {
-            true => interest.remote.entries.insert((self.link, before)),
-            false => interest.remote.unlist(before, self.link),
+        let after = if is_wanted {
+            interest.remote.entries.insert((self.link, before))
+        } else {
+            interest.remote.unlist(before, self.link)
         };
         interest.patterns[pattern].plain = after;
         let is_news = before == NONE || after == NONE;

@@ -250,9 +250,10 @@ impl Subscribers {
         plain.retain(|id| {
             let slot = self.subscriptions[*id].slot;
             let is_shown = || !self.is_hidden(*id, subject, b"");
-            let stays = match self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
-                true => *verdicts.entry(slot).or_insert_with(is_shown),
-                false => is_shown(),
+            let stays = if self.hidden.contains_key(&slot) && self.import_of(*id).is_none() {
+                *verdicts.entry(slot).or_insert_with(is_shown)
+            } else {
+                is_shown()
             };
             left_out.extend((!stays).then_some(*id));
             stays

@@ -20,9 +20,10 @@ impl Lanes {
     /// The parcels are stamped with `clock`, which is read at most once. All shards must have the
     /// same clock.
     pub fn push(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
-        let mut pushed = match self.is_congested() {
-            true => self.push_waiting(),
-            false => ShardSet::EMPTY,
+        let mut pushed = if self.is_congested() {
+            self.push_waiting()
+        } else {
+            ShardSet::EMPTY
         };
         if !self.has_open_parcels() {
             return pushed;

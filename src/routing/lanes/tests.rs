@@ -95,14 +95,12 @@ proptest! {
         let mut words = 0u32;
         let mut sent = 0u32;
         let mut received = 0u32;
-        let mut now = 0u64;
         let mut said: HashMap<u8, u32> = HashMap::new();
         let mut heard: HashMap<u8, u32> = HashMap::new();
         // For each message: the latest announcements when it was sent.
         let mut before: Vec<HashMap<u8, u32>> = Vec::new();
         let end = [Operation::Push, Operation::Drain].into_iter().cycle().take(400);
-        for operation in operations.into_iter().chain(end) {
-            now += 1;
+        for (operation, now) in operations.into_iter().chain(end).zip(1_u64..) {
             match operation {
                 Operation::Announce(pattern) => {
                     words += 1;

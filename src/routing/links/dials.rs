@@ -330,9 +330,10 @@ impl Dials {
         target.state = State::Due(now.after(pause));
         let is_news = failures.logged_at.is_none_or(|at| now.since(at) >= MINUTE);
         let may_be_starting = target.server.is_none() && failing_for < START_WITHIN;
-        let level = match is_news && (is_refused || is_configured && !may_be_starting) {
-            true => Level::Error,
-            false => Level::Debug,
+        let level = if is_news && (is_refused || is_configured && !may_be_starting) {
+            Level::Error
+        } else {
+            Level::Debug
         };
         if level == Level::Error {
             failures.logged_at = Some(now);

@@ -213,9 +213,10 @@ impl Hubs {
         remote.discover(&met.info, &mut self.rng);
         let options = &remote.options;
         let info = &met.info;
-        let kind = match options.is_hub {
-            true => LinkKind::Spoke,
-            false => LinkKind::Hub,
+        let kind = if options.is_hub {
+            LinkKind::Spoke
+        } else {
+            LinkKind::Hub
         };
         let of_server = usize::try_from(info.max_payload)
             .ok()
@@ -331,9 +332,10 @@ impl Remote {
         if !options.no_randomize {
             shuffle(&mut urls, rng);
         }
-        let phase = match options.is_disabled {
-            true => Phase::Idle,
-            false => Phase::Due(now),
+        let phase = if options.is_disabled {
+            Phase::Idle
+        } else {
+            Phase::Due(now)
         };
         Remote {
             options,
@@ -347,9 +349,10 @@ impl Remote {
 
     /// Replaces the discovered URLs by those of an `INFO`, if it has any.
     fn discover(&mut self, info: &RouteInfo, rng: &mut Rng) {
-        let (scheme, told) = match self.options.urls[0].is_websocket {
-            true => ("ws", &info.ws_connect_urls),
-            false => ("nats-leaf", &info.leafnode_urls),
+        let (scheme, told) = if self.options.urls[0].is_websocket {
+            ("ws", &info.ws_connect_urls)
+        } else {
+            ("nats-leaf", &info.leafnode_urls)
         };
         if told.is_empty() || self.options.ignores_discovered {
             return;

@@ -133,9 +133,10 @@ impl Retries {
         if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
             self.pause = Duration::ZERO;
         }
-        let why = match was_silent {
-            true => "the other server has stopped answering",
-            false => "the connection was closed",
+        let why = if was_silent {
+            "the other server has stopped answering"
+        } else {
+            "the connection was closed"
         };
         self.last_error.get_or_insert_with(|| why.to_owned());
     }

@@ -166,9 +166,10 @@ pub fn tell_link_next(
     });
     interest.budget.charge(steps);
     links.announcer.has_listed = true;
-    match has_more {
-        true => links.announcer.listing.insert(slot),
-        false => links.announcer.listing.remove(&slot),
+    if has_more {
+        links.announcer.listing.insert(slot)
+    } else {
+        links.announcer.listing.remove(&slot)
     };
     has_more
 }

@@ -82,9 +82,10 @@ impl<W: Watch> Delivering<'_, W> {
     #[inline]
     pub(super) fn price_of_refusals(&self, fanout: &Fanout) -> usize {
         let may_refuse = || self.no_echo.is_some() || self.subscribers.hides_some();
-        match fanout.unlisted > 0 && may_refuse() {
-            true => fanout.unlisted as usize * price::DELIVERY,
-            false => 0,
+        if fanout.unlisted > 0 && may_refuse() {
+            fanout.unlisted as usize * price::DELIVERY
+        } else {
+            0
         }
     }
 

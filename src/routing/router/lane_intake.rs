@@ -95,9 +95,10 @@ impl Router {
             if is_missed && !is_filtered {
                 delivering.counters.dropped_interest_gone += (count - reached) as u64;
             }
-            let gone = match copy.is_routed() {
-                true => delivering.unserved_picks(carried, answer),
-                false => Vec::new(),
+            let gone = if copy.is_routed() {
+                delivering.unserved_picks(carried, answer)
+            } else {
+                Vec::new()
             };
             self.finish_shown(&copy, is_filtered, no_echo, &mut watch);
             if reached == 0 && is_missed {

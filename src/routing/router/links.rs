@@ -295,11 +295,10 @@ impl OpenLink {
             && self.share.has(accounts.name(account))
         {
             self.write(outboxes, |into| {
-                match self.kind.is_leaf() || !origin.is_empty() {
-                    true => {
-                        writer::write_leaf_interest([origin, name], pattern, queue, weight, into)
-                    }
-                    false => writer::write_interest(name, pattern, queue, weight, into),
+                if self.kind.is_leaf() || !origin.is_empty() {
+                    writer::write_leaf_interest([origin, name], pattern, queue, weight, into)
+                } else {
+                    writer::write_interest(name, pattern, queue, weight, into)
                 }
             });
         }

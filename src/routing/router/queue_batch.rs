@@ -93,9 +93,10 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let mut shares = std::mem::take(&mut self.scratch.shares);
         shares.draw(uniform, group, among, self.rng);
-        let reached = match self.takes_shares(&shares, uniform, fanout, group) {
-            true => self.deliver_shares(copy, &shares, fanout, group),
-            false => self.deliver_singly(copy, fanout, group, among),
+        let reached = if self.takes_shares(&shares, uniform, fanout, group) {
+            self.deliver_shares(copy, &shares, fanout, group)
+        } else {
+            self.deliver_singly(copy, fanout, group, among)
         };
         self.scratch.shares = shares;
         reached

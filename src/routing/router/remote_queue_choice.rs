@@ -42,9 +42,10 @@ impl<W: Watch> Delivering<'_, W> {
     /// Picks one of the other shards that have members in this cluster, by the number of these.
     #[inline]
     pub(super) fn pick_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
-        match copy.may_be_refused(group) {
-            true => self.pick_taking_shard(copy, group),
-            false => draw(&group.elsewhere, self.rng),
+        if copy.may_be_refused(group) {
+            self.pick_taking_shard(copy, group)
+        } else {
+            draw(&group.elsewhere, self.rng)
         }
     }
 
@@ -92,9 +93,10 @@ impl<W: Watch> Delivering<'_, W> {
             let link = self.taking_link_elsewhere(copy, group, place);
             (RemoteMember::Shard(place.shard), link)
         });
-        match number < of_own {
-            true => first_or_nearest(own.chain(others)),
-            false => first_or_nearest(others.chain(own)),
+        if number < of_own {
+            first_or_nearest(own.chain(others))
+        } else {
+            first_or_nearest(others.chain(own))
         }
     }
 

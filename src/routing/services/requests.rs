@@ -300,9 +300,10 @@ fn introduce(
     let accounts = router.interest.accounts();
     let for_system = import.from == accounts.system();
     let is_first = import_path.passed.is_empty();
-    let shares = match is_first {
-        true => import.share,
-        false => import_path.shares_requester,
+    let shares = if is_first {
+        import.share
+    } else {
+        import_path.shares_requester
     };
     if is_first {
         let detail = if shares { Detail::Full } else { Detail::Little };

@@ -184,9 +184,10 @@ impl Services {
         if let Some(measured) = measured {
             self.end_measurement(router, exporter, message.subject, measured, import_path);
         }
-        let to = match self.admit_relay(router) {
-            true => self.mapped(router, importer, &reply),
-            false => None,
+        let to = if self.admit_relay(router) {
+            self.mapped(router, importer, &reply)
+        } else {
+            None
         };
         let crossing = import_path.cross(importer, message.subject, to.as_deref(), false);
         let mut tail = Vec::new();

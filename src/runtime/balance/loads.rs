@@ -125,9 +125,10 @@ fn pack(figure: u64, until_ms: u64) -> u64 {
 }
 
 fn unpack(word: u64, now: Now) -> u64 {
-    match millis(now) < word >> 16 {
-        true => word & 0xffff,
-        false => 0,
+    if millis(now) < word >> 16 {
+        word & 0xffff
+    } else {
+        0
     }
 }
 

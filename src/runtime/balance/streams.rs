@@ -97,9 +97,10 @@ impl StreamBalance {
         let successor = successor(self.shard, &loads);
         self.busy = if load < BUSY { 0 } else { self.busy + 1 };
         self.easy = successor.map_or(Duration::ZERO, |_| self.easy + window.min(STREAMS_FRESH));
-        self.active = match self.busy < BUSY_WINDOWS {
-            true => self.active.saturating_add(u32::from(steps > 0)),
-            false => 0,
+        self.active = if self.busy < BUSY_WINDOWS {
+            self.active.saturating_add(u32::from(steps > 0))
+        } else {
+            0
         };
         let is_light = self.easy >= EASY_TIME && self.active >= ACTIVE_WINDOWS;
         streams.sort_cold_by_key(|(_, steps)| Reverse(*steps));
@@ -127,8 +128,8 @@ impl StreamBalance {
         for (stream, part) in streams {
             if moves.len() < MOVES_MAX && there + part + steps / GAIN_PART <= here {
                 moves.push((stream, to));
-                here = here - part;
-                there = there + part;
+                here -= part;
+                there += part;
             }
         }
         if !moves.is_empty() {

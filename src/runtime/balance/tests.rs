@@ -134,9 +134,10 @@ impl Model {
             for (slot, client) in active.step_by(self.period) {
                 let bytes = usize::try_from(client.load).unwrap() * WEIGHT_BYTES / 1000;
                 let balance = &mut balances[usize::from(client.shard)];
-                match client.only_receives {
-                    true => balance.sends(id(slot), bytes),
-                    false => balance.heard(id(slot), bytes),
+                if client.only_receives {
+                    balance.sends(id(slot), bytes)
+                } else {
+                    balance.heard(id(slot), bytes)
                 }
             }
             let mut moves = Vec::new();
@@ -152,7 +153,7 @@ impl Model {
                 assert!(!client.is_immovable);
                 client.shard = to.0;
                 balances[to.index()].settles(end);
-                self.moves = self.moves + 1;
+                self.moves += 1;
                 self.moved_last = window;
             }
         }

@@ -345,11 +345,10 @@ impl ShardIo {
             };
             socket.is_receiving = true;
             socket.is_cancelled = false;
-            match self.shard.is_crowded()
-                && self.shard.endpoint(id).is_some_and(Endpoint::is_client)
-            {
-                true => driver.receive_once(socket.descriptor(), id, SHORT_READ_BYTES),
-                false => driver.receive(socket.descriptor(), id),
+            if self.shard.is_crowded() && self.shard.endpoint(id).is_some_and(Endpoint::is_client) {
+                driver.receive_once(socket.descriptor(), id, SHORT_READ_BYTES)
+            } else {
+                driver.receive(socket.descriptor(), id)
             }
             true
         });

@@ -104,9 +104,10 @@ impl ShardIo {
         self.pulse.turn_begins(self.now);
         self.shard.set_now(self.now);
         self.shard.grant(CHORE_STEPS);
-        let send_bytes = match self.shard.is_behind_with_sends() {
-            true => SEND_BYTES_BEHIND,
-            false => SEND_BYTES,
+        let send_bytes = if self.shard.is_behind_with_sends() {
+            SEND_BYTES_BEHIND
+        } else {
+            SEND_BYTES
         };
         self.shard.grant_sends(send_bytes);
         self.codec.begin_turn();

@@ -76,9 +76,10 @@ impl Pump {
     pub(super) fn ring_has_written(&mut self, result: Result<usize, Errno>) {
         let write = self.io.driver.ring().and_then(|ring| ring.take_write());
         let write = write.expect("the ring keeps a batch until its write has completed");
-        match result == Ok(write.bytes().len()) {
-            true => self.end_write(write, Ok(())),
-            false => existing(&mut self.store).wal.write_on_thread(write),
+        if result == Ok(write.bytes().len()) {
+            self.end_write(write, Ok(()))
+        } else {
+            existing(&mut self.store).wal.write_on_thread(write)
         }
     }
 

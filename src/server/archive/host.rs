@@ -190,11 +190,12 @@ impl Host for ShardHost {
     }
 
     fn all_streams(&self) -> Option<Vec<u64>> {
-        match self.is_in_cluster {
-            true => self.call(ShardId(0), |shard| {
+        if self.is_in_cluster {
+            self.call(ShardId(0), |shard| {
                 shard.coordinator()?.stream_numbers(false)
-            })?,
-            false => Some(self.places.keys().copied().collect()),
+            })?
+        } else {
+            Some(self.places.keys().copied().collect())
         }
     }
 }

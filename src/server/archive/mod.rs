@@ -137,12 +137,13 @@ impl Driver {
     fn run(mut self) {
         loop {
             let cluster = self.host.cluster();
-            let stop = match cluster.is_none() && self.host.is_in_cluster {
-                true => match self.events.1.recv_timeout(Duration::from_secs(1)) {
+            let stop = if cluster.is_none() && self.host.is_in_cluster {
+                match self.events.1.recv_timeout(Duration::from_secs(1)) {
                     Ok(Event::Stop(sender)) => Some((sender, true)),
                     _ => None,
-                },
-                false => self.serve(cluster),
+                }
+            } else {
+                self.serve(cluster)
             };
             if let Some((sender, is_complete)) = stop {
                 // The server may have given up waiting.

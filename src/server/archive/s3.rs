@@ -504,12 +504,13 @@ fn url_of(options: &Archive) -> String {
     // Amazon's certificate does not cover a name with a dot.
     let is_usual = options.endpoint.is_none() && !bucket.contains('.');
     let endpoint = options.endpoint.as_ref().unwrap_or(&amazon);
-    match options
+    if options
         .addressing
         .map_or(is_usual, |it| it == Addressing::Virtual)
     {
-        true => endpoint.replacen("://", &format!("://{bucket}."), 1),
-        false => format!("{endpoint}/{bucket}"),
+        endpoint.replacen("://", &format!("://{bucket}."), 1)
+    } else {
+        format!("{endpoint}/{bucket}")
     }
 }
 

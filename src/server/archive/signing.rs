@@ -96,16 +96,17 @@ pub(super) fn agent_for(url: &str, ca_file: Option<PathBuf>) -> Result<Agent, St
         .max_redirects(0)
         .proxy(None)
         .build();
-    match url.starts_with("https:") {
-        true => https::agent(
+    if url.starts_with("https:") {
+        https::agent(
             config,
             &ResolverTls {
                 ca_file,
                 ..ResolverTls::default()
             },
             |path| ThisMachine.read(path),
-        ),
-        false => Ok(config.new_agent()),
+        )
+    } else {
+        Ok(config.new_agent())
     }
 }
 
@@ -113,9 +114,10 @@ impl HttpSend for ThisProcess {
     async fn http_send(&self, request: Request<Bytes>) -> Result<Response<Bytes>, Error> {
         let failed = |error: ureq::Error| Error::unexpected(error.to_string());
         let agent = agent_for(&request.uri().to_string(), None).map_err(Error::unexpected)?;
-        let response = match request.method() == "GET" {
-            true => agent.run(request.map(|_| ())),
-            false => agent.run(request.map(|body| body.to_vec())),
+        let response = if request.method() == "GET" {
+            agent.run(request.map(|_| ()))
+        } else {
+            agent.run(request.map(|body| body.to_vec()))
         };
         let (head, mut body) = response.map_err(failed)?.into_parts();
         Ok(Response::from_parts(

@@ -139,9 +139,10 @@ impl Providers {
             (Invalid::UnknownKey, None) => refused("no key of its issuer has signed it"),
             (Invalid::UnknownKey, Some(fault)) => {
                 let why = format!("its key is unknown, and {fault}");
-                match fault.starts_with(NOT_FETCHED) {
-                    true => Refusal::of_oidc(LoginFault::ProviderUnavailable, &why),
-                    false => refused(&why),
+                if fault.starts_with(NOT_FETCHED) {
+                    Refusal::of_oidc(LoginFault::ProviderUnavailable, &why)
+                } else {
+                    refused(&why)
                 }
             }
         })
@@ -223,9 +224,10 @@ fn stalled(provider: &OidcProvider) -> String {
         .iter()
         .map(|path| path.display().to_string())
         .collect();
-    match names.is_empty() {
-        true => "the files of the system's authorities do not answer".to_owned(),
-        false => format!("{} does not answer", names.join(" or ")),
+    if names.is_empty() {
+        "the files of the system's authorities do not answer".to_owned()
+    } else {
+        format!("{} does not answer", names.join(" or "))
     }
 }
 
@@ -279,9 +281,10 @@ fn get(provider: &OidcProvider, url: &str) -> Result<Vec<u8>, String> {
         ca_file: provider.ca_file.clone(),
         ..ResolverTls::default()
     };
-    let agent = match url.starts_with("https:") {
-        true => https::agent(config, &tls, |path| ThisMachine.read(path))?,
-        false => config.new_agent(),
+    let agent = if url.starts_with("https:") {
+        https::agent(config, &tls, |path| ThisMachine.read(path))?
+    } else {
+        config.new_agent()
     };
     let mut request = agent.get(url);
     if let Some(path) = &provider.token_file {

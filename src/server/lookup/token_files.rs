@@ -157,8 +157,9 @@ pub fn remove(directory: &TokenDirectory, key: &str) -> Result<(), String> {
 }
 
 fn path(directory: &TokenDirectory, key: &str) -> Result<PathBuf, String> {
-    match is_public_key(key, &KeyPairType::Account) {
-        true => Ok(directory.path.join(format!("{key}{ENDING}"))),
-        false => Err(NOT_FOUND.to_owned()),
+    if is_public_key(key, &KeyPairType::Account) {
+        Ok(directory.path.join(format!("{key}{ENDING}")))
+    } else {
+        Err(NOT_FOUND.to_owned())
     }
 }

@@ -27,9 +27,10 @@ impl Shared {
     /// Ends a handshake that has begun under other rules. The server that has dialled tries again.
     pub(super) fn check_rules(&self, rules_number: u64) -> Result<(), Broken> {
         let text = "the configuration was reloaded during the handshake";
-        match self.rules_number.get() == rules_number {
-            true => Ok(()),
-            false => Err(Broken::Failed(text.to_owned())),
+        if self.rules_number.get() == rules_number {
+            Ok(())
+        } else {
+            Err(Broken::Failed(text.to_owned()))
         }
     }
 

@@ -342,9 +342,10 @@ impl Broken {
 
     /// A port that waits for TLS says nothing. `setting` would make this server begin with TLS.
     pub(super) fn silent(has_begun: bool, setting: &str) -> Broken {
-        match has_begun {
-            true => Broken::late(),
-            false => Broken::Failed(format!("i/o timeout; the port may need `{setting}`")),
+        if has_begun {
+            Broken::late()
+        } else {
+            Broken::Failed(format!("i/o timeout; the port may need `{setting}`"))
         }
     }
 }

@@ -80,9 +80,10 @@ async fn welcome(shared: &Shared, connection: &mut Connection) -> Result<LinkFac
     });
     let credentials = ServerCredentials { login, certificate };
     let rest = async {
-        match shared.admits(credentials.clone(), rules).await {
-            true => connection.expect_info().await,
-            false => Err(Broken::Unwanted(NOT_AUTHORIZED.to_owned())),
+        if shared.admits(credentials.clone(), rules).await {
+            connection.expect_info().await
+        } else {
+            Err(Broken::Unwanted(NOT_AUTHORIZED.to_owned()))
         }
     };
     let info = timeout(HANDSHAKE_WITHIN, rest).await.map_err(late)??;

@@ -57,9 +57,10 @@ pub(super) fn dial(shared: Rc<Shared>, mut dial: HubDial) -> impl Future<Output 
             }
             Err(broken) => {
                 let why = broken.to_string();
-                match broken.is_unreachable() {
-                    true => shared.hubs.borrow_mut().dial_unanswered(&dial, &why, now),
-                    false => shared.hubs.borrow_mut().dial_failed(&dial, &why, now),
+                if broken.is_unreachable() {
+                    shared.hubs.borrow_mut().dial_unanswered(&dial, &why, now)
+                } else {
+                    shared.hubs.borrow_mut().dial_failed(&dial, &why, now)
                 }
                 shared.settle();
             }
@@ -113,9 +114,10 @@ async fn greet(
     let wants_tls = url.is_secure || connector.is_some();
     let is_first = |tls: &Tls| tls.handshake_first != HandshakeFirst::No;
     let has_tls = wants_tls && (url.is_websocket || remote.tls.as_ref().is_some_and(is_first));
-    let mut certificate = match has_tls {
-        true => secure(dial, connector.clone(), connection).await?,
-        false => None,
+    let mut certificate = if has_tls {
+        secure(dial, connector.clone(), connection).await?
+    } else {
+        None
     };
     let first = async {
         if url.is_websocket {

@@ -170,9 +170,10 @@ impl OperatorMode {
             .to_owned();
         mode.loader().load(&system, None);
         for key in with_streams {
-            match settings.options.is_replicated() {
-                true => mode.loader.require(key),
-                false => mode.loader.load(key, None),
+            if settings.options.is_replicated() {
+                mode.loader.require(key)
+            } else {
+                mode.loader.load(key, None)
             }
         }
         load_now(&mut mode.loader, &mode.source, settings)?;
@@ -240,9 +241,10 @@ impl OperatorMode {
         }: Fetched,
     ) {
         let now = unix_seconds();
-        let result = match is_new && self.is_just_deleted(&fetch.key) {
-            true => Err("account missing".to_owned()),
-            false => result,
+        let result = if is_new && self.is_just_deleted(&fetch.key) {
+            Err("account missing".to_owned())
+        } else {
+            result
         };
         match &result {
             Ok(token) if is_new && self.loader.awaits(&fetch) => {
@@ -281,9 +283,10 @@ impl OperatorMode {
         let key = answer.account.clone();
         let is_loading = answer.error.is_none() && self.loader.is_in_use(&key);
         let waiter = Waiter::Request(reply, answer);
-        match is_loading {
-            true => self.loader.load(&key, Some(waiter)),
-            false => self.loader.after_changes(waiter),
+        if is_loading {
+            self.loader.load(&key, Some(waiter))
+        } else {
+            self.loader.after_changes(waiter)
         }
     }
 
@@ -392,9 +395,10 @@ impl OperatorMode {
             return answer(&key, failed, Some(why));
         }
         self.deleted_at.remove(&key);
-        match is_in_use {
-            true => self.loader().update(token),
-            false => self.loader.forget_miss(&key),
+        if is_in_use {
+            self.loader().update(token)
+        } else {
+            self.loader.forget_miss(&key)
         }
         answer(&key, done, None)
     }

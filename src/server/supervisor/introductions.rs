@@ -38,9 +38,10 @@ pub(super) fn setup(settings: &Settings, ports: &Ports, shards: usize, tls: Cert
         links::Setup {
             own: RouteInfo {
                 gateway_url: gateway_url.unwrap_or_default(),
-                trunkline_shards: match options.has_replicas() {
-                    true => u8::try_from(shards).unwrap_or(1),
-                    false => 0,
+                trunkline_shards: if options.has_replicas() {
+                    u8::try_from(shards).unwrap_or(1)
+                } else {
+                    0
                 },
                 ..route_info(settings, cluster, address, ports)
             },

@@ -384,9 +384,10 @@ impl<'a> Broker<'a> {
         if let Some(tls) = &options.tls {
             let is_optional =
                 options.allow_non_tls && tls.handshake_first != HandshakeFirst::Always;
-            self.info(match is_optional {
-                true => "TLS available for client connections",
-                false => "TLS required for client connections",
+            self.info(if is_optional {
+                "TLS available for client connections"
+            } else {
+                "TLS required for client connections"
             });
         }
         if options.proxy_protocol {

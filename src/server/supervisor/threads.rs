@@ -119,9 +119,10 @@ pub(super) fn spawn(
     let (streams, replay) = found.unwrap_or_default();
     let streams = streams.into_iter().map(|one| (one.directory, one.restored));
     // In a cluster, the catalog decides which of them run.
-    let (mut for_coordinator, streams) = match options.is_replicated() {
-        true => (Some((streams.collect(), replay)), Vec::new()),
-        false => (None, streams.collect()),
+    let (mut for_coordinator, streams) = if options.is_replicated() {
+        (Some((streams.collect(), replay)), Vec::new())
+    } else {
+        (None, streams.collect())
     };
     let mut streams = place(streams, usize::from(count));
     let (to_look_up, lookup_jobs) = tokio::sync::mpsc::channel(JOBS_QUEUED_MAX);

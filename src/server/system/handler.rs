@@ -219,9 +219,10 @@ impl RequestHandler {
             Err(text) => Reading::Wrong(text),
             Ok(options) => {
                 let filter = &options.filter;
-                match filter.includes(info) {
-                    true => Reading::Meant(options),
-                    false => Reading::Elsewhere,
+                if filter.includes(info) {
+                    Reading::Meant(options)
+                } else {
+                    Reading::Elsewhere
                 }
             }
         }

@@ -389,9 +389,10 @@ impl SystemService {
         };
         let urgent = or(or(departing, due), or(outdated, or(full, recorded)));
         let usual = or(answered, heard);
-        match changes_wait {
-            true => or(urgent, or(usual, changed)).await,
-            false => or(urgent, or(changed, usual)).await,
+        if changes_wait {
+            or(urgent, or(usual, changed)).await
+        } else {
+            or(urgent, or(changed, usual)).await
         }
     }
 
@@ -626,9 +627,10 @@ impl SystemService {
     fn due_in(&self) -> Duration {
         let now = self.handler.context.clock();
         let next_at = self.cadence.next_at().min(self.heartbeat.next_at());
-        let syncs_at = match self.is_busy[Asker::TokenSync as usize] {
-            true => Now::NEVER,
-            false => self.token_sync.next_at(),
+        let syncs_at = if self.is_busy[Asker::TokenSync as usize] {
+            Now::NEVER
+        } else {
+            self.token_sync.next_at()
         };
         next_at.min(self.cluster.next_at()).min(syncs_at).since(now)
     }

@@ -41,9 +41,10 @@ pub(super) enum Step {
 impl TokenSync {
     /// When [`TokenSync::next_step`] has one.
     pub(super) fn next_at(&self) -> Now {
-        match self.offered.is_empty() {
-            true => self.asks_at,
-            false => Now::ZERO,
+        if self.offered.is_empty() {
+            self.asks_at
+        } else {
+            Now::ZERO
         }
     }
 

@@ -184,9 +184,10 @@ impl Maker<'_> {
                 kind,
                 allow_trace: claimed.allow_trace,
             };
-            let added = match subjects::is_pattern(&claimed.subject) {
-                true => self.crossings.add_export(self.accounts, self.id, export),
-                false => Err(format!("{} is no subject", shown(&claimed.subject))),
+            let added = if subjects::is_pattern(&claimed.subject) {
+                self.crossings.add_export(self.accounts, self.id, export)
+            } else {
+                Err(format!("{} is no subject", shown(&claimed.subject)))
             };
             if let Err(why) = added {
                 self.omit("export", &why);

@@ -282,9 +282,10 @@ impl<W> AccountLoader<W> {
             changes.accounts.push((id, account));
         }
         self.report_omissions();
-        match self.held_back.logins.is_empty() {
-            true => changes.waiters.append(&mut self.ready),
-            false => self.held_back.waiters.append(&mut self.ready),
+        if self.held_back.logins.is_empty() {
+            changes.waiters.append(&mut self.ready)
+        } else {
+            self.held_back.waiters.append(&mut self.ready)
         }
         changes
     }

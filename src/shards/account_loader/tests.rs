@@ -75,9 +75,10 @@ impl World {
         let key = key(number);
         let token = trust.verify(&key, &text).expect("valid");
         self.stored.insert(key.clone(), Arc::clone(&token));
-        match self.loader.is_in_use(&key) {
-            true => self.loader.update(token),
-            false => self.loader.forget_miss(&key),
+        if self.loader.is_in_use(&key) {
+            self.loader.update(token)
+        } else {
+            self.loader.forget_miss(&key)
         }
     }
 

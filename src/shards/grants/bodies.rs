@@ -24,9 +24,10 @@ pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
 
 /// The body of a request that may have none.
 pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
-    match json::has_options(body) {
-        true => read(body),
-        false => Ok(T::default()),
+    if json::has_options(body) {
+        read(body)
+    } else {
+        Ok(T::default())
     }
 }
 
@@ -62,9 +63,10 @@ impl<'de> Visitor<'de> for Unambiguous {
                 return Err(Error::custom(why));
             }
             // Its keys are the user's texts, and no judgement reads them.
-            match name.eq_ignore_ascii_case("metadata") {
-                true => _ = map.next_value::<IgnoredAny>()?,
-                false => _ = map.next_value::<Unambiguous>()?,
+            if name.eq_ignore_ascii_case("metadata") {
+                _ = map.next_value::<IgnoredAny>()?;
+            } else {
+                _ = map.next_value::<Unambiguous>()?;
             }
         }
         Ok(self)

@@ -125,9 +125,10 @@ impl<'a> Judge<'a> {
     /// The request that goes on is written here, so no other server reads it in another way.
     pub(super) fn create_consumer(&self, call: &Call<'_>, body: &[u8]) -> Judged {
         let stream = call.stream;
-        let unknown_fields = match self.options.jetstream.as_ref().is_none_or(|it| it.strict) {
-            true => UnknownFields::Refuse,
-            false => UnknownFields::Ignore,
+        let unknown_fields = if self.options.jetstream.as_ref().is_none_or(|it| it.strict) {
+            UnknownFields::Refuse
+        } else {
+            UnknownFields::Ignore
         };
         let read = json::read::<ConsumerRequest>(body, unknown_fields);
         let mut request = read.map_err(|why| Stop::Refuse(INVALID_JSON.with(why)))?;
@@ -265,8 +266,9 @@ fn name_of(call: &Call<'_>, config: &ConsumerConfig) -> Judged<String> {
     let all = [call.consumer, &in_subject, &config.name, &config.durable];
     let mut names = all.into_iter().filter(|name| !name.is_empty());
     let first = names.next().unwrap_or_default();
-    match names.all(|name| name == first) {
-        true => Ok(first.to_owned()),
-        false => Err(refuse("the request gives the consumer two names")),
+    if names.all(|name| name == first) {
+        Ok(first.to_owned())
+    } else {
+        Err(refuse("the request gives the consumer two names"))
     }
 }

@@ -42,9 +42,10 @@ pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
     let may_have_one = subject.starts_with(b"$JS.") && !subject.starts_with(API.as_bytes());
     let api = may_have_one.then(|| api_of(account))?;
     let rest = subject.strip_prefix(api.as_bytes())?;
-    Some(match rest.starts_with(b"$KV.") {
-        true => rest.to_vec(),
-        false => [API.as_bytes(), rest].concat(),
+    Some(if rest.starts_with(b"$KV.") {
+        rest.to_vec()
+    } else {
+        [API.as_bytes(), rest].concat()
     })
 }
 
@@ -98,11 +99,12 @@ impl Judge<'_> {
                     && (!is_local || hash == server_hash(&self.account.name).as_bytes())
             }
         };
-        match is_own {
-            true => Ok(()),
-            false => Err(refuse(
+        if is_own {
+            Ok(())
+        } else {
+            Err(refuse(
                 "the ack does not name the account's own JetStream domain",
-            )),
+            ))
         }
     }
 

@@ -34,9 +34,10 @@ impl<'a> Listing<'a> {
     /// # Errors
     /// The answer to a request that is not valid.
     pub fn new(subject: &'a str, body: &[u8], grants: &'a Grants) -> Result<Listing<'a>, Finding> {
-        let wanted = match json::has_options(body) {
-            true => json::read(body, UnknownFields::Ignore),
-            false => Ok(NamesRequest::default()),
+        let wanted = if json::has_options(body) {
+            json::read(body, UnknownFields::Ignore)
+        } else {
+            Ok(NamesRequest::default())
         };
         Ok(Listing {
             call: Call::of(subject.as_bytes()).ok_or_else(|| failure(BAD_REQUEST))?,

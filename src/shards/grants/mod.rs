@@ -190,11 +190,12 @@ impl<'a> Judge<'a> {
         }
         // Such an ack gets the hash of its own account.
         let stays = domains::address_in(subject).is_some() && self.has_local_jetstream();
-        match !stays && self.is_imported_jetstream(subject) {
-            true => Err(refuse(
+        if !stays && self.is_imported_jetstream(subject) {
+            Err(refuse(
                 "the subject leads to the JetStream of another account",
-            )),
-            false => Ok(plain),
+            ))
+        } else {
+            Ok(plain)
         }
     }
 
@@ -236,9 +237,10 @@ impl<'a> Judge<'a> {
     }
 
     fn require(&self, is_granted: bool, rights: &[Right], stream: &str) -> Judged<()> {
-        match is_granted {
-            true => Ok(()),
-            false => Err(self.lacks(rights, stream)),
+        if is_granted {
+            Ok(())
+        } else {
+            Err(self.lacks(rights, stream))
         }
     }
 }

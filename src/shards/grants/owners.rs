@@ -47,11 +47,12 @@ impl Owners for ConfiguredOwners {
         let name = &stream.name;
         let Some(judge) = Judge::new(permissions, account, &self.accounts, &self.options) else {
             let request = format!("$JS.API.CONSUMER.CREATE.{name}.{}", consumer.name);
-            return match permissions.may_publish(request.as_bytes()) {
-                true => Ok(()),
-                false => Err(refusal_for(format_args!(
+            return if permissions.may_publish(request.as_bytes()) {
+                Ok(())
+            } else {
+                Err(refusal_for(format_args!(
                     "user {user:?} has no grants any more"
-                ))),
+                )))
             };
         };
         let needs = |right| {

@@ -39,9 +39,10 @@ impl Judge<'_> {
             let pattern = pattern.as_bytes();
             let is_safe =
                 is_of_jetstream(pattern) || is_ordinary(pattern) && !self.may_be_imported(pattern);
-            let pass = match is_safe {
-                true => Pass::of_pattern(pattern),
-                false => Pass::Exactly(subject.into()),
+            let pass = if is_safe {
+                Pass::of_pattern(pattern)
+            } else {
+                Pass::Exactly(subject.into())
             };
             Ok(Ruling::Pass(pass, topic))
         };
@@ -106,12 +107,13 @@ impl Judge<'_> {
                 .iter()
                 .find(|it| covers(it.as_bytes(), subject))?;
             let scope = self.scope(&stream.name, &[Right::Write]);
-            let granted = match scope.is_whole {
-                true => ">",
-                false => scope
+            let granted = if scope.is_whole {
+                ">"
+            } else {
+                scope
                     .patterns
                     .iter()
-                    .find(|it| covers(it.as_bytes(), subject))?,
+                    .find(|it| covers(it.as_bytes(), subject))?
             };
             let both = intersection(pattern.as_bytes(), granted.as_bytes())?;
             Some((stream.name.clone(), String::from_utf8(both).ok()?))

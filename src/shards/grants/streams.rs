@@ -63,9 +63,10 @@ impl<'a> Judge<'a> {
         let scope = self.readable(call.stream);
         let head = &subject[..subject.len() - call.rest.len()];
         let mut patterns = scope.patterns.iter().map(String::as_bytes);
-        let pattern = match scope.is_whole {
-            true => Some(&b">"[..]),
-            false => patterns.find(|pattern| covers(pattern, call.rest)),
+        let pattern = if scope.is_whole {
+            Some(&b">"[..])
+        } else {
+            patterns.find(|pattern| covers(pattern, call.rest))
         };
         let pattern = pattern.ok_or_else(|| self.lacks(&[Read], call.stream))?;
         Ok(Ruling::Pass(
@@ -113,9 +114,10 @@ impl<'a> Judge<'a> {
         let is_within = |it: &StreamFacts| {
             let has_own = scope.covers_all(it.subjects.iter().map(String::as_str));
             let is_owner = it.owner.as_ref() == Some(&self.grants.user);
-            match it.has_other_subjects {
-                true => is_owner && (has_own || it.subjects.is_empty()),
-                false => has_own,
+            if it.has_other_subjects {
+                is_owner && (has_own || it.subjects.is_empty())
+            } else {
+                has_own
             }
         };
         let manages =

@@ -188,9 +188,10 @@ impl Carry {
         }
         // The parser wants more than one byte only when it knows the whole control line.
         let has_line = self.wanted > rest.len() + 1;
-        let rest = match is_open && !has_line {
-            true => parser::essential(rest),
-            false => rest,
+        let rest = if is_open && !has_line {
+            parser::essential(rest)
+        } else {
+            rest
         };
         if self.wanted <= CARRY_AT_ONCE {
             self.bytes.reserve_exact(self.wanted.max(rest.len()));

@@ -162,9 +162,10 @@ pub(super) fn of_mqtt_fault(peer: &Endpoint, why: &'static str) -> Failure {
 }
 
 fn outcome_of_close(peer: &Endpoint) -> Outcome {
-    match peer.is_known() {
-        true => Outcome::Disconnected,
-        false => Outcome::RefusedConnection,
+    if peer.is_known() {
+        Outcome::Disconnected
+    } else {
+        Outcome::RefusedConnection
     }
 }
 

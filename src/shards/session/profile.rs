@@ -39,9 +39,10 @@ impl Profile {
     /// The `user` of its `CONNECT`. A leaf node sends its token there too, and so do some clients.
     fn said_user(&self) -> &str {
         let user = &*self.options.user;
-        match user == self.options.token.expose() || looks_like_jwt(user.as_bytes()) {
-            true => "",
-            false => user,
+        if user == self.options.token.expose() || looks_like_jwt(user.as_bytes()) {
+            ""
+        } else {
+            user
         }
     }
 

@@ -221,9 +221,10 @@ impl Context<'_> {
         account: AccountId,
         message: Box<dyn Any + Send>,
     ) {
-        match to == self.router.lanes.shard() {
-            true => self.requests.host_messages.push_back((account, message)),
-            false => self.router.lanes.send_host_message(to, account, message),
+        if to == self.router.lanes.shard() {
+            self.requests.host_messages.push_back((account, message))
+        } else {
+            self.router.lanes.send_host_message(to, account, message)
         }
     }
 }

@@ -126,9 +126,10 @@ impl RouteSettings {
                 ..usual.terms
             },
             interest_max: own.max_interest,
-            ping_interval: match is_dialled {
-                true => options.ping_interval.min(REMOTE_PING_INTERVAL),
-                false => options.ping_interval,
+            ping_interval: if is_dialled {
+                options.ping_interval.min(REMOTE_PING_INTERVAL)
+            } else {
+                options.ping_interval
             },
             write_deadline: own.write_deadline.unwrap_or(options.write_deadline),
             ..usual
@@ -393,9 +394,10 @@ impl Settings {
             capacity.replication.set_limit(parts.iter().sum());
         }
         let limited = |value: usize| (value > 0).then_some(value);
-        let accounts = match options.no_system_account {
-            true => accounts,
-            false => accounts.with_system_services(),
+        let accounts = if options.no_system_account {
+            accounts
+        } else {
+            accounts.with_system_services()
         };
         info.auth_required = directory.wants_credentials();
         Settings {
@@ -421,9 +423,10 @@ impl Settings {
             capacity,
             backlogs,
             limiters: Arc::new(Limiters::new(&options.rate_limits)),
-            closed_connections_max: match options.is_monitored() {
-                true => options.max_closed_clients,
-                false => 0,
+            closed_connections_max: if options.is_monitored() {
+                options.max_closed_clients
+            } else {
+                0
             },
             revocations: Vec::new(),
         }

@@ -171,9 +171,10 @@ impl Throttle {
             self.due = own.chain(shared).max().unwrap_or(now);
             self.paid += 1;
         }
-        match behind + 1 == self.paid && self.due > now {
-            true => Err(self.due.since(now)),
-            false => Ok(()),
+        if behind + 1 == self.paid && self.due > now {
+            Err(self.due.since(now))
+        } else {
+            Ok(())
         }
     }
 

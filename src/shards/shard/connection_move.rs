@@ -231,9 +231,10 @@ impl Sessions {
         let may_be_slow = self.router.outboxes.has_overflowed();
         // The driver has yet to switch its compression.
         let switches = self.requests.compressions.iter().any(|(it, _)| *it == id);
-        match is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
-            true => Err(Immovable::Busy),
-            false => Ok(subscriptions),
+        if is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
+            Err(Immovable::Busy)
+        } else {
+            Ok(subscriptions)
         }
     }
 

@@ -61,9 +61,10 @@ impl Reloading {
         let before = std::mem::replace(&mut sessions.settings, settings);
         let settings = &sessions.settings;
         before.accounts.give_way_to(&settings.accounts);
-        let concerned = match settings.accounts.succeeds(&before.accounts) {
-            true => settings.concerned.clone(),
-            false => Concerned::All,
+        let concerned = if settings.accounts.succeeds(&before.accounts) {
+            settings.concerned.clone()
+        } else {
+            Concerned::All
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);

@@ -47,9 +47,10 @@ impl EarlyFiles {
 
     /// The streams that may have lost records, if the files are now read through this page cache.
     pub(super) fn suspects(&self, page_cache: u64) -> &[u64] {
-        match self.has_whole_log && page_cache != 0 && page_cache == self.marks.page_cache {
-            true => &[],
-            false => &self.marks.streams,
+        if self.has_whole_log && page_cache != 0 && page_cache == self.marks.page_cache {
+            &[]
+        } else {
+            &self.marks.streams
         }
     }
 

@@ -346,9 +346,10 @@ impl Read {
                 segments.add(stream, record);
             }
         }
-        let ending = match expected <= newest.number || self.early.has_damaged_marks {
-            true => Ending::Damaged(None),
-            false => ending,
+        let ending = if expected <= newest.number || self.early.has_damaged_marks {
+            Ending::Damaged(None)
+        } else {
+            ending
         };
         let stamp = |last: Option<&EndBlock>| last.map_or(u64::MAX, |it| it.stamp);
         match ending {

@@ -117,17 +117,18 @@ impl Voter {
         let term = member.state.term;
         let entries: Vec<Entry> = data.into_iter().map(|data| Entry { term, data }).collect();
         member.entries.extend(entries.iter().cloned());
-        let change = match is_whole {
-            true => Change::Whole {
+        let change = if is_whole {
+            Change::Whole {
                 member: member.clone(),
                 earlier: self.receipt,
-            },
-            false => Change::Append {
+            }
+        } else {
+            Change::Append {
                 state: member.state.clone(),
                 after: member.state.base.0 + kept as u64,
                 entries,
                 is_early: self.is_early,
-            },
+            }
         };
         self.must_be_whole = false;
         self.update(stream, change)

@@ -91,8 +91,8 @@ fn only_a_power_cut_takes_what_was_written_early_and_its_streams_are_named() {
         world.come_to_rest();
         let mut names = world.disk.files.keys();
         assert!(!names.any(|it| it.is_early_log() || it.is_marks()));
-        news = news + world.written_news;
-        losses = losses + world.losses.get();
+        news += world.written_news;
+        losses += world.losses.get();
     }
     assert!(news > 0 && losses > 0, "{news} {losses}");
 }

@@ -165,10 +165,11 @@ impl World {
             for extent in own.filter(|_| !is_removed) {
                 let offset = extent.offset as usize;
                 let before = segment.get(offset - 40..offset).unwrap_or_default();
-                match extent.anchor.follows(before) {
-                    true => write_at(&mut segment, extent.offset, &extent.data),
+                if extent.anchor.follows(before) {
+                    write_at(&mut segment, extent.offset, &extent.data)
+                } else {
                     // Of a commit batch that has failed, only the end may be left.
-                    false => assert!(stream.has_leftovers),
+                    assert!(stream.has_leftovers)
                 }
             }
             if !is_removed && !segment.starts_with(&stream.acknowledged) {

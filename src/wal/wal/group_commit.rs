@@ -221,9 +221,10 @@ impl<O: Copy + Ord> Wal<O> {
             before, blocking, ..
         } = &mut self.retirement;
         while let Some(key) = blocking.last() {
-            let is_needed = match key.is_member {
-                true => self.members.needs_before(key.stream, *before),
-                false => self.write_behind.needs_before(key.stream, *before),
+            let is_needed = if key.is_member {
+                self.members.needs_before(key.stream, *before)
+            } else {
+                self.write_behind.needs_before(key.stream, *before)
             };
             if is_needed {
                 return self.durable.oldest.max(self.ring.first());
@@ -256,9 +257,10 @@ impl<O: Copy + Ord> Wal<O> {
         self.ring.unfit = batch.as_ref().map_or(0, |batch| batch.unfit as u64);
         let has_records = batch.as_ref().is_some_and(|batch| !batch.keys.is_empty());
         let oldest = self.oldest_needed();
-        let spares = match self.demand().is_closing {
-            true => 0,
-            false => self.ring.spares_with(oldest),
+        let spares = if self.demand().is_closing {
+            0
+        } else {
+            self.ring.spares_with(oldest)
         };
         let must_supersede = supersedes != self.durable.supersedes;
         // A further batch proves that the last one was durable, also after a power cut.

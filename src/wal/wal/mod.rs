@@ -282,9 +282,10 @@ impl<O: Copy + Ord> Wal<O> {
     /// When [`Wal::take_outputs`] has something to do. It is [`Now::ZERO`] after a call that has
     /// left work, and [`Now::NEVER`] for an idle WAL.
     pub fn next_time(&self) -> Now {
-        match self.has_news || !self.outputs.due.is_empty() {
-            true => Now::ZERO,
-            false => self.timer(),
+        if self.has_news || !self.outputs.due.is_empty() {
+            Now::ZERO
+        } else {
+            self.timer()
         }
     }
 

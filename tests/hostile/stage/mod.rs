@@ -231,9 +231,10 @@ fn time_wanted() -> Option<Duration> {
 
 /// A number of messages that is large for a stream. The test suite has no time for a million.
 pub(crate) fn very_many() -> usize {
-    match time_wanted().is_some() || table::wanted().is_some() {
-        true => 1_000_000,
-        false => 100_000,
+    if time_wanted().is_some() || table::wanted().is_some() {
+        1_000_000
+    } else {
+        100_000
     }
 }
 

@@ -77,9 +77,10 @@ fn work(client: &mut ApiClient, count: u64, confirms: bool) {
         let jobs = client.fetch("Q", "worker", left.min(500), PATIENCE);
         let (last, others) = jobs.split_last().expect("jobs are left");
         for job in others {
-            match confirms {
-                true => client.ack(job, "+ACK"),
-                false => client.send(&job.reply, "", &[], b"+ACK"),
+            if confirms {
+                client.ack(job, "+ACK")
+            } else {
+                client.send(&job.reply, "", &[], b"+ACK")
             }
         }
         client.ack(last, "+ACK");

@@ -12,9 +12,10 @@ const MESSAGES: u64 = 12_000;
 const RARE: [u64; 4] = [300, 400, 500, 9000];
 
 fn subject_of(sequence: u64) -> String {
-    match RARE.contains(&sequence) {
-        true => "s.rare".to_owned(),
-        false => format!("s.{}", sequence % 7),
+    if RARE.contains(&sequence) {
+        "s.rare".to_owned()
+    } else {
+        format!("s.{}", sequence % 7)
     }
 }
 

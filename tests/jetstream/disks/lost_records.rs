@@ -183,9 +183,10 @@ fn a_damaged_consumer_is_offline_and_its_messages_are_kept() {
             server.restart("INT");
         }
         let mut client = server.client();
-        match is_deleted {
-            true => client.must("CONSUMER.DELETE.S.c", ""),
-            false => client.add_consumer("S", "c", EXPLICIT),
+        if is_deleted {
+            client.must("CONSUMER.DELETE.S.c", "")
+        } else {
+            client.add_consumer("S", "c", EXPLICIT)
         };
         for _ in 0..2 {
             await_health(server.server());

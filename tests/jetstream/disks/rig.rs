@@ -79,9 +79,10 @@ impl Plan {
             hit += &format!("\n  call {}, error {error}: {call:?}", count - 1);
             Some(error)
         };
-        let lines = match self.syncs_later {
-            true => r#"sync_interval: "20ms""#,
-            false => "",
+        let lines = if self.syncs_later {
+            r#"sync_interval: "20ms""#
+        } else {
+            ""
         };
         let faults_so_far = || faults.load(SeqCst);
         let run = || {

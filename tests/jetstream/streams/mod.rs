@@ -31,9 +31,10 @@ fn update(client: &mut ApiClient, stream: &str, fields: &str) -> Value {
 /// Publishes with headers. Returns the acknowledgement, or `null` if that is empty.
 fn store_with(client: &mut ApiClient, subject: &str, headers: &[&str], body: &[u8]) -> Value {
     let answer = client.request(subject, headers, body);
-    match answer.body.is_empty() {
-        true => Value::Null,
-        false => answer.json(),
+    if answer.body.is_empty() {
+        Value::Null
+    } else {
+        answer.json()
     }
 }
 

@@ -71,9 +71,10 @@ fn a_request_that_an_import_has_grown_breaks_no_link_even_to_nats_server() {
             let mut requester = from.client_of("b");
             requester.raw.publish("help", &[b'x'; 1000]);
             requester.raw.publish("help", b"small");
-            match to.is_trunkline() {
-                true => assert_eq!(service.next().payload().len(), 1000),
-                false => from.await_log("the max_payload of the other server is 1000"),
+            if to.is_trunkline() {
+                assert_eq!(service.next().payload().len(), 1000)
+            } else {
+                from.await_log("the max_payload of the other server is 1000")
             }
             assert_eq!(service.next().payload(), b"small");
         }
@@ -83,12 +84,15 @@ fn a_request_that_an_import_has_grown_breaks_no_link_even_to_nats_server() {
 
 #[test]
 fn each_end_follows_the_max_payload_of_the_other() {
-    let config_of = |node: &Node, hub: &Node, max: u32| match node.name == hub.name {
-        true => format!("leafnodes {{ @leaf }}, max_payload: {max}"),
-        false => format!(
-            "{}max_payload: {max}",
-            dialling(&hub.url(Port::Leaf, ""), "")
-        ),
+    let config_of = |node: &Node, hub: &Node, max: u32| {
+        if node.name == hub.name {
+            format!("leafnodes {{ @leaf }}, max_payload: {max}")
+        } else {
+            format!(
+                "{}max_payload: {max}",
+                dialling(&hub.url(Port::Leaf, ""), "")
+            )
+        }
     };
     each(&[0, 1], |small: usize| {
         let mut nodes = ["hub", "leaf"].map(|name| Node::plan(Trunkline(1), name));

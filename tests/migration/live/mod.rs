@@ -148,9 +148,10 @@ impl Pair {
 /// Publishes so many messages without waiting for each.
 fn flood(client: &mut ApiClient, count: u64, subject: impl Fn(u64) -> String) {
     for number in 1..=count {
-        match number % 2000 == 0 || number == count {
-            true => assert!(client.store(&subject(number), b"flood")["error"].is_null()),
-            false => client.send(&subject(number), "", &[], b"flood"),
+        if number % 2000 == 0 || number == count {
+            assert!(client.store(&subject(number), b"flood")["error"].is_null())
+        } else {
+            client.send(&subject(number), "", &[], b"flood")
         }
     }
 }

@@ -149,9 +149,10 @@ fn a_start_waits_for_migrate_which_leaves_the_old_files_alone() {
     for is_separate in [false, true] {
         let site = Site::new();
         let before = files(&site.old);
-        let parent = match is_separate {
-            true => site.separate(),
-            false => site.old.clone(),
+        let parent = if is_separate {
+            site.separate()
+        } else {
+            site.old.clone()
         };
         let advice = ["nats-streaming-server", "`trunkline migrate`"];
         assert_has(&site.try_start().expect_err("it is refused"), &advice);

@@ -418,9 +418,10 @@ impl SlowStart {
             fs::hard_link(pipe, checkpoint).expect("a link");
         }
         let [file, log, pid] = ["conf", "log", "pid"].map(|name| folder.path().join(name));
-        let http = match config.contains("https:") {
-            true => "",
-            false => "http: \"127.0.0.1:-1\"",
+        let http = if config.contains("https:") {
+            ""
+        } else {
+            "http: \"127.0.0.1:-1\""
         };
         let directory = store.store();
         let config = format!(

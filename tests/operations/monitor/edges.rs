@@ -265,9 +265,10 @@ fn metrics_and_the_dashboard_show_the_traffic_of_links() {
                 && key.contains("gateway=\"west\"")
                 && *value < 1.0
         };
-        match all.iter().any(is_down) {
-            true => Err("it is down".to_owned()),
-            false => Ok(all),
+        if all.iter().any(is_down) {
+            Err("it is down".to_owned())
+        } else {
+            Ok(all)
         }
     });
     let of = |name: &str, label: &str| {

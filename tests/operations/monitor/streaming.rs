@@ -77,9 +77,10 @@ fn remove_differences(json: &mut Value) {
                              hb_inbox bytes total_bytes in_bytes out_bytes";
     match json {
         Value::Object(fields) => fields.iter_mut().for_each(|(name, value)| {
-            match DIFFERENT.split(' ').any(|known| known == name) {
-                true => *value = json!("*"),
-                false => remove_differences(value),
+            if DIFFERENT.split(' ').any(|known| known == name) {
+                *value = json!("*");
+            } else {
+                remove_differences(value)
             }
         }),
         Value::Array(entries) => {

@@ -129,11 +129,10 @@ impl Rules {
         }
         let [first, second] = lists;
         let last = CHANNELS - 1;
-        let import = match self.imports {
-            true => {
-                format!("{{ stream {{ account: FIRST, subject: \"c.{last}\" }}, to: {IMPORTED} }}")
-            }
-            false => String::new(),
+        let import = if self.imports {
+            format!("{{ stream {{ account: FIRST, subject: \"c.{last}\" }}, to: {IMPORTED} }}")
+        } else {
+            String::new()
         };
         format!(
             "accounts {{\nFIRST {{ users: [\n{first}], exports: [ {{ stream: \"c.{last}\" }} ] }}\n\

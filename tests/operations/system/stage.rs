@@ -136,9 +136,10 @@ impl Stage {
         let subject = subject.replace("<id>", &self.id);
         // nats-server has a separate queue for requests for statistics.
         let is_statistics = subject.ends_with("STATSZ") || subject.ends_with("PING");
-        let fence = match is_statistics {
-            true => "$SYS.REQ.SERVER.PING.STATSZ",
-            false => "$SYS.REQ.SERVER.PING.IDZ",
+        let fence = if is_statistics {
+            "$SYS.REQ.SERVER.PING.STATSZ"
+        } else {
+            "$SYS.REQ.SERVER.PING.IDZ"
         };
         ask_as(&mut self.watcher, &subject, headers, body, fence)
     }

@@ -169,9 +169,10 @@ impl Map {
             Way::Service { .. } => hub < self.tops,
             _ => hub == to || hub < self.tops && hub != self.top_of(to),
         };
-        match ups.iter().all(|(_, it)| !it.is_isolated || hears(it.hub)) {
-            true => Reach::Surely,
-            false => Reach::Perhaps,
+        if ups.iter().all(|(_, it)| !it.is_isolated || hears(it.hub)) {
+            Reach::Surely
+        } else {
+            Reach::Perhaps
         }
     }
 }

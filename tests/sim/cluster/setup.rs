@@ -164,9 +164,10 @@ impl Setup<'_> {
         answer: RouteInfo,
     ) -> LinkFacts {
         let uplink = self.map.sites[site].uplink.expect("a leaf site");
-        let kind = match uplink.hub_dials {
-            true => LinkKind::Spoke,
-            false => LinkKind::Hub,
+        let kind = if uplink.hub_dials {
+            LinkKind::Spoke
+        } else {
+            LinkKind::Hub
         };
         let [deny_imports, deny_exports] = self.denied(uplink, false);
         let edge = EdgeFacts {

@@ -81,9 +81,10 @@ impl Tap {
             origin,
             ..Wish::new(account, pattern, group)
         };
-        match verb.ends_with('+') {
-            true => self.told.insert(wish, weight.parse().unwrap_or(1)),
-            false => self.told.remove(&wish),
+        if verb.ends_with('+') {
+            self.told.insert(wish, weight.parse().unwrap_or(1))
+        } else {
+            self.told.remove(&wish)
         };
     }
 

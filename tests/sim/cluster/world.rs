@@ -310,9 +310,10 @@ impl World {
         let account = self.clients[client].account;
         let first = pick(rng, &["a", "a", "b", "c"]);
         let pattern = [first, *pick(rng, &["", ".a", ".c", ".*", ".>", ".*.b"])].concat();
-        let group = match chance(rng, self.queues) {
-            true => format!("q{account}{}", rng.below(2)),
-            false => String::new(),
+        let group = if chance(rng, self.queues) {
+            format!("q{account}{}", rng.below(2))
+        } else {
+            String::new()
         };
         let sid = self.ledger.subscriptions.len();
         self.say(client, &format!("SUB {pattern} {group} {sid}\r\n"));

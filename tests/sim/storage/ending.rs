@@ -39,9 +39,10 @@ impl Run {
                 .chain([&info["cluster"]["leader"]]);
             let names: BTreeSet<String> =
                 names.filter_map(Value::as_str).map(str::to_owned).collect();
-            match info["config"]["storage"] == "memory" {
-                true => self.compare_in_memory(&name, &names).await?,
-                false => drop(members.insert(name, names)),
+            if info["config"]["storage"] == "memory" {
+                self.compare_in_memory(&name, &names).await?
+            } else {
+                drop(members.insert(name, names))
             }
         }
         // A stream in memory would not outlast the stop.

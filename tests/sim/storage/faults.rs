@@ -182,9 +182,10 @@ impl Stage {
 
         let fault = *pick(&mut self.cluster.rngs.faults, &all);
         let is_slowness = matches!(fault, Fault::Pause | Fault::StalledDisk | Fault::NarrowLink);
-        let has_struck = match is_slowness && self.plan.weather != Weather::Breakdowns {
-            true => self.slow_some_down(fault),
-            false => self.break_something(fault),
+        let has_struck = if is_slowness && self.plan.weather != Weather::Breakdowns {
+            self.slow_some_down(fault)
+        } else {
+            self.break_something(fault)
         };
         if has_struck {
             self.note_fault(fault);
@@ -349,9 +350,10 @@ impl Stage {
 
     /// Ends a server for a while. It comes back with the newest configuration.
     pub(super) fn end(&mut self, place: usize, how: End) {
-        let until = match self.plan.is_single() {
-            true => Now::ZERO,
-            false => self.some_end(),
+        let until = if self.plan.is_single() {
+            Now::ZERO
+        } else {
+            self.some_end()
         };
         self.cluster.end(place, how, until);
 

@@ -135,9 +135,10 @@ impl Plan {
     /// Leaves out what does not suit the rest.
     pub(super) fn settled(mut self) -> Plan {
         self.streams.in_memory &= self.workloads.contains(&Workload::Streams);
-        match self.is_single() {
-            true => self.settle_single(),
-            false => self.settle_cluster(),
+        if self.is_single() {
+            self.settle_single()
+        } else {
+            self.settle_cluster()
         }
         if !self.workloads.contains(&Workload::Archive) {
             self.faults.retain(|it| *it != Fault::BadBucket);
@@ -220,9 +221,10 @@ impl Plan {
     }
 
     pub(super) fn start_crashes(&self) -> u32 {
-        match self.is_single() && self.has(Fault::PowerCut) {
-            true => 20,
-            false => 0,
+        if self.is_single() && self.has(Fault::PowerCut) {
+            20
+        } else {
+            0
         }
     }
 
@@ -235,9 +237,10 @@ impl Plan {
     pub(super) fn options(&self, place: usize, revision: usize) -> Options {
         let is_small = self.weather == Weather::UnequalRoom && place > 0
             || place + self.small_servers >= self.servers;
-        let room = match is_small && self.mutant != Mutant::FalseRoom {
-            true => SMALL_STORE_BYTES,
-            false => 1 << 30,
+        let room = if is_small && self.mutant != Mutant::FalseRoom {
+            SMALL_STORE_BYTES
+        } else {
+            1 << 30
         };
         let mut jetstream = format!(
             "store_dir: \"/sim\", max_memory_store: 1G, max_file_store: {room}, max_cache: {}\n",

@@ -129,10 +129,7 @@ pub(super) type Checked<T = ()> = Result<T, Broken>;
 impl Rule {
     /// An error unless `holds`.
     pub(super) fn check(self, holds: bool, text: impl FnOnce() -> String) -> Checked {
-        match holds {
-            true => Ok(()),
-            false => self.broken(text()),
-        }
+        if holds { Ok(()) } else { self.broken(text()) }
     }
 
     pub(super) fn broken<T>(self, text: impl Into<String>) -> Checked<T> {

@@ -91,9 +91,10 @@ impl Stage {
             // A TTL may have ended since the picture was taken.
             let has_changed = record.config["allow_msg_ttl"] == true
                 && shown.stream.held != picture.messages.len() as u64;
-            match has_changed {
-                true => Ok(()),
-                false => record.compare_at_rest(shown, picture),
+            if has_changed {
+                Ok(())
+            } else {
+                record.compare_at_rest(shown, picture)
             }
         };
         // No shard has a stream while it moves.
@@ -229,18 +230,17 @@ impl App {
     /// When all is well, each server says so.
     pub(super) async fn await_health(&self) -> Checked {
         self.await_state(Rule::Health, |stage| {
-            stage
-                .cluster
-                .servers
-                .iter()
-                .find_map(|server| match server.is_up() {
-                    true => Some(format!(
+            stage.cluster.servers.iter().find_map(|server| {
+                if server.is_up() {
+                    Some(format!(
                         "{}: {}",
                         server.name,
                         Survey::of(server).false_alarm()?
-                    )),
-                    false => Some(format!("{} is down", server.name)),
-                })
+                    ))
+                } else {
+                    Some(format!("{} is down", server.name))
+                }
+            })
         })
         .await
     }

@@ -81,9 +81,10 @@ pub(crate) fn wait_until_current(
 pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadError> {
     let mut servers = Vec::new();
     for server in target.servers() {
-        let position = match Api::open(server)?.server_name() == name {
-            true => 0,
-            false => servers.len(),
+        let position = if Api::open(server)?.server_name() == name {
+            0
+        } else {
+            servers.len()
         };
         servers.insert(position, server.alone());
     }

@@ -82,9 +82,10 @@ impl Case<'_> {
         if scenario.idle_connections > 0 {
             list.push(("Idle connections", count(scenario.idle_connections.into())));
         }
-        let checked = match scenario.verify {
-            true => "count, order and checksum",
-            false => "count only",
+        let checked = if scenario.verify {
+            "count, order and checksum"
+        } else {
+            "count only"
         };
         list.push(("Verified", checked.to_owned()));
         list
@@ -118,16 +119,17 @@ fn messages(scenario: &Scenario) -> String {
             counted(jetstream.streams as usize, "stream"),
             storage(jetstream)
         );
-        return match jetstream.work.is_reading() {
-            true => format!(
+        return if jetstream.work.is_reading() {
+            format!(
                 "{} read from {streams}, {} at a time",
                 count(jetstream.stored.into()),
                 count(jetstream.batch.into())
-            ),
-            false => format!(
+            )
+        } else {
+            format!(
                 "stored in {streams}, {} at a time per publisher",
                 count(jetstream.window.into())
-            ),
+            )
         };
     }
     match scenario.exchange {

@@ -264,9 +264,10 @@ impl<'a> Part<'a> {
                 missed.len()
             ),
         };
-        sentence.push_str(match self.runs().all(|run| run.scenario.verify) {
-            true => ": no message was lost, duplicated, out of order or damaged.",
-            false => ": no message was lost or duplicated.",
+        sentence.push_str(if self.runs().all(|run| run.scenario.verify) {
+            ": no message was lost, duplicated, out of order or damaged."
+        } else {
+            ": no message was lost or duplicated."
         });
         let interrupted = self.runs().filter(|run| run.interrupted).count();
         if interrupted > 0 {

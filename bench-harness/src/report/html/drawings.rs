@@ -77,9 +77,10 @@ impl Measure {
         if panels.is_empty() {
             return String::new();
         }
-        let ranges = match part.cases.iter().any(Case::has_rounds) {
-            true => " A bar is the median of the rounds, the thin line on it their range.",
-            false => "",
+        let ranges = if part.cases.iter().any(Case::has_rounds) {
+            " A bar is the median of the rounds, the thin line on it their range."
+        } else {
+            ""
         };
         format!(
             "<figure>\n<figcaption>{}{ranges} Each case has its own scale.</figcaption>\n\
@@ -119,9 +120,10 @@ pub(super) fn latency(id: &str, case: &Case<'_>) -> String {
             Text(line.label)
         );
     }
-    let rounds = match case.has_rounds() {
-        true => " of all rounds",
-        false => "",
+    let rounds = if case.has_rounds() {
+        " of all rounds"
+    } else {
+        ""
     };
     format!(
         "<figure>\n<figcaption>Latency{rounds} by percentile. Lower is better. \

@@ -177,9 +177,10 @@ fn method(part: &Part<'_>) -> String {
         );
     }
     for server in &part.servers {
-        let command = match server.command.is_empty() {
-            true => format!("already running at {}", server.address),
-            false => server.command.join(" "),
+        let command = if server.command.is_empty() {
+            format!("already running at {}", server.address)
+        } else {
+            server.command.join(" ")
         };
         let _ = writeln!(
             text,

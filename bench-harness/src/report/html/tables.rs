@@ -21,9 +21,10 @@ pub(super) fn results(part: &Part<'_>) -> String {
         "p99 latency",
         "Verification",
     ];
-    let caption = match part.cases.iter().any(Case::has_rounds) {
-        true => "Medians of the rounds, with their ranges",
-        false => "Figures of each run",
+    let caption = if part.cases.iter().any(Case::has_rounds) {
+        "Medians of the rounds, with their ranges"
+    } else {
+        "Figures of each run"
     };
     let mut table = Table::new(caption, "Case", &head);
     for case in &part.cases {
@@ -93,9 +94,10 @@ pub(super) fn plain_table(caption: &str, rows: &[Row]) -> String {
 }
 
 fn caption(case: &Case<'_>, name: &str) -> String {
-    match case.has_rounds() {
-        true => format!("{name}, medians of the rounds"),
-        false => name.to_owned(),
+    if case.has_rounds() {
+        format!("{name}, medians of the rounds")
+    } else {
+        name.to_owned()
     }
 }
 

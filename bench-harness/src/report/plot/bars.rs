@@ -101,9 +101,10 @@ impl Bars<'_> {
         let greatest = values
             .map(|value| value.greatest.max(value.median))
             .fold(0.0, f64::max);
-        match greatest > 0.0 {
-            true => LONGEST * (value / greatest).clamp(0.0, 1.0),
-            false => 0.0,
+        if greatest > 0.0 {
+            LONGEST * (value / greatest).clamp(0.0, 1.0)
+        } else {
+            0.0
         }
     }
 

@@ -97,12 +97,13 @@ impl Ledger {
             return Err(format!("message {number} of {subject} has come twice"));
         }
         let finished = self.keys[entry.key].finished.load(Acquire);
-        match self.is_ordered && finished != entry.place {
-            true => Err(format!(
+        if self.is_ordered && finished != entry.place {
+            Err(format!(
                 "message {number} of {subject} has come before message {} was acknowledged",
                 finished + 1
-            )),
-            false => Ok(index),
+            ))
+        } else {
+            Ok(index)
         }
     }
 

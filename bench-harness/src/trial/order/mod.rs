@@ -142,9 +142,10 @@ impl KeyOrder {
             let partition = json!({
                 "filter_subject": format!("orders.{worker}.>"), "max_ack_pending": 1,
             });
-            let (name, config) = match has_order {
-                true => ("shared".to_owned(), shared(true)),
-                false => (format!("partition-{worker}"), partition),
+            let (name, config) = if has_order {
+                ("shared".to_owned(), shared(true))
+            } else {
+                (format!("partition-{worker}"), partition)
             };
             if !consumers.contains(&name) {
                 create_consumer(api, &name, &config)?;
@@ -243,7 +244,7 @@ fn publish(
         }
         let mut refusal = None;
         api.turn_numbered(TICK, &mut |_, answer| {
-            acknowledged = acknowledged + 1;
+            acknowledged += 1;
             heard = Instant::now();
             if let Answer::Refused(reason) = Answer::read(answer.payload) {
                 refusal = Some(reason);
@@ -294,8 +295,9 @@ fn go_on(stage: &Stage<'_>, ledger: &Ledger, heard: Instant, lack: &str) -> Outc
     if heard.elapsed() > SILENCE_MAX {
         return Err(format!("it has {lack} for {SILENCE_MAX:?}").into());
     }
-    match stage.stop.load(Relaxed) {
-        true => Err("interrupted".into()),
-        false => Ok(()),
+    if stage.stop.load(Relaxed) {
+        Err("interrupted".into())
+    } else {
+        Ok(())
     }
 }

@@ -168,9 +168,10 @@ fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
     let time = take_array(&mut rest)?;
     let subject_bytes = u16::from_le_bytes(take_array(&mut rest)?);
     let subject = rest.split_off(..usize::from(subject_bytes))?;
-    let headers_bytes = match has_headers {
-        true => u32::from_le_bytes(take_array(&mut rest)?) as usize,
-        false => 0,
+    let headers_bytes = if has_headers {
+        u32::from_le_bytes(take_array(&mut rest)?) as usize
+    } else {
+        0
     };
     if checksum.of(&[&record[4..20], subject, rest]) != *expected {
         return None;
@@ -244,9 +245,10 @@ fn write(
     const TOO_LARGE: &str = "nats-server stores no message of more than 32 MiB";
     let headers_bytes = u32::try_from(headers.len()).map_err(|_| TOO_LARGE)?;
     let headers_bytes = headers_bytes.to_le_bytes();
-    let (flag, headers_bytes) = match headers.is_empty() {
-        true => (0, &[][..]),
-        false => (HAS_HEADERS, &headers_bytes[..]),
+    let (flag, headers_bytes) = if headers.is_empty() {
+        (0, &[][..])
+    } else {
+        (HAS_HEADERS, &headers_bytes[..])
     };
     let parts = [subject, headers_bytes, headers, payload];
     let content: usize = parts.iter().map(|part| part.len()).sum();

@@ -123,9 +123,10 @@ impl Search<'_> {
                 }
                 let remote = link.remote.as_bytes();
                 // If the import keeps subjects, only messages that match `subject` matter.
-                let common = match link.local == link.remote {
-                    true => intersection(remote, subject),
-                    false => None,
+                let common = if link.local == link.remote {
+                    intersection(remote, subject)
+                } else {
+                    None
                 };
                 self.visit(link.exporter, common.as_deref().unwrap_or(remote))?;
             }

@@ -106,9 +106,10 @@ impl Crossings {
             return Err(format!("Error adding {what} export {subject}: {reason}"));
         }
         let exports = &mut accounts[account.index()].exports;
-        let (offered, effort) = match is_stream {
-            true => (&mut self.streams, &mut self.effort),
-            false => (&mut self.services, &mut self.effort),
+        let (offered, effort) = if is_stream {
+            (&mut self.streams, &mut self.effort)
+        } else {
+            (&mut self.services, &mut self.effort)
         };
         let exported = offered.entry(account).or_default();
         let place = match exported.get(&export.subject) {
@@ -249,9 +250,10 @@ impl Imports {
             // A stream can be imported once, and a service once for each subject.
             let name = if is_stream { &link.remote } else { &link.local };
             if !taken.insert((is_stream, importer, import.from, name.clone())) {
-                let reason = match is_stream {
-                    true => "stream import already exists".to_owned(),
-                    false => format!("duplicate service import subject {}", shown(name)),
+                let reason = if is_stream {
+                    "stream import already exists".to_owned()
+                } else {
+                    format!("duplicate service import subject {}", shown(name))
                 };
                 refused.push((origin, reason));
                 continue;

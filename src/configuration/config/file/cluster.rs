@@ -106,9 +106,10 @@ fn awaits_sync<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
 
 /// A negative number counts as 0.
 pub(super) fn connect_retries<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> u32 {
-    match is_negative(field) {
-        true => 0,
-        false => number(reader, field, COUNT),
+    if is_negative(field) {
+        0
+    } else {
+        number(reader, field, COUNT)
     }
 }
 

@@ -92,9 +92,10 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
         from: origin.account.to_owned(),
         subject: origin.subject.to_owned(),
         prefix: prefix.map(|prefix| prefix.value.to_owned()),
-        kind: match is_stream {
-            true => ImportKind::Stream { to },
-            false => ImportKind::Service { to, share },
+        kind: if is_stream {
+            ImportKind::Stream { to }
+        } else {
+            ImportKind::Service { to, share }
         },
         allow_trace: trace.is_some_and(|(_, on)| on),
     })

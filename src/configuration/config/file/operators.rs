@@ -40,9 +40,10 @@ impl Written {
 pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
     for Placed { position, value } in reader.texts(field) {
-        let text = match value.starts_with(TOKEN_PREFIX) {
-            true => Ok(value.to_owned()),
-            false => reader.machine.text(value),
+        let text = if value.starts_with(TOKEN_PREFIX) {
+            Ok(value.to_owned())
+        } else {
+            reader.machine.text(value)
         };
         let token = text.and_then(|text| {
             let token = token_in(&text).to_owned();
@@ -270,12 +271,11 @@ impl Reader<'_> {
         };
         let resolver = self.settle_resolver(&written, position);
         if let Some(position) = self.place_of("accounts") {
-            match self.gathered.defined.is_empty() {
-                true => self.note_no_effect(position, "accounts", "it is empty"),
-                false => {
-                    let reason = "operators do not allow Accounts to be configured directly";
-                    self.fault(position, reason);
-                }
+            if self.gathered.defined.is_empty() {
+                self.note_no_effect(position, "accounts", "it is empty")
+            } else {
+                let reason = "operators do not allow Accounts to be configured directly";
+                self.fault(position, reason);
             }
         }
         self.drop_single_login();
@@ -457,11 +457,12 @@ fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
         .split('.')
         .map(|part| part.parse().unwrap_or(0));
     let own: Vec<u32> = own.collect();
-    match wanted[..] > own[..] {
-        true => Err(format!(
+    if wanted[..] > own[..] {
+        Err(format!(
             "operator {subject} expected version {expected} > server version {NATS_SERVER_VERSION}"
-        )),
-        false => Ok(()),
+        ))
+    } else {
+        Ok(())
     }
 }
 

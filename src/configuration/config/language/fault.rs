@@ -71,12 +71,11 @@ impl Fault {
             shown.push_str(if spaces == 0 { "…" } else { " …" });
         }
         let reason = reason.into();
-        let reason = match hides {
-            true => {
-                let hidden = hidden_at(bytes, line, visible.len());
-                without_content(&reason, &seen, &hidden)
-            }
-            false => reason,
+        let reason = if hides {
+            let hidden = hidden_at(bytes, line, visible.len());
+            without_content(&reason, &seen, &hidden)
+        } else {
+            reason
         };
         let indent = shown
             .chars()

@@ -250,16 +250,13 @@ pub(super) fn without_content(reason: &str, seen: &str, hidden: &str) -> String 
         let is_shown = content.chars().all(is_sign)
             || shows(seen, content)
             || nkeys::from_public_key(content).is_ok()
-            || match from.starts_with(is_quote) {
-                true => {
-                    may_be_quoted(&content.to_lowercase()).is_some()
-                        || is_variable(content, seen)
-                            && (hidden.is_empty() || hidden.contains(&format!("${content}")))
-                }
-                false => {
-                    let mut words = hidden.split(|one: char| !one.is_alphanumeric());
-                    content.len() <= OWN_NUMBERS_MAX && words.all(|word| word != content)
-                }
+            || if from.starts_with(is_quote) {
+                may_be_quoted(&content.to_lowercase()).is_some()
+                    || is_variable(content, seen)
+                        && (hidden.is_empty() || hidden.contains(&format!("${content}")))
+            } else {
+                let mut words = hidden.split(|one: char| !one.is_alphanumeric());
+                content.len() <= OWN_NUMBERS_MAX && words.all(|word| word != content)
             };
         told.push_str(if is_shown { &from[..len] } else { "…" });
         rest = &from[len..];

@@ -367,9 +367,10 @@ pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
         let mut gateway = options.http_gateway.clone()?;
         Some((gateway.tls.take().map(|tls| tls.map), gateway))
     };
-    match without_tls(old) == without_tls(new) {
-        true => Ok(Vec::new()),
-        false => Err("config reload not supported for HttpGateway".to_owned()),
+    if without_tls(old) == without_tls(new) {
+        Ok(Vec::new())
+    } else {
+        Err("config reload not supported for HttpGateway".to_owned())
     }
 }
 
@@ -390,18 +391,20 @@ pub(super) fn console(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
-    match old.auth_callout == new.auth_callout {
-        true => Ok(Vec::new()),
-        false => Err("config reload not supported for AuthCallout".to_owned()),
+    if old.auth_callout == new.auth_callout {
+        Ok(Vec::new())
+    } else {
+        Err("config reload not supported for AuthCallout".to_owned())
     }
 }
 
 /// A list as Go prints it, if it has changed.
 fn unchangeable(field: &str, old: &[String], new: &[String]) -> Lines {
     let shown = |list: &[String]| format!("[{}]", list.join(" "));
-    match old == new {
-        true => Ok(Vec::new()),
-        false => Err(not_supported(field, &shown(old), &shown(new))),
+    if old == new {
+        Ok(Vec::new())
+    } else {
+        Err(not_supported(field, &shown(old), &shown(new)))
     }
 }
 
@@ -417,20 +420,20 @@ pub(super) fn operators(old: &Options, new: &Options) -> Lines {
         keys.cloned().collect()
     };
     unchangeable("TrustedOperators", &keys(&old), &keys(&new))?;
-    match old == new {
-        true => Ok(Vec::new()),
-        false => {
-            let why = "config reload not supported for TrustedOperators: a token has changed";
-            Err(why.to_owned())
-        }
+    if old == new {
+        Ok(Vec::new())
+    } else {
+        let why = "config reload not supported for TrustedOperators: a token has changed";
+        Err(why.to_owned())
     }
 }
 
 pub(super) fn resolver(old: &Options, new: &Options) -> Lines {
     let resolver = |options| Options::trust(options).map(|trust| &trust.resolver);
-    match resolver(old) == resolver(new) {
-        true => Ok(Vec::new()),
-        false => Err("config reload not supported for AccountResolver".to_owned()),
+    if resolver(old) == resolver(new) {
+        Ok(Vec::new())
+    } else {
+        Err("config reload not supported for AccountResolver".to_owned())
     }
 }
 
@@ -574,15 +577,17 @@ pub(super) fn leafnodes(old: &Options, new: &Options) -> Lines {
 }
 
 pub(super) fn feature_flags(old: &Options, new: &Options) -> Lines {
-    match old.writes_v2_acks == new.writes_v2_acks {
-        true => Ok(Vec::new()),
-        false => Err("config reload not supported for FeatureFlags".to_owned()),
+    if old.writes_v2_acks == new.writes_v2_acks {
+        Ok(Vec::new())
+    } else {
+        Err("config reload not supported for FeatureFlags".to_owned())
     }
 }
 
 pub(super) fn default_js_domains(old: &Options, new: &Options) -> Lines {
-    match old.default_js_domains == new.default_js_domains {
-        true => Ok(Vec::new()),
-        false => Err("config reload not supported for JsAccDefaultDomain".to_owned()),
+    if old.default_js_domains == new.default_js_domains {
+        Ok(Vec::new())
+    } else {
+        Err("config reload not supported for JsAccDefaultDomain".to_owned())
     }
 }

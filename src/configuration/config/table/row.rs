@@ -262,9 +262,10 @@ impl Row {
         value: Duration,
     ) -> Result<(), ValueError> {
         if value.is_zero() {
-            return match range.contains(&value) {
-                true => Ok(set(draft, value)?),
-                false => self.set(draft, self.default),
+            return if range.contains(&value) {
+                Ok(set(draft, value)?)
+            } else {
+                self.set(draft, self.default)
             };
         }
         // A shard's clock counts milliseconds.

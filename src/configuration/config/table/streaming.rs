@@ -191,9 +191,10 @@ const fn replaced(keys: Names, takes_value: bool, instead: &'static str) -> Row 
 }
 
 fn subject(field: &mut String, text: &str) -> Stored {
-    match is_literal(text) {
-        true => field.store(text),
-        false => Err("expected a subject without wildcards"),
+    if is_literal(text) {
+        field.store(text)
+    } else {
+        Err("expected a subject without wildcards")
     }
 }
 

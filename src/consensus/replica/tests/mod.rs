@@ -210,12 +210,11 @@ fn a_copy_and_the_entries_behind_it_equal_the_leader() {
                     leader.skip_far();
                 }
             };
-            let place = match is_first {
-                true => {
-                    lengthen(test.leader());
-                    2
-                }
-                false => test.leave_behind(lengthen),
+            let place = if is_first {
+                lengthen(test.leader());
+                2
+            } else {
+                test.leave_behind(lengthen)
             };
             test.crashes = if seed % 3 == 2 { 2 } else { 0 };
             test.catch_up_and_compare();

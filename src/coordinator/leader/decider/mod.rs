@@ -212,9 +212,10 @@ impl Decider<'_> {
             if is_restore {
                 return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
             }
-            return match config::is_same(&existing.config, &config) {
-                true => Ok(Outcome::Show(existing.number, existing.revision, None)),
-                false => Err(errors::STREAM_NAME_IN_USE),
+            return if config::is_same(&existing.config, &config) {
+                Ok(Outcome::Show(existing.number, existing.revision, None))
+            } else {
+                Err(errors::STREAM_NAME_IN_USE)
             };
         }
         self.check_servers_for_reads(None, &config)?;
@@ -338,9 +339,12 @@ impl Decider<'_> {
         if max.is_some_and(|max| others().count() as u64 >= max) {
             return Err(errors::MAXIMUM_STREAMS_LIMIT);
         }
-        let weigh = |it: &StreamConfig| match limits.is_tier {
-            true => reservation(it),
-            false => reservation(it).saturating_mul(it.num_replicas.unsigned_abs()),
+        let weigh = |it: &StreamConfig| {
+            if limits.is_tier {
+                reservation(it)
+            } else {
+                reservation(it).saturating_mul(it.num_replicas.unsigned_abs())
+            }
         };
         let before = catalog
             .named(account, &config.name)

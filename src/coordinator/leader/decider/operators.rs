@@ -94,9 +94,10 @@ impl Decider<'_> {
                 return Ok(Outcome::Answer(api::answer(answer, Ok(Some(info)))));
             }
             OperatorRequest::Rebalance => {
-                let request = match json::is_empty(body) {
-                    true => RebalanceRequest::default(),
-                    false => read(body, &self.round.context.setup.server)?,
+                let request = if json::is_empty(body) {
+                    RebalanceRequest::default()
+                } else {
+                    read(body, &self.round.context.setup.server)?
                 };
                 let shown = self.rebalancing.handle_request(&request, &mut self.round);
                 return Ok(Outcome::Answer(api::answer(answer, Ok(shown))));

@@ -28,9 +28,10 @@ impl Decider<'_> {
         network: &mut dyn Network,
     ) -> Result<Outcome, ApiError> {
         let answer = request.call.answer;
-        let peer = match answer.ends_with("cancel_move_response") {
-            true => None,
-            false => Some(self.named_peer(request)?),
+        let peer = if answer.ends_with("cancel_move_response") {
+            None
+        } else {
+            Some(self.named_peer(request)?)
         };
         let stream = stream?;
         if stream.previous.is_some() && self.round.is_led(stream, network)
@@ -52,14 +53,16 @@ impl Decider<'_> {
                 (false, true) if !is_given_up => return Ok(Outcome::Later),
                 _ => {}
             }
-            let moved = match stream.wanted.contains(&peer) {
-                true => self.round.placer().without(stream, &stream.config, peer),
-                false => Ok(stream.clone()),
+            let moved = if stream.wanted.contains(&peer) {
+                self.round.placer().without(stream, &stream.config, peer)
+            } else {
+                Ok(stream.clone())
             };
             let moved = moved.map_err(|_| errors::PEER_REMAP);
-            match is_given_up {
-                true => self.round.placer().give_up_replica(stream, peer, moved)?,
-                false => moved?,
+            if is_given_up {
+                self.round.placer().give_up_replica(stream, peer, moved)?
+            } else {
+                moved?
             }
         } else {
             self.round.placer().cancel_move(stream)?
@@ -73,9 +76,10 @@ impl Decider<'_> {
             return Err(errors::BAD_REQUEST);
         }
         let PeerRequest { peer } = read(request.body, &self.round.context.setup.server)?;
-        match peer.is_empty() {
-            true => Err(errors::BAD_REQUEST),
-            false => Ok(peer),
+        if peer.is_empty() {
+            Err(errors::BAD_REQUEST)
+        } else {
+            Ok(peer)
         }
     }
 

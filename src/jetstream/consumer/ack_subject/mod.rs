@@ -42,9 +42,10 @@ impl AckForm {
 
     /// The tokens that stand for a stream in the subjects that the server writes.
     pub fn stream_tokens(&self, stream: &str) -> Box<str> {
-        match self.writes_newer {
-            true => self.newer_tokens(stream).into(),
-            false => stream.into(),
+        if self.writes_newer {
+            self.newer_tokens(stream).into()
+        } else {
+            stream.into()
         }
     }
 
@@ -186,12 +187,13 @@ fn read_address(
         return None;
     }
     let mut parts = subject.splitn(if is_newer { 5 } else { 3 }, |byte| *byte == b'.');
-    let (domain, account_hash) = match is_newer {
-        true => (
+    let (domain, account_hash) = if is_newer {
+        (
             Some(parts.next()?).filter(|domain| *domain != b"_"),
             Some(parts.next()?),
-        ),
-        false => (None, None),
+        )
+    } else {
+        (None, None)
     };
     let address = ConsumerAddress {
         domain,

@@ -93,9 +93,9 @@ fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
             return are_digits;
         }
         text[end - 2..end].copy_from_slice(&pair);
-        old = old / 100;
-        new = new / 100;
-        end = end - 2;
+        old /= 100;
+        new /= 100;
+        end -= 2;
     }
     true
 }

@@ -76,9 +76,10 @@ impl Consumer {
         let is_overdue = self.is_dead(sequence)
             && matches!(entry.wait, Wait::Until(until) if until <= nanos(now));
         let letters = self.dead_letters.get_or_insert_default();
-        let hold = match is_overdue {
-            true => letters.renewed_hold(),
-            false => HOLD,
+        let hold = if is_overdue {
+            letters.renewed_hold()
+        } else {
+            HOLD
         };
         let is_given_up = matches!(cause, Cause::MaxDeliver);
         if letters.add(sequence, cause) && is_given_up {

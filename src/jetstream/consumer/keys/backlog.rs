@@ -170,7 +170,7 @@ impl Backlog {
             return false;
         }
         self.known.push_back(sequence);
-        self.rest = self.rest - 1;
+        self.rest -= 1;
         self.rest_from = sequence + 1;
         true
     }

@@ -196,9 +196,10 @@ impl Keys {
 
     #[inline]
     pub(super) fn look_up(&mut self, subject: &[u8]) -> Turn {
-        match self.rule.write_key(subject, &mut self.name) {
-            true => self.find_name(),
-            false => Turn::NoKey,
+        if self.rule.write_key(subject, &mut self.name) {
+            self.find_name()
+        } else {
+            Turn::NoKey
         }
     }
 
@@ -214,9 +215,10 @@ impl Keys {
     fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> Turn {
         log.subject_name(subject, &mut self.subject);
         (log.meter).count(price::IN_RUN + self.subject.len() / price::SUBJECT_BYTES);
-        match self.rule.write_key(&self.subject, &mut self.name) {
-            true => self.find_name(),
-            false => Turn::NoKey,
+        if self.rule.write_key(&self.subject, &mut self.name) {
+            self.find_name()
+        } else {
+            Turn::NoKey
         }
     }
 
@@ -274,7 +276,7 @@ impl Keys {
     fn hold(&mut self, slot: u32, sequence: Sequence, now: Now) {
         self.add_flight(slot, sequence, None);
         let key = &mut self.entries[slot];
-        key.pending = key.pending + 1;
+        key.pending += 1;
         key.blocker = sequence;
         key.since = now;
         if key.backlog.is_some() {
@@ -296,9 +298,10 @@ impl Keys {
     /// Adds a message to the backlog of a busy key.
     #[inline]
     pub(super) fn defer(&mut self, slot: u32, sequence: Sequence) {
-        let known_max = match sequence < self.lasts_end {
-            true => usize::MAX,
-            false => self.known_max(),
+        let known_max = if sequence < self.lasts_end {
+            usize::MAX
+        } else {
+            self.known_max()
         };
         let backlog = self.entries[slot].backlog.get_or_insert_default();
         self.known += usize::from(backlog.push(sequence, known_max));
@@ -418,9 +421,10 @@ impl Keys {
     /// The sequences that a backlog may have in memory now.
     #[inline]
     fn known_max(&self) -> usize {
-        match self.is_short_of_memory || self.known >= KNOWN_SHARED {
-            true => KNOWN_MIN,
-            false => (KNOWN_SHARED / self.entries.len().max(1)).clamp(KNOWN_MIN, KNOWN_MAX),
+        if self.is_short_of_memory || self.known >= KNOWN_SHARED {
+            KNOWN_MIN
+        } else {
+            (KNOWN_SHARED / self.entries.len().max(1)).clamp(KNOWN_MIN, KNOWN_MAX)
         }
     }
 

@@ -48,9 +48,10 @@ impl Keys {
         };
         let ended = std::mem::take(&mut self.ended);
         let mut slots = std::mem::take(&mut self.unsaved);
-        match is_whole {
-            true => slots = self.with_backlogs(),
-            false => (record.keys).extend(ended.into_iter().map(|it| (it, SavedKey::default()))),
+        if is_whole {
+            slots = self.with_backlogs();
+        } else {
+            (record.keys).extend(ended.into_iter().map(|it| (it, SavedKey::default())))
         }
         for slot in slots {
             if let Some(key) = self.entries.get_mut(slot)

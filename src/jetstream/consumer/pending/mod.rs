@@ -221,9 +221,10 @@ impl Pending {
     /// The steps that a delivery costs now, beyond its usual price.
     #[inline]
     pub(super) fn price_of_growth(&self) -> usize {
-        match self.ring.is_crowded(1) {
-            true => price::OPERATION + self.slots.price_of_growth(),
-            false => 0,
+        if self.ring.is_crowded(1) {
+            price::OPERATION + self.slots.price_of_growth()
+        } else {
+            0
         }
     }
 
@@ -235,9 +236,10 @@ impl Pending {
     /// The first message in stream order.
     #[inline]
     pub(super) fn first(&self) -> Option<Unacked> {
-        match self.late.is_empty() {
-            true => self.first_in_order(),
-            false => self.first_of_all(),
+        if self.late.is_empty() {
+            self.first_in_order()
+        } else {
+            self.first_of_all()
         }
     }
 
@@ -271,9 +273,10 @@ impl Pending {
         if let Some(slot) = self.late.slot(sequence) {
             return Some(self.entries[slot]);
         }
-        match self.ring.covers(sequence) {
-            true => self.in_ring(self.ring.find(sequence)?),
-            false => Some(self.entries[self.slot(sequence)?]),
+        if self.ring.covers(sequence) {
+            self.in_ring(self.ring.find(sequence)?)
+        } else {
+            Some(self.entries[self.slot(sequence)?])
         }
     }
 
@@ -351,9 +354,10 @@ impl Pending {
         wait: Wait,
         may_be_late: bool,
     ) {
-        let slot = match may_be_late {
-            true => self.insert_late(sequence, consumer_sequence),
-            false => self.insert(sequence, consumer_sequence),
+        let slot = if may_be_late {
+            self.insert_late(sequence, consumer_sequence)
+        } else {
+            self.insert(sequence, consumer_sequence)
         };
         self.redelivered += usize::from(deliveries > 1);
         let entry = &mut self.entries[slot];
@@ -756,9 +760,10 @@ impl Pending {
         let is_it = |slot: u32| self.entries[slot].sequence == sequence;
         // Most acks come in order.
         let first = self.order.first()?;
-        match is_it(first) {
-            true => Some(first),
-            false => self.slots.find(self.hasher.hash_one(sequence), is_it),
+        if is_it(first) {
+            Some(first)
+        } else {
+            self.slots.find(self.hasher.hash_one(sequence), is_it)
         }
     }
 

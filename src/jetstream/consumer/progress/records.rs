@@ -203,9 +203,10 @@ impl Progress {
     pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
         // Without a record, a restart looks for the start of the deliver policy again.
         self.recorder.due.take_if(|_| cursor.is_placed())?;
-        Some(match std::mem::take(&mut self.recorder.is_whole) {
-            true => Record::Whole(self.whole_state(cursor)),
-            false => Record::Change(self.change(cursor)),
+        Some(if std::mem::take(&mut self.recorder.is_whole) {
+            Record::Whole(self.whole_state(cursor))
+        } else {
+            Record::Change(self.change(cursor))
         })
     }
 
@@ -288,9 +289,10 @@ impl Progress {
             .ranges()
             .flat_map(|(first, last)| first..=last)
         {
-            match is_stored(sequence) {
-                true => self.given_up.insert(sequence),
-                false => self.recorder.note_forgotten(sequence, sequence, now),
+            if is_stored(sequence) {
+                self.given_up.insert(sequence)
+            } else {
+                self.recorder.note_forgotten(sequence, sequence, now)
             }
         }
         if let Some(keys) = &mut self.keys {

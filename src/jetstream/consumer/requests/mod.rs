@@ -478,9 +478,10 @@ impl Requests {
         while let Some(key) = self.impatient.first() {
             let request = &self.entries[key];
             let was_served = request.heard_in > self.rested_in;
-            let status = match request.expires <= now || times_out && was_served {
-                true => Status::Timeout(request.unfilled()),
-                false => Status::NoMessages,
+            let status = if request.expires <= now || times_out && was_served {
+                Status::Timeout(request.unfilled())
+            } else {
+                Status::NoMessages
             };
             self.end(key, status, ended);
         }

@@ -230,9 +230,10 @@ fn any_config() -> impl Strategy<Value = ConsumerConfig> {
             ConsumerConfig {
                 ack_policy,
                 ack_wait: Nanos::from_secs(1),
-                deliver_policy: match has_lasts {
-                    true => DeliverPolicy::LastPerSubject,
-                    false => DeliverPolicy::All,
+                deliver_policy: if has_lasts {
+                    DeliverPolicy::LastPerSubject
+                } else {
+                    DeliverPolicy::All
                 },
                 filter_subjects: filters.split_whitespace().map(str::to_owned).collect(),
                 max_deliver: -1,

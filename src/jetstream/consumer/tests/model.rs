@@ -306,9 +306,10 @@ impl Model {
     /// Returns whether there are no further messages, or no requests.
     fn deliver(&mut self) -> bool {
         loop {
-            let has_receiver = match self.settings.is_push {
-                true => self.is_listening,
-                false => !self.requests.is_empty(),
+            let has_receiver = if self.settings.is_push {
+                self.is_listening
+            } else {
+                !self.requests.is_empty()
             };
             if !has_receiver {
                 return true;

@@ -90,11 +90,12 @@ impl ClusterContext {
             Storage::Memory => limits.max_memory,
             Storage::File => limits.max_storage,
         };
-        let max = match limits.is_tier {
-            true => limits
+        let max = if limits.is_tier {
+            limits
                 .of_replicas(config.num_replicas)
-                .map_or(0, |tier| max_of(&tier)),
-            false => max_of(limits),
+                .map_or(0, |tier| max_of(&tier))
+        } else {
+            max_of(limits)
         };
         let Some(max) = StreamConfig::limit(max) else {
             return u64::MAX;

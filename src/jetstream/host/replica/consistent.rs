@@ -189,9 +189,10 @@ impl StreamReplica {
             let index = gets.indexes.front().map(|(index, _)| *index);
             let is_ready = index.is_some_and(|index| Some(index) <= reached);
             if !is_ready && !lacks_majority && until > now {
-                return match gets.need_round() {
-                    true => until.min(round_at),
-                    false => until,
+                return if gets.need_round() {
+                    until.min(round_at)
+                } else {
+                    until
                 };
             }
             let get = gets.pop();

@@ -126,9 +126,10 @@ impl StreamReplica {
         let term = replica.group.term();
         replica.finish(log.as_deref(), &known_peers, &self.assignment.active, now);
         let is_deposed = log.is_some_and(|log| log.is_leading()) && !replica.group.is_leader();
-        match is_deposed || (replica.group.committed(), replica.group.term()) != (before, term) {
-            true => Rest::More,
-            false => rest,
+        if is_deposed || (replica.group.committed(), replica.group.term()) != (before, term) {
+            Rest::More
+        } else {
+            rest
         }
     }
 
@@ -664,13 +665,12 @@ impl StreamReplica {
         if std::mem::replace(&mut view.slot.is_serving, is_serving) == is_serving {
             return;
         }
-        match is_serving {
-            true => view.context.scheduler.busy.add(view.key),
-            false => {
-                view.end_background(false);
-                self.retire(view);
-                self.withdraw_pulls(view);
-            }
+        if is_serving {
+            view.context.scheduler.busy.add(view.key)
+        } else {
+            view.end_background(false);
+            self.retire(view);
+            self.withdraw_pulls(view);
         }
         let stream = &self.assignment;
         let config = view.slot.config().unwrap_or(&stream.config);

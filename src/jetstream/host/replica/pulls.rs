@@ -109,9 +109,10 @@ impl StreamReplica {
     pub(super) fn inherit_pulls(&mut self, term: u64, replies: String, continues: bool) {
         if (self.member.as_ref()).is_some_and(|it| it.group.term() <= term) {
             let pulls = self.pulls.get_or_insert_default();
-            match continues && pulls.inherited_term == term {
-                true => pulls.inherited.push_str(&replies),
-                false => pulls.inherited = replies,
+            if continues && pulls.inherited_term == term {
+                pulls.inherited.push_str(&replies)
+            } else {
+                pulls.inherited = replies;
             }
             pulls.inherited_term = term;
             pulls.search = None;
@@ -188,9 +189,10 @@ impl StreamReplica {
         let current = group.members().voters();
         let current = current.filter(|it| group.progress(it.id, now).is_replicating);
         let boots = current.filter_map(|it| Some(servers.get(&it.peer)?.boot));
-        let stamp = match list.is_empty() {
-            true => 0,
-            false => boots.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2,
+        let stamp = if list.is_empty() {
+            0
+        } else {
+            boots.fold(fnv_1a_64(list.as_bytes()), u64::wrapping_add) | 2
         };
         if std::mem::replace(&mut pulls.sent, stamp) != stamp {
             pulls.rest_until = pulls.rest_until.max(now.after(LIST_REST));

@@ -134,9 +134,12 @@ impl Tickets {
         // the creation of a stream that exists. The others go to a catalog's leader that is up,
         // which may take long to give a stream a new group.
         let is_attracted = is_for_stream(call) || call.kind == Kind::StreamCreate;
-        self.lost_at.is_some_and(|at| match is_attracted {
-            true => open.since < at.after(ELECTIONS_WITHIN),
-            false => open.since <= at,
+        self.lost_at.is_some_and(|at| {
+            if is_attracted {
+                open.since < at.after(ELECTIONS_WITHIN)
+            } else {
+                open.since <= at
+            }
         })
     }
 

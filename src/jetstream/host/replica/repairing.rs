@@ -243,9 +243,10 @@ impl StreamReplica {
 
 /// The rest of a sentence about a stream whose repair waits for these servers.
 fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
-    let end = match known_peers.continues_without_majority {
-        true => "After a minute, the message counts as lost",
-        false => "To go on without that message, set `on_lost_majority: continue`, and reload",
+    let end = if known_peers.continues_without_majority {
+        "After a minute, the message counts as lost"
+    } else {
+        "To go on without that message, set `on_lost_majority: continue`, and reload"
     };
     format!(
         "waits for {}, which may have the only sound copy of the damaged message {sequence}. {end}",

@@ -202,9 +202,10 @@ impl ClusterContext {
 
     /// Answers the coordinator's command to move a stream.
     pub(in crate::host) fn answer_move(&mut self, stream: StreamId, has_arrived: bool) {
-        self.news.push_back(match has_arrived {
-            true => HostEvent::Arrived(stream.0),
-            false => HostEvent::Stayed(stream.0),
+        self.news.push_back(if has_arrived {
+            HostEvent::Arrived(stream.0)
+        } else {
+            HostEvent::Stayed(stream.0)
         });
     }
 }

@@ -361,17 +361,19 @@ impl HostContext {
                 next = next.min(now.after(LOOK_EVERY));
             }
             if !own.pulls.is_empty() {
-                match own.pulls_until <= now || clients.has_system_receiver(own.leader.as_bytes()) {
-                    true => pulls.append(&mut own.pulls),
-                    false => next = next.min(now.after(LOOK_EVERY)),
+                if own.pulls_until <= now || clients.has_system_receiver(own.leader.as_bytes()) {
+                    pulls.append(&mut own.pulls)
+                } else {
+                    next = next.min(now.after(LOOK_EVERY));
                 }
             }
             if own.quiet.0 <= now {
                 own.quiet = (now.after(QUIET_PERIOD), own.quiet.1.saturating_add(1));
             }
-            match own.quiet.1 > 2 && own.pulls.is_empty() {
-                true => over.push(*key),
-                false => next = next.min(own.quiet.0.max(now.after(LOOK_EVERY))),
+            if own.quiet.1 > 2 && own.pulls.is_empty() {
+                over.push(*key)
+            } else {
+                next = next.min(own.quiet.0.max(now.after(LOOK_EVERY)));
             }
         }
         all.look_at = Some(next);

@@ -140,9 +140,10 @@ impl Stale {
             }
         }
         let lost = &mut self.lost_in_holes;
-        let rest = match self.has_passed_hole {
-            true => earlier.apply_up_to(last, &mut BehindHole { stream, lost }),
-            false => earlier.apply_up_to(last, stream),
+        let rest = if self.has_passed_hole {
+            earlier.apply_up_to(last, &mut BehindHole { stream, lost })
+        } else {
+            earlier.apply_up_to(last, stream)
         };
         let applied = stream.log().applied();
         match earlier.group.hole_after(applied.index.min(last)) {

@@ -188,9 +188,10 @@ impl StreamReplica {
             stall.ticks = stall.ticks.saturating_add(1);
             stall.tick_at = now.after(STALL_TICK);
             let before = std::mem::replace(&mut stall.server_committed_at, server_committed_at());
-            stall.still_ticks = match before == stall.server_committed_at {
-                true => stall.still_ticks.saturating_add(1),
-                false => 0,
+            stall.still_ticks = if before == stall.server_committed_at {
+                stall.still_ticks.saturating_add(1)
+            } else {
+                0
             };
             let patience = view.context.known_peers().patience();
             let wait = patience.saturating_mul(2).max(PUBLISH_WAIT_MIN);

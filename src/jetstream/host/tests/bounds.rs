@@ -112,9 +112,12 @@ fn a_batch_searches_no_longer_than_a_single_message() {
 fn the_last_message_up_to_a_sequence_is_found_behind_a_long_gap() {
     const LAST: usize = 70_000;
     let is_wanted = |number| number == 0 || number >= LAST - 1;
-    let mut world = World::with_subjects(LAST + 1, |number| match is_wanted(number) {
-        true => "a.wanted".to_owned(),
-        false => "a.other".to_owned(),
+    let mut world = World::with_subjects(LAST + 1, |number| {
+        if is_wanted(number) {
+            "a.wanted".to_owned()
+        } else {
+            "a.other".to_owned()
+        }
     });
     let body = json!({"multi_last": ["a.wanted"], "up_to_seq": LAST}).to_string();
     let heard = world.ask("$JS.API.DIRECT.GET.S", &body);

@@ -269,9 +269,10 @@ impl World {
             while !self.is_disk_idle
                 && let Some((stream, order)) = self.account.poll_file_op()
             {
-                let result = match self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
-                    true => Err(FileError::Full),
-                    false => Ok(self.disk.work(&order)),
+                let result = if self.is_disk_full && !matches!(order.work, Work::Read { .. }) {
+                    Err(FileError::Full)
+                } else {
+                    Ok(self.disk.work(&order))
                 };
                 self.account.file_done(stream, order.ticket, result);
                 has_news = true;

@@ -166,9 +166,10 @@ impl PublishChecks<'_> {
         let is_found = self.log.go_back(&mut last, &mut 1, filter);
         (is_found && self.log.is_indexed(last)).then(|| {
             let subject = self.log.subject_of(last);
-            match subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
-                true => last,
-                false => 0,
+            if subject.is_some_and(|subject| still_matches(subject, filter, self.log)) {
+                last
+            } else {
+                0
             }
         })
     }
@@ -223,9 +224,10 @@ impl PublishChecks<'_> {
         } else if scheduler.is_some() {
             return Err(errors::MESSAGE_SCHEDULES_SCHEDULER_INVALID);
         }
-        match publish_headers.has(Name::Source) {
-            true => Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED),
-            false => Ok(()),
+        if publish_headers.has(Name::Source) {
+            Err(errors::MESSAGE_SOURCE_HDR_NOT_ALLOWED)
+        } else {
+            Ok(())
         }
     }
 }

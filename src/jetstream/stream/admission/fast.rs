@@ -164,9 +164,10 @@ impl FastBatches {
         if std::mem::take(&mut batch.is_saved) {
             self.unsaved.push(tag.batch.into());
         }
-        match needs_higher_level(message.headers) {
-            true => Err(errors::REQUIRED_API_LEVEL),
-            false => Ok(batch),
+        if needs_higher_level(message.headers) {
+            Err(errors::REQUIRED_API_LEVEL)
+        } else {
+            Ok(batch)
         }
     }
 
@@ -182,9 +183,10 @@ impl FastBatches {
             stored: 0,
             told: 0,
             // Beside others, a new batch begins slowly.
-            every: match self.open.is_empty() {
-                true => tag.every.min(EVERY_MAX),
-                false => 1,
+            every: if self.open.is_empty() {
+                tag.every.min(EVERY_MAX)
+            } else {
+                1
             },
             every_max: tag.every,
             gaps_are_fine: tag.gaps_are_fine,
@@ -337,9 +339,10 @@ impl Target<'_> {
             return Err(errors::BATCH_PUBLISH_DISABLED.into());
         }
         let tag = tag.ok_or(errors::BATCH_PUBLISH_INVALID_PATTERN)?;
-        match tag.batch.len() > ID_BYTES_MAX {
-            true => Err(errors::BATCH_PUBLISH_INVALID_ID.into()),
-            false => Ok(tag),
+        if tag.batch.len() > ID_BYTES_MAX {
+            Err(errors::BATCH_PUBLISH_INVALID_ID.into())
+        } else {
+            Ok(tag)
         }
     }
 }
@@ -436,9 +439,10 @@ impl FastBatches {
         // All batches share the messages that may be on their way.
         let open = self.open.len() as u64 + 1;
         let max = (EVERY_MAX / open).max(1).min(batch.every_max);
-        batch.every = match batch.every < max {
-            true => (2 * batch.every).min(max),
-            false => (batch.every / 2).max(max),
+        batch.every = if batch.every < max {
+            (2 * batch.every).min(max)
+        } else {
+            (batch.every / 2).max(max)
         };
         client.acknowledge(batch);
         true

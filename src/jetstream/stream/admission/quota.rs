@@ -93,9 +93,10 @@ impl Target<'_> {
     pub(super) fn admit(&self, arrivals: &[Arrival<'_>]) -> Result<(), Declined> {
         let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
         self.check_server(bytes)?;
-        match bytes <= self.quota.server.min(self.quota.account) {
-            true => Ok(()),
-            false => self.admit_displacing(arrivals, bytes),
+        if bytes <= self.quota.server.min(self.quota.account) {
+            Ok(())
+        } else {
+            self.admit_displacing(arrivals, bytes)
         }
     }
 
@@ -172,9 +173,10 @@ impl Target<'_> {
         );
         let steps = arrivals.len() * price::LOOK_UP + displaced.visits / VISITS_A_STEP;
         self.log.meter.count(steps);
-        match displaced.is_unread && !displaced.is_over() {
-            true => Err(Declined::Unread),
-            false => Ok(bytes.saturating_sub(displaced.bytes).min(at_most)),
+        if displaced.is_unread && !displaced.is_over() {
+            Err(Declined::Unread)
+        } else {
+            Ok(bytes.saturating_sub(displaced.bytes).min(at_most))
         }
     }
 

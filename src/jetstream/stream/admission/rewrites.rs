@@ -116,9 +116,10 @@ impl Republished {
             ("Nats-Last-Sequence", previous.as_bytes()),
             ("Nats-Msg-Size", size.as_bytes()),
         ];
-        let (added, payload) = match self.headers_only {
-            true => (&added[..], &b""[..]),
-            false => (&added[..added.len() - 1], message.payload),
+        let (added, payload) = if self.headers_only {
+            (&added[..], &b""[..])
+        } else {
+            (&added[..added.len() - 1], message.payload)
         };
         let headers = headers::extended(message.headers, added);
         let answer = Answer {

@@ -44,9 +44,10 @@ impl View {
         if let Some(value) = publish_headers.get(Name::Ttl)
             && Lifetime::read(value).is_none()
         {
-            return Err(match checks.config.allow_msg_ttl {
-                true => errors::MESSAGE_TTL_INVALID,
-                false => errors::MESSAGE_TTL_DISABLED,
+            return Err(if checks.config.allow_msg_ttl {
+                errors::MESSAGE_TTL_INVALID
+            } else {
+                errors::MESSAGE_TTL_DISABLED
             });
         }
         if let Some(id) = publish_headers.get(Name::Id)

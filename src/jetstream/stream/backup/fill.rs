@@ -124,9 +124,10 @@ impl Backups {
         };
         let stream = &target.follower.core;
         let is_idle = own.ends_at <= stream.time.now && own.owed.is_empty();
-        let result = match stream.config.is_filling() && stream.role == Role::Leading && !is_idle {
-            true => own.run(target, quota),
-            false => Err(errors::CLUSTER_NOT_AVAILABLE),
+        let result = if stream.config.is_filling() && stream.role == Role::Leading && !is_idle {
+            own.run(target, quota)
+        } else {
+            Err(errors::CLUSTER_NOT_AVAILABLE)
         };
         let result = result.and_then(|rest| {
             if rest == Rest::Idle {
@@ -154,9 +155,10 @@ impl Backups {
 
 impl Fill {
     pub(super) fn next_time(&self) -> Now {
-        match self.owed.is_empty() {
-            true => self.ends_at,
-            false => Now::NEVER,
+        if self.owed.is_empty() {
+            self.ends_at
+        } else {
+            Now::NEVER
         }
     }
 
@@ -189,7 +191,7 @@ impl Fill {
         }
         self.records.extend_from_slice(bytes);
         (self.owed).push_back((chunk.reply.to_vec(), self.records.len()));
-        self.next_chunk = self.next_chunk + 1;
+        self.next_chunk += 1;
         self.ends_at = now.after(IDLE_MAX);
         Ok(())
     }

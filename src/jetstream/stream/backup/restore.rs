@@ -368,9 +368,10 @@ impl Restore {
             }
         }
         let grown = follower.core.log.bytes().saturating_sub(before);
-        match grown > room || grown > 0 && !quota.has_index {
-            true => Err(lack_of_room(follower.core)),
-            false => Ok(rest),
+        if grown > room || grown > 0 && !quota.has_index {
+            Err(lack_of_room(follower.core))
+        } else {
+            Ok(rest)
         }
     }
 
@@ -487,9 +488,10 @@ impl Content {
             ));
         }
         self.state = Some(state);
-        match state.bytes > room {
-            true => Err(lack_of_room(stream)),
-            false => Ok(()),
+        if state.bytes > room {
+            Err(lack_of_room(stream))
+        } else {
+            Ok(())
         }
     }
 

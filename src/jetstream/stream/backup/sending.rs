@@ -339,9 +339,10 @@ impl OutgoingBackup {
 
     fn await_disk(&mut self, now: Now, pause: Duration) -> Result<Option<Rest>, String> {
         self.wake = now.after(pause);
-        match self.moved_at.after(DISK_WAIT_MAX) > now {
-            true => Ok(Some(Rest::Reading)),
-            false => Err("500 the files of the stream cannot be read or written".to_owned()),
+        if self.moved_at.after(DISK_WAIT_MAX) > now {
+            Ok(Some(Rest::Reading))
+        } else {
+            Err("500 the files of the stream cannot be read or written".to_owned())
         }
     }
 

@@ -266,9 +266,10 @@ impl<'a> ConsumerRequests<'a> {
             config::check_work_queue(&new, others, &self.core.log.meter)?;
         }
         // With other filters, it may list the last messages of subjects anew, like a new consumer.
-        let before = match old.filters().eq(new.filters()) {
-            true => old.memory(),
-            false => 0,
+        let before = if old.filters().eq(new.filters()) {
+            old.memory()
+        } else {
+            0
         };
         self.core.check_growth(before, new.memory())?;
         self.definitions().update_consumer(&old.name, new);

@@ -65,9 +65,10 @@ impl ShowConsumer {
         let is_queue = stream.config.retention == Retention::WorkQueue;
         if self.change == Change::Created && is_queue && stream.is_amid_change() {
             // It must not deliver what an earlier consumer has acknowledged.
-            return match stream.can_go_on_with_change() {
-                true => Rest::More,
-                false => Rest::Reading,
+            return if stream.can_go_on_with_change() {
+                Rest::More
+            } else {
+                Rest::Reading
             };
         }
         let is_defining = matches!(self.change, Change::Created | Change::Updated);

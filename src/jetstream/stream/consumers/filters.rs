@@ -33,12 +33,11 @@ impl Filters {
             self.of_all.push(reader);
         }
         for pattern in filter.patterns() {
-            match Pattern::new(pattern).is_some_and(Pattern::is_literal) {
-                true => self.of_one.entry(pattern.into()).or_default().push(reader),
-                false => {
-                    let own = self.wildcards.get_or_insert_default();
-                    own.patterns.insert(pattern, reader);
-                }
+            if Pattern::new(pattern).is_some_and(Pattern::is_literal) {
+                self.of_one.entry(pattern.into()).or_default().push(reader)
+            } else {
+                let own = self.wildcards.get_or_insert_default();
+                own.patterns.insert(pattern, reader);
             }
         }
     }

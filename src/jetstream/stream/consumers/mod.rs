@@ -185,9 +185,10 @@ impl Consumers {
         self.refiltered.remove(&key);
         let filter = entry.consumer.filter().clone();
         self.filters.remove(key, &filter);
-        match entry.consumer.config().direct {
-            true => self.direct -= 1,
-            false => self.events.push_back((entry.name, Event::Deleted)),
+        if entry.consumer.config().direct {
+            self.direct -= 1;
+        } else {
+            self.events.push_back((entry.name, Event::Deleted))
         }
         Some(filter)
     }

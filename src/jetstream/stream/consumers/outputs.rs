@@ -75,9 +75,10 @@ impl Outputs {
     /// Adds an output that waits only for what it rests on.
     #[inline]
     pub(in crate::stream) fn push_unordered(&mut self, new: FromConsumer, log: &Log) {
-        match new.output.waits_for > log.durable() {
-            true => self.held.push_back(new),
-            false => self.ready.push_back(new),
+        if new.output.waits_for > log.durable() {
+            self.held.push_back(new)
+        } else {
+            self.ready.push_back(new)
         }
     }
 

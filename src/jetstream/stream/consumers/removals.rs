@@ -142,9 +142,12 @@ impl Consumers {
         });
         log.meter.count(meter.take());
         if is_dropped {
-            self.dropped(segment, why, time, |key, filter| match filter.is_all() {
-                true => segment.messages,
-                false => matching.get(&key).copied().unwrap_or(0),
+            self.dropped(segment, why, time, |key, filter| {
+                if filter.is_all() {
+                    segment.messages
+                } else {
+                    matching.get(&key).copied().unwrap_or(0)
+                }
             });
         }
         is_dropped

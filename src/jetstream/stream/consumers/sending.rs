@@ -159,9 +159,10 @@ impl Sender<'_> {
             payload,
             is_of_service: false,
         };
-        match outlet.send(&message) {
-            true => Ok(()),
-            false => Err(Halt::Unheard(ReplySubject::clone(to), sequence)),
+        if outlet.send(&message) {
+            Ok(())
+        } else {
+            Err(Halt::Unheard(ReplySubject::clone(to), sequence))
         }
     }
 }

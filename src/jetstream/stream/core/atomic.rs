@@ -179,9 +179,10 @@ impl Core {
     pub(in crate::stream) fn run_atomic_jobs(&mut self) -> Rest {
         let mut slice = Slice::new(&self.log, ATOMIC_JOBS_A_SLICE);
         while let Some(mut job) = self.atomic.queue.pop_front() {
-            let rest = match slice.goes_on(&self.log) {
-                true => job.run(self),
-                false => Rest::More,
+            let rest = if slice.goes_on(&self.log) {
+                job.run(self)
+            } else {
+                Rest::More
             };
             if rest != Rest::Idle {
                 self.atomic.awaits_read |= rest == Rest::Reading;

@@ -46,9 +46,10 @@ impl Core {
         // An excess must not make a consumer seem too far behind to get displaced messages.
         let is_critical =
             !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < BATCH_MARGIN;
-        let removals = match is_critical {
-            true => 0,
-            false => self.removed_at_once() as u64,
+        let removals = if is_critical {
+            0
+        } else {
+            self.removed_at_once() as u64
         };
         // A message counts more than 16 bytes, so the excess takes half a slice at most.
         Ceiling {
@@ -92,8 +93,8 @@ impl Core {
             if sequence >= end || messages <= messages_max && bytes <= bytes_max {
                 break;
             }
-            messages = messages - 1;
-            bytes = bytes - size;
+            messages -= 1;
+            bytes -= size;
             last = Some(sequence);
         }
         let cause = exceeded_limit(state.messages, messages_max);

@@ -21,9 +21,10 @@ const REPLICATED_EXCESS: u64 = 3;
 
 #[inline]
 fn waiting_max(is_paced: bool) -> u64 {
-    match is_paced {
-        true => PACED_WAITING_BYTES_MAX,
-        false => WAITING_BYTES_MAX,
+    if is_paced {
+        PACED_WAITING_BYTES_MAX
+    } else {
+        WAITING_BYTES_MAX
     }
 }
 
@@ -57,17 +58,19 @@ impl Core {
     #[inline]
     fn waiting_max_of_all(&self, is_paced: bool) -> u64 {
         let max = self.server.capacity.disk.waiting_max();
-        match is_paced && self.log.is_replicated() {
-            true => max.saturating_mul(REPLICATED_EXCESS),
-            false => max,
+        if is_paced && self.log.is_replicated() {
+            max.saturating_mul(REPLICATED_EXCESS)
+        } else {
+            max
         }
     }
 
     /// Refuses a new consumer that could not be written. Its client would wait without an answer.
     pub(in crate::stream) fn check_disk(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
-        match self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
-            true => Err(INSUFFICIENT_RESOURCES),
-            false => Ok(()),
+        if self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
+            Err(INSUFFICIENT_RESOURCES)
+        } else {
+            Ok(())
         }
     }
 }

@@ -207,9 +207,10 @@ impl Core {
 
     /// Since when the stream copies its origins.
     pub(in crate::stream) fn copying_since(&self) -> Time {
-        match self.ledger.has_begun_again {
-            true => Time::since_epoch(self.ledger.since),
-            false => self.created,
+        if self.ledger.has_begun_again {
+            Time::since_epoch(self.ledger.since)
+        } else {
+            self.created
         }
     }
 

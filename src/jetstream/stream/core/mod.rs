@@ -256,12 +256,11 @@ impl Core {
 
     /// Refuses to go from `before` to `after` bytes, if there is no memory for it.
     pub(super) fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
-        match after.saturating_sub(before) as u64 > self.allowance {
-            true => {
-                self.shortages.note(Shortage::Assets);
-                Err(INSUFFICIENT_RESOURCES)
-            }
-            false => Ok(()),
+        if after.saturating_sub(before) as u64 > self.allowance {
+            self.shortages.note(Shortage::Assets);
+            Err(INSUFFICIENT_RESOURCES)
+        } else {
+            Ok(())
         }
     }
 
@@ -282,13 +281,12 @@ impl Core {
     /// its answer.
     pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
         let error = |error| api::answer(kind, Err::<api::Success, _>(error));
-        match is_change {
-            true => {
-                let failure = failures::of_error(Outcome::RefusedRequest, &outcome_unknown());
-                self.replies.failures.add(failure.of_message(b"", to));
-                self.answer(to, b"", &error(outcome_unknown()));
-            }
-            false => self.inform(to, b"", &error(errors::CLUSTER_NOT_AVAILABLE)),
+        if is_change {
+            let failure = failures::of_error(Outcome::RefusedRequest, &outcome_unknown());
+            self.replies.failures.add(failure.of_message(b"", to));
+            self.answer(to, b"", &error(outcome_unknown()));
+        } else {
+            self.inform(to, b"", &error(errors::CLUSTER_NOT_AVAILABLE))
         }
     }
 

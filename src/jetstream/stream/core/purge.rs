@@ -118,9 +118,10 @@ impl Purge {
         if self.keep > 0 && !log.go_back(&mut self.end, &mut self.keep, &self.filter) {
             return Ok(Rest::of_search(log));
         }
-        let why = match self.is_rollup() {
-            true => Why::Rollup(self.cause),
-            false => Why::Purge(self.cause),
+        let why = if self.is_rollup() {
+            Why::Rollup(self.cause)
+        } else {
+            Why::Purge(self.cause)
         };
         let takes_oldest = self.filter.is_all() && self.next <= stream.state().first;
         if takes_oldest && self.end > stream.state().last {

@@ -22,9 +22,10 @@ const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
 /// Which of its two limits a stream with so many messages exceeds, if it exceeds one.
 #[inline]
 pub(super) fn exceeded_limit(messages: u64, messages_max: u64) -> Cause {
-    match messages > messages_max {
-        true => Cause::MaxMsgs,
-        false => Cause::MaxBytes,
+    if messages > messages_max {
+        Cause::MaxMsgs
+    } else {
+        Cause::MaxBytes
     }
 }
 

@@ -71,9 +71,10 @@ impl<'a> Dispatcher<'a> {
     ) -> bool {
         self.core
             .tell_consumer(request.call.consumer, time, |consumer, _, outputs| {
-                match needs_higher_level(request.headers) {
-                    true => consumer.refuse_level(request.reply, outputs),
-                    false => consumer.request(request.body, request.reply, time, interest, outputs),
+                if needs_higher_level(request.headers) {
+                    consumer.refuse_level(request.reply, outputs)
+                } else {
+                    consumer.request(request.body, request.reply, time, interest, outputs)
                 }
             })
     }

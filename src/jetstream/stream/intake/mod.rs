@@ -118,9 +118,10 @@ impl Intake<'_> {
     /// Adds a message to the backlog.
     fn enqueue(&mut self, message: &Publication<'_>, quota: &Quota) {
         self.admission.backlog.quota = *quota;
-        match self.admission.backlog.is_full() {
-            true => self.refuse_busy(message),
-            false => self.admission.backlog.push(message),
+        if self.admission.backlog.is_full() {
+            self.refuse_busy(message)
+        } else {
+            self.admission.backlog.push(message)
         }
     }
 
@@ -307,22 +308,19 @@ impl Intake<'_> {
         let new = checked.message();
         let subject = new.subject.as_bytes();
         let publish_headers = checked.publish_headers;
-        let (copy, sequence) = match checked.is_wanted {
-            true => {
-                if self.core.spared_before > 0 {
-                    self.end_spared(subject);
-                }
-                let rewrites = &self.admission.rewrites;
-                let copy = rewrites.republished(new.subject, &mut self.core.random, &self.core.log);
-                (copy, self.core.append(&new, checked.lifetime))
+        let (copy, sequence) = if checked.is_wanted {
+            if self.core.spared_before > 0 {
+                self.end_spared(subject);
             }
-            false => {
-                let failure = failures::unwanted().of_message(subject, b"");
-                self.core.replies.failures.add(failure);
-                let has_id = publish_headers.has(Name::Id);
-                let Core { log, ledger, .. } = self.core;
-                (None, pass_over(log, ledger, &new, has_id))
-            }
+            let rewrites = &self.admission.rewrites;
+            let copy = rewrites.republished(new.subject, &mut self.core.random, &self.core.log);
+            (copy, self.core.append(&new, checked.lifetime))
+        } else {
+            let failure = failures::unwanted().of_message(subject, b"");
+            self.core.replies.failures.add(failure);
+            let has_id = publish_headers.has(Name::Id);
+            let Core { log, ledger, .. } = self.core;
+            (None, pass_over(log, ledger, &new, has_id))
         };
         let window = self.core.config.duplicate_window;
         self.admission.note_stored(checked, sequence, window);
@@ -345,9 +343,10 @@ impl Intake<'_> {
         }
         if checked.is_wanted {
             let schedules = &mut self.core.timers.schedules;
-            match checked.has_schedule {
-                true => schedules.begin(&self.core.log, sequence, &new, self.core.time.wall),
-                false => schedules.supersede(&self.core.log, subject, publish_headers),
+            if checked.has_schedule {
+                schedules.begin(&self.core.log, sequence, &new, self.core.time.wall)
+            } else {
+                schedules.supersede(&self.core.log, subject, publish_headers)
             }
         }
         if let Some(copy) = copy {

@@ -23,9 +23,10 @@ impl Intake<'_> {
                 return Rest::More;
             }
             self.core.log.meter.count(price::LOOK_UP);
-            let published = match self.core.awaits_removals() {
-                true => Err(Unread),
-                false => self.publish_due(due, &quota.after(bytes, self.core.log.bytes())),
+            let published = if self.core.awaits_removals() {
+                Err(Unread)
+            } else {
+                self.publish_due(due, &quota.after(bytes, self.core.log.bytes()))
             };
             if published.is_err() {
                 self.core.timers.schedules.is_reading = true;

@@ -93,9 +93,10 @@ impl Intake<'_> {
             errors::STREAM_ROLLUP_FAILED,
             errors::STREAM_STORE_FAILED,
         ];
-        match without_code.into_iter().any(is) {
-            true => error.description.to_string(),
-            false => format!("{} ({})", error.description, error.err_code),
+        if without_code.into_iter().any(is) {
+            error.description.to_string()
+        } else {
+            format!("{} ({})", error.description, error.err_code)
         }
     }
 }

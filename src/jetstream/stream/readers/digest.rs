@@ -80,7 +80,7 @@ impl Digest {
             shown.add(digest);
             shown.details.extend(self.wanted.details.then_some(digest));
             shown.next = sequence + 1;
-            self.bytes = self.bytes + bytes;
+            self.bytes += bytes;
         }
         Ok(Rest::Idle)
     }

@@ -113,7 +113,7 @@ impl Search {
                 if *restarts > 0 && subjects.iter().any(|id| last_of(id).is_none()) {
                     *at = Listing::default();
                     *subjects = Vec::new();
-                    *restarts = *restarts - 1;
+                    *restarts -= 1;
                     return Found::More(0);
                 }
                 let last = subjects.iter().filter_map(last_of).max();
@@ -185,12 +185,11 @@ impl Get {
         };
         stream.replies.refusals += u64::from(shown.is_err());
         let payload = api::answer(self.answer, shown);
-        match is_durable {
-            true => stream.inform(&self.to, b"", &payload),
-            false => {
-                stream.replies.note_copy(payload.len());
-                stream.answer(&self.to, b"", &payload);
-            }
+        if is_durable {
+            stream.inform(&self.to, b"", &payload)
+        } else {
+            stream.replies.note_copy(payload.len());
+            stream.answer(&self.to, b"", &payload);
         }
         Rest::Idle
     }

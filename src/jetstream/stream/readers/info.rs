@@ -104,9 +104,10 @@ impl Show {
         }
         let payload = match self.kind {
             Kind::StreamInfo => {
-                let info = match self.total > SUBJECTS_MAX {
-                    true => Err(STREAM_INFO_MAX_SUBJECTS),
-                    false => Ok(self.info(stream, sourcing)),
+                let info = if self.total > SUBJECTS_MAX {
+                    Err(STREAM_INFO_MAX_SUBJECTS)
+                } else {
+                    Ok(self.info(stream, sourcing))
                 };
                 api::answer(self.answer, info)
             }

@@ -61,7 +61,7 @@ pub(in crate::stream) fn write(
             return;
         }
         out.truncate(start);
-        place.section = place.section + 1;
+        place.section += 1;
         place.from = 0;
     }
 }
@@ -174,9 +174,10 @@ impl MemoReader {
         };
         let count = self.later.get_or_insert_with(|| Count::new(self.memo.next));
         if let Some((subject, state)) = log.subject(&name) {
-            let later = match state.last < self.memo.next {
-                true => Some(0),
-                false => log.count(count, &Filter::only(&name)),
+            let later = if state.last < self.memo.next {
+                Some(0)
+            } else {
+                log.count(count, &Filter::only(&name))
             };
             let Some(later) = later else {
                 return Rest::of_search(log);

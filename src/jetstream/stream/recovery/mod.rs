@@ -80,13 +80,15 @@ impl Recovery {
     fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
         let state = stream.state();
         let config = &stream.config;
-        let ids_from = match self.unknown_from > state.last {
-            true => self.unknown_from,
-            false => stream.log.find_time(self.window_start)?,
+        let ids_from = if self.unknown_from > state.last {
+            self.unknown_from
+        } else {
+            stream.log.find_time(self.window_start)?
         };
-        let next = match config.allow_msg_ttl || config.allow_msg_schedules {
-            true => state.first,
-            false => ids_from,
+        let next = if config.allow_msg_ttl || config.allow_msg_schedules {
+            state.first
+        } else {
+            ids_from
         };
         // The id of the last message is needed however old it is.
         Some((next.max(self.unknown_from).min(state.last), ids_from))

@@ -72,9 +72,10 @@ impl Delete {
         if stream.config.deny_delete {
             return Err(errors::STREAM_MSG_DELETE_FAILED.with("message delete not permitted"));
         }
-        let how = match unwanted.no_erase {
-            true => Removal::Plain,
-            false => Removal::Erase,
+        let how = if unwanted.no_erase {
+            Removal::Plain
+        } else {
+            Removal::Erase
         };
         Ok(Delete {
             sequence: unwanted.sequence,

@@ -136,9 +136,10 @@ impl Ageing {
     /// The time of that message, or an earlier one.
     fn first_time(&self, log: &Log) -> Option<u64> {
         let state = log.state();
-        match self.from <= state.first {
-            true => (state.messages > 0).then_some(state.first_time),
-            false => self.first.map(|(_, time)| time),
+        if self.from <= state.first {
+            (state.messages > 0).then_some(state.first_time)
+        } else {
+            self.first.map(|(_, time)| time)
         }
     }
 }

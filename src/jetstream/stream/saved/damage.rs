@@ -90,9 +90,10 @@ pub(in crate::stream) fn safe_progress(
         Some(Doubt::Gaps { first, last }) => {
             let is_whole = first == saved.changes.len()
                 || last < saved.changes.len() && whole.has_settled(&after(last + 1)?);
-            match is_whole {
-                true => Some((whole, false)),
-                false => Some((after(first)?, true)),
+            if is_whole {
+                Some((whole, false))
+            } else {
+                Some((after(first)?, true))
             }
         }
     }

@@ -107,9 +107,10 @@ impl Feed {
     /// The last sequence of the origin that the stream has, or has passed over.
     #[inline]
     pub(super) fn position_in(&self, stream: &Core) -> Sequence {
-        match self.is_mirror {
-            true => stream.log.next_sequence() - 1,
-            false => self.position,
+        if self.is_mirror {
+            stream.log.next_sequence() - 1
+        } else {
+            self.position
         }
     }
 

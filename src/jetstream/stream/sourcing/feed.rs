@@ -162,9 +162,10 @@ impl Feed {
 
     /// The error for a consumer that could not be made.
     pub(super) fn failure(&self, why: &str) -> ApiError {
-        match self.is_mirror {
-            true => errors::MIRROR_CONSUMER_SETUP_FAILED.with(why),
-            false => errors::SOURCE_CONSUMER_SETUP_FAILED.with(why),
+        if self.is_mirror {
+            errors::MIRROR_CONSUMER_SETUP_FAILED.with(why)
+        } else {
+            errors::SOURCE_CONSUMER_SETUP_FAILED.with(why)
         }
     }
 

@@ -86,12 +86,13 @@ impl Feed {
     /// Returns the known facts about the feed's last message.
     pub(super) fn mark_in(&self, stream: &Core) -> Option<Mark> {
         let sequence = self.position_in(stream);
-        let time = match self.is_mirror {
-            true => stream
+        let time = if self.is_mirror {
+            stream
                 .log
                 .contains(sequence)
-                .then(|| stream.log.last_time()),
-            false => (sequence >= self.source.opt_start_seq.max(1)).then_some(u64::MAX),
+                .then(|| stream.log.last_time())
+        } else {
+            (sequence >= self.source.opt_start_seq.max(1)).then_some(u64::MAX)
         };
         self.mark.or_else(|| {
             Some(Mark {
@@ -153,9 +154,10 @@ impl Sourcing {
             return false;
         }
         let since = feed.mark.take().map(|it| it.time.saturating_add(1));
-        (feed.position, feed.since) = match is_durable {
-            true => (numbers.stream_sequence.saturating_sub(1), None),
-            false => (0, since.map(Time::since_epoch)),
+        (feed.position, feed.since) = if is_durable {
+            (numbers.stream_sequence.saturating_sub(1), None)
+        } else {
+            (0, since.map(Time::since_epoch))
         };
         self.positions.change(id, feed);
         let name = &feed.source.name;
@@ -168,9 +170,10 @@ impl Sourcing {
     #[cold]
     pub(super) fn leave_old_history(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
-        match feed.is_mirror {
-            true => self.fail(stream, id, feed.restart_failure()),
-            false => self.retry(stream, id),
+        if feed.is_mirror {
+            self.fail(stream, id, feed.restart_failure())
+        } else {
+            self.retry(stream, id)
         }
     }
 }

@@ -223,10 +223,10 @@ impl Sourcing {
     fn ask_later(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         feed.phase = Phase::Waiting;
-        let wait_max = match feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone()
-        {
-            true => RETRY_FOR_GONE_ORIGIN_MAX,
-            false => RETRY_MAX,
+        let wait_max = if feed.is_mirror && stream.config.mirror_direct && feed.is_origin_gone() {
+            RETRY_FOR_GONE_ORIGIN_MAX
+        } else {
+            RETRY_MAX
         };
         let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
         feed.failures = feed.failures.saturating_add(1);

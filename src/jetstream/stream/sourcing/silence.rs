@@ -38,9 +38,10 @@ const STUCK_MAX: Duration = Duration::from_secs(10);
 impl Feed {
     fn silence_max(&mut self) -> Duration {
         let factor = 1 << self.silences.min(8);
-        match self.reading().is_durable {
-            true => (DURABLE_SILENCE_FIRST * factor).min(DURABLE_SILENCE_MAX),
-            false => (SILENCE_FIRST * factor).min(SILENCE_MAX),
+        if self.reading().is_durable {
+            (DURABLE_SILENCE_FIRST * factor).min(DURABLE_SILENCE_MAX)
+        } else {
+            (SILENCE_FIRST * factor).min(SILENCE_MAX)
         }
     }
 
@@ -59,9 +60,10 @@ impl Sourcing {
         let reading = feed.reading();
         if !reading.queue.is_empty() {
             let given_up_at = reading.stuck_since.after(STUCK_MAX);
-            return match given_up_at <= now {
-                true => self.retry(stream, id),
-                false => self.wake_at(id, given_up_at.min(now.after(TRY_EVERY))),
+            return if given_up_at <= now {
+                self.retry(stream, id)
+            } else {
+                self.wake_at(id, given_up_at.min(now.after(TRY_EVERY)))
             };
         }
         if silent_at > now {
@@ -113,9 +115,10 @@ impl Sourcing {
         let is_durable = reading.is_durable;
         let is_in_vain = !reading.has_progressed;
         feed.silences = feed.silences.saturating_add(is_in_vain.into());
-        match is_durable {
-            true => self.retry(stream, id),
-            false => self.ask(stream, id, None),
+        if is_durable {
+            self.retry(stream, id)
+        } else {
+            self.ask(stream, id, None)
         }
     }
 

@@ -123,9 +123,10 @@ impl Sourcing {
             reading.stuck_since = intake.core.time.now;
             stuck = 0;
             has_taken = true;
-            match reading.queue.is_empty() {
-                true => (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER),
-                false => self.behind.push_back(id),
+            if reading.queue.is_empty() {
+                (reading.queue, reading.stuck_since) = (Default::default(), Now::NEVER);
+            } else {
+                self.behind.push_back(id)
             }
             self.queued_bytes -= own;
             match outcome {
@@ -134,9 +135,10 @@ impl Sourcing {
                 Outcome::Done | Outcome::Later(_) => {}
             }
         }
-        match has_taken && stuck < self.behind.len() {
-            true => Rest::More,
-            false => Rest::Idle,
+        if has_taken && stuck < self.behind.len() {
+            Rest::More
+        } else {
+            Rest::Idle
         }
     }
 
@@ -174,9 +176,10 @@ impl Sourcing {
         let own = numbers.consumer_sequence;
         let sequence = numbers.stream_sequence;
         if sequence <= position && feed.meets_new_history(intake.core, &numbers) {
-            return match self.go_back(id, &numbers) {
-                true => self.handle(intake, id, message, quota),
-                false => Outcome::Outdated,
+            return if self.go_back(id, &numbers) {
+                self.handle(intake, id, message, quota)
+            } else {
+                Outcome::Outdated
             };
         }
         let reading = feed.reading();
@@ -226,9 +229,10 @@ impl Sourcing {
 
     fn handle_status(&mut self, stream: &Core, id: FeedId, message: &Publication<'_>) -> Outcome {
         if !message.headers.starts_with(b"NATS/1.0 100") {
-            return match message.headers.starts_with(b"NATS/1.0 4") {
-                true => Outcome::Broken,
-                false => Outcome::Done,
+            return if message.headers.starts_with(b"NATS/1.0 4") {
+                Outcome::Broken
+            } else {
+                Outcome::Done
             };
         }
         if !message.reply.is_empty() {

@@ -125,13 +125,12 @@ impl World {
                     headers: b"",
                     body: body.as_bytes(),
                 };
-                match subject.contains("MSG.NEXT") {
-                    true => {
-                        _ = stream
-                            .dispatcher()
-                            .next_messages(&request, at(now), &mut Everybody)
-                    }
-                    false => stream.request(&request, at(now), &mut Everybody),
+                if subject.contains("MSG.NEXT") {
+                    _ = stream
+                        .dispatcher()
+                        .next_messages(&request, at(now), &mut Everybody)
+                } else {
+                    stream.request(&request, at(now), &mut Everybody)
                 }
             }
             Step::Ack(subject) => {

@@ -582,17 +582,18 @@ impl Model<'_> {
 fn step() -> impl Strategy<Value = Step> {
     let subject = || 0..4_u8;
     prop_oneof![
-        6 => (subject(), 0..40_u8, prop::bool::weighted(0.1))
-            .prop_map(|(subject, size, rollup)| Step::Publish { subject, size, rollup }),
-        1 => (0..60_u8).prop_map(Step::Delete),
-        1 => (prop::option::of(subject()), 0..60_u8, 0..4_u8, any::<bool>()).prop_map(
-            |(subject, up_to, keep, is_keep)| match is_keep {
-                true => Step::Purge { subject, up_to: 0, keep },
-                false => Step::Purge { subject, up_to, keep: 0 },
-            }
-        ),
-        1 => (0..200_u8).prop_map(Step::Wait),
-    ]
+            6 => (subject(), 0..40_u8, prop::bool::weighted(0.1))
+                .prop_map(|(subject, size, rollup)| Step::Publish { subject, size, rollup }),
+            1 => (0..60_u8).prop_map(Step::Delete),
+            1 => (prop::option::of(subject()), 0..60_u8, 0..4_u8, any::<bool>()).prop_map(
+                |(subject, up_to, keep, is_keep)| if is_keep {
+    Step::Purge { subject, up_to: 0, keep }
+    } else {
+    Step::Purge { subject, up_to, keep: 0 }
+    }
+            ),
+            1 => (0..200_u8).prop_map(Step::Wait),
+        ]
 }
 
 proptest! {

@@ -443,10 +443,11 @@ impl Schedules {
         };
         if publish_headers.has(Name::Schedule) {
             let missed_from = self.missed_from(log, sequence);
-            let later = match log.first_of(subject) == Some(sequence) {
-                true => state.count - 1,
+            let later = if log.first_of(subject) == Some(sequence) {
+                state.count - 1
+            } else {
                 // The server has ended during its rollup, so the count has earlier messages too.
-                false => u64::from(state.last != sequence),
+                u64::from(state.last != sequence)
             };
             return self.add(log, (sequence, subject), block, [time, missed_from], later);
         }
@@ -509,9 +510,10 @@ impl Schedules {
             // The source has a message, so the schedule's own content would be the wrong one.
             Some(_) => None,
         };
-        let next = match order.schedule.repeats() {
-            true => order.schedule.next(due, now),
-            false => None,
+        let next = if order.schedule.repeats() {
+            order.schedule.next(due, now)
+        } else {
+            None
         };
         self.run_up_to = self.run_up_to.max((due, sequence));
         // The next time comes first: the message may end its own schedule.

@@ -113,9 +113,10 @@ impl Indexer<'_> {
         match read {
             Ok(bytes) if rebuild.take_in(bytes, segment, &self.messages.subjects) => {
                 segment.keep_left(&mut rebuild.found);
-                match segment.is_cold() {
-                    true => self.messages.load_collected_cold(at, rebuild.found),
-                    false => segment.load_collected(rebuild.found),
+                if segment.is_cold() {
+                    self.messages.load_collected_cold(at, rebuild.found)
+                } else {
+                    segment.load_collected(rebuild.found)
                 }
                 let segment = &mut self.messages.segments[at];
                 segment.need.set(Need::Awaited);

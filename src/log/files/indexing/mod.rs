@@ -115,15 +115,17 @@ impl IndexFiles {
 
     /// A segment has changed.
     pub(crate) fn recount(&mut self, segment: &mut Segment) {
-        let new = match self.is_in_files(segment) {
-            true => InFiles {
+        let new = if self.is_in_files(segment) {
+            InFiles {
                 messages: segment.alive() as u64,
-                bytes: match self.cached.contains_key(&segment.number()) {
-                    true => segment.summary_bytes(),
-                    false => segment.summary_bytes() + segment.entries_bytes(),
+                bytes: if self.cached.contains_key(&segment.number()) {
+                    segment.summary_bytes()
+                } else {
+                    segment.summary_bytes() + segment.entries_bytes()
                 },
-            },
-            false => InFiles::default(),
+            }
+        } else {
+            InFiles::default()
         };
         let old = std::mem::replace(&mut segment.in_files, new);
         let sum = &mut self.in_files;

@@ -68,9 +68,10 @@ impl Rebuild {
     ) -> bool {
         let salt = segment.file.as_ref().expect("it has a file").salt;
         // Damage may have cut the file short.
-        let end = match length(rest.len()) < self.wanted(segment) {
-            true => self.offset + length(rest.len()),
-            false => segment.content.end().max(self.offset),
+        let end = if length(rest.len()) < self.wanted(segment) {
+            self.offset + length(rest.len())
+        } else {
+            segment.content.end().max(self.offset)
         };
         self.bytes = SLICE_BYTES;
         while rest.len() >= record::HEAD_BYTES {

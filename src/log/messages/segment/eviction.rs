@@ -117,11 +117,12 @@ impl Segment {
         }
         let [start, end] = [range.start, range.end]
             .map(|at| self.entries.partition_point(|entry| entry.distance < at));
-        match self.is_cold {
-            true => name_subjects(&mut entries, cold)?,
-            false => entries
+        if self.is_cold {
+            name_subjects(&mut entries, cold)?
+        } else {
+            entries
                 .iter_mut()
-                .for_each(|it| it.subject = UNKNOWN_SUBJECT),
+                .for_each(|it| it.subject = UNKNOWN_SUBJECT)
         }
         self.entries.splice(start..end, entries);
         Some(())
@@ -139,9 +140,10 @@ impl Segment {
         let mut entries = file.read(file.all_blocks(), bytes, self.file.as_ref()?)?;
         entries.retain(|entry| summary.contains(entry.distance));
         self.has_sums_of(&entries).then_some(())?;
-        match self.is_cold {
-            true => name_subjects(&mut entries, cold)?,
-            false => self.renumber(&mut entries, summary)?,
+        if self.is_cold {
+            name_subjects(&mut entries, cold)?
+        } else {
+            self.renumber(&mut entries, summary)?
         }
         self.take_back(entries);
         Some(())
@@ -290,8 +292,8 @@ impl Segment {
                 subject: subject_of(self.base + u64::from(distance))?.0,
                 ..Entry::new(time, offset, share | LOST, with_headers > 0)
             });
-            bytes = bytes - share;
-            missing = missing - 1;
+            bytes -= share;
+            missing -= 1;
             with_headers = with_headers.saturating_sub(1);
         }
         Some(all)

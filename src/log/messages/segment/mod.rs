@@ -583,12 +583,11 @@ impl Segment {
     /// Whether it has a message at or after `from`, or the entry of a removed one among others.
     #[inline]
     pub(crate) fn may_have_from(&self, from: Sequence) -> bool {
-        match self.is_evicted {
-            true => self.first_from(from).is_some(),
-            false => {
-                let last = self.entries.last();
-                self.alive > 0 && last.is_some_and(|last| self.sequence_of(last) >= from)
-            }
+        if self.is_evicted {
+            self.first_from(from).is_some()
+        } else {
+            let last = self.entries.last();
+            self.alive > 0 && last.is_some_and(|last| self.sequence_of(last) >= from)
         }
     }
 

@@ -15,9 +15,10 @@ impl Segment {
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
         let index = self.indexed(sequence)?;
         let removed = self.remove_at(index);
-        match self.is_evicted {
-            true => self.end_cold_removal(removed.distance),
-            false => self.end_removals(),
+        if self.is_evicted {
+            self.end_cold_removal(removed.distance)
+        } else {
+            self.end_removals()
         }
         Some(removed)
     }
@@ -52,9 +53,10 @@ impl Segment {
         let mut gone: Option<(SubjectId, SubjectState)> = None;
         // A range mostly begins with the oldest message.
         let oldest = self.entries.get(self.first)?;
-        let start = match self.sequence_of(oldest) >= from {
-            true => self.first,
-            false => self.lower_bound(from),
+        let start = if self.sequence_of(oldest) >= from {
+            self.first
+        } else {
+            self.lower_bound(from)
         };
         for index in start..self.entries.len() {
             let entry = &self.entries[index];

@@ -66,7 +66,7 @@ impl Subjects {
                 && let Some(child) = self.first_match(at, token_at(depth + 1), visits)
             {
                 at = child;
-                depth = depth + 1;
+                depth += 1;
                 continue;
             }
             let mut node = &self.nodes[at];

@@ -221,9 +221,10 @@ impl Subjects {
         (known, id): (&[u8], SubjectId),
         subject: Subject<'_>,
     ) -> SubjectId {
-        match same(known, subject.as_bytes()) {
-            true => id,
-            false => self.number_beside(known, id, subject.as_bytes()),
+        if same(known, subject.as_bytes()) {
+            id
+        } else {
+            self.number_beside(known, id, subject.as_bytes())
         }
     }
 
@@ -264,7 +265,7 @@ impl Subjects {
                     *between = VecDeque::new();
                 }
             }
-            state.count = state.count + 1;
+            state.count += 1;
             state.last = sequence;
             if state.count == 1 {
                 state.first = sequence;
@@ -313,7 +314,7 @@ impl Subjects {
         let Holds::Details(key) = node.holds() else {
             assert!(node.holds() == Holds::Message(sequence), "it has it");
             node.hold(Holds::Nothing);
-            self.len = self.len - 1;
+            self.len -= 1;
             self.emptied = id.0;
             return None;
         };

@@ -58,9 +58,10 @@ impl Opening {
                     salt: head
                         .map(|head| head.salt)
                         .or_else(|| known.or(marked).map(|named| named.salt)),
-                    least: match self.is_durable {
-                        true => bytes,
-                        false => marked.map_or(0, |marked| marked.length),
+                    least: if self.is_durable {
+                        bytes
+                    } else {
+                        marked.map_or(0, |marked| marked.length)
                     },
                     head,
                     is_followed: later.is_some() || *number < self.headless_end,

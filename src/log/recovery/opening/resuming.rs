@@ -186,9 +186,10 @@ impl Opening {
             own.copies.push(number);
             return Some(Source::Copy);
         }
-        let fits = match is_last {
-            true => !head.is_copy && file.known.is_none_or(|known| known >= length),
-            false => file.known.unwrap_or(file.bytes) == length,
+        let fits = if is_last {
+            !head.is_copy && file.known.is_none_or(|known| known >= length)
+        } else {
+            file.known.unwrap_or(file.bytes) == length
         };
         if !fits || !(HEAD_BYTES + record::length(COMMIT_BYTES)..=file.bytes).contains(&length) {
             return None;
@@ -200,9 +201,10 @@ impl Opening {
         restored.removed_in = removed_in
             .map(|file| u32_at(file, 0).map(FileNumber))
             .collect::<Option<_>>()?;
-        match is_last {
-            true => (file.resumed, own.names) = (Some(length), NamesRead::default()),
-            false => drop(self.files.pop_front()),
+        if is_last {
+            (file.resumed, own.names) = (Some(length), NamesRead::default());
+        } else {
+            self.files.pop_front();
         }
         match &mut self.log {
             Some(log) => log
@@ -279,9 +281,10 @@ impl Opening {
         let files = self.listed.clone();
         // What was ordered so far is done, and only files without a use are gone.
         let is_unchanged = !self.has_changed_files;
-        let again = match is_unchanged {
-            true => Opening::new(directory, files, self.first, self.seed),
-            false => Opening::listing(directory, self.seed),
+        let again = if is_unchanged {
+            Opening::new(directory, files, self.first, self.seed)
+        } else {
+            Opening::listing(directory, self.seed)
         };
         let is_durable = self.is_durable && is_unchanged;
         *self = Opening {
@@ -296,8 +299,9 @@ impl Opening {
 
 /// The messages of a segment are not needed, but the subjects that it names may be.
 fn pass(names: &mut NamesRead, messages: &[u8]) -> Option<()> {
-    match messages.is_empty() {
-        true => Some(()),
-        false => names.pass(messages),
+    if messages.is_empty() {
+        Some(())
+    } else {
+        names.pass(messages)
     }
 }

@@ -153,9 +153,10 @@ impl<'a> Exporter<'a> {
             ("healthz_js_enabled_only", is_ready),
             ("healthz_js_server_only", is_ready),
         ] {
-            let (status, text) = match is_healthy {
-                true => (0.0, "ok"),
-                false => (1.0, "error"),
+            let (status, text) = if is_healthy {
+                (0.0, "ok")
+            } else {
+                (1.0, "error")
             };
             let name = format!("{SYSTEM}_{endpoint}_status");
             self.gauge(&name, "status", self.labels(), status);

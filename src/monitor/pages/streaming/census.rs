@@ -246,9 +246,10 @@ impl<'a> Census<'a> {
             }
             listed += report.subscriptions.len() * usize::from(with_subscriptions);
             clients.push(Client::new(report, with_subscriptions));
-            match clients.len() < page.limit && listed <= LISTED_MAX {
-                true => ControlFlow::Continue(()),
-                false => ControlFlow::Break(()),
+            if clients.len() < page.limit && listed <= LISTED_MAX {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
             }
         };
         self.scan.visit_clients(adapter, after, visit).await?;

@@ -87,9 +87,10 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
     let with_subscriptions = wants_subscriptions(query);
     if !name.is_empty() {
         channels.retain(|channel| channel.name == name);
-        match with_subscriptions {
-            true => census.list_all_subscriptions(&mut channels).await?,
-            false => census.count_subscriptions(&mut channels).await?,
+        if with_subscriptions {
+            census.list_all_subscriptions(&mut channels).await?
+        } else {
+            census.count_subscriptions(&mut channels).await?
         }
         return Ok(match channels.first() {
             Some(channel) => json(channel),
@@ -101,9 +102,10 @@ pub(super) async fn channelsz(context: &MonitorContext, query: &Query) -> Result
     let mut channels = page.cut(channels);
     let list = List::new(Head::new(context, options), page, channels.len(), total);
     let mut names = Vec::new();
-    match with_subscriptions {
-        true => census.list_all_subscriptions(&mut channels).await?,
-        false => names.extend(channels.drain(..).map(|channel| channel.name)),
+    if with_subscriptions {
+        census.list_all_subscriptions(&mut channels).await?
+    } else {
+        names.extend(channels.drain(..).map(|channel| channel.name))
     }
     Ok(json(&Channelsz {
         list,

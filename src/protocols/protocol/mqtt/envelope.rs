@@ -64,9 +64,10 @@ impl<'a> Envelope<'a> {
     /// A header that cannot be read counts as missing: any NATS client can set these.
     #[inline]
     pub fn read(block: &'a [u8]) -> Envelope<'a> {
-        match block.is_empty() || block == OF_QOS_0 {
-            true => Envelope::default(),
-            false => Envelope::read_all(block),
+        if block.is_empty() || block == OF_QOS_0 {
+            Envelope::default()
+        } else {
+            Envelope::read_all(block)
         }
     }
 

@@ -285,9 +285,10 @@ fn end<'a>(
 }
 
 fn finish(fields: Fields<'_>) -> Result<(), Fault> {
-    match fields.0.is_empty() {
-        true => Ok(()),
-        false => malformed("a packet has bytes behind its last field"),
+    if fields.0.is_empty() {
+        Ok(())
+    } else {
+        malformed("a packet has bytes behind its last field")
     }
 }
 

@@ -73,9 +73,10 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
         b"*" | b">" => into.extend_from_slice(&[b'/', level[0]]),
         _ => put_level(level, into),
     });
-    match is_short {
-        true => Ok(()),
-        false => invalid("the topic has more than 2,048 bytes or 128 levels"),
+    if is_short {
+        Ok(())
+    } else {
+        invalid("the topic has more than 2,048 bytes or 128 levels")
     }
 }
 

@@ -291,9 +291,10 @@ impl Window {
             let after = |seconds: u32| self.now.after(Duration::from_secs(seconds.into()));
             let waiting = Waiting {
                 expires_at: left.map_or(Now::NEVER, after),
-                expiry_at: match left.is_some() && terms.version == Version::V5 {
-                    true => delivery.expiry_at(&packet, id_at),
-                    false => 0,
+                expiry_at: if left.is_some() && terms.version == Version::V5 {
+                    delivery.expiry_at(&packet, id_at)
+                } else {
+                    0
                 },
                 packet,
                 id_at,
@@ -399,10 +400,7 @@ impl Window {
     fn send_from(&mut self, queue: &mut VecDeque<Waiting>, is_kept: bool, into: &mut Vec<u8>) {
         while let Some(first) = queue.front() {
             let has_expired = first.expires_at <= self.now;
-            let stays = match has_expired {
-                true => is_kept,
-                false => self.is_full(),
-            };
+            let stays = if has_expired { is_kept } else { self.is_full() };
             if stays && first.id().is_some() {
                 return;
             }

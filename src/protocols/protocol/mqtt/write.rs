@@ -52,9 +52,10 @@ pub fn connack(
 #[inline]
 pub fn ack(version: Version, ack: Ack, id: u16, reason: Reason, into: &mut Vec<u8>) {
     let [high, low] = id.to_be_bytes();
-    match version == Version::V5 && reason != Reason::SUCCESS {
-        true => into.extend_from_slice(&[ack as u8, 3, high, low, reason.0]),
-        false => into.extend_from_slice(&[ack as u8, 2, high, low]),
+    if version == Version::V5 && reason != Reason::SUCCESS {
+        into.extend_from_slice(&[ack as u8, 3, high, low, reason.0])
+    } else {
+        into.extend_from_slice(&[ack as u8, 2, high, low])
     }
 }
 

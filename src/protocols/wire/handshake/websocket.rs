@@ -68,9 +68,10 @@ impl Handshake {
             return self.refuse(Refusal::Upgrade(why));
         }
         let is_secure = upgrade.secure.is_some();
-        let answer = match upgrade::may_be_answered(&upgrade.request, before) {
-            true => upgrade::answer(&upgrade.request, is_secure, policy),
-            false => Ok(None),
+        let answer = if upgrade::may_be_answered(&upgrade.request, before) {
+            upgrade::answer(&upgrade.request, is_secure, policy)
+        } else {
+            Ok(None)
         };
         let accepted = match answer {
             Ok(Some(accepted)) => accepted,

@@ -186,9 +186,10 @@ fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
         STORED => plain.extend_from_slice(data),
         _ => return Err("unsupported input"),
     }
-    match checksum(plain) == *expected {
-        true => Ok(()),
-        false => Err("corrupt input, crc mismatch"),
+    if checksum(plain) == *expected {
+        Ok(())
+    } else {
+        Err("corrupt input, crc mismatch")
     }
 }
 

@@ -411,7 +411,7 @@ impl<R: Reader> Reader for Unframing<'_, R> {
             let session = &mut self.session;
             let mut intake = self.websocket.open(rest, self.codec, session);
             session.unread.append(&mut intake.unread);
-            taken = taken + intake.taken;
+            taken += intake.taken;
             self.end = intake.end;
         }
         bytes.len()
@@ -434,9 +434,10 @@ struct Keeping<'a, R> {
 
 impl<R: Reader> Reader for Keeping<'_, R> {
     fn read(&mut self, bytes: &mut [u8]) -> usize {
-        let taken = match self.unread.is_empty() {
-            true => self.session.read(bytes),
-            false => 0,
+        let taken = if self.unread.is_empty() {
+            self.session.read(bytes)
+        } else {
+            0
         };
         self.unread.extend_from_slice(&bytes[taken..]);
         bytes.len()

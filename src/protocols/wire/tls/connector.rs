@@ -43,23 +43,26 @@ impl Connector {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
         let clock = world.clock();
         let warnings = &mut Vec::new();
-        let (roots, from) = match tls.insecure && tls.ca_file.is_none() {
-            true => (Authorities::none(), String::new()),
-            false => authorities(tls, world, warnings)?,
+        let (roots, from) = if tls.insecure && tls.ca_file.is_none() {
+            (Authorities::none(), String::new())
+        } else {
+            authorities(tls, world, warnings)?
         };
-        let mut verifier = match tls.insecure {
-            true => ServerVerifier::insecure(&provider),
-            false => ServerVerifier::new(roots, &provider)
-                .map_err(|error| format!("servers cannot be verified with {from}: {error}"))?,
+        let mut verifier = if tls.insecure {
+            ServerVerifier::insecure(&provider)
+        } else {
+            ServerVerifier::new(roots, &provider)
+                .map_err(|error| format!("servers cannot be verified with {from}: {error}"))?
         };
         let names = hosts.filter_map(|host| ServerName::try_from(host.to_owned()).ok());
         verifier.other_names = names.filter(|name| !is_address(name)).collect();
         let mut list_warnings = Vec::new();
         let revocations = Revocations::read(tls, world, &provider, &mut list_warnings)?;
         verifier.revocations.clone_from(&revocations);
-        let own = match tls.certificates.is_empty() {
-            true => None,
-            false => own_certificates(tls, world, &provider, &clock, warnings)?.first(),
+        let own = if tls.certificates.is_empty() {
+            None
+        } else {
+            own_certificates(tls, world, &provider, &clock, warnings)?.first()
         };
         let builder = ClientConfig::builder_with_details(provider, clock)
             .with_protocol_versions(versions(tls))

@@ -154,11 +154,10 @@ fn certificate_text(error: &CertificateError) -> String {
             let names: Vec<&str> = presented.iter().map(|name| bare_name(name)).collect();
             let names = names.join(", ");
             let host = expected.to_str();
-            match names.is_empty() {
-                true => {
-                    format!("certificate is not valid for any names, but wanted to match {host}")
-                }
-                false => format!("certificate is valid for {names}, not {host}"),
+            if names.is_empty() {
+                format!("certificate is not valid for any names, but wanted to match {host}")
+            } else {
+                format!("certificate is valid for {names}, not {host}")
             }
         }
         CertificateError::Other(other) => match in_words(&other.0).as_str() {

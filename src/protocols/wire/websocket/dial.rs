@@ -26,9 +26,10 @@ impl UpgradeRequest {
     pub fn head(&self, url: &LeafUrl) -> String {
         let path = &url.path;
         let key = &self.key;
-        let masks = match self.declines_masks {
-            true => "Nats-No-Masking: true\r\n",
-            false => "",
+        let masks = if self.declines_masks {
+            "Nats-No-Masking: true\r\n"
+        } else {
+            ""
         };
         format!(
             "GET {path}/leafnode HTTP/1.1\r\nHost: {url}\r\nUpgrade: websocket\r\n\

@@ -214,9 +214,10 @@ fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Resu
 fn browser(agent: &[u8]) -> Option<Browser> {
     let agent = String::from_utf8_lossy(agent);
     let is_safari = agent.contains("Version/") && agent.contains("Safari/");
-    agent.starts_with("Mozilla/").then_some(match is_safari {
-        true => Browser::Safari,
-        false => Browser::Other,
+    agent.starts_with("Mozilla/").then_some(if is_safari {
+        Browser::Safari
+    } else {
+        Browser::Other
     })
 }
 

@@ -37,16 +37,19 @@ fn change() -> impl Strategy<Value = Change> {
 impl Change {
     fn model(&self) -> model::Account {
         let exports = [stream("s.>"), service("q.>")];
-        let import = |(from, is_service): &(usize, bool)| match is_service {
-            true => import(
-                *from,
-                "q.a",
-                ImportKind::Service {
-                    to: None,
-                    share: false,
-                },
-            ),
-            false => import(*from, "s.a", ImportKind::Stream { to: None }),
+        let import = |(from, is_service): &(usize, bool)| {
+            if *is_service {
+                import(
+                    *from,
+                    "q.a",
+                    ImportKind::Service {
+                        to: None,
+                        share: false,
+                    },
+                )
+            } else {
+                import(*from, "s.a", ImportKind::Stream { to: None })
+            }
         };
         model::Account {
             name: format!("A{}", self.account),

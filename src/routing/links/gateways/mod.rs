@@ -550,9 +550,10 @@ impl OtherCluster {
         let pause = retries
             .pause
             .max(PAUSE_MIN * u32::from(retries.attempts > 0));
-        retries.pause = match grows {
-            true => (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX),
-            false => PAUSE_MIN,
+        retries.pause = if grows {
+            (pause * 2).clamp(PAUSE_MIN, PAUSE_MAX)
+        } else {
+            PAUSE_MIN
         };
         retries.plan(between(rng, pause, pause + JITTER), now);
     }

@@ -189,9 +189,10 @@ impl Membership {
     /// If another server has the name of this one.
     pub fn check_name(&self, info: &RouteInfo) -> Result<(), Refusal> {
         let own = &self.setup.own;
-        match info.server_name == own.server_name && info.server_id != own.server_id {
-            true => Err(Refusal::DuplicateName(info.server_name.clone())),
-            false => Ok(()),
+        if info.server_name == own.server_name && info.server_id != own.server_id {
+            Err(Refusal::DuplicateName(info.server_name.clone()))
+        } else {
+            Ok(())
         }
     }
 

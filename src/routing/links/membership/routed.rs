@@ -14,9 +14,10 @@ impl Membership {
             return routed;
         }
         for info in self.remotes.values().map(|remote| &remote.info) {
-            match is_plain(info) {
-                true => routed.plain_servers += 1,
-                false => routed.with_jetstream.push(info.server_name.clone()),
+            if is_plain(info) {
+                routed.plain_servers += 1;
+            } else {
+                routed.with_jetstream.push(info.server_name.clone())
             }
         }
         let targets = self.dials.targets.iter();
@@ -42,8 +43,9 @@ impl Membership {
 
 /// Whether a server is known to have no JetStream.
 fn is_plain(info: &RouteInfo) -> bool {
-    match info.trunkline.is_empty() {
-        true => !info.jetstream,
-        false => info.trunkline_plain,
+    if info.trunkline.is_empty() {
+        !info.jetstream
+    } else {
+        info.trunkline_plain
     }
 }

@@ -198,9 +198,10 @@ impl Membership {
             return;
         };
         for (slot, one) in std::mem::take(&mut remote.links) {
-            match is_outdated(&slot) {
-                true => self.order(one.link, LinkOrder::Close(Dismissal::Removed)),
-                false => _ = remote.links.insert(slot, one),
+            if is_outdated(&slot) {
+                self.order(one.link, LinkOrder::Close(Dismissal::Removed))
+            } else {
+                _ = remote.links.insert(slot, one);
             }
         }
         if !remote.links.is_empty() {

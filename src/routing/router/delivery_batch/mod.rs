@@ -184,9 +184,10 @@ impl DeliveryBatch {
             return Destination::Unknown;
         }
         if router.interest.names(scope, subject) {
-            return match is_inbox {
-                true => router.destination_of(scope, subject, memo),
-                false => Destination::Unknown,
+            return if is_inbox {
+                router.destination_of(scope, subject, memo)
+            } else {
+                Destination::Unknown
             };
         }
         if self.destination_of_stem == Destination::Unknown {

@@ -137,12 +137,11 @@ impl Router {
             echo: true,
             hops: 0,
         };
-        match next.tail.size() < SHARED_TAIL_BYTES {
-            true => {
-                let subjects = (next.subject, next.shown);
-                (self.lanes).send_in_delivery_batch(shard, subjects, next.tail, routing);
-            }
-            false => self.share_with_shard(shard, next, routing),
+        if next.tail.size() < SHARED_TAIL_BYTES {
+            let subjects = (next.subject, next.shown);
+            (self.lanes).send_in_delivery_batch(shard, subjects, next.tail, routing);
+        } else {
+            self.share_with_shard(shard, next, routing)
         }
     }
 

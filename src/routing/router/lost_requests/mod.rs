@@ -302,9 +302,10 @@ impl Router {
                 awaited.matchings.pop_front();
             }
         }
-        awaited.look_at = match awaited.matchings.is_empty() {
-            true => awaited.all.iter().map(ends_at).min(),
-            false => Some(now),
+        awaited.look_at = if awaited.matchings.is_empty() {
+            awaited.all.iter().map(ends_at).min()
+        } else {
+            Some(now)
         };
         lost
     }

@@ -87,12 +87,13 @@ impl Router {
         let first = &copy.uniform.first;
         let account = copy.routing.scope.account();
         let system = self.interest.accounts().system();
-        let is_request = match account == system {
-            true => is_for_leader(first.subject),
-            false => matches!(
+        let is_request = if account == system {
+            is_for_leader(first.subject)
+        } else {
+            matches!(
                 copy.routing.publisher.origin(),
                 Origin::Client | Origin::Link
-            ),
+            )
         };
         let is_awaited = |one: &Message<'_>| account == system || !one.reply().is_empty();
         if !is_request
@@ -115,9 +116,10 @@ impl Router {
         let subject = [orphans::prefix(name).as_bytes(), first.subject].concat();
         let must_wait = may_wait && !self.has_orphan_listener(&subject);
         // The orphaned request of a local client may have been meant for another server.
-        let scope = match copy.is_routed() {
-            true => Scope::new(system, Audience::ROUTED),
-            false => Scope::published(system),
+        let scope = if copy.is_routed() {
+            Scope::new(system, Audience::ROUTED)
+        } else {
+            Scope::published(system)
         };
         let mut tail = Vec::new();
         let mut memo = Memo::default();
@@ -127,9 +129,10 @@ impl Router {
                 self.orphans.keep(&subject, one.first.reply(), self.now);
                 continue;
             }
-            let payload = match account == system {
-                true => one.first.payload(),
-                false => b"",
+            let payload = if account == system {
+                one.first.payload()
+            } else {
+                b""
             };
             tail.clear();
             let message = Message::write(&subject, one.first.reply(), b"", payload, &mut tail);

@@ -146,9 +146,10 @@ impl Outboxes {
     /// A slot whose outbox should be sent at the end of the turn.
     #[inline]
     pub fn next_dirty(&mut self) -> Option<Slot> {
-        let slot = match self.queue.is_behind {
-            false => self.waiting.dirty.pop(),
-            true => (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes),
+        let slot = if self.queue.is_behind {
+            (self.queue).next(&mut self.waiting.dirty, &self.boxes, &mut self.resumes)
+        } else {
+            self.waiting.dirty.pop()
         }?;
         let outbox = &mut self.boxes[slot.index()];
         outbox.is_dirty = false;

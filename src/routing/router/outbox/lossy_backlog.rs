@@ -175,7 +175,7 @@ impl LossyBacklog {
                 key,
             });
             rest = behind;
-            count = count + 1;
+            count += 1;
         }
         assert!(rest.is_empty(), "a batch that is not fixed has whole lines");
         count
@@ -214,9 +214,10 @@ impl LossyBacklog {
             && (self.bytes > bytes_max || self.entries.len() > ENTRIES_MAX)
             && let Some(entry) = self.pop()
         {
-            match entry.is_message {
-                true => self.dropped += 1,
-                false => self.lines.extend_from_slice(&entry.bytes),
+            if entry.is_message {
+                self.dropped += 1;
+            } else {
+                self.lines.extend_from_slice(&entry.bytes)
             }
         }
     }

@@ -76,9 +76,10 @@ impl PublishBatchTries {
     /// How many messages go one by one after a batch of `count`.
     #[inline]
     pub fn to_skip(&mut self, count: usize) -> usize {
-        self.skipped = match count < WORTH_IT_FROM {
-            true => (self.skipped * 2).clamp(SKIPPED_MIN, SKIPPED_MAX),
-            false => 0,
+        self.skipped = if count < WORTH_IT_FROM {
+            (self.skipped * 2).clamp(SKIPPED_MIN, SKIPPED_MAX)
+        } else {
+            0
         };
         self.skipped
     }

@@ -294,8 +294,8 @@ fn a_route_gets_the_same_lines_and_has_the_same_trail() {
             )
         });
         assert_eq!(effects, expected, "seed {seed}");
-        in_publish_batches = in_publish_batches + count;
-        lost = lost + effects.1.1.len();
+        in_publish_batches += count;
+        lost += effects.1.1.len();
     }
     assert!(
         in_publish_batches > 1000 && lost > 100,

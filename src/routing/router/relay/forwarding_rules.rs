@@ -32,9 +32,10 @@ impl Links {
         let id = routing.publisher.connection().filter(|_| is_linked)?;
         let shard = routing.publisher.shard;
         let slot = id.slot;
-        let link = match shard == self.shard {
-            true => self.get(slot),
-            false => self.directory.get(LinkPlace { shard, slot }),
+        let link = if shard == self.shard {
+            self.get(slot)
+        } else {
+            self.directory.get(LinkPlace { shard, slot })
         };
         let link = link.filter(|link| link.id == id)?;
         let is_as_client = routing.scope.audience() == Audience::SERVED
@@ -247,9 +248,12 @@ impl<W: Watch> Delivering<'_, W> {
                 uniform: &uniform,
                 ..*copy
             };
-            let copied = link.filter(|_| has_qos).map(|link| match lacks_copy {
-                true => Copied::Missing,
-                false => link.terms.outgoing_copy(importer, &subject),
+            let copied = link.filter(|_| has_qos).map(|link| {
+                if lacks_copy {
+                    Copied::Missing
+                } else {
+                    link.terms.outgoing_copy(importer, &subject)
+                }
             });
             is_wanted |= match copied {
                 Some(copied) => self.write_with_note(&copy, slot, &groups, copied),

@@ -96,13 +96,13 @@ pub fn renew_implicit_interest(
     if leafs.implicit.made_from.as_ref().is_some_and(is_current) {
         return;
     }
-    let imports = own
-        .services
-        .iter()
-        .map(|import| match import.is_of_jetstream_api() {
-            true => interest_table::name_of(import.here(), api_group),
-            false => import.here().into(),
-        });
+    let imports = own.services.iter().map(|import| {
+        if import.is_of_jetstream_api() {
+            interest_table::name_of(import.here(), api_group)
+        } else {
+            import.here().into()
+        }
+    });
     let mappings = own.model().mappings.iter().map(|it| it.source.as_bytes());
     let patterns = imports.chain(mappings.chain([loop_subject]).map(Box::from));
     let after = ImplicitInterest {

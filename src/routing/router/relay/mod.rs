@@ -124,9 +124,10 @@ impl Relay {
             (Some(account), _) => {
                 let leafs = self.leafs.entry(account).or_default();
                 leafs.by_origin.insert((Arc::clone(&edge.origin), slot));
-                match edge.is_isolated {
-                    true => leafs.isolated.insert(slot),
-                    false => leafs.open.insert(slot),
+                if edge.is_isolated {
+                    leafs.isolated.insert(slot)
+                } else {
+                    leafs.open.insert(slot)
                 }
             }
             (None, LinkKind::GatewayIn) => self.inbound.insert(slot),

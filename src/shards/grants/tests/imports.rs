@@ -99,9 +99,10 @@ fn no_pass_covers_imported_jetstream() {
     let exactly = |subject: &str| Some(Pass::Exactly(subject.as_bytes().into()));
     let below = |stem: &str| Some(Pass::Below(stem.as_bytes().into()));
     for (chain, is_closed) in CHAINS {
-        let expected = match is_closed {
-            true => exactly("open.near.x"),
-            false => below("open."),
+        let expected = if is_closed {
+            exactly("open.near.x")
+        } else {
+            below("open.")
         };
         assert_eq!(pass(chain, "open.near.x"), expected, "{chain:?}");
         assert_eq!(pass(chain, "s.x"), below("s."), "{chain:?}");

@@ -141,9 +141,10 @@ impl Client {
     /// A long wait is several pauses, after each of which the message asks again.
     fn wait_for_rate(&mut self, wait: Duration, context: &mut Context<'_>) {
         let millis = u8::try_from(wait.as_millis() + 1).unwrap_or(u8::MAX);
-        let pause = match wait.is_zero() {
-            true => Pause::Short,
-            false => Pause::Stall(millis.max(PAUSE_MILLIS_MIN)),
+        let pause = if wait.is_zero() {
+            Pause::Short
+        } else {
+            Pause::Stall(millis.max(PAUSE_MILLIS_MIN))
         };
         self.pause_self(pause, context);
     }

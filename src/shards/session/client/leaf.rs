@@ -305,9 +305,10 @@ impl Client {
         self.take_settings(before, context)?;
         let new = granted(self);
         let is_same = old.as_ref().map(|it| it.written()) == new.as_ref().map(|it| it.written());
-        match is_same && !self.intake.is_checking() {
-            true => Ok(()),
-            false => Err(CloseReason::Reconfigured),
+        if is_same && !self.intake.is_checking() {
+            Ok(())
+        } else {
+            Err(CloseReason::Reconfigured)
         }
     }
 }

@@ -126,9 +126,10 @@ impl Client {
         {
             options.jwt = Secret::default();
         }
-        let dialect = match options.headers && context.settings.headers {
-            true => Dialect::Hmsg,
-            false => Dialect::Msg,
+        let dialect = if options.headers && context.settings.headers {
+            Dialect::Hmsg
+        } else {
+            Dialect::Msg
         };
         let slot = self.user.endpoint.id.slot;
         context.router.outboxes.set_dialect(slot, dialect);

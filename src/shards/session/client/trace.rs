@@ -147,9 +147,10 @@ fn redacted(json: &[u8]) -> String {
         // A map or a list may hold anything, whatever its name.
         let is_plain =
             !value.starts_with(['{', '[']) && !looks_like_jwt(value.trim_matches('"').as_bytes());
-        shown.push_str(match is_plain && is_shown(&name) {
-            true => value,
-            false => "\"[REDACTED]\"",
+        shown.push_str(if is_plain && is_shown(&name) {
+            value
+        } else {
+            "\"[REDACTED]\""
         });
         rest = &rest[start + len..];
     }

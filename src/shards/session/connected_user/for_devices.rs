@@ -71,13 +71,14 @@ impl ConnectedUser {
                 None => {}
             }
         }
-        let is_allowed = match self.has_grants() {
-            true => self.admits_envelope(&subject, b"", b"", context),
-            false => self.granted.as_mut().is_none_or(|granted| {
+        let is_allowed = if self.has_grants() {
+            self.admits_envelope(&subject, b"", b"", context)
+        } else {
+            self.granted.as_mut().is_none_or(|granted| {
                 let is_allowed = granted.admit_publish(&subject, context.now);
                 context.router.charge(granted.take_steps());
                 is_allowed
-            }),
+            })
         };
         if is_allowed
             && !(matches!(subject[0], b'$' | b'_') && self.is_server_subject(&subject, context))

@@ -86,9 +86,10 @@ impl ConnectedUser {
         };
         let state = self.granted.as_mut().and_then(|it| it.grants.as_mut());
         state.expect("it has grants").is_waiting = topic.is_some();
-        let purpose = match attempt.reply.is_empty() {
-            true => Purpose::Publish,
-            false => Purpose::Request,
+        let purpose = if attempt.reply.is_empty() {
+            Purpose::Publish
+        } else {
+            Purpose::Request
         };
         topic
             .map(|topic| self.inquire(topic, purpose, context))
@@ -249,9 +250,10 @@ impl ConnectedUser {
             Err(Stop::Refuse(error)) => error,
         };
         let granted = self.granted.as_deref_mut().expect("it has grants");
-        match is_response && granted.admit_response(attempt.subject, context.now) {
-            true => Ok(Ruling::Route),
-            false => Err(error),
+        if is_response && granted.admit_response(attempt.subject, context.now) {
+            Ok(Ruling::Route)
+        } else {
+            Err(error)
         }
     }
 

@@ -91,9 +91,10 @@ impl ConnectedUser {
             Duration::MAX => Now::NEVER,
             end => context.now.after(end.saturating_sub(now)),
         };
-        match user.account_ends_at < user.ends_at {
-            true => (at(user.account_ends_at), CloseReason::AccountExpired),
-            false => (at(user.ends_at), CloseReason::UserExpired),
+        if user.account_ends_at < user.ends_at {
+            (at(user.account_ends_at), CloseReason::AccountExpired)
+        } else {
+            (at(user.ends_at), CloseReason::UserExpired)
         }
     }
 
@@ -430,9 +431,10 @@ impl ConnectedUser {
             tags: token_user.map_or_else(Vec::new, |user| user.tags.clone()),
             kind: endpoint.role().to_owned(),
             client_type: endpoint.protocol().to_owned(),
-            client_id: match endpoint.kind.is_mqtt() {
-                true => options.name.to_string(),
-                false => String::new(),
+            client_id: if endpoint.kind.is_mqtt() {
+                options.name.to_string()
+            } else {
+                String::new()
             },
             ..little
         }

@@ -26,9 +26,10 @@ impl ConnectedUser {
         limits: Limits,
         context: &mut Context<'_>,
     ) -> PublishBatchTaken {
-        match self.has_grants() {
-            true => self.publish_qualified_batch(bytes, limits, context),
-            false => self.route_publish_batch((bytes, subject), limits, context),
+        if self.has_grants() {
+            self.publish_qualified_batch(bytes, limits, context)
+        } else {
+            self.route_publish_batch((bytes, subject), limits, context)
         }
     }
 

@@ -241,8 +241,9 @@ fn mark_of(capacity: &Capacity) -> u64 {
     let disk = &capacity.disk;
     let of_all = disk.waiting_max();
     let mark = MARK_BYTES.min(of_all / 4);
-    match disk.waiting() > of_all / 2 || capacity.replication.is_crowded() {
-        true => mark.min(CROWDED_MARK_BYTES),
-        false => mark,
+    if disk.waiting() > of_all / 2 || capacity.replication.is_crowded() {
+        mark.min(CROWDED_MARK_BYTES)
+    } else {
+        mark
     }
 }

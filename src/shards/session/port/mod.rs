@@ -369,9 +369,10 @@ fn give<'a>(
     receiver: &mut impl Receiver,
     context: &mut Context<'_>,
 ) {
-    let price = match message.subject.starts_with(b"$JS.API.") {
-        true => price::STREAM_REQUEST,
-        false => price::STORED,
+    let price = if message.subject.starts_with(b"$JS.API.") {
+        price::STREAM_REQUEST
+    } else {
+        price::STORED
     };
     let size = message.headers.len() + message.payload.len();
     context.router.charge(price + size / price::COPIED);

@@ -187,9 +187,10 @@ impl Role for ReplicaLink {
         requests.links.push((self.endpoint.number, news));
         let name = &self.server_name;
         let text = format!("Replica link closed: {reason} - Remote: {name}");
-        match was_silent || reason == CloseReason::ProtocolViolation {
-            true => context.log.add(Level::Warn, self.endpoint.line(&text)),
-            false => context.log.debug(|| self.endpoint.line(&text)),
+        if was_silent || reason == CloseReason::ProtocolViolation {
+            context.log.add(Level::Warn, self.endpoint.line(&text))
+        } else {
+            context.log.debug(|| self.endpoint.line(&text))
         }
         true
     }

@@ -124,9 +124,10 @@ impl ReplicaLinks {
         let steps = price::OPERATION + frame.size_max() / price::COPIED;
         context.router.charge(steps);
         let mut outbox = Outbox(&mut context.router.outboxes, link.id.slot);
-        match link.channel.send(to, frame, &mut outbox, now) {
-            true => links.counts.frames_sent += 1,
-            false => links.counts.frames_dropped += 1,
+        if link.channel.send(to, frame, &mut outbox, now) {
+            links.counts.frames_sent += 1;
+        } else {
+            links.counts.frames_dropped += 1;
         }
         None
     }

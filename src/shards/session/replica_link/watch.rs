@@ -100,16 +100,18 @@ impl Watch {
             return Finding::Heard;
         }
         self.timer.look_at.set(Some(next));
-        self.silence = match is_late {
-            true => Duration::ZERO,
-            false => self.silence + LOOK_EVERY,
+        self.silence = if is_late {
+            Duration::ZERO
+        } else {
+            self.silence + LOOK_EVERY
         };
         let unanswered = self.send_queue.filter(|it| it.is_unanswered);
         let is_unreachable =
             unanswered.is_some_and(|it| it.silence.min(self.silence) >= timeouts.unreachable);
-        match is_unreachable || self.silence >= timeouts.silent.max(SILENCE_MIN) {
-            true => Finding::Lost,
-            false => Finding::Silent,
+        if is_unreachable || self.silence >= timeouts.silent.max(SILENCE_MIN) {
+            Finding::Lost
+        } else {
+            Finding::Silent
         }
     }
 }

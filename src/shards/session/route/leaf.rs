@@ -329,9 +329,10 @@ impl Route {
         if own_group.is_empty() {
             return self.admit_and_map(account, uniform, shared, groups, context);
         }
-        let turn = match groups.names().any(|name| name == own_group) {
-            true => ApiTurn::Own,
-            false => ApiTurn::OfAnother,
+        let turn = if groups.names().any(|name| name == own_group) {
+            ApiTurn::Own
+        } else {
+            ApiTurn::OfAnother
         };
         message_origin::set_api_turn(context.router, turn);
         let count = self.admit_and_map(account, uniform, shared, groups, context);
@@ -432,9 +433,10 @@ impl Route {
             failures::forbidden(Outcome::RefusedPublish, subject),
             context,
         );
-        match is_told {
-            true => self.failure = Some(self.refuse(&text, context)),
-            false => self.endpoint.log_seldom(&text, context),
+        if is_told {
+            self.failure = Some(self.refuse(&text, context));
+        } else {
+            self.endpoint.log_seldom(&text, context)
         }
         false
     }
@@ -586,9 +588,10 @@ impl Route {
             return Err(CloseReason::Reconfigured);
         }
         let payload_max = leaf.user().member.rules.payload_max;
-        match self.facts.is_dialled {
-            true => leaf.client.user_mut().renew_rules(settings),
-            false => leaf.client.confirm_leaf(before, context)?,
+        if self.facts.is_dialled {
+            leaf.client.user_mut().renew_rules(settings)
+        } else {
+            leaf.client.confirm_leaf(before, context)?
         }
         if self.stage == Stage::Waiting {
             return Ok(());
@@ -685,9 +688,10 @@ pub(super) fn renew_implicit_interest(
 /// request to the API. Empty for a server that is in none.
 fn api_group(settings: &Settings) -> Vec<u8> {
     let name = server_hash(&settings.info.topology.cluster);
-    match settings.options.is_replicated() {
-        true => [API_GROUP_PREFIX, name.as_bytes()].concat(),
-        false => Vec::new(),
+    if settings.options.is_replicated() {
+        [API_GROUP_PREFIX, name.as_bytes()].concat()
+    } else {
+        Vec::new()
     }
 }
 

@@ -63,9 +63,10 @@ impl Route {
                 .and_then(|it| it.user().endpoint.party.clone()),
             ..Endpoint::new(id, facts.link.number, address, now)
         };
-        let first_ping_after = match facts.is_trunkline {
-            true => Duration::ZERO,
-            false => FIRST_PING_AFTER.min(settings.ping_interval),
+        let first_ping_after = if facts.is_trunkline {
+            Duration::ZERO
+        } else {
+            FIRST_PING_AFTER.min(settings.ping_interval)
         };
         let has_pinged = facts.is_dialled && kind == LinkKind::Route;
         Route {
@@ -119,9 +120,10 @@ impl Route {
     /// Keeps bytes that come before the link is open. Only a leaf node that has dialled is read on.
     pub(super) fn keep_early(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         self.carry.keep_all(bytes);
-        match self.leaf.is_some() && self.carry.len() > EARLY_BYTES_MAX {
-            true => Err(self.refuse("Too much data before the login was answered", context)),
-            false => Ok(()),
+        if self.leaf.is_some() && self.carry.len() > EARLY_BYTES_MAX {
+            Err(self.refuse("Too much data before the login was answered", context))
+        } else {
+            Ok(())
         }
     }
 
@@ -153,12 +155,13 @@ impl Route {
         if self.kind != LinkKind::Route && !context.router.links.relays() {
             return Err(self.refuse("This server takes no leaf nodes or gateways here", context));
         }
-        let (terms, opened_at) = match self.kind.is_leaf() {
-            true => self.admit_leaf(&origin, context)?,
-            false => (
+        let (terms, opened_at) = if self.kind.is_leaf() {
+            self.admit_leaf(&origin, context)?
+        } else {
+            (
                 context.settings.links(&self.facts).terms.clone(),
                 context.now,
-            ),
+            )
         };
         let facts = &self.facts;
         let edge = facts.edge.as_ref().map(|edge| Edge {
@@ -228,12 +231,13 @@ fn origin_of(facts: &LinkFacts) -> Arc<[u8]> {
     if !cluster.is_empty() && are_words([cluster, b"", b""]) {
         return cluster.into();
     }
-    let made_up = match facts.server_id.is_empty() && facts.server_name.is_empty() {
-        true => server_hash(&facts.link.number.0.to_string()),
-        false => server_hash(&format!(
+    let made_up = if facts.server_id.is_empty() && facts.server_name.is_empty() {
+        server_hash(&facts.link.number.0.to_string())
+    } else {
+        server_hash(&format!(
             "{} {} {}",
             facts.server_id, facts.server_name, edge.remote_account
-        )),
+        ))
     };
     made_up.as_bytes().into()
 }

@@ -115,9 +115,10 @@ impl RemoteInterest {
 
     /// The patterns and queue groups of a leaf node, without those that stream imports have made.
     pub(super) fn own_count(&self) -> usize {
-        match self.kind.is_leaf() {
-            true => self.applied.len().saturating_sub(self.kept.len()),
-            false => self.applied.len(),
+        if self.kind.is_leaf() {
+            self.applied.len().saturating_sub(self.kept.len())
+        } else {
+            self.applied.len()
         }
     }
 
@@ -221,9 +222,10 @@ impl RemoteInterest {
             1.. if self.kind != LinkKind::Route => weight | FAR,
             _ => weight,
         };
-        let tokens = match wish.pattern.is_literal() {
-            true => 0,
-            false => wish.pattern.token_count(),
+        let tokens = if wish.pattern.is_literal() {
+            0
+        } else {
+            wish.pattern.token_count()
         };
         let names = wish.pattern.as_bytes().len() + wish.queue.len();
         let bytes = ENTRY_BYTES + names + tokens * TOKEN_BYTES;

@@ -118,9 +118,10 @@ impl Role for Route {
         if let Some(is_down) = self.watch.take_verdict(context.now) {
             context.router.set_link_down(self.endpoint.id.slot, is_down);
         }
-        match self.pings.next_at <= context.now {
-            true => self.ping(context),
-            false => Ok(()),
+        if self.pings.next_at <= context.now {
+            self.ping(context)
+        } else {
+            Ok(())
         }
     }
 

@@ -41,9 +41,10 @@ impl Route {
             && !self.has_early_bytes
             && self.failure.is_none()
             && router.is_link_movable(self.endpoint.id.slot);
-        match is_movable && !has_work && !router.links.awaits(to) {
-            true => Ok(count * MOVED_SUBSCRIPTIONS_MAX / MOVED_LINK_SUBSCRIPTIONS_MAX),
-            false => Err(Immovable::Busy),
+        if is_movable && !has_work && !router.links.awaits(to) {
+            Ok(count * MOVED_SUBSCRIPTIONS_MAX / MOVED_LINK_SUBSCRIPTIONS_MAX)
+        } else {
+            Err(Immovable::Busy)
         }
     }
 

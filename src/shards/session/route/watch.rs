@@ -25,17 +25,18 @@ const ASK_EVERY: Duration = Duration::from_millis(125);
 impl Watch {
     /// It does nothing for a link that cannot lead to a server of the same JetStream cluster.
     pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
-        match settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
-            true => Watch {
+        if settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
+            Watch {
                 signs: settings.capacity.signs.of(&facts.server_name),
                 look_at: now.after(ASK_AFTER),
                 is_down: None,
-            },
-            false => Watch {
+            }
+        } else {
+            Watch {
                 signs: PeerLiveness::default(),
                 look_at: Now::NEVER,
                 is_down: None,
-            },
+            }
         }
     }
 
@@ -54,9 +55,10 @@ impl Watch {
         if self.look_at > now {
             return false;
         }
-        let silent_at = match self.signs.is_watched() {
-            true => self.signs.heard_at().after(ASK_AFTER),
-            false => now.after(ASK_AFTER),
+        let silent_at = if self.signs.is_watched() {
+            self.signs.heard_at().after(ASK_AFTER)
+        } else {
+            now.after(ASK_AFTER)
         };
         self.look_at = silent_at.max(now.after(ASK_EVERY));
         silent_at <= now

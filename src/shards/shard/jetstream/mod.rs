@@ -180,9 +180,10 @@ impl Shard {
                 .get(account)
                 .into_iter()
                 .flatten();
-            return match left.any(Inherited::is_unlisted) {
-                true => Purging::Failed,
-                false => Purging::Done,
+            return if left.any(Inherited::is_unlisted) {
+                Purging::Failed
+            } else {
+                Purging::Done
             };
         };
         let stream = StreamId(next.directory.number);
@@ -297,14 +298,16 @@ impl Sessions {
         else {
             let has_files = inherited.has_files() || inherited.is_unlisted();
             let waiting = self.members.jetstream_accounts.waiting.entry(name.clone());
-            match inherited.is_end_of_listing() {
-                true => waiting.or_default().retain(|one| !one.is_unlisted()),
-                false => waiting.or_default().push(inherited),
+            if inherited.is_end_of_listing() {
+                waiting.or_default().retain(|one| !one.is_unlisted())
+            } else {
+                waiting.or_default().push(inherited)
             }
             // The stream's host says it, so that it is said once.
-            return match has_files {
-                true => Err("its account has no JetStream"),
-                false => Ok(Claimed::Alone),
+            return if has_files {
+                Err("its account has no JetStream")
+            } else {
+                Ok(Claimed::Alone)
             };
         };
         let mut result = Ok(Claimed::Alone);
@@ -430,9 +433,10 @@ impl Sessions {
         let name = known.name.to_string();
         let location = self.location_of(&known.name);
         let seed = self.members.jetstream_accounts.secrets.next_u64();
-        let jetstream = match self.settings.options.is_replicated() {
-            true => JetStreamAccount::in_cluster(account, &name, server, limits, location, seed),
-            false => JetStreamAccount::new(&name, server, limits, location, seed),
+        let jetstream = if self.settings.options.is_replicated() {
+            JetStreamAccount::in_cluster(account, &name, server, limits, location, seed)
+        } else {
+            JetStreamAccount::new(&name, server, limits, location, seed)
         }
         .with_services(crate::SERVICES);
         let id = self.add(|id, context| Session::jetstream(id, account, jetstream, context));
@@ -517,9 +521,10 @@ fn server_of(settings: &Settings) -> Option<Server> {
         owners: settings.owners(),
         site: settings.options.mqtt_site(&settings.info.server_name),
         streaming: settings.options.streaming.clone(),
-        unknown_fields: match options.strict {
-            true => UnknownFields::Refuse,
-            false => UnknownFields::Ignore,
+        unknown_fields: if options.strict {
+            UnknownFields::Refuse
+        } else {
+            UnknownFields::Ignore
         },
         is_strict: settings.options.strict_compatibility,
         limits: ServerLimits {

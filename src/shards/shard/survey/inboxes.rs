@@ -85,7 +85,7 @@ impl Survey<'_> {
                 });
                 found.extend(is_own.then(|| [name.to_owned(), consumer.to_owned()]));
                 last = consumer;
-                looks = looks + 1;
+                looks += 1;
                 if looks >= SURVEYED_CONNECTIONS {
                     is_cut = true;
                     break;

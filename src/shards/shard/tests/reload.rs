@@ -385,7 +385,7 @@ fn connections_above_a_new_limit_are_closed_in_slices_newest_first() {
         let now = driven.shard.snapshot().connections;
         assert!(now + 20 > last, "{last} and then {now}");
         last = now;
-        turns = turns + 1;
+        turns += 1;
         assert!(
             driven
                 .shard

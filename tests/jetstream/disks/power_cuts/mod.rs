@@ -238,9 +238,10 @@ impl Stage<'_> {
             let subject = format!("$JS.API.DIRECT.GET.S{stream}");
             let body = format!(r#"{{"seq":{sequence}}}"#);
             let found = self.client.request(&subject, &[], body.as_bytes());
-            let is_right = match self.erased.contains(&(stream, sequence)) {
-                true => found.status() == Some(404),
-                false => found.payload() == self.body(stream, sequence),
+            let is_right = if self.erased.contains(&(stream, sequence)) {
+                found.status() == Some(404)
+            } else {
+                found.payload() == self.body(stream, sequence)
             };
             assert!(is_right, "S{stream} {sequence}: {}", found.headers());
         }

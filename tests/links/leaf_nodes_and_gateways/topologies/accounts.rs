@@ -49,33 +49,37 @@ impl Keys {
 
     /// The lines about accounts for the server with this name.
     pub(crate) fn config(&self, rules: Rules, server: &str) -> String {
-        match rules.has_tokens {
-            true => self.config_with_tokens(rules, server),
-            false => config_with_users(rules),
+        if rules.has_tokens {
+            self.config_with_tokens(rules, server)
+        } else {
+            config_with_users(rules)
         }
     }
 
     /// The fields for the `CONNECT` of a client.
     pub(crate) fn login(&self, rules: Rules, account: Account) -> String {
-        match rules.has_tokens {
-            true => format!(r#","jwt":"{}""#, self.user_token(account)),
-            false => user(&format!("{account:?}")),
+        if rules.has_tokens {
+            format!(r#","jwt":"{}""#, self.user_token(account))
+        } else {
+            user(&format!("{account:?}"))
         }
     }
 
     /// The same for a client of the system account.
     pub(super) fn system_login(&self, rules: Rules) -> String {
-        match rules.has_tokens {
-            true => format!(r#","jwt":"{}""#, self.token_of_user_in(&self.system)),
-            false => user("sys"),
+        if rules.has_tokens {
+            format!(r#","jwt":"{}""#, self.token_of_user_in(&self.system))
+        } else {
+            user("sys")
         }
     }
 
     /// The remote that joins an account to that of the same name on `hub`.
     pub(super) fn remote(&self, [own, of_hub]: [Rules; 2], hub: &Node, account: Account) -> String {
-        let local = match own.has_tokens {
-            true => self.accounts[account as usize].public_key(),
-            false => format!("{account:?}"),
+        let local = if own.has_tokens {
+            self.accounts[account as usize].public_key()
+        } else {
+            format!("{account:?}")
         };
         let login = if of_hub.has_tokens {
             let path = self.folder.path().join(format!("{account:?}.creds"));

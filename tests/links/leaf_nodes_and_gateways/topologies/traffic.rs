@@ -133,12 +133,13 @@ fn identify<'a>(delivery: &'a Delivery, place: &Place) -> (&'a str, String) {
             kind.to_owned(),
         );
     }
-    match sid.contains('/') {
-        true => (
+    if sid.contains('/') {
+        (
             body.as_str(),
             format!("the group {sid} of {:?}", place.account),
-        ),
-        false => (body.as_str(), format!("{subject} of {place}")),
+        )
+    } else {
+        (body.as_str(), format!("{subject} of {place}"))
     }
 }
 

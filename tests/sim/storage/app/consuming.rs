@@ -148,9 +148,10 @@ impl Workers {
         let app = &self.app;
         let stream = &self.stream;
         let client = self.app.some_client();
-        let body = match app.chance(40) {
-            true => json!({"batch": batch, "no_wait": true}),
-            false => json!({"batch": batch, "expires": 200_000_000}),
+        let body = if app.chance(40) {
+            json!({"batch": batch, "no_wait": true})
+        } else {
+            json!({"batch": batch, "expires": 200_000_000})
         };
         let subject = format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{consumer}");
         app.say_with_reply(

@@ -222,9 +222,10 @@ impl App {
         let answers =
             (stage.clients).request(&mut stage.cluster, client, subject_and_lines, payload);
         let may_be_silent = self.plan.drops_requests() && gets_no_errors(subject_and_lines[0]);
-        let time = match self.plan.loses_bytes() || may_be_silent {
-            true => TIMEOUT,
-            false => 3 * stage.patience,
+        let time = if self.plan.loses_bytes() || may_be_silent {
+            TIMEOUT
+        } else {
+            3 * stage.patience
         };
         let app = self.clone();
         async move { app.next_within(&answers, time).await }

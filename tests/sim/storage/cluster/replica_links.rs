@@ -219,9 +219,10 @@ impl Connection {
         }
         let waiting = u32::try_from(from.sent.len()).expect("a link limits its bytes");
         if waiting > 0 {
-            let count = match chance(&mut rngs.kernel, 70) {
-                true => waiting,
-                false => rngs.kernel.below(waiting),
+            let count = if chance(&mut rngs.kernel, 70) {
+                waiting
+            } else {
+                rngs.kernel.below(waiting)
             };
             socket.to_server.extend(from.sent.drain(..count as usize));
         }

@@ -170,9 +170,10 @@ impl Disks {
         folder.linked.push(order);
         if is_last {
             let chain = std::mem::take(&mut folder.linked);
-            match self.stall.is_some_and(|stall| stall.holds(&chain[0])) {
-                true => folder.stalled.push(chain),
-                false => folder.disk.submit(chain),
+            if self.stall.is_some_and(|stall| stall.holds(&chain[0])) {
+                folder.stalled.push(chain)
+            } else {
+                folder.disk.submit(chain)
             }
         }
     }

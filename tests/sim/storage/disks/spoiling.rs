@@ -48,9 +48,12 @@ impl Versions {
         if chance(rng, 50) {
             // Mostly it is stale. Otherwise it is another file of its kind.
             let is_stale = chance(rng, 70);
-            let fits = |version: &&Version| match is_stale {
-                true => (version.stream, version.file) == (stream, file),
-                false => version.file.is_segment() == file.is_segment(),
+            let fits = |version: &&Version| {
+                if is_stale {
+                    (version.stream, version.file) == (stream, file)
+                } else {
+                    version.file.is_segment() == file.is_segment()
+                }
             };
             let others = self.0.iter().filter(fits).map(|version| &version.bytes[..]);
             let others: Vec<&[u8]> = others.filter(|other| Some(*other) != present).collect();

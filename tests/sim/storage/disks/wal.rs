@@ -168,9 +168,10 @@ impl WalDisk {
     /// Does all of the work, or any part. Returns `false` if its segment is gone.
     fn execute(&mut self, work: &WalWork, landed: Landed, segments: &mut impl Segments) -> bool {
         let is_whole = landed == Landed::Whole;
-        let percent = match is_whole {
-            true => 100,
-            false => *pick(&mut self.rng, &[0, 50, 90, 100]),
+        let percent = if is_whole {
+            100
+        } else {
+            *pick(&mut self.rng, &[0, 50, 90, 100])
         };
         if let WalWork::Write(write) = work
             && is_whole
@@ -323,9 +324,10 @@ impl WalDisk {
         let (name, start, before) = self.last_write.take()?;
         let at = start + self.below(64);
         let file = self.stored.files.get_mut(&name)?;
-        match self.hides_damage {
-            true => file[start..][..before.len()].copy_from_slice(&before),
-            false => file[at] ^= 1 << self.rng.below(8),
+        if self.hides_damage {
+            file[start..][..before.len()].copy_from_slice(&before)
+        } else {
+            file[at] ^= 1 << self.rng.below(8);
         }
         self.stored.is_spoiled = true;
         Some(format!("the WAL file {name} has a wrong bit at {at}"))

@@ -251,9 +251,10 @@ impl Consumer {
 
     /// A client sends an ack, or a term. `is_sure`: the server will hear it, unless it ends.
     pub(in crate::storage) fn finish(&mut self, sequence: u64, is_term: bool, is_sure: bool) {
-        match is_term {
-            true => self.tally.terminated.insert(sequence),
-            false => self.tally.acked.insert(sequence),
+        if is_term {
+            self.tally.terminated.insert(sequence)
+        } else {
+            self.tally.acked.insert(sequence)
         };
         self.acked.add(sequence, self.plan.policy);
         if is_sure && self.deletion == Deletion::No {

@@ -173,9 +173,10 @@ impl Picture {
         let most = by_subject.values().max().copied().unwrap_or(0);
         let found = State {
             messages,
-            bytes: match limits.is_file && !record.is_fed {
-                true => bytes,
-                false => shown.bytes,
+            bytes: if limits.is_file && !record.is_fed {
+                bytes
+            } else {
+                shown.bytes
             },
             first: if shown.last == 0 { 0 } else { first },
             last: shown.last.max(record.last_seen()),

@@ -59,9 +59,10 @@ pub(super) fn within(
     shown: u64,
     model: impl RangeBounds<u64> + Debug,
 ) -> Compared {
-    match model.contains(&shown) {
-        true => Ok(()),
-        false => Err(format!("{name:?} is {shown}, and the model has {model:?}")),
+    if model.contains(&shown) {
+        Ok(())
+    } else {
+        Err(format!("{name:?} is {shown}, and the model has {model:?}"))
     }
 }
 

@@ -173,9 +173,10 @@ fn damage(app: &App, place: usize) {
     let hits_last_write = app.chance(30);
     let cluster = &mut app.stage().cluster;
     let disks = &mut cluster.servers[place].disks;
-    let what = match hits_last_write {
-        true => disks.wal.damage_last_write(),
-        false => disks.damage(),
+    let what = if hits_last_write {
+        disks.wal.damage_last_write()
+    } else {
+        disks.damage()
     };
     trace(cluster.now, || format!("n{place}: {what:?}"));
     // The member may have forgotten its vote, and its group may begin anew.

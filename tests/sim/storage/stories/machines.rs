@@ -63,9 +63,10 @@ async fn fork(app: App) -> Checked {
     app.stage().cluster.heal(Some(absent));
     change_some(&app).await?;
 
-    match app.chance(30) {
-        true => app.stage().cluster.servers[keeper].paused_until = Now::NEVER,
-        false => end_somehow(&app, keeper),
+    if app.chance(30) {
+        app.stage().cluster.servers[keeper].paused_until = Now::NEVER;
+    } else {
+        end_somehow(&app, keeper)
     }
     end_somehow(&app, restored);
     {

@@ -47,9 +47,10 @@ pub(super) async fn run(app: App) -> Checked {
 
         for _ in 0..app.range(5, 40) {
             app.acts().await;
-            match app.chance(80) {
-                true => app.publish(&name, &name),
-                false => workers.pull(),
+            if app.chance(80) {
+                app.publish(&name, &name)
+            } else {
+                workers.pull()
             }
         }
         // An ack after the backup would be undone.

@@ -73,12 +73,13 @@ impl Scratch {
 
     async fn change(&mut self, app: &App) -> Checked {
         let name = self.name();
-        let answer = match self.exists {
-            true => app.call(&format!("STREAM.DELETE.{name}"), &Value::Null),
-            false => app.call(
+        let answer = if self.exists {
+            app.call(&format!("STREAM.DELETE.{name}"), &Value::Null)
+        } else {
+            app.call(
                 &format!("STREAM.CREATE.{name}"),
                 &app.stream_config(json!({"name": name})),
-            ),
+            )
         };
         if app.plan.mutant == Mutant::AnswerBeforeSubjects && !self.exists {
             self.probe(app).await?;
@@ -97,9 +98,10 @@ impl Scratch {
 
         app.count("creations and deletions");
         self.exists = !self.exists;
-        match self.exists && app.plan.is_single() {
-            true => self.probe(app).await,
-            false => Ok(()),
+        if self.exists && app.plan.is_single() {
+            self.probe(app).await
+        } else {
+            Ok(())
         }
     }
 

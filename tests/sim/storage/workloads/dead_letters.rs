@@ -36,9 +36,10 @@ pub(super) async fn run(app: App) -> Checked {
 
     while app.storm_begins().await {
         while app.acts().await {
-            match app.chance(60) {
-                true => app.publish("J", "j"),
-                false => workers.pull(),
+            if app.chance(60) {
+                app.publish("J", "j")
+            } else {
+                workers.pull()
             }
         }
 

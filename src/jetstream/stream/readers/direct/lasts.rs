@@ -74,9 +74,10 @@ impl Lasts {
                 newcomers: 0,
             }),
             // Without a pattern, a filter would mean all subjects.
-            walk: match patterns.is_empty() {
-                true => SubjectWalk::ended(),
-                false => SubjectWalk::new(Filter::new(patterns)),
+            walk: if patterns.is_empty() {
+                SubjectWalk::ended()
+            } else {
+                SubjectWalk::new(Filter::new(patterns))
             },
             from: request.sequence,
             before_time: request.up_to_time.map(nanos),

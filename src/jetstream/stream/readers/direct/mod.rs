@@ -173,10 +173,13 @@ impl Reader<'_> {
             Outcome::Reading => return Rest::Reading,
             Outcome::Unreadable => self.inform(to, UNREADABLE, b""),
             Outcome::Damaged => self.inform(to, DAMAGED, b""),
-            Outcome::Gone => match may_pass() {
-                true => return Rest::More,
-                false => self.tell_missing(to, NOT_FOUND),
-            },
+            Outcome::Gone => {
+                if may_pass() {
+                    return Rest::More;
+                } else {
+                    self.tell_missing(to, NOT_FOUND)
+                }
+            }
             Outcome::Sent(_) => {}
         }
         Rest::Idle
@@ -185,17 +188,19 @@ impl Reader<'_> {
     /// The sequence up to which all must be durable before a message may leave.
     #[inline]
     fn awaited(&self, sequence: Sequence) -> Sequence {
-        match self.awaits_all {
-            true => Sequence::MAX,
-            false => sequence,
+        if self.awaits_all {
+            Sequence::MAX
+        } else {
+            sequence
         }
     }
 
     /// Answers with a status that says that no message matches.
     fn tell_missing(&mut self, to: &[u8], status: &[u8]) {
-        match self.awaits_all {
-            true => self.answer(to, status, b""),
-            false => self.inform(to, status, b""),
+        if self.awaits_all {
+            self.answer(to, status, b"")
+        } else {
+            self.inform(to, status, b"")
         }
     }
 

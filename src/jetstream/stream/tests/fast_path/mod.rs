@@ -84,9 +84,10 @@ impl World {
             stream: "S".to_owned(),
             number: 1,
         });
-        let stream = match is_in_files {
-            true => stream_in(Log::in_files(directory, 1, 1), "file", &fields),
-            false => stream(&fields),
+        let stream = if is_in_files {
+            stream_in(Log::in_files(directory, 1, 1), "file", &fields)
+        } else {
+            stream(&fields)
         };
         World {
             stream,
@@ -283,8 +284,8 @@ fn runs_change_no_answer_and_no_delivery() {
         let mut followers = 0;
         for seed in 0..SEEDS {
             let [all, further] = compare(case, seed);
-            messages = messages + all;
-            followers = followers + further;
+            messages += all;
+            followers += further;
         }
         // A stream or an account that stays full checks each message.
         let stays_full = case.1 < u64::MAX || case.0.contains("new");

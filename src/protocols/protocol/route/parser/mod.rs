@@ -73,9 +73,10 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
 pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Parsed<'a> {
     let searched = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
     let Some(feed) = memchr::memchr(b'\n', searched) else {
-        return match bytes.len() < LINE_BYTES_MAX {
-            true => Ok(RouteStep::More(bytes.len() + 1)),
-            false => Err(RouteError::LineTooLong),
+        return if bytes.len() < LINE_BYTES_MAX {
+            Ok(RouteStep::More(bytes.len() + 1))
+        } else {
+            Err(RouteError::LineTooLong)
         };
     };
     let line = &bytes[..=feed];
@@ -117,15 +118,16 @@ fn interest<'a>(
     let account = words.account(limits)?;
     let pattern = words.first()?;
     let queue = words.first().unwrap_or_default();
-    let weight = match is_wanted {
+    let weight = if is_wanted {
         // A weight that is missing or no number counts as 1, as in nats-server 2.15.2.
-        true => words
+        words
             .first()
             .ok()
             .and_then(parse_number)
             .unwrap_or(1)
-            .max(1),
-        false => 0,
+            .max(1)
+    } else {
+        0
     };
     if !words.0.is_empty() {
         return Err(RouteError::BadArguments);
@@ -264,9 +266,10 @@ impl<'a> Words<'a> {
 
     #[inline]
     fn account(&mut self, limits: &RouteLimits) -> Result<&'a [u8], RouteError> {
-        match limits.names_accounts {
-            true => self.first(),
-            false => Ok(b""),
+        if limits.names_accounts {
+            self.first()
+        } else {
+            Ok(b"")
         }
     }
 

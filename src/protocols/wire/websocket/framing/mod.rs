@@ -226,9 +226,10 @@ impl Framing {
                     "new message started before final frame for previous message was received"
                 }
                 (_, None) => {
-                    self.message = Some(match head.is_compressed {
-                        true => Message::Compressed(codec.begin()),
-                        false => Message::Plain,
+                    self.message = Some(if head.is_compressed {
+                        Message::Compressed(codec.begin())
+                    } else {
+                        Message::Plain
                     });
                     return Ok(());
                 }
@@ -377,9 +378,10 @@ impl Framing {
         let count = whole.len().div_ceil(frame_max);
         for (index, part) in whole.chunks(frame_max).enumerate() {
             let is_first = index == 0;
-            let opcode = match is_first {
-                true => Opcode::Binary,
-                false => Opcode::Continuation,
+            let opcode = if is_first {
+                Opcode::Binary
+            } else {
+                Opcode::Continuation
             };
             let head = Head {
                 is_final: index + 1 == count,
@@ -408,18 +410,20 @@ impl Framing {
 
 /// The most bytes that a compressed message may inflate to.
 fn longest(policy: &Policy, is_known: bool) -> usize {
-    match is_known {
-        true => policy.payload_max.max(UNKNOWN_BYTES_MAX),
-        false => UNKNOWN_BYTES_MAX,
+    if is_known {
+        policy.payload_max.max(UNKNOWN_BYTES_MAX)
+    } else {
+        UNKNOWN_BYTES_MAX
     }
 }
 
 /// Gives inflated bytes to the session, and keeps what it has no budget for.
 fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
     let has_room = session.pay(piece.len() / price::INFLATED_BYTES);
-    let taken = match !piece.is_empty() && unread.is_empty() && has_room {
-        true => session.read(piece),
-        false => 0,
+    let taken = if !piece.is_empty() && unread.is_empty() && has_room {
+        session.read(piece)
+    } else {
+        0
     };
     unread.extend_from_slice(&piece[taken..]);
 }

@@ -275,9 +275,10 @@ fn compressed_bytes_that_give_nothing_are_charged_for() {
 fn wrapped(agreement: Agreement, batch: &[u8], codec: &mut Codec) -> (Vec<u8>, Vec<usize>) {
     let mut framing = framing(agreement);
     let mut bytes = Vec::new();
-    match framing.begin_batch(batch.len(), codec, &mut bytes) {
-        true => bytes.extend_from_slice(batch),
-        false => framing.wrap(batch.chunks(1_000), codec, &mut bytes),
+    if framing.begin_batch(batch.len(), codec, &mut bytes) {
+        bytes.extend_from_slice(batch)
+    } else {
+        framing.wrap(batch.chunks(1_000), codec, &mut bytes)
     }
     let mut plain = Vec::new();
     let mut collected = Vec::new();

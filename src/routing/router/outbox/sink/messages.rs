@@ -130,12 +130,11 @@ impl SinkBatch {
     pub(super) fn push(&mut self, incoming: Incoming<'_>, is_refused: bool) -> usize {
         let Incoming { message, trace, .. } = incoming;
         let shared = incoming.shared.filter(|_| !is_refused);
-        let (tail, headers_at, header_len, size) = match is_refused {
-            true => (message.reply(), message.reply_len, 0, 0),
-            false => {
-                let header_len = message.header_len.unwrap_or(0);
-                (message.tail, message.line_len, header_len, message.size())
-            }
+        let (tail, headers_at, header_len, size) = if is_refused {
+            (message.reply(), message.reply_len, 0, 0)
+        } else {
+            let header_len = message.header_len.unwrap_or(0);
+            (message.tail, message.line_len, header_len, message.size())
         };
         let before = self.bytes;
         let subject_at = narrow(self.copied.len());
@@ -261,9 +260,10 @@ impl SinkBatch {
     pub fn parts(&self, index: usize) -> Option<SinkParts<'_>> {
         let entry = self.entries.get(index)?;
         let [subject, reply, headers, payload] = self.slices(entry);
-        let subject = match entry.is_checked {
-            true => Subject::already_checked(subject),
-            false => Subject::new(subject)?,
+        let subject = if entry.is_checked {
+            Subject::already_checked(subject)
+        } else {
+            Subject::new(subject)?
         };
         Some(SinkParts {
             subject,

@@ -171,9 +171,10 @@ impl Agent {
     fn flush(&mut self, index: u8, kind: Kind, context: &mut Context<'_>) {
         let has_links = context.settings.options.has_peers();
         let uplink = context.requests.uplinks.of(self.account);
-        let beats = match has_links {
-            true => uplink.beats_beside(index),
-            false => Vec::new(),
+        let beats = if has_links {
+            uplink.beats_beside(index)
+        } else {
+            Vec::new()
         };
         let store = uplink.store(index);
         let to = (self.account, store.subject.as_bytes());
@@ -244,9 +245,10 @@ impl Agent {
         store.pause = (store.pause * 2).clamp(OPEN_EVERY[0], OPEN_EVERY[1]);
         store.next_at = now.after(store.pause);
         let is_late = store.pause == OPEN_EVERY[1];
-        let frame = match layout.is_spread() {
-            true => store.channel.signal_with(Kind::OpenSpread, &layout),
-            false => store.channel.signal(Kind::Open),
+        let frame = if layout.is_spread() {
+            store.channel.signal_with(Kind::OpenSpread, &layout)
+        } else {
+            store.channel.signal(Kind::Open)
         };
         let is_heard = self.signal(index, &frame, context);
         let store = self.uplink(context).store(index);
@@ -298,9 +300,10 @@ impl Agent {
         let uplink = context.requests.uplinks.touch(self.account);
         uplink.trouble = format!("{why:.200}");
         let is_refusal = !why.is_empty() && answer["error"]["err_code"] != NOT_AVAILABLE;
-        uplink.refusals = match is_refusal && !uplink.is_open() {
-            true => uplink.refusals.saturating_add(1),
-            false => 0,
+        uplink.refusals = if is_refusal && !uplink.is_open() {
+            uplink.refusals.saturating_add(1)
+        } else {
+            0
         };
         if uplink.is_refused() {
             uplink.renews_from.get_or_insert(Slot(0));

@@ -227,9 +227,10 @@ fn take_credentials(
         "" => context.services.event_id().into(),
         id => id.into(),
     };
-    match signs && !takes_tokens {
-        true => options.nkey = connect.user.into(),
-        false => options.user = connect.user.into(),
+    if signs && !takes_tokens {
+        options.nkey = connect.user.into();
+    } else {
+        options.user = connect.user.into();
     }
     if takes_tokens && password.starts_with(b"eyJ") {
         options.jwt = Secret::of_bytes(password.to_vec());

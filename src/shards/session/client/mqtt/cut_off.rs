@@ -90,9 +90,10 @@ impl Uplink {
     /// The time of day for a message that must wait for the store of its subject, or else 0.
     #[inline]
     pub(in crate::session) fn time_if_waiting(&self, subject: &[u8], wall: Duration) -> Added<u64> {
-        match self.is_open() || self.stores[usize::from(self.layout.store_of(subject))].is_open {
-            true => Added(0),
-            false => Added(u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX)),
+        if self.is_open() || self.stores[usize::from(self.layout.store_of(subject))].is_open {
+            Added(0)
+        } else {
+            Added(u64::try_from(wall.as_nanos()).unwrap_or(u64::MAX))
         }
     }
 
@@ -104,9 +105,10 @@ impl Uplink {
     /// Whether the session store is to hear of a connection that it has never known, so that it
     /// discards an earlier session of that client id, and stores the will.
     pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
-        match has_will {
-            true => !self.is_congested(),
-            false => (self.stores.iter()).all(|store| store.waiting_bytes() <= VISITS_BYTES_MAX),
+        if has_will {
+            !self.is_congested()
+        } else {
+            (self.stores.iter()).all(|store| store.waiting_bytes() <= VISITS_BYTES_MAX)
         }
     }
 

@@ -307,12 +307,13 @@ impl Device {
             return Err(QOS_2_REJECTED);
         }
         let is_new = self.rare().accepted.insert(id);
-        match self.version == Version::V5 && self.rare().accepted.len() > PENDING_MAX.into() {
-            true => Err(Fault(
+        if self.version == Version::V5 && self.rare().accepted.len() > PENDING_MAX.into() {
+            Err(Fault(
                 Reason::RECEIVE_MAXIMUM_EXCEEDED,
                 "more than 1,024 messages are not released",
-            )),
-            false => Ok(is_new),
+            ))
+        } else {
+            Ok(is_new)
         }
     }
 
@@ -403,9 +404,10 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let was_accepted = self.rare().accepted.remove(&id);
-        let reason = match was_accepted || self.is_persistent {
-            true => Reason::SUCCESS,
-            false => Reason::ID_NOT_FOUND,
+        let reason = if was_accepted || self.is_persistent {
+            Reason::SUCCESS
+        } else {
+            Reason::ID_NOT_FOUND
         };
         let token = self.token;
         let pending = Pending::now(Answer::Ack(Ack::Pubcomp), id, reason);

@@ -189,12 +189,12 @@ impl Device {
             Answer::Subscribed {
                 number, is_dormant, ..
             } => {
-                let reason = match is_dormant && !reason.is_failure() {
-                    true => self
-                        .wake_filter(user, number, context)
+                let reason = if is_dormant && !reason.is_failure() {
+                    self.wake_filter(user, number, context)
                         .err()
-                        .unwrap_or(reason),
-                    false => reason,
+                        .unwrap_or(reason)
+                } else {
+                    reason
                 };
                 self.rare().codes.push(reason.0);
                 if reason.is_failure() {

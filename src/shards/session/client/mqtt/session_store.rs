@@ -139,9 +139,10 @@ impl Device {
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         let generation = context.requests.uplinks.of(user.account()).generation;
-        match self.generation == generation {
-            true => Ok(()),
-            false => self.renew_now(user, context),
+        if self.generation == generation {
+            Ok(())
+        } else {
+            self.renew_now(user, context)
         }
     }
 
@@ -153,9 +154,10 @@ impl Device {
         let uplink = context.requests.uplinks.of(user.account());
         let layout = uplink.layout;
         let is_same_layout = uplink.layout == self.layout();
-        let lost = match is_same_layout && self.generation != UNCLAIMED {
-            true => uplink.reset_since(self.generation),
-            false => Stores::MAX,
+        let lost = if is_same_layout && self.generation != UNCLAIMED {
+            uplink.reset_since(self.generation)
+        } else {
+            Stores::MAX
         };
         let is_joining = (self.spread.as_ref()).is_some_and(|it| it.joining.is_some());
         if self.scans > 0
@@ -365,9 +367,10 @@ impl Device {
             self.catch_up(user, context)?;
         }
         self.check_at = self.check_at.min(self.catches_up_at);
-        match self.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
-            true => self.await_drain(user, context),
-            false => Ok(()),
+        if self.rare.as_ref().is_some_and(|rare| rare.awaits_drain) {
+            self.await_drain(user, context)
+        } else {
+            Ok(())
         }
     }
 
@@ -496,9 +499,10 @@ impl Device {
             News::Join { group, pattern, .. } => self.join_queue(user, group, pattern, context),
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
                 // Each of several stores says so.
-                match self.is_taken_over && self.spread.is_some() {
-                    true => Ok(()),
-                    false => self.give_way(user, context),
+                if self.is_taken_over && self.spread.is_some() {
+                    Ok(())
+                } else {
+                    self.give_way(user, context)
                 }
             }
             News::Dismissed { reason, .. } if Reason(reason) == FULL.0 => Err(FULL),
@@ -589,11 +593,12 @@ impl Device {
                 || is_withdrawn(user, &content, context));
         let is_allowed = !is_withheld && may_get(user, content.subject, kept.group, context);
         let router = &mut *context.router;
-        let taken = match is_allowed {
-            true => router.outboxes.with_window(slot, |window, scratch, into| {
+        let taken = if is_allowed {
+            router.outboxes.with_window(slot, |window, scratch, into| {
                 window.take_kept(delivery, kept.is_reminder, scratch, into)
-            }),
-            false => Some(Taken::Unfit),
+            })
+        } else {
+            Some(Taken::Unfit)
         };
         match taken {
             Some(Taken::Yes) => {
@@ -605,9 +610,10 @@ impl Device {
                 if kept.qos > 0 {
                     let token = self.token;
                     // The client may keep the identifier of a first copy until it is released.
-                    let request = match kept.qos == 2 && kept.is_duplicate {
-                        true => Request::Received { token, id: kept.id },
-                        false => Request::Done { token, id: kept.id },
+                    let request = if kept.qos == 2 && kept.is_duplicate {
+                        Request::Received { token, id: kept.id }
+                    } else {
+                        Request::Done { token, id: kept.id }
                     };
                     return self
                         .tell_store(user, To::SenderOf(kept.id), &request, context)

@@ -58,9 +58,10 @@ impl Spread {
 
     /// The stores that hold an identifier of the client. Right after a spreading, that is unknown.
     pub(super) fn holders_of(&self, id: u16) -> Result<Stores, Fault> {
-        match self.known == self.layout.all() {
-            true => Ok(self.unreleased.get(&id).copied().unwrap_or(0)),
-            false => Err(LOST),
+        if self.known == self.layout.all() {
+            Ok(self.unreleased.get(&id).copied().unwrap_or(0))
+        } else {
+            Err(LOST)
         }
     }
 

@@ -285,9 +285,10 @@ impl Uplink {
         // Each old store has got a claim or a leave request. That of the will's store goes to the
         // new ones, because it knows whether the will is published.
         let heirs = |will: Option<&[u8]>| {
-            let further = match will.map_or(0, |it| old_layout.store_of(it)) == index {
-                true => !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it)),
-                false => 0,
+            let further = if will.map_or(0, |it| old_layout.store_of(it)) == index {
+                !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
+            } else {
+                0
             };
             (further | 1 << index) & layout.all()
         };

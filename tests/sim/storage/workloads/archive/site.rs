@@ -171,11 +171,12 @@ impl Site {
     }
 
     pub(super) fn all_streams(&self) -> Option<Vec<u64>> {
-        match self.app.plan.is_single() {
-            true => Some(self.listed.0.clone()),
-            false => self.server().host.shards[0]
+        if self.app.plan.is_single() {
+            Some(self.listed.0.clone())
+        } else {
+            self.server().host.shards[0]
                 .coordinator()?
-                .stream_numbers(false),
+                .stream_numbers(false)
         }
     }
 
@@ -208,9 +209,10 @@ impl Site {
     }
 
     pub(super) fn reach(&self) -> Result<Ref<'_, Objects>, Error> {
-        match self.fails() {
-            true => Err(Error::Unavailable("refused".to_owned())),
-            false => Ok(Ref::map(self.shared.borrow(), |it| &it.objects)),
+        if self.fails() {
+            Err(Error::Unavailable("refused".to_owned()))
+        } else {
+            Ok(Ref::map(self.shared.borrow(), |it| &it.objects))
         }
     }
 
@@ -232,9 +234,10 @@ impl Site {
             Some(bytes) => objects.insert(name, (bytes, nanos(EPOCH + now.since(Now::ZERO)))),
             None => objects.remove(&name),
         };
-        match self.fails() {
-            true => Err(Error::Unavailable("no answer".to_owned())),
-            false => Ok(()),
+        if self.fails() {
+            Err(Error::Unavailable("no answer".to_owned()))
+        } else {
+            Ok(())
         }
     }
 }

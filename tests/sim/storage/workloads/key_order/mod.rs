@@ -175,9 +175,10 @@ impl Clients {
 
     fn publish(&self) {
         let app = &self.app;
-        let key = match app.chance(30) {
-            true => self.state.borrow().stuck,
-            false => app.range(0, self.setup.keys),
+        let key = if app.chance(30) {
+            self.state.borrow().stuck
+        } else {
+            app.range(0, self.setup.keys)
         };
         let number = app.record("Y").messages.len();
         let subject = match (app.range(0, 10), self.setup.replaces) {

@@ -69,9 +69,10 @@ impl Devices {
         own.accepted_at = Some(now);
         let index = own.device;
         let device = &mut self.devices[own.device];
-        let expected = match own.is_clean_start {
-            true => Some(false),
-            false => device.has_session,
+        let expected = if own.is_clean_start {
+            Some(false)
+        } else {
+            device.has_session
         };
         require(expected != Some(!has_session), Rule::Present, || {
             format!("{connection} hears \"session present\" as {has_session}")

@@ -104,9 +104,10 @@ pub(super) async fn run(app: App) -> Checked {
             (0..2).for_each(|_| fleet.devices().act());
             fleet.devices().is_resting = !app.is_stormy();
         }
-        match app.chance(50) {
-            true => fleet.come_to_rest().await?,
-            false => fleet.settle(1).await?,
+        if app.chance(50) {
+            fleet.come_to_rest().await?
+        } else {
+            fleet.settle(1).await?
         }
     }
 

@@ -56,9 +56,10 @@ impl Devices {
             rule,
             || format!("{connection} gets {number} again"),
         )?;
-        match is_will && index == WATCHER {
-            true => self.judge_will(number),
-            false => Ok(()),
+        if is_will && index == WATCHER {
+            self.judge_will(number)
+        } else {
+            Ok(())
         }
     }
 

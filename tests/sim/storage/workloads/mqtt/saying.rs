@@ -114,9 +114,10 @@ impl Devices {
                 will.is_hastened |= own.wants_clean_start;
             }
         }
-        let delay_seconds = match plan.is_v5 && plan.is_persistent() {
-            true => *pick(rng, &[0, 1, 200]),
-            false => 0,
+        let delay_seconds = if plan.is_v5 && plan.is_persistent() {
+            *pick(rng, &[0, 1, 200])
+        } else {
+            0
         };
         let will = (is_free && chance(rng, 60)).then(|| Message {
             device,

@@ -109,9 +109,12 @@ impl Packet {
         let body = input.get(1 + digits..=digits + length)?.to_vec();
         input.drain(..=digits + length);
         let short = |at: usize| u16::from_be_bytes([body[at], body[at + 1]]);
-        let behind_properties = |at: usize| match is_v5 {
-            true => &body[at + 1 + usize::from(body[at])..],
-            false => &body[at..],
+        let behind_properties = |at: usize| {
+            if is_v5 {
+                &body[at + 1 + usize::from(body[at])..]
+            } else {
+                &body[at..]
+            }
         };
         let code = |bytes: &[u8]| bytes.first().copied().unwrap_or(0);
         let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("UTF-8");

@@ -118,9 +118,10 @@ impl Clients {
             ..Message::to(subject.unwrap_or_else(|| self.some_subject()))
         };
         let number = app.new_message("S", message, app.plan.payload_max);
-        match is_silent {
-            true => app.send_silently("S", number, client),
-            false => app.send("S", number, client),
+        if is_silent {
+            app.send_silently("S", number, client)
+        } else {
+            app.send("S", number, client)
         }
     }
 
@@ -147,9 +148,10 @@ impl Clients {
                 ..Message::to(self.some_subject())
             };
             app.new_message("S", message, app.plan.payload_max.min(3_000));
-            match is_last {
-                true => app.send("S", number, client),
-                false => app.send_silently("S", number, client),
+            if is_last {
+                app.send("S", number, client)
+            } else {
+                app.send_silently("S", number, client)
             }
         }
         app.count("batches");

@@ -87,9 +87,10 @@ impl Plan {
     pub(super) fn consumer(&self, name: &str, is_single: bool, rng: &mut Rng) -> Value {
         let is_queue = self.retention == "workqueue";
         let is_push = chance(rng, 30);
-        let policy = match is_queue || !is_push {
-            true => "explicit",
-            false => *pick(rng, &["none", "all", "explicit"]),
+        let policy = if is_queue || !is_push {
+            "explicit"
+        } else {
+            *pick(rng, &["none", "all", "explicit"])
         };
         let mut config = json!({"durable_name": name, "ack_policy": policy});
         if is_queue || chance(rng, 40) {
