@@ -30,7 +30,7 @@ from churn import MARK, churn
 from door import Door
 
 from scripts.shared import kills
-from scripts.shared.jetstream import Json
+from scripts.shared.jetstream import Json, Refused
 from scripts.shared.processes import Broker, Failure, free_port
 from scripts.shared.wire import Wire
 
@@ -61,6 +61,16 @@ class Side:
             if not server.process:
                 await asyncio.to_thread(server.start)
         await asyncio.to_thread(kills.await_health, self.servers)
+
+
+async def await_subscription(old: Wire) -> None:
+    """Stores one message. nats-server can confirm a new stream before other servers know its subject."""
+    async with asyncio.timeout(10):
+        while True:
+            with contextlib.suppress(Refused):
+                await old.request("BULK", b"")
+                return
+            await asyncio.sleep(0.05)
 
 
 class Run:
@@ -139,6 +149,7 @@ class Run:
         await asyncio.gather(self.old.start(), self.new.start())
         old = await Wire.connect("127.0.0.1", self.old.ports[0])
         await old.api("STREAM.CREATE.BULK", {"name": "BULK", "num_replicas": len(self.old.ports)})
+        await await_subscription(old)
         for _ in range(BULK_MESSAGES // 100):
             await asyncio.gather(*(old.request("BULK", os.urandom(BULK_MESSAGE_BYTES)) for _ in range(100)))
         old.close()
@@ -199,7 +210,7 @@ class Run:
         await asyncio.sleep(7)
         new = await Wire.connect("127.0.0.1", self.new.ports[0])
         await self.book.check(new, self.announced)
-        if (await new.api("STREAM.INFO.BULK"))["state"]["messages"] != BULK_MESSAGES:
+        if (await new.api("STREAM.INFO.BULK"))["state"]["messages"] != BULK_MESSAGES + 1:
             self.book.faults.append("BULK lacks messages")
         for pipe in inputs:
             pipe.close()
