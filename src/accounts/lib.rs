@@ -1,11 +1,11 @@
-//! Accounts and users as an operator defines them, in a configuration file or in tokens. It does no
-//! I/O. The crate `configuration` re-exports both modules.
+//! Accounts and users, as defined in a configuration file or in JWTs. This crate does no I/O. The
+//! `configuration` crate re-exports both modules.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`claims`] | signed tokens of operators, accounts and users |
+//! | [`claims`] | operator, account and user JWTs |
 //! | [`model`] | accounts and users as plain values |
 #![forbid(unsafe_code)]
 

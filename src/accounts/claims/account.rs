@@ -1,4 +1,4 @@
-//! What the token of an account says.
+//! The claims of an account JWT.
 
 use super::checks::{check_subject, has_wildcards};
 use super::exchange::{Export, Import, check_exports, check_imports};
@@ -19,13 +19,15 @@ pub struct Account {
     pub imports: Vec<Import>,
     pub exports: Vec<Export>,
     pub limits: Limits,
-    /// By public nkey. A key with a [`Scope`] decides what the users may do that it signs.
+    /// Keyed by public nkey. A key with a [`Scope`] determines the permissions of the users it
+    /// signs.
     #[serde(deserialize_with = "signing_keys")]
     pub signing_keys: BTreeMap<String, Option<Scope>>,
-    /// Users whose tokens were issued at this time or before are refused. `*` stands for all users.
+    /// Revocation times by user key. A user JWT issued at or before that time is rejected. `*`
+    /// matches all users.
     pub revocations: BTreeMap<String, i64>,
     pub default_permissions: DefaultPermissions,
-    /// New subjects for published messages.
+    /// Subject mappings, keyed by source subject.
     pub mappings: BTreeMap<String, Vec<WeightedSubject>>,
     pub authorization: Authorization,
     pub trace: Option<MessageTrace>,
@@ -46,12 +48,12 @@ pub struct DefaultPermissions {
     pub responses: Option<super::Responses>,
 }
 
-/// What the operator allows an account. -1 means unlimited, and 0 none.
+/// Limits that the operator sets on an account. -1 means unlimited, and 0 allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Limits {
     pub subs: i64,
-    /// nats-server enforces it nowhere.
+    /// Not enforced by nats-server.
     pub data: i64,
     pub payload: i64,
     pub imports: i64,
@@ -63,11 +65,11 @@ pub struct Limits {
     pub leaf: i64,
     #[serde(flatten)]
     pub jetstream: JetstreamLimits,
-    /// By the number of replicas, `R1` or `R3`. They exclude `jetstream`.
+    /// JetStream limits per replica tier (`R1`, `R3`). Mutually exclusive with `jetstream`.
     pub tiered_limits: BTreeMap<String, JetstreamLimits>,
 }
 
-/// What an account may store. An account without storage has no JetStream.
+/// JetStream limits of an account. JetStream is disabled if the account is allowed no storage.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct JetstreamLimits {
@@ -81,7 +83,7 @@ pub struct JetstreamLimits {
     pub max_bytes_required: bool,
 }
 
-/// Whether a limit of an account is one of [`JetstreamLimits`].
+/// Whether the account limit named `field` belongs to [`JetstreamLimits`].
 pub(super) fn is_of_jetstream(field: &str) -> bool {
     let others = [
         "subs",
@@ -97,7 +99,8 @@ pub(super) fn is_of_jetstream(field: &str) -> bool {
     !others.contains(&field)
 }
 
-/// The role of a signing key: its users have these rights, and none of their own.
+/// The scope of a signing key. Users signed by the key get the template's permissions and limits,
+/// and must have none of their own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
     pub role: String,
@@ -115,7 +118,7 @@ pub struct WeightedSubject {
 }
 
 impl WeightedSubject {
-    /// The percentage of messages.
+    /// The percentage of messages mapped to this subject.
     pub fn weight(&self) -> u8 {
         match self.weight {
             0 => 100,
@@ -137,12 +140,12 @@ pub struct Authorization {
 #[serde(default)]
 pub struct MessageTrace {
     pub dest: String,
-    /// The percentage of messages. 0 means 100.
+    /// The percentage of messages to trace. 0 means 100.
     pub sampling: i64,
 }
 
-/// Reads a list of keys, each a text or a map with its scope. As in nats-server, limits that a
-/// template leaves out are unlimited, and elements of other types are ignored.
+/// Deserializes a list of signing keys, each a string or a scope object. As in nats-server, limits
+/// missing from a template are unlimited, and elements of other types are ignored.
 fn signing_keys<'de, D: Deserializer<'de>>(
     deserializer: D,
 ) -> Result<BTreeMap<String, Option<Scope>>, D::Error> {
@@ -203,7 +206,7 @@ impl Limits {
 }
 
 impl Signed<Account> {
-    /// Everything that is wrong with the claims at `now`, in seconds since the Unix epoch.
+    /// Validates the claims at `now` (Unix seconds) and returns the issues found.
     pub fn issues(&self, now: i64) -> Issues {
         let Signed { base, claims } = self;
         let mut issues = Issues::default();
@@ -238,7 +241,7 @@ impl Signed<Account> {
         issues
     }
 
-    /// Whether the tokens are revoked that `user` got at this time.
+    /// Whether a JWT issued to `user` at `issued_at` is revoked.
     pub fn has_revoked(&self, user: &str, issued_at: i64) -> bool {
         let mut revoked_at = ["*", user]
             .into_iter()
@@ -271,7 +274,7 @@ impl Account {
                     issues.error(format!(
                         "Mapping {from}{cluster} exceeds 100% among all of it's weighted to mappings"
                     ));
-                    // Each further destination would quote the source again.
+                    // Report only once: every further error would repeat the source subject.
                     break;
                 }
             }
@@ -301,7 +304,7 @@ impl Account {
         }
     }
 
-    /// The operator limits how many imports and exports an account has.
+    /// Checks the number of imports and exports against the operator's limits.
     fn check_counts(&self, issues: &mut Issues) {
         let exceeds = |count: usize, limit: i64| {
             limit != -1 && i64::try_from(count).unwrap_or(i64::MAX) > limit

@@ -1,4 +1,4 @@
-//! What a token says that lets an account import something.
+//! The claims of an activation token, which authorizes an import.
 
 use super::checks::check_subject;
 use super::exchange::Kind;
@@ -8,7 +8,7 @@ use super::token::Signed;
 use nkeys::KeyPairType;
 use serde::Deserialize;
 
-/// The subject of the token is the importing account.
+/// Activation claims. The JWT's `sub` is the importing account.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Activation {
@@ -28,7 +28,7 @@ impl Signed<Activation> {
         }
     }
 
-    /// Everything that is wrong with the claims at `now`, in seconds since the Unix epoch.
+    /// Validates the claims at `now` (Unix seconds) and returns the issues found.
     pub fn issues(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
         self.base.check_times(now, &mut issues);
@@ -36,7 +36,7 @@ impl Signed<Activation> {
         issues
     }
 
-    /// The same without times.
+    /// Validates everything except the validity period.
     pub(super) fn check(&self, issues: &mut Issues) {
         if self.claims.kind.is_none() {
             issues.error("invalid import type: \"unknown\"");

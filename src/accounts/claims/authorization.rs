@@ -1,6 +1,7 @@
-//! The two tokens of an auth callout: the server's request, and the service's response (ADR-26).
+//! The two JWTs of an auth callout: the server's request and the service's response (ADR-26).
 //!
-//! Each request names a new user key. A response must be about this key, so it counts only once.
+//! Each request carries a fresh user key, which the response must have as its subject. This
+//! prevents replay.
 
 use super::issues::Issues;
 use super::keys::is_public_key;
@@ -11,22 +12,22 @@ use nkeys::{KeyPair, KeyPairType, XKey};
 use serde_json::{Map, Value, json};
 use sha2::{Digest, Sha512_256};
 
-/// The subject of the requests, in the account of the service.
+/// The subject of callout requests, in the service's account.
 pub const SUBJECT: &str = "$SYS.REQ.USER.AUTH";
-/// The header of an encrypted request. It has the server's public xkey.
+/// The header that carries the server's public xkey in an encrypted request.
 pub const XKEY_HEADER: &str = "Nats-Server-Xkey";
-/// Begins the error for a valid response that refuses the client.
+/// Prefix of the error for a valid response that denies the client.
 pub const DENIED: &str = "Auth callout service returned an error";
-/// Longer responses are refused, because a shard compiles their permissions within one turn.
+/// Maximum response size. It is bounded because a shard compiles the permissions within one turn.
 pub const RESPONSE_BYTES_MAX: usize = 128 * 1024;
 
-/// Services take a request for encrypted unless its header begins with `typ`.
+/// The JWT header. Services treat a request as encrypted unless its header starts with `typ`.
 const HEADER: &str = r#"{"typ":"JWT","alg":"ed25519-nkey"}"#;
 
-/// The server's secret keys. Each process makes new ones.
+/// The server's private keys, generated anew by each process.
 #[derive(Debug)]
 pub struct ServerKeys {
-    /// Its public key is the id of the server.
+    /// Its public key is the server ID.
     pub signing: KeyPair,
     pub encryption: XKey,
 }
@@ -37,29 +38,29 @@ pub struct Exchange<'a> {
     pub server: &'a ServerKeys,
     /// The public key of the service, if requests are encrypted.
     pub service: Option<XKey>,
-    /// A public user nkey that no other request has.
+    /// A public user nkey that is unique to this request.
     pub user: String,
 }
 
-/// A response that lets a client in. Its signatures are valid; `auth` decides whether the signers
-/// are trusted.
+/// A response that authorizes a client. Its signatures are verified, but `auth` decides whether the
+/// signers are trusted.
 #[derive(Clone, Debug)]
 pub struct Grant {
     pub user: Signed<User>,
-    /// The key that has signed the response.
+    /// The key that signed the response.
     pub signer: String,
-    /// The account for which that key claims to sign. Empty if it names none.
+    /// The account on whose behalf `signer` claims to sign. Empty if none is named.
     pub signer_account: String,
-    /// The response was encrypted with the key of the service, which proves its origin too.
+    /// Whether the response was encrypted with the service's key, which also authenticates it.
     pub is_encrypted: bool,
 }
 
 impl Exchange<'_> {
-    /// The body of the request. `about` is an object that describes server and client. `valid` is
-    /// the beginning and the end, in seconds since the Unix epoch.
+    /// Builds the request payload. `about` is a JSON object that describes the server and the
+    /// client. `valid` is the start and end of the validity period, in Unix seconds.
     ///
     /// # Errors
-    /// If a key of the server has no secret part.
+    /// If a server key has no private part.
     pub fn request(
         &self,
         issuer: &str,
@@ -96,10 +97,10 @@ impl Exchange<'_> {
         }
     }
 
-    /// Reads the body of the response at `now`, in seconds since the Unix epoch.
+    /// Parses and validates the response payload at `now` (Unix seconds).
     ///
     /// # Errors
-    /// Why the client is not let in, in nats-server's words.
+    /// The reason for rejecting the client, in nats-server's wording.
     pub fn grant(&self, body: &[u8], now: i64) -> Result<Grant, String> {
         let violation = |what: &str| Err(format!("Auth callout violation: {what}"));
         if body.is_empty() {

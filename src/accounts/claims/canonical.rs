@@ -1,34 +1,35 @@
-//! Brings the JSON of a token into one form, which says what nats-server reads in it.
+//! Normalizes the JSON of a JWT so that it is interpreted exactly as nats-server interprets it.
 //!
-//! Go decodes each field of an object into a struct, one after the other. So:
-//! - The case of a field's name does not matter. The keys of a table are data, and keep theirs.
-//! - A repeated object adds to the earlier one. A repeated text, number or list replaces it.
-//! - `null` empties a list, a table or an optional object, and changes nothing else.
+//! Go decodes the fields of an object into a struct one at a time, which has these effects:
+//! - Field names are case-insensitive. Map keys are data and keep their case.
+//! - A repeated object is merged into the earlier one. A repeated string, number or list replaces
+//!   it.
+//! - `null` clears a list, a map or an optional object, and has no effect on other fields.
 //!
 //! Invariants
-//! - The result has names in lower case, and no field with `null`.
-//! - Where this reading could differ from Go's, the token is refused.
+//! - The result has lowercase field names and no `null` fields.
+//! - A JWT is rejected wherever our interpretation could differ from Go's.
 
 use serde_json::{Map, Value};
 use std::mem::discriminant;
 use trunkline_base::go_json::{Written, fold};
 
-/// What a field of the claims holds.
+/// The expected type of a claims field.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Shape {
     Object,
-    /// An object whose absence has a meaning.
+    /// An object whose absence is significant.
     OptionalObject,
     Objects,
     /// An object in which `imports` and `exports` are numbers.
     Limits,
-    /// An object whose keys are data.
+    /// A map: an object whose keys are data.
     Table(Entry),
-    /// serde checks its type.
+    /// Any other value. serde checks its type later.
     Other,
 }
 
-/// What the entries of a table hold.
+/// The value type of a map.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Entry {
     Number,
@@ -36,23 +37,24 @@ enum Entry {
     Objects,
 }
 
-/// Why a token is refused. The text quotes nothing of it.
+/// The reason for rejecting a JWT. It never quotes the JWT.
 type Fault = &'static str;
 
 const WRONG_TYPE: Fault = "invalid type";
 
-/// The fields of a header, or of claims.
+/// Normalizes the top-level fields of a JWT header or payload.
 ///
 /// # Errors
-/// If a value has the wrong type, or a repeated field has no clear meaning.
+/// If a value has the wrong type, or a repeated field is ambiguous.
 pub(super) fn canonical(fields: Vec<(String, Written)>) -> Result<Map<String, Value>, Fault> {
     let mut object = Map::new();
-    // At the top, `sub` is the subject of the token.
+    // At the top level, `sub` is the JWT's subject rather than a permissions object.
     add_fields(&mut object, fields, |_| Shape::Other)?;
     Ok(object)
 }
 
-/// The shape of a field within `nats`. serde would take a list for any of these objects.
+/// The shape of a field within `nats`. Without this check, serde would accept a list in place of
+/// any of these objects.
 fn shape_of(name: &str) -> Shape {
     match name {
         "limits" => Shape::Limits,
@@ -92,7 +94,7 @@ fn add_fields(
     Ok(())
 }
 
-/// The value of a field, which may have had an `earlier` one.
+/// Normalizes a field's value, merging it with the `earlier` value if the field is repeated.
 fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value, Fault> {
     let kind_before = earlier.as_ref().map(discriminant);
     let mut object = match earlier {
@@ -137,7 +139,7 @@ fn read(written: Written, shape: Shape, earlier: Option<Value>) -> Result<Value,
 }
 
 impl Entry {
-    /// An entry with `null` exists, and has the value zero.
+    /// Normalizes a map value. `null` yields an entry with the zero value.
     fn read(self, written: Written) -> Result<Value, Fault> {
         let (shape, zero) = match self {
             Entry::Number => (Shape::Other, Value::from(0)),

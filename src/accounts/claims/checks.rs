@@ -1,12 +1,12 @@
-//! Checks that several types of claims share.
+//! Validation shared by several types of claims.
 //!
-//! They are those of nats-server's library, which are weaker than the server's own: a subject that
-//! passes here may still be no pattern.
+//! The checks match those of nats-server's JWT library, which are weaker than the server's own: a
+//! subject that passes here may still be an invalid pattern.
 
 use super::issues::Issues;
 use trunkline_base::go_text::go_quote;
 
-/// Checks a subject: it is not empty, and has neither spaces nor empty tokens.
+/// Checks that a subject is not empty and has no spaces or empty tokens.
 pub(super) fn check_subject(subject: &str, issues: &mut Issues) {
     if subject.is_empty() {
         return issues.error("subject cannot be empty");

@@ -1,17 +1,18 @@
-//! Tokens in files: bare, or between lines of dashes as in `.creds` files.
+//! Extracts JWTs from files, either bare or between lines of dashes as in `.creds` files.
 
-/// The first token of a file. A byte order mark, blanks around lines and empty lines do not count.
+/// Returns the first JWT in a file. Ignores a byte order mark, whitespace around lines, and empty
+/// lines.
 pub fn token_in(text: &str) -> &str {
     let text = text.trim_start_matches('\u{feff}');
     between_borders(text).next().unwrap_or_else(|| text.trim())
 }
 
-/// The seed of a `.creds` file, which follows its token.
+/// Returns the nkey seed of a `.creds` file, which follows the JWT.
 pub fn seed_in(text: &str) -> Option<&str> {
     between_borders(text.trim_start_matches('\u{feff}')).nth(1)
 }
 
-/// The tokens that follow a line of dashes.
+/// Yields each JWT or seed that directly follows a line of dashes.
 fn between_borders(text: &str) -> impl Iterator<Item = &str> {
     let lines = text.lines().map(str::trim).filter(|line| !line.is_empty());
     let is_border = |line: &str| line.starts_with("---") && line.ends_with("---");

@@ -25,15 +25,15 @@ pub struct Export {
     pub subject: String,
     #[serde(rename = "type")]
     pub kind: Option<Kind>,
-    /// Importers need a token of the exporting account.
+    /// Whether importers need an activation token from the exporting account.
     pub token_req: bool,
-    /// Importers whose tokens were issued at this time or before may not import any more.
+    /// Revocation times by importer. An activation token issued at or before that time is revoked.
     pub revocations: BTreeMap<String, i64>,
     response_type: String,
     /// Nanoseconds; 0 means the default.
     pub response_threshold: i64,
     pub service_latency: Option<Latency>,
-    /// The token that must be the importing account, counted from 1.
+    /// The 1-based position of the subject token that must equal the importing account.
     pub account_token_position: usize,
     pub allow_trace: bool,
     description: String,
@@ -50,7 +50,7 @@ pub enum ResponseType {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Latency {
-    /// The percentage of requests. 0 means those whose headers ask for it.
+    /// The percentage of requests to sample. 0 samples the requests whose headers ask for it.
     #[serde(deserialize_with = "sampling")]
     pub sampling: i64,
     pub results: String,
@@ -60,12 +60,12 @@ pub struct Latency {
 #[serde(default)]
 pub struct Import {
     pub name: String,
-    /// Of a stream, the subject in the exporting account. Of a service without `local_subject`,
-    /// that in the importing account.
+    /// For a stream, the subject in the exporting account. For a service without `local_subject`,
+    /// the subject in the importing account.
     pub subject: String,
     /// The exporting account.
     pub account: String,
-    /// Activates the import, if the export asks for a token.
+    /// The activation token, if the export requires one.
     pub token: String,
     /// The older form of `local_subject`: a prefix for streams, and the exporter's subject for
     /// services.
@@ -89,7 +89,7 @@ fn sampling<'de, D: Deserializer<'de>>(deserializer: D) -> Result<i64, D::Error>
 }
 
 impl Export {
-    /// How many responses a request gets. `None` for an unknown type.
+    /// The export's response type, or `None` if it is unknown.
     pub fn responses(&self) -> Option<ResponseType> {
         match self.response_type.as_str() {
             "" | "Singleton" => Some(ResponseType::Singleton),
@@ -204,7 +204,7 @@ impl Import {
         }
     }
 
-    /// Checks whether the token belongs to the import, but not its times.
+    /// Checks that the activation token matches this import. Its validity period is not checked.
     fn check_token(&self, importer: &str, issues: &mut Issues) {
         let subject = go_quote(&self.subject);
         let Ok(token) = Token::activation(&self.token) else {
@@ -247,7 +247,7 @@ impl Import {
     }
 }
 
-/// Checks a subject with references such as `$1` to the wildcards of `from`.
+/// Checks the subject `to`, which may refer to the wildcards of `from` as `$1`, `$2` and so on.
 fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
     check_subject(to, issues);
     let is_open = |subject: &str| subject == ">" || subject.ends_with(".>");
@@ -272,7 +272,7 @@ fn check_renaming(to: &str, from: &str, issues: &mut Issues) {
                 go_quote(to),
                 go_quote(from)
             ));
-            // Each further one would quote both subjects again.
+            // Report only once: every further error would repeat both subjects.
             break;
         }
         references += 1;
@@ -327,7 +327,7 @@ pub(super) fn check_imports(imports: &[Import], importer: &str, issues: &mut Iss
     }
 }
 
-/// The subject of a service import that must not overlap with others.
+/// The subject by which a service import is checked for overlap with other imports.
 fn compared_subject(import: &Import) -> String {
     if !import.to.is_empty() {
         return import.to.clone();
@@ -338,10 +338,10 @@ fn compared_subject(import: &Import) -> String {
     unnumbered(&import.local_subject)
 }
 
-/// The first subject that another one contains. `None` if there is none.
+/// Finds the first pair `(inner, outer)` of subjects where `outer` contains `inner`.
 ///
-/// Comparing all pairs would take too long for an account with thousands of exports, so subjects
-/// without wildcards are only looked up.
+/// Comparing all pairs would be too slow for an account with thousands of exports, so literal
+/// subjects are only checked for duplicates, through a set.
 fn overlap<'a>(subjects: impl Iterator<Item = &'a str>) -> Option<(&'a str, &'a str)> {
     let subjects: Vec<&str> = subjects.collect();
     let mut seen = std::collections::BTreeSet::new();
@@ -358,7 +358,8 @@ fn overlap<'a>(subjects: impl Iterator<Item = &'a str>) -> Option<(&'a str, &'a 
     None
 }
 
-/// Subjects with wildcards that are compared with all others. A token of 1 MiB has some 20,000.
+/// Maximum number of wildcard subjects that are compared with all other subjects. A 1 MiB JWT can
+/// hold about 20,000.
 const WIDE_MAX: usize = 1000;
 
 fn shown(kind: Option<Kind>) -> &'static str {

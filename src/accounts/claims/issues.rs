@@ -1,4 +1,4 @@
-//! What is wrong with claims.
+//! Validation errors and warnings for claims.
 
 use std::fmt;
 
@@ -12,12 +12,12 @@ pub struct Issue {
 pub enum Severity {
     /// The claims are invalid.
     Error,
-    /// The claims do not hold now. They do, or did, at another time.
+    /// The claims are expired or not yet valid.
     Time,
     Warning,
 }
 
-/// All issues of one token.
+/// The validation results for one JWT.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Issues(Vec<Issue>);
 
@@ -35,8 +35,8 @@ impl Issues {
     }
 
     fn add(&mut self, text: impl Into<String>, severity: Severity) {
-        // A token may repeat the same mistake in thousands of places. Each severity has room of
-        // its own: warnings must not take the place of an error.
+        // A JWT may repeat the same mistake thousands of times. The cap is per severity, so that
+        // warnings cannot crowd out an error.
         let alike = self.0.iter().filter(|issue| issue.severity == severity);
         if alike.count() < ISSUES_MAX {
             let text = text.into();
@@ -48,13 +48,13 @@ impl Issues {
         self.0.iter()
     }
 
-    /// Whether the claims are invalid, now and at any other time.
+    /// Whether the claims are invalid regardless of the current time.
     pub fn has_errors(&self) -> bool {
         let mut severities = self.0.iter().map(|issue| issue.severity);
         severities.any(|severity| severity == Severity::Error)
     }
 
-    /// Whether the claims do not hold now.
+    /// Whether the claims are currently invalid, because of an error or their validity period.
     pub fn are_blocking(&self) -> bool {
         let mut severities = self.0.iter().map(|issue| issue.severity);
         severities.any(|severity| severity != Severity::Warning)
@@ -62,7 +62,7 @@ impl Issues {
 }
 
 impl fmt::Display for Issues {
-    /// The issues that make the claims invalid, or not hold now.
+    /// Lists all issues except warnings.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let blocking = self.0.iter();
         let blocking = blocking.filter(|issue| issue.severity != Severity::Warning);

@@ -1,36 +1,36 @@
-//! Signed tokens: what operators, accounts and users claim (the JWTs of NATS). *Control path.*
+//! NATS JWTs: the signed claims of operators, accounts and users. *Control path.*
 //!
-//! Pure: time is an argument, and nothing here reads files. One exception: jiff looks up time zones
-//! in the system's database, and remembers them.
+//! The module is pure: time is passed in, and no files are read. The one exception is jiff, which
+//! loads time zones from the system database and caches them.
 //!
-//! | kinds of tokens | |
+//! | JWT types | |
 //! |---|---|
-//! | `operator`, `account`, `user` | the claims of an operator, an account and a user |
-//! | `activation` | the token that lets an account import something |
+//! | `operator`, `account`, `user` | operator, account and user claims |
+//! | `activation` | the token that authorizes an import |
 //! | `authorization` | the request and the response of an auth callout |
 //!
 //! | parts of claims | |
 //! |---|---|
 //! | `exchange` | the exports and imports of an account |
 //! | `keys` | public nkeys |
-//! | `sources`, `times` | the addresses from which a user may connect, and the times of the day |
+//! | `sources`, `times` | source address and time-of-day restrictions for users |
 //! | `template` | templates in the subjects of a signing key, such as `{{name()}}` |
 //!
-//! | reading and checking | |
+//! | decoding and validation | |
 //! |---|---|
-//! | `decorated` | tokens in files, bare or as in `.creds` files |
-//! | `token` | decodes tokens and verifies their signatures |
-//! | `canonical` | brings the JSON of a token into one form |
-//! | `checks`, `issues` | the checks that several types of claims share, and the faults found |
-//! | `report` | the text of `trunkline jwt` |
+//! | `decorated` | JWTs in files, bare or as in `.creds` files |
+//! | `token` | decodes JWTs and verifies their signatures |
+//! | `canonical` | normalizes the JSON of a JWT |
+//! | `checks`, `issues` | validation shared by several types of claims, and its results |
+//! | `report` | the output of `trunkline jwt` |
 //!
 //! Invariants
-//! - The signature of a [`Signed`] value is valid, because only [`Token::decode`] makes one. It
-//!   does not follow that its issuer is trusted: `config` and `auth` decide that.
-//! - Formats, limits and texts are those of nats-server's library (`jwt/v2`). Unknown fields are
-//!   ignored, the case of a field's name does not matter, and `null` is as good as absent.
-//! - A limit of -1 means unlimited. An absent limit is 0: nothing is allowed.
-//! - No error quotes a token.
+//! - The signature of a [`Signed`] value is valid, because only [`Token::decode`] creates one. That
+//!   does not make its issuer trusted: `config` and `auth` decide that.
+//! - Formats, limits and error messages match nats-server's library (`jwt/v2`). Unknown fields are
+//!   ignored, field names are case-insensitive, and `null` is treated as absent.
+//! - A limit of -1 means unlimited. An absent limit is 0, which allows nothing.
+//! - Errors never quote a JWT.
 
 mod account;
 mod activation;

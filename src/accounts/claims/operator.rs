@@ -1,4 +1,4 @@
-//! What the token of an operator says.
+//! The claims of an operator JWT.
 
 use super::issues::Issues;
 use super::keys::is_public_key;
@@ -18,16 +18,16 @@ pub struct Operator {
     pub operator_service_urls: Vec<String>,
     /// The public nkey of the system account.
     pub system_account: String,
-    /// The lowest version of the server, such as `2.10.0`.
+    /// The minimum server version, such as `2.10.0`.
     pub assert_server_version: String,
-    /// The operator's own key signs nothing but the operator's token. The same holds for accounts
-    /// and their users.
+    /// If set, the operator's identity key may sign only the operator JWT, so accounts must be
+    /// signed by a signing key. The same applies to accounts and their users.
     pub strict_signing_key_usage: bool,
     pub tags: Vec<String>,
 }
 
 impl Signed<Operator> {
-    /// Everything that is wrong with the claims at `now`, in seconds since the Unix epoch.
+    /// Validates the claims at `now` (Unix seconds) and returns the issues found.
     pub fn issues(&self, now: i64) -> Issues {
         let Signed { base, claims } = self;
         let mut issues = Issues::default();
@@ -51,7 +51,7 @@ impl Signed<Operator> {
         issues
     }
 
-    /// The operator in the log of a server that starts.
+    /// The lines that describe the operator in the startup log.
     pub fn announcement(&self) -> [String; 4] {
         let Base {
             audience,
@@ -79,7 +79,7 @@ impl Signed<Operator> {
     }
 }
 
-/// A time in the server's time zone, as Go prints it.
+/// Formats a time in the server's time zone, as Go does.
 fn date(seconds: i64) -> String {
     let date = Timestamp::from_second(seconds).unwrap_or_default();
     let date = date.to_zoned_datetime(TimeZone::system());
@@ -87,10 +87,10 @@ fn date(seconds: i64) -> String {
 }
 
 impl Operator {
-    /// The lowest version of the server that the operator accepts.
+    /// The minimum server version that the operator requires.
     ///
     /// # Errors
-    /// If it has another form than `2.10.0`.
+    /// If the version is not of the form `2.10.0`.
     pub fn version(&self) -> Result<[u32; 3], String> {
         let text = &self.assert_server_version;
         if text.is_empty() {

@@ -1,8 +1,7 @@
-//! What `trunkline jwt` tells about tokens: who has signed them, when they hold, and what they
-//! allow.
+//! The output of `trunkline jwt`: each JWT's issuer, validity period and claims.
 //!
-//! Tokens are checked against each other: a user against its account, and an account against its
-//! operator, as far as these are given too.
+//! JWTs are cross-checked when the related ones are also given: a user against its account, and an
+//! account against its operator.
 
 use super::account::{Account, Scope};
 use super::issues::{Issues, Severity};
@@ -14,8 +13,8 @@ use jiff::Timestamp;
 use std::fmt::Write;
 use trunkline_base::go_text::go_quote;
 
-/// Describes tokens at `now`, in seconds since the Unix epoch. Returns the text, and whether all
-/// tokens are valid.
+/// Describes JWTs as of `now` (Unix seconds). Returns the report, and whether all of them are
+/// valid.
 pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
     let decoded: Vec<Result<Token, TokenError>> =
         tokens.iter().map(|token| Token::decode(token)).collect();
@@ -44,7 +43,7 @@ pub fn report(tokens: &[&str], now: i64) -> (String, bool) {
     (text, are_valid)
 }
 
-/// One token, beside all that are given.
+/// One JWT to report on, with all given JWTs as context.
 struct Entry<'a> {
     token: &'a Token,
     others: &'a [&'a Token],
@@ -52,7 +51,7 @@ struct Entry<'a> {
 }
 
 impl Entry<'_> {
-    /// Writes everything about the token. Returns whether it is valid.
+    /// Appends the report for this JWT to `text`. Returns whether the JWT is valid.
     fn write(&self, claims: Option<String>, text: &mut String) -> bool {
         let Token { base, body } = self.token;
         let (kind, issues, problems) = match body {
@@ -111,7 +110,7 @@ impl Entry<'_> {
         is_valid
     }
 
-    /// Says what a valid token was compared with.
+    /// Describes which checks a valid JWT has passed.
     fn checked(&self) -> String {
         let what = match &self.token.body {
             Body::User(_) if self.account().is_some() => "signature, times, and its account",
@@ -123,7 +122,7 @@ impl Entry<'_> {
         what.to_owned()
     }
 
-    /// The token of the user's account.
+    /// The JWT of the user's account, if it was given.
     fn account(&self) -> Option<Signed<Account>> {
         let Token {
             base,
@@ -144,7 +143,7 @@ impl Entry<'_> {
         })
     }
 
-    /// The token of an operator.
+    /// The first operator JWT that was given.
     fn operator(&self) -> Option<Signed<Operator>> {
         self.others.iter().find_map(|other| match &other.body {
             Body::Operator(operator) => Some(signed(&other.base, &**operator)),
@@ -206,7 +205,7 @@ fn signed<T: Clone>(base: &Base, claims: &T) -> Signed<T> {
     }
 }
 
-/// A time in seconds since the Unix epoch. `none` stands for 0.
+/// Formats a time in Unix seconds. Returns `none` for 0.
 fn date(seconds: i64, none: &str) -> String {
     match (seconds, Timestamp::from_second(seconds)) {
         (0, _) => none.to_owned(),

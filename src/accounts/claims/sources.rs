@@ -1,8 +1,8 @@
-//! Addresses from which a user may connect, such as `10.0.0.0/8`.
+//! CIDR ranges from which a user may connect, such as `10.0.0.0/8`.
 
 use std::net::IpAddr;
 
-/// Whether the address is in one of the ranges. Without ranges, every address is.
+/// Whether `address` is in one of the ranges. An empty list allows every address.
 pub fn is_from(ranges: &[String], address: Option<IpAddr>) -> bool {
     if ranges.is_empty() {
         return true;
@@ -24,19 +24,19 @@ pub fn is_from(ranges: &[String], address: Option<IpAddr>) -> bool {
     })
 }
 
-/// Whether the text is a range of addresses.
+/// Whether `text` is a valid CIDR range.
 pub(super) fn is_range(text: &str) -> bool {
     parse(text).is_some()
 }
 
-/// The network, and how many of its bits count.
+/// Parses a CIDR range into its network address and prefix length.
 fn parse(range: &str) -> Option<(IpAddr, u32)> {
     let (network, bits) = range.split_once('/')?;
     let network: IpAddr = network.parse().ok()?;
     let is_number = !bits.is_empty() && bits.bytes().all(|byte| byte.is_ascii_digit());
     let bits: u32 = bits.parse().ok().filter(|_| is_number)?;
     let bits_max = if network.is_ipv4() { 32 } else { 128 };
-    // As in Go, a range within `::ffff:0:0/96` is one of IPv4 addresses.
+    // As in Go, a range within `::ffff:0:0/96` is treated as an IPv4 range.
     let range = match (network, bits.checked_sub(96)) {
         (IpAddr::V6(_), Some(rest)) if network.to_canonical().is_ipv4() => {
             (network.to_canonical(), rest)

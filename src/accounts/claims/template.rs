@@ -1,19 +1,18 @@
-//! Templates in the subjects of a signing key: `{{name()}}` and others stand for names and
-//! tags of the user.
+//! Expands templates such as `{{name()}}` in the permissions of a scoped signing key.
 //!
-//! | template | stands for |
+//! | template | expands to |
 //! |---|---|
 //! | `{{name()}}`, `{{subject()}}` | the user's name and public nkey |
-//! | `{{account-name()}}`, `{{account-subject()}}` | the same of the account |
+//! | `{{account-name()}}`, `{{account-subject()}}` | the account's name and public nkey |
 //! | `{{tag(x)}}`, `{{account-tag(x)}}` | each value of the tags `x:value` |
 //!
-//! - A subject with several values becomes one subject for each combination.
-//! - A result that is no subject is left out of the allowed subjects. If it is a denied one, the
-//!   user is refused.
-//! - Where all allowed subjects are left out, everything is denied.
-//! - As in nats-server, a list with a template loses its entries with queue groups.
-//! - A shard does this within one turn, and an account writes its own templates. So all work for a
-//!   user has one limit, also the work for results that are left out.
+//! - A subject with multi-valued templates expands to one subject per combination.
+//! - An invalid result is dropped from an allow list. In a deny list, it causes the user to be
+//!   rejected.
+//! - If every subject of an allow list is dropped, everything is denied.
+//! - As in nats-server, a list that contains a template loses its entries with queue groups.
+//! - Expansion runs on a shard within one turn, and accounts control their own templates. All work
+//!   for a user, including work on dropped results, therefore counts against a single budget.
 
 use super::token::Signed;
 use super::user::{Rights, Rules, User};
@@ -21,14 +20,14 @@ use std::cell::Cell;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::Pattern;
 
-/// What templates may say about the user's account.
+/// The account's values that templates can refer to.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountNames<'a> {
     pub name: &'a str,
     pub tags: &'a [String],
 }
 
-/// The rights of a user whose signing key has this template.
+/// Computes the permissions and limits of a user from the template of its signing key.
 ///
 /// # Errors
 /// If a template is unknown, a denied subject is invalid, or there are too many combinations.
@@ -65,7 +64,7 @@ struct TemplateValues<'a> {
     work_left: Cell<usize>,
 }
 
-/// What becomes of a subject that is invalid.
+/// How to handle an expansion that is not a valid subject.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Invalid {
     LeftOut,
@@ -73,7 +72,7 @@ enum Invalid {
 }
 
 impl TemplateValues<'_> {
-    /// Pays for reading or writing a text of this length.
+    /// Charges the work budget for reading or writing a string of `bytes` bytes.
     fn pay(&self, bytes: usize) -> Result<(), String> {
         let left = self.work_left.get().checked_sub(bytes + WORK_OF_TEXT);
         self.work_left.set(left.ok_or(TOO_MANY)?);
@@ -121,11 +120,11 @@ impl TemplateValues<'_> {
         Ok(results)
     }
 
-    /// All combinations of the values of a subject's templates. A template that occurs twice has
-    /// the same value in both places.
+    /// Expands a subject into all combinations of its templates' values. A template that occurs
+    /// twice has the same value in both places.
     fn subject(&self, subject: &str, invalid: Invalid) -> Result<Vec<String>, String> {
         let mut templates: Vec<(&str, Vec<String>)> = Vec::new();
-        // Each text before a template, with the place of the template in the list.
+        // The literal text before each template, with that template's index in `templates`.
         let mut pieces = Vec::new();
         let mut rest = subject;
         while let Some((before, operation, after)) = next_template(rest) {
@@ -220,13 +219,13 @@ impl TemplateValues<'_> {
                 go_quote(subject),
                 go_quote(tag)
             )),
-            // No subject contains a space.
+            // A space makes the subject invalid, so it is dropped later.
             (true, Invalid::LeftOut) => Ok(vec![" ".to_owned()]),
         }
     }
 }
 
-/// The first template of a text: what stands before it, in it, and after it.
+/// Splits `text` at its first template into the text before, inside and after the braces.
 fn next_template(text: &str) -> Option<(&str, &str, &str)> {
     let mut from = 0;
     loop {
@@ -240,13 +239,13 @@ fn next_template(text: &str) -> Option<(&str, &str, &str)> {
     }
 }
 
-/// Subjects of one list.
+/// Maximum number of subjects in one expanded list.
 const RESULTS_MAX: usize = 4096;
-/// Tokens of all subjects of a user. Each connection compiles them, and a token takes some 100
-/// bytes then. nats-server has no such limit.
+/// Maximum total number of subject tokens for one user. Each connection compiles them, at about 100
+/// bytes per token. nats-server has no such limit.
 const TOKENS_MAX: usize = 1 << 16;
-/// Bytes that are read and written for one user, and what each text counts besides its bytes.
-/// nats-server has no such limit.
+/// Work budget for one user, in bytes read and written. Each string costs `WORK_OF_TEXT` on top of
+/// its length. nats-server has no such limit.
 const WORK_MAX: usize = 1024 * 1024;
 const WORK_OF_TEXT: usize = 16;
 const TOO_MANY: &str = "template expansion exceeds limit: 4096";

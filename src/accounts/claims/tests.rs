@@ -1,4 +1,4 @@
-//! Signatures, checks and templates of tokens, and their report.
+//! Tests of JWT signatures, validation, templates and the report.
 
 use super::minted::{ISSUED_AT, free, sign, token, unlimited};
 use super::*;
@@ -369,7 +369,7 @@ fn templates_stand_for_facts_about_the_user() {
         ),
         (json!(["{{tag(none)}}", "a"]), owned(&["a"])),
         (json!(["{{}}", "{{x"]), owned(&["{{}}", "{{x"])),
-        // Beside a template, entries with queue groups are left out.
+        // A list that contains a template loses its entries with queue groups.
         (json!(["a q", "{{name()}}"]), owned(&["bob"])),
         (json!(["a q"]), owned(&["a q"])),
     ] {
@@ -396,7 +396,7 @@ fn invalid_templates_refuse_the_user() {
     let tags: Vec<String> = (0..64).map(|number| format!("t:{number}")).collect();
     let many = json!({"name": "x", "tags": tags});
     let rules = |subject: &str| json!({"pub": {"allow": [subject]}});
-    // A template that differs by a space has values of its own.
+    // Templates that differ only by a space are expanded independently.
     let most = expanded(rules("{{tag(t)}}.{{ tag(t)}}"), many.clone()).expect("4096 subjects");
     assert_eq!(most.publish.allow.expect("a list").len(), 4096);
     assert!(expanded(rules("{{tag(t)}}.{{ tag(t)}}.{{tag(t) }}"), many).is_err());
@@ -447,7 +447,7 @@ fn a_report_compares_a_user_with_its_account() {
 }
 
 proptest! {
-    /// Windows against a model that looks at every minute of two days.
+    /// Compares time windows with a model that checks every minute of two days.
     #[test]
     fn time_left_is_that_of_the_model(start in 0..1440_u64, end in 0..1440_u64, now in 0..1440_u64) {
         let text = |minute: u64| format!("{:02}:{:02}:00", minute / 60, minute % 60);
@@ -471,7 +471,7 @@ minute > start || minute < end
     }
 }
 
-/// Each of these took a shard minutes, or gigabytes.
+/// Without the work budget, each of these inputs costs a shard minutes or gigabytes.
 #[test]
 fn templates_have_one_limit_for_all_their_work() {
     let key = KeyPair::new_account();

@@ -1,4 +1,4 @@
-//! Times of the day when a user may be connected.
+//! Time-of-day restrictions on user connections.
 
 use super::issues::Issues;
 use jiff::civil::Time;
@@ -8,7 +8,7 @@ use serde::Deserialize;
 use std::time::Duration;
 use trunkline_base::go_text::go_quote;
 
-/// A part of the day, such as from `08:00:00` to `17:30:00`. It may go beyond midnight.
+/// A daily time window, such as `08:00:00` to `17:30:00`. It may span midnight.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Window {
@@ -28,7 +28,7 @@ impl Window {
         }
     }
 
-    /// The time from `now` to the end. `None` if `now` is outside.
+    /// The time remaining in the window, or `None` if `now` is outside it.
     fn left(&self, now: &ZonedDateTime) -> Option<Duration> {
         let today = |time: Time| {
             now.date()
@@ -40,7 +40,7 @@ impl Window {
         let until = |end: &ZonedDateTime| Duration::try_from(now.duration_until(end)).ok();
         let has_begun = start < *now;
         match (start > end, end > *now) {
-            // A window over midnight that began yesterday.
+            // The window spans midnight and started yesterday.
             (true, true) => until(&end),
             (true, false) if has_begun => until(&end.checked_add(1.day()).ok()?),
             (false, true) if has_begun => until(&end),
@@ -49,8 +49,8 @@ impl Window {
     }
 }
 
-/// How long a user may stay connected from `now` on, a time since the Unix epoch. `None` if the
-/// user may not be connected now. Without windows, the time is unlimited.
+/// How long a user may stay connected from `now` (time since the Unix epoch), or `None` if `now` is
+/// outside all windows. With no windows, the time is unlimited.
 pub fn time_left(windows: &[Window], zone: &str, now: Duration) -> Option<Duration> {
     if windows.is_empty() {
         return Some(Duration::MAX);
@@ -73,7 +73,7 @@ fn zone_named(name: &str) -> Option<TimeZone> {
     }
 }
 
-/// Reads hours, minutes and seconds. As in Go, the hour may have one digit.
+/// Parses `HH:MM:SS`. As in Go, the hour may have a single digit.
 fn time(text: &str) -> Option<Time> {
     let parts: Vec<&str> = text.split(':').collect();
     let [hour, minute, second] = parts[..] else {

@@ -1,7 +1,7 @@
-//! Decodes tokens and verifies their signatures.
+//! Decodes JWTs and verifies their signatures.
 //!
-//! A token is `header.claims.signature`, each in base64 for URLs. Tokens of version 2 sign header
-//! and claims, those of version 1 only the claims. The claims say which version it is, not the
+//! A JWT is `header.claims.signature`, each part in base64url. Version 2 signs the header and the
+//! claims; version 1 signs only the claims. The version is taken from the claims, not from the
 //! header.
 
 use super::account::Account;
@@ -19,14 +19,14 @@ use std::fmt;
 use std::sync::LazyLock;
 use trunkline_base::go_json::Written;
 
-/// Longer tokens are refused.
+/// Maximum size of a JWT.
 pub const TOKEN_BYTES_MAX: usize = 1024 * 1024;
-/// All tokens begin like this: it is `{"` in base64.
+/// The prefix of every JWT: `{"` in base64.
 pub const TOKEN_PREFIX: &str = "eyJ";
-/// The newest version of claims.
+/// The newest supported claims version.
 const VERSION_MAX: i64 = 2;
 
-/// The claims that all tokens have. Times are seconds since the Unix epoch; 0 means none.
+/// The claims common to all JWTs. Times are Unix seconds; 0 means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Base {
@@ -63,7 +63,7 @@ pub struct Token {
     pub body: Body,
 }
 
-/// What the token is about.
+/// The type-specific claims of a JWT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Body {
     Operator(Box<Operator>),
@@ -74,13 +74,13 @@ pub enum Body {
     Other(Map<String, Value>),
 }
 
-/// Why a token is refused.
+/// The reason a JWT was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum TokenError {
     TooLong(usize),
     NotThreeParts,
     NotBase64,
-    /// serde's text, which quotes no values of the token.
+    /// serde's error message, stripped of any values from the JWT.
     NotJson(String),
     WrongType(String),
     WrongAlgorithm(String),
@@ -88,9 +88,9 @@ pub enum TokenError {
     UnsupportedVersion(i64),
     Unsupported(&'static str),
     WrongSignature,
-    /// Keys of this type may not sign such a token.
+    /// The issuer's key type may not sign this type of JWT.
     WrongIssuer,
-    /// The token has another type than the one that was asked for.
+    /// The JWT is not of the expected type.
     Not(&'static str),
 }
 
@@ -102,10 +102,10 @@ struct Header {
 }
 
 impl Token {
-    /// Decodes a token and verifies its signature. Its times are not checked.
+    /// Decodes a JWT and verifies its signature. The validity period is not checked.
     ///
     /// # Errors
-    /// If the token is malformed, or the key that it names as its issuer has not signed it.
+    /// If the JWT is malformed, or was not signed by the key that it names as its issuer.
     pub fn decode(text: &str) -> Result<Token, TokenError> {
         if text.len() > TOKEN_BYTES_MAX {
             return Err(TokenError::TooLong(text.len()));
@@ -119,7 +119,7 @@ impl Token {
         let base: Base = read(&json)?;
         let (version, body) = body(json)?;
         let signature = decoded(signature)?;
-        // Claims of an unknown type have no version. Then the header says what is signed.
+        // Claims of an unknown type have no version, so the header determines what is signed.
         let signs_claims_only = match body {
             Body::Other(_) => is_old,
             _ => version < 2,
@@ -139,10 +139,10 @@ impl Token {
         Ok(Token { base, body })
     }
 
-    /// Decodes the token of an operator.
+    /// Decodes an operator JWT.
     ///
     /// # Errors
-    /// As [`Token::decode`], and if it is another token.
+    /// As for [`Token::decode`], or if the JWT has another type.
     pub fn operator(text: &str) -> Result<Signed<Operator>, TokenError> {
         match Token::decode(text)? {
             Token {
@@ -156,10 +156,10 @@ impl Token {
         }
     }
 
-    /// Decodes the token of an account.
+    /// Decodes an account JWT.
     ///
     /// # Errors
-    /// As [`Token::decode`], and if it is another token.
+    /// As for [`Token::decode`], or if the JWT has another type.
     pub fn account(text: &str) -> Result<Signed<Account>, TokenError> {
         match Token::decode(text)? {
             Token {
@@ -173,10 +173,10 @@ impl Token {
         }
     }
 
-    /// Decodes the token of a user.
+    /// Decodes a user JWT.
     ///
     /// # Errors
-    /// As [`Token::decode`], and if it is another token.
+    /// As for [`Token::decode`], or if the JWT has another type.
     pub fn user(text: &str) -> Result<Signed<User>, TokenError> {
         match Token::decode(text)? {
             Token {
@@ -190,10 +190,10 @@ impl Token {
         }
     }
 
-    /// Decodes a token that activates an import.
+    /// Decodes an activation token.
     ///
     /// # Errors
-    /// As [`Token::decode`], and if it is another token.
+    /// As for [`Token::decode`], or if the JWT has another type.
     pub fn activation(text: &str) -> Result<Signed<Activation>, TokenError> {
         match Token::decode(text)? {
             Token {
@@ -206,12 +206,12 @@ impl Token {
 }
 
 impl Base {
-    /// Whether the token has ended at `now`, in seconds since the Unix epoch.
+    /// Whether the JWT has expired at `now` (Unix seconds).
     pub fn has_expired(&self, now: i64) -> bool {
         self.expires > 0 && self.expires <= now
     }
 
-    /// Whether the claims hold at `now`, in seconds since the Unix epoch.
+    /// Checks the validity period against `now` (Unix seconds).
     pub(super) fn check_times(&self, now: i64, issues: &mut Issues) {
         if self.expires > 0 && now > self.expires {
             issues.time("claim is expired");
@@ -235,17 +235,17 @@ impl Body {
     }
 }
 
-/// The claims of a token, to be shown. Its signature is not verified.
+/// Decodes the claims of a JWT for display, without verifying the signature.
 pub fn unverified_claims(text: &str) -> Option<Value> {
     json(&decoded(text.split('.').nth(1)?).ok()?).ok()
 }
 
-/// The same as text for people.
+/// The unverified claims as pretty-printed JSON.
 pub(super) fn payload(text: &str) -> Option<String> {
     serde_json::to_string_pretty(&unverified_claims(text)?).ok()
 }
 
-/// Checks a header. Returns whether it is that of a token of version 1.
+/// Validates a JWT header. Returns `true` for a version 1 header.
 fn is_old(bytes: &[u8]) -> Result<bool, TokenError> {
     let header: Header = read(&json(bytes)?)?;
     if !header.typ.eq_ignore_ascii_case("JWT") {
@@ -258,7 +258,7 @@ fn is_old(bytes: &[u8]) -> Result<bool, TokenError> {
     }
 }
 
-/// Reads the part of the claims that depends on their type. Returns the version too.
+/// Parses the type-specific claims. Returns them with the claims version.
 fn body(claims: Value) -> Result<(i64, Body), TokenError> {
     let Value::Object(mut claims) = claims else {
         return Err(TokenError::Not("object"));
@@ -311,7 +311,7 @@ pub(super) fn field<T: DeserializeOwned + Default>(
     object.get(name).map_or_else(|| Ok(T::default()), read)
 }
 
-/// Brings claims of version 1 into the form of version 2.
+/// Converts version 1 claims to the version 2 layout.
 fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value>) {
     if kind == "activation"
         && let Some(kind) = nats.remove("type")
@@ -350,7 +350,7 @@ fn migrate(kind: &str, claims: &Map<String, Value>, nats: &mut Map<String, Value
     }
 }
 
-/// Reads an object into its canonical form.
+/// Parses a JSON object and normalizes it.
 fn json(bytes: &[u8]) -> Result<Value, TokenError> {
     match serde_json::from_slice(bytes).map_err(|error| not_json(&error))? {
         Written::Object(fields) => canonical(fields)
@@ -364,7 +364,8 @@ pub(super) fn read<T: DeserializeOwned>(value: &Value) -> Result<T, TokenError> 
     T::deserialize(value).map_err(|error| not_json(&error))
 }
 
-/// serde's text may quote a value of the wrong type, so only its beginning is kept.
+/// Converts a serde error, keeping only the start of its message, because the rest may quote a
+/// value.
 fn not_json(error: &serde_json::Error) -> TokenError {
     let text = error.to_string();
     let what = text.split([':', '`', '"']).next().unwrap_or_default();
@@ -372,7 +373,7 @@ fn not_json(error: &serde_json::Error) -> TokenError {
 }
 
 fn decoded(text: &str) -> Result<Vec<u8>, TokenError> {
-    /// Go's decoder ignores line ends and stray bits at the end.
+    /// Like Go's decoder, ignores line breaks and trailing bits.
     static BASE64: LazyLock<Encoding> = LazyLock::new(|| {
         let mut base64 = Specification::new();
         base64

@@ -1,4 +1,4 @@
-//! What the token of a user says.
+//! The claims of a user JWT.
 
 use super::checks::check_subject;
 use super::issues::Issues;
@@ -21,7 +21,8 @@ pub struct User {
     pub tags: Vec<String>,
 }
 
-/// What a user may do, or the users of a signing key. -1 means unlimited, and 0 none.
+/// The permissions and limits of a user, or of all users of a scoped signing key. A limit of -1
+/// means unlimited, and 0 allows nothing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Rights {
@@ -34,15 +35,15 @@ pub struct Rights {
     /// Addresses from which the user may connect, such as `10.0.0.0/8`. Empty means all.
     #[serde(rename = "src", deserialize_with = "list")]
     pub sources: Vec<String>,
-    /// Times of the day when the user may be connected. Empty means always.
+    /// Daily windows in which the user may be connected. Empty means always.
     pub times: Vec<Window>,
     /// The time zone of `times`, such as `Europe/Berlin`. Empty means that of the server.
     pub times_location: String,
     pub subs: i64,
-    /// nats-server enforces it nowhere.
+    /// Not enforced by nats-server.
     pub data: i64,
     pub payload: i64,
-    /// The user need not sign a nonce: the token is enough.
+    /// If set, the JWT alone authenticates the user, without a signed nonce.
     pub bearer_token: bool,
     pub proxy_required: bool,
     /// Empty means all.
@@ -56,7 +57,7 @@ pub struct Rules {
     pub deny: Vec<String>,
 }
 
-/// Permission to answer requests. 0 means the default, and negative numbers no limit.
+/// Permission to respond to requests. 0 selects the default, and a negative value means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Responses {
@@ -65,7 +66,7 @@ pub struct Responses {
     pub ttl: i64,
 }
 
-/// Reads a list of texts, or one text with commas.
+/// Deserializes a list of strings, or a single comma-separated string.
 fn list<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     #[derive(Deserialize)]
     #[serde(untagged)]
@@ -108,7 +109,7 @@ impl Signed<User> {
         }
     }
 
-    /// Everything that is wrong with the claims at `now`, in seconds since the Unix epoch.
+    /// Validates the claims at `now` (Unix seconds) and returns the issues found.
     pub fn issues(&self, now: i64) -> Issues {
         let mut issues = Issues::default();
         self.base.check_times(now, &mut issues);

@@ -1,6 +1,6 @@
-//! Who may connect to the server, as one value for `auth` to compile.
+//! The authentication settings, gathered into one value for `auth` to compile.
 //!
-//! *Control path.* It borrows its parts from the options or claims that they come from.
+//! *Control path.* The value borrows from the options or claims that it was built from.
 
 use super::{Account, Auth, ConnectionType, Credentials, OidcIssuer, User};
 use trunkline_base::ids::AccountId;
@@ -9,35 +9,34 @@ use trunkline_base::ids::AccountId;
 #[derive(Clone, Copy, Debug)]
 pub struct Access<'a> {
     pub auth: &'a Auth,
-    /// The user that clients without credentials become.
+    /// The user assigned to clients that present no credentials.
     pub no_auth_user: Option<&'a str>,
-    /// The client's certificate decides which user it is.
+    /// Whether client certificates are mapped to users.
     pub maps_certificates: bool,
-    /// The ways to connect on which certificates decide, of all listeners of the server. A user
-    /// without a password who may come by one of them needs a certificate on every listener.
+    /// The connection types that map certificates to users, across all listeners. A passwordless
+    /// user who is allowed one of these types needs a certificate on every listener.
     pub certified_ways: CertifiedWays,
     /// Public nkeys of proxies.
     pub trusted_proxies: &'a [String],
-    /// Clients that log in with [`Auth::UserPassword`] or [`Auth::Token`] must come through a
-    /// trusted proxy. Each of [`Auth::Users`] has a field of its own.
+    /// Whether clients that log in with [`Auth::UserPassword`] or [`Auth::Token`] must connect
+    /// through a trusted proxy. With [`Auth::Users`], each user has its own setting.
     pub proxy_required: bool,
     pub callout: Option<&'a Callout>,
     pub oidc: &'a [OidcIssuer],
-    /// The accounts that a callout can put clients into, by [`AccountId`].
+    /// The accounts to which a callout can assign clients, indexed by [`AccountId`].
     pub accounts: &'a [Account],
     /// The account of all connections with [`Auth::None`].
     pub open_account: AccountId,
-    /// `INFO` has a nonce even if no user could sign it.
+    /// Whether `INFO` includes a nonce even if no configured user could sign it.
     pub needs_nonce: bool,
 }
 
-/// For each kind of listener, its connection type if certificates decide there which user a client
-/// is.
+/// For each kind of listener, its connection type if that listener maps certificates to users.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct CertifiedWays(pub [Option<ConnectionType>; 7]);
 
 impl CertifiedWays {
-    /// Whether a certificate is the only proof that this user has.
+    /// Whether a certificate is this user's only credential.
     pub fn are_only_proof_of(self, user: &User) -> bool {
         let has_no_password = matches!(&user.credentials, Credentials::Password { password, .. } if password.is_empty());
         has_no_password
@@ -49,26 +48,27 @@ impl CertifiedWays {
     }
 }
 
-/// A service that decides about logins (auth callout, ADR-26).
+/// An external service that authenticates clients (auth callout, ADR-26).
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Callout {
-    /// The public nkey that signs the users.
+    /// The public nkey that signs user JWTs.
     pub issuer: String,
     /// The account in which the service listens.
     pub account: AccountId,
-    /// Names and nkeys of the service's own users. The server checks them itself.
+    /// Names and nkeys of the service's own users, which the server authenticates itself.
     pub auth_users: Vec<String>,
     /// The public xkey of the service, if requests are encrypted.
     pub xkey: Option<String>,
-    /// The accounts whose configured users are delegated, besides `$G`. Empty means all.
+    /// The accounts, besides `$G`, whose configured users are delegated to the service. Empty means
+    /// all.
     pub allowed_accounts: Vec<AccountId>,
 }
 
-/// The name of the user that the server adds for clients without credentials, if all configured
-/// users belong to the system account. nats-server makes up a new name at each start.
+/// The name of the implicit user for clients without credentials, which the server adds if all
+/// configured users belong to the system account. nats-server generates a new name at each start.
 pub const DEFAULT_USER: &str = "nats-anybody";
 
-/// Whether the server has added the user of this name.
+/// Whether `name` is that of the implicit user added by the server.
 pub fn is_default_user(name: &str) -> bool {
     name.starts_with(DEFAULT_USER)
 }

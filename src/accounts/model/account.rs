@@ -1,7 +1,7 @@
-//! Accounts: separate subject spaces, and the subjects that they share with each other.
+//! Accounts: isolated subject spaces, and the subjects that they share with each other.
 //!
-//! *Control path.* Subjects and patterns are checked texts. `account` compiles them. After
-//! nats-server's `opts.go` and `accounts.go`.
+//! *Control path.* Subjects and patterns are validated strings, which `account` compiles. Modelled
+//! on nats-server's `opts.go` and `accounts.go`.
 
 use super::JetstreamLimits;
 use super::{Permissions, TrustedAccount};
@@ -9,12 +9,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
-/// One account.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Account {
     pub name: String,
-    /// What the token of the account calls it. Empty for accounts of a configuration file, and then
-    /// events have the name.
+    /// The name in the account's JWT. Empty for accounts from a configuration file, in which case
+    /// events use `name`.
     pub name_tag: String,
     /// The account's public nkey (`A…`), if it has one.
     pub nkey: Option<String>,
@@ -24,22 +23,23 @@ pub struct Account {
     pub exports: Vec<Export>,
     pub imports: Vec<Import>,
     pub mappings: Vec<Mapping>,
-    /// For users of the account that have no permissions of their own.
+    /// Applied to users of the account that have no permissions of their own.
     pub default_permissions: Option<Permissions>,
     /// Where the server sends traces of messages with a sampled `traceparent` header.
     pub message_trace: Option<MessageTrace>,
-    /// Each message of a client gets a header with the name of its user.
+    /// Whether each client message gets a header with the sending user's name.
     pub stamps_sender: bool,
-    /// The account was removed. It keeps its number, so that no later account gets it.
+    /// Whether the account was removed. It keeps its ID, so that the ID is never reused.
     pub is_former: bool,
-    /// In operator mode: the token that the account was made of.
+    /// In operator mode, the JWT that defines the account.
     pub token: Option<Arc<TrustedAccount>>,
-    /// What the token asks for and the account does not have, as lines for the log.
+    /// Log lines for settings in the JWT that were not applied.
     pub omissions: Vec<String>,
 }
 
 impl Account {
-    /// The account for people. The name of an account with a token is its public nkey.
+    /// The human-readable name of the account. For an account defined by a JWT, `name` is its
+    /// public nkey.
     pub fn tag(&self) -> &str {
         match self.name_tag.as_str() {
             "" => &self.name,
@@ -47,20 +47,20 @@ impl Account {
         }
     }
 
-    /// The stream imports, in their order.
+    /// The stream imports, in configuration order.
     pub fn streams(&self) -> impl Iterator<Item = &Import> {
         let is_stream = |import: &&Import| matches!(import.kind, ImportKind::Stream { .. });
         self.imports.iter().filter(is_stream)
     }
 }
 
-/// `None` means no limit.
+/// Per-account limits. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AccountLimits {
     pub connections_max: Option<u32>,
-    /// Subscriptions of one connection.
+    /// Maximum number of subscriptions per connection.
     pub subscriptions_max: Option<u32>,
-    /// Bytes of one message.
+    /// Maximum message size in bytes.
     pub payload_max: Option<u32>,
     pub leafnodes_max: Option<u32>,
 }
@@ -68,12 +68,12 @@ pub struct AccountLimits {
 /// Subjects that an account offers to other accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Export {
-    /// A pattern of the exporting account.
+    /// A pattern in the exporting account.
     pub subject: String,
     /// The accounts that may import it. `None` means all accounts.
     pub accounts: Option<Vec<AccountId>>,
-    /// The token that must be the name or key of the importing account, counted from 1. 0 means no
-    /// token.
+    /// The 1-based position of the subject token that must equal the importing account's name or
+    /// key. 0 disables the check.
     pub account_token_position: usize,
     pub kind: ExportKind,
     /// Whether message traces continue in the exporting account.
@@ -103,7 +103,7 @@ pub enum ResponseKind {
     Chunked,
 }
 
-/// Latency measurements of a service. The server publishes them in the exporting account.
+/// Latency tracking for a service. The server publishes the measurements in the exporting account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceLatency {
     pub sampling: Sampling,
@@ -114,11 +114,11 @@ pub struct ServiceLatency {
 pub enum Sampling {
     /// The percentage of requests, 1 to 100.
     Percent(u8),
-    /// Requests whose headers ask for it.
+    /// Sample the requests whose headers ask for it.
     Headers,
 }
 
-/// Subjects that an account takes from another account.
+/// Subjects that an account imports from another account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Import {
     /// The exporting account.
@@ -144,12 +144,12 @@ pub enum ImportKind {
     },
 }
 
-/// A published subject that the server replaces before it routes the message.
+/// A subject mapping, applied to a published message before it is routed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mapping {
-    /// A pattern.
+    /// The pattern of subjects to map.
     pub source: String,
-    /// If the weights add up to less than 100, the rest of the messages keeps its subject.
+    /// If the weights add up to less than 100, the remaining messages keep their subject.
     pub destinations: Vec<Destination>,
 }
 
@@ -159,7 +159,7 @@ pub struct Destination {
     pub subject: String,
     /// The percentage of messages, 0 to 100.
     pub weight: u8,
-    /// The destination counts only in this cluster.
+    /// If set, the destination applies only in this cluster.
     pub cluster: Option<String>,
 }
 

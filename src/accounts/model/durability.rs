@@ -5,7 +5,7 @@ pub enum Durability {
     /// A majority of the replicas has the message on stable storage.
     #[default]
     Flushed,
-    /// The kernels of a majority have it, and the flush follows.
+    /// A majority of the replicas has written the message to the kernel. The fsync follows later.
     Written,
 }
 

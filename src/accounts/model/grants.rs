@@ -1,31 +1,33 @@
-//! Grants: what a user may do with streams, key-value buckets and object stores.
+//! Grants: a user's rights on streams, key-value buckets and object stores.
 //!
-//! *Control path.* Patterns are checked texts. A user with grants has no other way into JetStream.
+//! *Control path.* Patterns are validated strings. A user with grants can access JetStream only
+//! through them.
 
 use trunkline_base::subject::{Pattern, has_white_space};
 
-/// Begins a tag of a token that is a grant.
+/// The prefix of a JWT tag that encodes a grant.
 pub const GRANT_TAG: &str = "trunkline.grant:";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Grants {
-    /// The name of the user, which owns its consumers. Empty until it is known.
+    /// The user's name, which identifies the owner of its consumers. Empty until the user is known.
     pub user: String,
     pub entries: Vec<AssetGrant>,
 }
 
-/// One right on the streams, buckets or object stores with a name.
+/// One right on the streams, buckets or object stores that match a name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AssetGrant {
     pub kind: AssetKind,
-    /// A `*` at its end stands for any text.
+    /// The asset's name. A trailing `*` matches any suffix.
     pub name: String,
-    /// Tools write tags in lower case.
+    /// Whether `name` matches case-insensitively. Needed because JWT tools lowercase tags.
     pub ignores_case: bool,
     pub right: Right,
-    /// The patterns of subjects, or of a bucket's keys. Empty means all.
+    /// Restricts the grant to these subject patterns, or key patterns for a bucket. Empty means
+    /// all.
     pub only: Vec<String>,
-    /// What explanations call it, and its key among the [`super::Places`].
+    /// The grant's label in explanations, and its key in [`super::Places`].
     pub rule: String,
 }
 
@@ -36,7 +38,7 @@ pub enum AssetKind {
     ObjectStore,
 }
 
-/// No right includes another one.
+/// A right on an asset. No right implies another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Right {
     /// Gets, watchers and ephemeral consumers.
@@ -59,6 +61,8 @@ impl Right {
         }
     }
 
+    /// Parses the name of a right, ignoring case.
+    ///
     /// # Errors
     /// If there is no such right.
     pub fn named(name: &str) -> Result<Right, String> {
@@ -79,7 +83,7 @@ impl AssetKind {
         }
     }
 
-    /// What a stream is for its users, and its name there.
+    /// Derives the kind of asset and its user-facing name from a stream name.
     pub fn of(stream: &str) -> (AssetKind, &str) {
         match (stream.strip_prefix("KV_"), stream.strip_prefix("OBJ_")) {
             (Some(bucket), _) => (AssetKind::Bucket, bucket),
@@ -90,13 +94,15 @@ impl AssetKind {
 }
 
 impl AssetGrant {
+    /// Validates the grant.
+    ///
     /// # Errors
-    /// What is wrong with its name or its patterns.
+    /// If the name or a pattern is invalid.
     pub fn check(&self) -> Result<(), String> {
         let name = &self.name;
         let noun = self.kind.noun();
         let stem = name.strip_suffix('*').unwrap_or(name);
-        // The name of a claim may have any characters.
+        // Replace placeholders first, because a claim's name may contain any character.
         let plain = super::placeholders::fill(stem, &mut |_| Ok("x".to_owned()))?;
         if name.is_empty() || plain.contains(['.', '*', '>']) || has_white_space(plain.as_bytes()) {
             return Err(format!(
@@ -124,8 +130,8 @@ impl AssetGrant {
         }
     }
 
-    /// Whether it is about this stream. The streams of the server itself begin with `$`, and only
-    /// their whole names count.
+    /// Whether the grant applies to `stream`. Internal streams start with `$`, and never match a
+    /// trailing `*`.
     pub fn is_for(&self, stream: &str) -> bool {
         let (kind, name) = AssetKind::of(stream);
         let (wanted, given) = match self.name.strip_suffix('*') {
@@ -144,11 +150,12 @@ impl AssetGrant {
 }
 
 impl Grants {
-    /// The grants in the tags of a token, such as `trunkline.grant:stream:ORDERS:read+write:a.>`.
-    /// `None` if no tag is one.
+    /// Parses the grants in a JWT's tags, such as `trunkline.grant:stream:ORDERS:read+write:a.>`.
+    /// Returns `None` if no tag is a grant.
     ///
     /// # Errors
-    /// What is wrong with a tag. The user must be refused: it would have no restriction.
+    /// If a grant tag is malformed. The caller must reject the user, who would otherwise be
+    /// unrestricted.
     pub fn of_tags(tags: &[String]) -> Result<Option<Grants>, String> {
         let mut grants: Option<Grants> = None;
         for tag in tags {

@@ -1,9 +1,9 @@
-//! The limits of an account in JetStream, and the tiers of a token. *Control path.* Pure.
+//! An account's JetStream limits, including the per-replica tiers of a JWT. *Control path.* Pure.
 
 use super::Durability;
 use serde::Serialize;
 
-/// What an account may store in JetStream, as `$JS.API.INFO` shows it. -1 means no limit.
+/// An account's JetStream limits, as reported by `$JS.API.INFO`. -1 means no limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct JetstreamLimits {
     pub max_memory: i64,
@@ -14,38 +14,38 @@ pub struct JetstreamLimits {
     pub memory_max_stream_bytes: i64,
     pub storage_max_stream_bytes: i64,
     pub max_bytes_required: bool,
-    /// The account's token has tiers, and the fields above are those of one: that for one replica,
-    /// unless [`JetstreamLimits::of_replicas`] has chosen another.
+    /// Whether the account's JWT has tiered limits. If so, the fields above hold the R1 tier,
+    /// unless [`JetstreamLimits::of_replicas`] selected another.
     #[serde(skip)]
     pub is_tier: bool,
     #[serde(skip)]
     pub tiers: Tiers,
-    /// Whether direct gets are consistent, unless their stream says otherwise. `None`: as the
-    /// server says. Each server takes this from its own configuration.
+    /// Whether direct gets are consistent by default; a stream can override this. `None` uses the
+    /// server's setting. Each server reads this from its own configuration.
     #[serde(skip)]
     pub consistent_reads: Option<bool>,
-    /// The default durability of its streams. `None` leaves that to the server.
+    /// The default durability of the account's streams. `None` uses the server's setting.
     #[serde(skip)]
     pub durability: Option<Durability>,
 }
 
-/// The limits of the tiers R1 to R5, where a token has them.
+/// The limits of tiers R1 to R5, for those that the JWT defines.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Tiers([Option<Tier>; TIERS]);
 
-/// The seven limits in the order of their fields, and `max_bytes_required`.
+/// The seven numeric limits in field order, and `max_bytes_required`.
 type Tier = ([i64; 7], bool);
 
 const TIERS: usize = 5;
 
-/// A [`Tier`] takes so many numbers.
+/// The number of integers in an encoded [`Tier`].
 const TIER_NUMBERS: usize = 8;
 
 impl JetstreamLimits {
-    /// The tier of streams with one replica, which are all streams of a single server.
+    /// The tier of streams with one replica, and so of every stream on a single server.
     pub const TIER: &str = "R1";
 
-    /// What `$JS.API.INFO` shows as the limits of an account that has tiers.
+    /// The top-level limits that `$JS.API.INFO` reports for an account with tiers.
     pub const ZERO: JetstreamLimits = JetstreamLimits::all(0);
 
     const fn all(limit: i64) -> JetstreamLimits {
@@ -65,7 +65,8 @@ impl JetstreamLimits {
         }
     }
 
-    /// The limits of a token with tiers. `of_replicas` gives each tier. `None` if there is none.
+    /// Builds tiered limits, calling `of_replicas` for each tier. Returns `None` if no tier is
+    /// defined.
     pub fn tiered(of_replicas: impl Fn(usize) -> Option<JetstreamLimits>) -> Option<Self> {
         let tiers = std::array::from_fn(|index| Some(of_replicas(index + 1)?.tier()));
         let all = JetstreamLimits {
@@ -77,7 +78,8 @@ impl JetstreamLimits {
         has_some.then(|| all.of_replicas(1).unwrap_or(all))
     }
 
-    /// The limits of streams with so many replicas. `None` if the account has no tier for them.
+    /// The limits for streams with the given replica count, or `None` if the account has no such
+    /// tier.
     pub fn of_replicas(&self, replicas: i64) -> Option<JetstreamLimits> {
         if !self.is_tier {
             return Some(*self);
@@ -86,8 +88,8 @@ impl JetstreamLimits {
         Some(self.with_tier((*self.tiers.0.get(index)?)?))
     }
 
-    /// All limits, for another server: `is_tier`, the limits, and then the number of replicas and
-    /// the limits of each tier.
+    /// Encodes the limits for another server: `is_tier` and the top-level limits, followed by the
+    /// replica count and limits of each tier.
     pub fn to_numbers(&self) -> Vec<i64> {
         let own = (i64::from(self.is_tier), Some(self.tier()));
         let mut numbers = Vec::new();
@@ -101,7 +103,7 @@ impl JetstreamLimits {
         numbers
     }
 
-    /// Reads what [`JetstreamLimits::to_numbers`] has made.
+    /// Decodes the output of [`JetstreamLimits::to_numbers`].
     pub fn from_numbers(numbers: &[i64]) -> Option<JetstreamLimits> {
         let (rows, []) = numbers.as_chunks::<{ 1 + TIER_NUMBERS }>() else {
             return None;

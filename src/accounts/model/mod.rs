@@ -1,11 +1,10 @@
-//! What an operator decides about accounts and users, as plain values.
+//! The settings of accounts and users, as plain values.
 //!
-//! *Control path.* Pure: values and what can be read off them. `config` makes them from a
-//! configuration file and of tokens. `account` and `auth` compile them into what a
-//! shard asks.
+//! *Control path.* Pure: only values and their accessors. `config` builds them from a configuration
+//! file or from JWTs. `account` and `auth` compile them into the structures that shards query.
 //!
-//! - A value here does not say where it comes from.
-//! - The maker of a value has checked its subjects, names and limits.
+//! - A value does not record which source it came from.
+//! - The code that builds a value has already validated its subjects, names and limits.
 
 mod access;
 mod account;

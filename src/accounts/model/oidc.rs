@@ -1,12 +1,13 @@
-//! Issuers of OpenID Connect whose tokens let clients in, and the rules that make users of their
-//! claims. *Control path.*
+//! Trusted OpenID Connect issuers, and the rules that map their tokens' claims to users. *Control
+//! path.*
 
 use super::{ConnectionType, Permissions};
 use std::path::PathBuf;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
-/// The algorithms of signatures. None has a shared secret, which a public key could be taken for.
+/// The supported signature algorithms. Symmetric ones are excluded, so that a public key can never
+/// be mistaken for a shared secret.
 pub const OIDC_ALGORITHMS: [&str; 9] = [
     "RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "EdDSA",
 ];
@@ -14,29 +15,29 @@ pub const OIDC_ALGORITHMS: [&str; 9] = [
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OidcIssuer {
     pub provider: Arc<OidcProvider>,
-    /// The claim with the user's name, and a text that goes before its value.
+    /// The claim that holds the user's name. `name_prefix` is prepended to its value.
     pub name_claim: String,
     pub name_prefix: String,
-    /// The first one that fits decides. A token that none fits is refused.
+    /// The first matching rule applies. A token that matches none is rejected.
     pub rules: Vec<OidcRule>,
 }
 
-/// All that decides whether a token is valid.
+/// The settings that determine whether a token is valid.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct OidcProvider {
-    /// The claim `iss`.
+    /// The expected `iss` claim.
     pub issuer: String,
-    /// The claim `aud` must have one of these.
+    /// The `aud` claim must contain one of these values.
     pub audiences: Vec<String>,
     pub algorithms: Vec<String>,
     pub keys: OidcKeys,
-    /// `None` means the authorities of the system.
+    /// `None` uses the system's certificate authorities.
     pub ca_file: Option<PathBuf>,
     /// A file with a bearer token for the requests to the provider.
     pub token_file: Option<PathBuf>,
 }
 
-/// Where the public keys are, as a JSON Web Key Set.
+/// The source of the issuer's public keys, a JSON Web Key Set.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OidcKeys {
     #[default]
@@ -47,16 +48,17 @@ pub enum OidcKeys {
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct OidcRule {
-    /// Each of these claims must have one of its values.
+    /// Each listed claim must have one of the given values.
     pub claims: Vec<(String, Vec<String>)>,
     pub account: AccountId,
-    /// With placeholders. `None` allows everything.
+    /// May contain placeholders. `None` allows everything.
     pub permissions: Option<Permissions>,
-    /// `None` means any way.
+    /// `None` allows any connection type.
     pub connection_types: Option<Vec<ConnectionType>>,
 }
 
-/// Whether nobody on the network can change the keys that come from this URL.
+/// Whether keys fetched from `url` are safe from tampering on the network: it uses HTTPS or
+/// loopback.
 pub fn is_safe_for_keys(url: &str) -> bool {
     let Some(rest) = url.strip_prefix("http://") else {
         return url.starts_with("https://");

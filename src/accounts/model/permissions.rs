@@ -1,6 +1,6 @@
 //! Permissions: the subjects that a user may publish and subscribe to.
 //!
-//! *Control path.* Patterns are checked texts. `auth` compiles them.
+//! *Control path.* Patterns are validated strings, which `auth` compiles.
 
 use super::Grants;
 use std::collections::BTreeMap;
@@ -13,13 +13,13 @@ pub struct Permissions {
     /// An entry may name a queue group: `subject queue`.
     pub subscribe: SubjectRules,
     pub responses: Option<AllowResponses>,
-    /// With grants, both lists of allowed subjects are there, and neither leads into JetStream.
+    /// If set, both allow lists are `Some`, and neither gives access to JetStream.
     pub grants: Option<Grants>,
     pub places: Places,
 }
 
 impl Permissions {
-    /// With these grants. A list of allowed subjects that is left out then allows nothing.
+    /// Attaches grants. A missing allow list then allows nothing.
     #[must_use]
     pub fn with_grants(mut self, grants: Grants) -> Permissions {
         self.publish.allow.get_or_insert_default();
@@ -29,10 +29,11 @@ impl Permissions {
     }
 }
 
-/// Where rules stand in a configuration file, as `file:line`. A key is a list (`publish.allow`), or
-/// a list and one of its entries with a space between them.
+/// The `file:line` location of each rule in the configuration. A key is the name of a list
+/// (`publish.allow`), optionally followed by a space and one of its entries.
 ///
-/// All values are equal: a rule that moves to another line changes nothing for its user.
+/// All values compare equal, because moving a rule to another line does not change the user's
+/// permissions.
 #[derive(Clone, Debug, Default, Eq)]
 pub struct Places(pub Option<Arc<BTreeMap<String, String>>>);
 
@@ -42,7 +43,7 @@ impl PartialEq for Places {
     }
 }
 
-/// Patterns that are allowed and denied. A denied subject stays denied if `allow` has it too.
+/// Allowed and denied patterns. `deny` takes precedence over `allow`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SubjectRules {
     /// `None` allows every subject; an empty list allows none.
@@ -53,8 +54,8 @@ pub struct SubjectRules {
 /// Permission to publish to the reply subjects of received messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AllowResponses {
-    /// Responses to each reply subject. `None` means no limit.
+    /// Maximum number of responses per reply subject. `None` means no limit.
     pub max: Option<u32>,
-    /// How long the permission lasts. `None` means without end.
+    /// How long the permission lasts. `None` means forever.
     pub expires: Option<Duration>,
 }

@@ -1,15 +1,16 @@
-//! Fills `{{name}}` and `{{claim(…)}}` in permissions. *Control path*, once for each user or login.
+//! Substitutes `{{name}}` and `{{claim(…)}}` in permissions. *Control path*, once per user or
+//! login.
 //!
-//! Invariant: a value becomes part of one token, and two values never give the same text. So no
-//! value widens a subject, or leads to a subject of the server.
+//! Invariant: a value stays within one subject token, and the escaping is injective. A value
+//! therefore cannot widen a subject or reach one of the server's own subjects.
 
 use super::{AssetKind, Permissions};
 use std::fmt::Write;
 
-/// Gives the value of a placeholder, or says why there is none.
+/// Resolves a placeholder to its value, or returns the reason why it has none.
 type Values<'a> = dyn FnMut(&str) -> Result<String, String> + 'a;
 
-/// A value as it stands in a subject. What would have a meaning there is written as in a URL.
+/// Escapes a value for use in a subject token, by percent-encoding special characters.
 pub fn as_token(value: &str) -> String {
     let mut token = String::with_capacity(value.len());
     for (at, byte) in value.bytes().enumerate() {
@@ -23,7 +24,8 @@ pub fn as_token(value: &str) -> String {
     token
 }
 
-/// A value as it stands in the key of a bucket. Clients refuse `%` and most other signs there.
+/// Escapes a value for use in a bucket key. Clients reject `%` and most other punctuation in keys,
+/// so the escape character is `=`.
 fn as_key(value: &str) -> String {
     let mut key = String::with_capacity(value.len());
     for byte in value.bytes() {
@@ -36,7 +38,8 @@ fn as_key(value: &str) -> String {
     key
 }
 
-/// A value as release 0.4 has written it into keys, unless that could be the key of another value.
+/// Escapes a value for a key as release 0.4 did, unless the result could collide with the key of
+/// another value.
 fn as_former_key(value: &str) -> String {
     let is_escape =
         |it: &[u8]| it[0] == b'=' && it[1..].iter().all(|it| b"0123456789ABCDEF".contains(it));
@@ -51,7 +54,8 @@ pub(super) fn fill(text: &str, values: &mut Values<'_>) -> Result<String, String
     fill_with(text, values, as_token)
 }
 
-/// Fills a list of subjects, or of keys. A key stands there in both of its spellings.
+/// Substitutes the placeholders in a list of subjects or keys. A key is listed with both the
+/// current and the 0.4 escaping.
 fn fill_all(
     texts: &mut Vec<String>,
     are_keys: bool,
@@ -98,7 +102,7 @@ fn fill_with(
 }
 
 impl Permissions {
-    /// The permissions of the user with this name. Only permissions with grants have placeholders.
+    /// Substitutes the user's name. Placeholders are expanded only in permissions that have grants.
     ///
     /// # Errors
     /// If a placeholder is unknown.
@@ -110,10 +114,10 @@ impl Permissions {
         }
     }
 
-    /// The same for a user with claims, with or without grants.
+    /// Substitutes the user's name and claims, whether or not the permissions have grants.
     ///
     /// # Errors
-    /// If a placeholder is unknown, or has no value.
+    /// If a placeholder is unknown or has no value.
     pub fn filled(
         mut self,
         name: &str,

@@ -1,10 +1,10 @@
-//! A text that must not be printed.
+//! A string that must not be printed.
 //!
-//! *Control path.* Its `Debug` form is fixed, so that options can be logged whole.
+//! *Control path.* Its `Debug` output is redacted, so options can be logged in full.
 
 use std::fmt;
 
-/// A password or token. Each client has several, and most are empty: so it is one word.
+/// A password or token. It is pointer-sized, because each client has several and most are empty.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Secret(Option<Box<Box<[u8]>>>);
 
@@ -14,7 +14,7 @@ impl Secret {
         Secret::of_bytes(text.into_bytes())
     }
 
-    /// The password of an MQTT client need not be UTF-8.
+    /// Wraps raw bytes. An MQTT password need not be UTF-8.
     pub fn of_bytes(bytes: Vec<u8>) -> Secret {
         Secret((!bytes.is_empty()).then(|| Box::new(bytes.into_boxed_slice())))
     }
@@ -23,7 +23,8 @@ impl Secret {
         self.0.is_none()
     }
 
-    /// The text itself. Empty if it is not UTF-8, so comparisons use [`Secret::expose_bytes`].
+    /// The secret as a string. Empty if it is not UTF-8, so comparisons must use
+    /// [`Secret::expose_bytes`].
     pub fn expose(&self) -> &str {
         std::str::from_utf8(self.expose_bytes()).unwrap_or_default()
     }
@@ -32,7 +33,7 @@ impl Secret {
         self.0.as_deref().map_or(&[], |bytes| bytes)
     }
 
-    /// Whether nats-server would take this for a bcrypt hash (`$2a$`, `$2b$`, `$2x$` or `$2y$`, two
+    /// Whether nats-server would treat this as a bcrypt hash (`$2a$`, `$2b$`, `$2x$` or `$2y$`, two
     /// digits, `$`).
     pub fn looks_like_bcrypt(&self) -> bool {
         matches!(
@@ -43,10 +44,11 @@ impl Secret {
     }
 }
 
-/// Whether a text has the form of a JSON Web Token, which is a secret in whatever field it comes.
+/// Whether `text` looks like a JSON Web Token, which must be kept secret whichever field it arrives
+/// in.
 pub fn looks_like_jwt(text: &[u8]) -> bool {
     let mut parts = text.split(|byte| *byte == b'.');
-    // White space may stand anywhere in its header.
+    // The JSON header may contain whitespace anywhere, so it need not start with `eyJ`.
     let is_object = |header: &[u8]| {
         let json = data_encoding::BASE64URL_NOPAD
             .decode(header)

@@ -1,7 +1,7 @@
-//! Operator mode: accounts are those that trusted operators have signed, and users show tokens that
-//! their accounts have signed.
+//! Operator mode: trusted operators sign account JWTs, and accounts sign the JWTs that users
+//! present.
 //!
-//! *Control path.* `account_loader` knows the accounts that are in use.
+//! *Control path.* `account_loader` tracks the accounts that are in use.
 
 use super::{AllowResponses, Permissions, Places, Secret, SubjectRules};
 use crate::claims::{
@@ -13,32 +13,32 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::subject::Pattern;
 
-/// The tokens that the server trusts.
+/// The server's trust configuration in operator mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Trust {
     pub operators: Vec<Signed<Operator>>,
-    /// Public nkeys of operators without a token.
+    /// Public nkeys of trusted operators that have no JWT.
     pub trusted_keys: Vec<String>,
-    /// The tokens of operators, as they were written.
+    /// The operator JWTs in their encoded form.
     pub operator_tokens: Vec<String>,
     pub resolver: Resolver,
-    /// Tokens of accounts in the configuration, by public nkey.
+    /// Account JWTs preloaded in the configuration, keyed by public nkey.
     pub preloads: BTreeMap<String, String>,
     /// Only users of these accounts may connect. `None` means all accounts.
     pub pinned_accounts: Option<BTreeSet<String>>,
-    /// The user that clients without a token become.
+    /// The user assigned to clients that present no JWT.
     pub default_sentinel: Option<Arc<Sentinel>>,
 }
 
-/// The user of clients without a token.
+/// The user assigned to clients that present no JWT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sentinel {
-    /// As it was written, for the service of a callout. It is a bearer's token.
+    /// The encoded JWT, which is passed to an auth callout service. It is a bearer token.
     pub token: Secret,
     pub user: Signed<User>,
 }
 
-/// Where the server finds the token of an account.
+/// Where the server looks up account JWTs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Resolver {
     /// In [`Trust::preloads`].
@@ -46,26 +46,26 @@ pub enum Resolver {
     Memory,
     /// At `<base><public nkey>`.
     Url { base: String, tls: ResolverTls },
-    /// In a directory that has all of them.
+    /// In a directory that holds all account JWTs.
     Full {
         directory: TokenDirectory,
-        /// How often the server asks the others of its cluster for newer tokens.
+        /// How often the server asks its cluster peers for newer JWTs.
         interval: Duration,
     },
-    /// In a directory. If it is not there, the server asks in the system account.
+    /// In a cache directory. On a miss, the server sends a lookup request in the system account.
     Cache {
         directory: TokenDirectory,
-        /// How long a file stays after its last use. Zero means without end.
+        /// How long a file is kept after its last use. Zero means forever.
         ttl: Duration,
-        /// How long the server waits for an answer.
+        /// How long the server waits for the response to a lookup.
         timeout: Duration,
     },
 }
 
-/// How the server speaks HTTPS to a resolver.
+/// TLS settings for an HTTPS resolver.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ResolverTls {
-    /// `None` means the authorities of the system.
+    /// `None` uses the system's certificate authorities.
     pub ca_file: Option<PathBuf>,
     /// The files of the server's own certificate and key.
     pub identity: Option<(PathBuf, PathBuf)>,
@@ -74,7 +74,8 @@ pub struct ResolverTls {
 }
 
 impl Resolver {
-    /// How long a fetch may take by default: a little less than a login (nats-server).
+    /// The default fetch timeout. As in nats-server, it is slightly below the authentication
+    /// timeout.
     pub const TIMEOUT: Duration = Duration::from_millis(1900);
 
     /// The default of `interval`, as in nats-server.
@@ -88,24 +89,24 @@ impl Resolver {
     }
 }
 
-/// A directory with the tokens of accounts, each in a file.
+/// A directory of account JWTs, one per file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenDirectory {
     pub path: PathBuf,
-    /// What happens to the file of a deleted account. `None` if no account can be deleted.
+    /// How the file of a deleted account is handled. `None` disables account deletion.
     pub deletion: Option<Deletion>,
-    /// 0 means any number.
+    /// Maximum number of files. 0 means no limit.
     pub files_max: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deletion {
-    /// The file gets another name.
+    /// The file is renamed and kept.
     Renames,
     Removes,
 }
 
-/// An account with a valid token, or [`TrustedAccount::stand_in`].
+/// An account with a verified JWT, or the placeholder made by [`TrustedAccount::stand_in`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TrustedAccount {
     pub token: String,
@@ -115,10 +116,11 @@ pub struct TrustedAccount {
 }
 
 impl Trust {
-    /// Checks the token of the account `key`, except for its times: each login checks those.
+    /// Verifies the JWT of the account `key`. The validity period is not checked here, but at each
+    /// login.
     ///
     /// # Errors
-    /// If the token is invalid, of another account, or not signed by a trusted operator.
+    /// If the JWT is invalid, belongs to another account, or is not signed by a trusted operator.
     pub fn verify(&self, key: &str, token: &str) -> Result<Arc<TrustedAccount>, String> {
         let claims = Token::account(token).map_err(|error| error.to_string())?;
         let invalid = |why: &str| Err(format!("account validation failed: {why}"));
@@ -139,8 +141,8 @@ impl Trust {
         }))
     }
 
-    /// Whether this key may sign accounts. Says also whether its operator is strict about signing
-    /// keys.
+    /// Returns `None` if `key` may not sign accounts. Otherwise, returns whether its operator
+    /// requires strict signing key usage.
     pub fn signer(&self, key: &str) -> Option<bool> {
         let signs = |operator: &&Signed<Operator>| operator.keys().any(|known| known == key);
         match self.operators.iter().find(signs) {
@@ -155,8 +157,8 @@ impl Trust {
 }
 
 impl TrustedAccount {
-    /// Stands in for the system account until the resolver has its token, so that the operator can
-    /// log in and push that token. It has no limits, and only its own key signs its users.
+    /// A placeholder for the system account until the resolver has its JWT, so that the operator
+    /// can log in and push that JWT. It has no limits, and only its own key can sign users.
     pub fn stand_in(key: &str) -> Arc<TrustedAccount> {
         let limits = Limits {
             subs: -1,
@@ -186,12 +188,12 @@ impl TrustedAccount {
         self.token.is_empty()
     }
 
-    /// The public nkey.
+    /// The account's public nkey.
     pub fn key(&self) -> &str {
         &self.claims.base.subject
     }
 
-    /// The public nkeys of the accounts that it wants to import from.
+    /// The public nkeys of the accounts that this account's JWT imports from.
     pub fn exporters(&self) -> BTreeSet<&str> {
         let imports = self.claims.claims.imports.iter();
         imports.map(|import| import.account.as_str()).collect()
@@ -203,7 +205,7 @@ impl TrustedAccount {
         is_own || self.claims.claims.signing_keys.contains_key(key)
     }
 
-    /// The account in log lines: its key and its name.
+    /// The account's key and name, for log lines.
     pub fn label(&self) -> String {
         let base = &self.claims.base;
         match base.name.as_str() {
@@ -214,10 +216,10 @@ impl TrustedAccount {
 }
 
 impl Permissions {
-    /// The permissions in the token of a user or account. `None` if it has none.
+    /// Converts the permissions in a user or account JWT. Returns `None` if there are none.
     ///
-    /// Entries that are no subjects are left out: no message could match them. In the rules for
-    /// subscriptions, any white space may surround the subject and the queue group.
+    /// Invalid subjects are dropped, because no message could match them. In subscribe rules, any
+    /// whitespace may surround the subject and the queue group.
     pub fn claimed(
         publish: &Rules,
         subscribe: &Rules,
@@ -239,7 +241,8 @@ impl Permissions {
             grants: None,
             places: Places::default(),
         };
-        // As in nats-server, an empty list means none for publishing, and all for subscribing.
+        // As in nats-server, an empty allow list allows nothing for publishing, but everything for
+        // subscribing.
         if !has_allowed(subscribe) {
             permissions.subscribe.allow = None;
         }
@@ -280,7 +283,7 @@ fn with_plain_spaces(rules: &Rules) -> Rules {
     }
 }
 
-/// The entries that are patterns, or patterns with a queue group.
+/// Keeps the entries that are valid patterns, with or without a queue group.
 fn subjects(entries: &[String]) -> Vec<String> {
     let is_valid = |entry: &&String| {
         let mut words = entry.split(' ');
@@ -309,5 +312,5 @@ impl AllowResponses {
     }
 }
 
-/// nats-server's default.
+/// nats-server's default lifetime of a response permission.
 const RESPONSE_TTL: Duration = Duration::from_secs(120);

@@ -1,30 +1,30 @@
-//! Users: who may connect, and how a client proves which user it is.
+//! Users and their credentials.
 //!
-//! *Control path.* `auth` compiles users into what a session asks. After nats-server's `opts.go`
-//! and `auth.go`.
+//! *Control path.* `auth` compiles users into the structures that sessions query. Modelled on
+//! nats-server's `opts.go` and `auth.go`.
 
 use super::{Permissions, Secret, Trust};
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 use trunkline_base::peer_address::Peer;
 
-/// Who may connect.
+/// The server's authentication mode.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum Auth {
-    /// Every client.
+    /// No authentication: any client may connect.
     #[default]
     None,
     /// One user. The password may be empty, as in nats-server.
     UserPassword { user: String, password: Secret },
-    /// Clients that know the token.
+    /// A single token shared by all clients.
     Token(Secret),
     /// The users of all accounts. Names and keys are unique.
     Users(Vec<User>),
-    /// Users with a token of an account that an operator has signed.
+    /// Operator mode: users present a JWT from an account that a trusted operator has signed.
     Operators(Arc<Trust>),
 }
 
-/// One of several users.
+/// A user in [`Auth::Users`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct User {
     pub credentials: Credentials,
@@ -43,7 +43,7 @@ impl User {
         self.credentials.name()
     }
 
-    /// Whether this is the user's name or nkey.
+    /// Whether `called` is the user's name or nkey.
     pub fn is_called(&self, called: &str) -> bool {
         self.name() == called
     }
@@ -60,8 +60,7 @@ pub enum Credentials {
     Password { name: String, password: Secret },
     /// A public user nkey (`U…`). Its owner signs a nonce.
     Nkey(String),
-    /// A process of this machine that connects through the Unix socket. The kernel tells which
-    /// process it is.
+    /// A local process that connects through the Unix socket, identified by its peer credentials.
     Process { name: String, rule: PeerRule },
 }
 
@@ -75,7 +74,8 @@ impl Credentials {
     }
 }
 
-/// Which processes are a user. At least one field is set, and every field that is set must hold.
+/// Matches local processes to a user. At least one field is set, and all fields that are set must
+/// match.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PeerRule {
     /// The Linux user that the process runs as.
@@ -85,8 +85,8 @@ pub struct PeerRule {
 }
 
 impl PeerRule {
-    /// Whether the process at the other end of a connection is this user. A network connection has
-    /// no such process.
+    /// Whether the connection's peer process matches this rule. A network connection has no peer
+    /// process, and never matches.
     pub fn admits(&self, peer: Option<&Peer>) -> bool {
         let Some(peer) = peer else {
             return false;
@@ -107,15 +107,16 @@ pub enum ConnectionType {
     Mqtt,
     MqttWebsocket,
     InProcess,
-    /// Through the HTTP gateway. Only Trunkline has it.
+    /// The HTTP gateway. A Trunkline extension.
     Http,
-    /// The login on the console's port. It has the server's users and TLS of its own, so the
-    /// `websocket` block does not apply. Otherwise it counts as [`ConnectionType::Websocket`].
+    /// A login on the console's port. It uses the server's users and its own TLS settings, so the
+    /// `websocket` block does not apply. In all other respects it counts as
+    /// [`ConnectionType::Websocket`].
     Console,
 }
 
 impl ConnectionType {
-    /// The type as configurations, tokens and the monitor name it.
+    /// The type under which this one appears in configurations, JWTs and monitoring.
     pub fn as_named(self) -> ConnectionType {
         match self {
             ConnectionType::Console => ConnectionType::Websocket,
@@ -147,7 +148,7 @@ impl ConnectionType {
         ("HTTP", ConnectionType::Http),
     ];
 
-    /// The type of this name, in any case.
+    /// Looks up a type by name, ignoring case.
     pub fn named(name: &str) -> Option<ConnectionType> {
         let mut names = ConnectionType::NAMES.iter();
         let found = names.find(|(known, _)| known.eq_ignore_ascii_case(name));

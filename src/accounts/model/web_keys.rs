@@ -1,34 +1,36 @@
-//! Picks the keys for signatures from a JSON Web Key Set (RFC 7517), and says what is wrong with
-//! the others. *Control path.* Pure.
+//! Selects the signature keys from a JSON Web Key Set (RFC 7517), and records why the other keys
+//! are unusable. *Control path.* Pure.
 
 use super::OIDC_ALGORITHMS;
 use data_encoding::BASE64URL_NOPAD;
 use serde_json::{Value, json};
 
-/// The sizes of RSA keys (RFC 7518 §3.3), up to the largest that can be verified.
+/// Accepted RSA key sizes: from the minimum in RFC 7518 §3.3 to the largest that can be verified.
 const RSA_BITS: std::ops::RangeInclusive<usize> = 2048..=8192;
 
-/// A public key for signatures.
+/// A public key for verifying signatures.
 #[derive(Clone, Debug)]
 pub struct WebKey {
     pub id: Option<String>,
-    /// The names of the algorithms that it can be for.
+    /// The algorithms that the key can be used with.
     pub algorithms: Vec<&'static str>,
-    /// Its type and its numbers, as the standard wants them.
+    /// The key type and parameters, normalized to the standard JWK encoding.
     pub public: Value,
 }
 
-/// The keys of a set that fit some algorithms.
+/// The keys of a set that are usable with the allowed algorithms.
 #[derive(Clone, Debug, Default)]
 pub struct WebKeys {
     pub usable: Vec<WebKey>,
-    /// For each other key: why it is left out.
+    /// The reason why each remaining key was skipped.
     left_out: Vec<String>,
 }
 
 impl WebKeys {
+    /// Parses a key set.
+    ///
     /// # Errors
-    /// Why the bytes are no set, as the rest of a sentence about their file.
+    /// If `bytes` is not a key set. The message continues a sentence whose subject is the file.
     pub fn read(bytes: &[u8], algorithms: &[String]) -> Result<WebKeys, String> {
         let bytes = bytes
             .strip_prefix("\u{feff}".as_bytes())
@@ -63,7 +65,8 @@ impl WebKeys {
         Ok(all)
     }
 
-    /// Why no token can be valid, if so, as the rest of a sentence about the file.
+    /// If no key is usable, returns the reason. The message continues a sentence whose subject is
+    /// the file.
     pub fn fault(&self) -> Option<String> {
         self.usable.is_empty().then(|| match self.left_out.len() {
             0 => "has no keys".to_owned(),
@@ -76,8 +79,8 @@ impl WebKeys {
 }
 
 fn read_key(key: &Value, allowed: &[String]) -> Result<WebKey, String> {
-    // Some issuers leave fields empty, use another kind of base64, or write the numbers of RSA with
-    // a zero in front.
+    // Be lenient: some issuers leave fields empty, use another base64 variant, or write RSA
+    // parameters with a leading zero.
     let text = |name: &str| key[name].as_str().filter(|it| !it.is_empty());
     let number = |name: &str| {
         let text = text(name).ok_or_else(|| format!("lacks the field {name}"))?;
