@@ -1,51 +1,51 @@
-//! The requests that the archive makes of a bucket, and how its work can fail.
+//! The archive's interface to an object store, and its error type.
 
 use md5::{Digest, Md5};
 use std::fmt;
 use std::ops::Range;
 use trunkline_log::tap::TapRefusal;
 
-/// The objects below the configured prefix. An error says why, for an operator. A write that has
-/// failed may still happen, even hours later.
+/// The objects under the configured prefix. Errors carry a reason meant for operators. A failed
+/// write may still take effect, even hours later.
 pub trait Bucket: fmt::Debug + Send + Sync {
     fn put(&self, name: &str, bytes: &[u8]) -> Result<(), Error>;
 
-    /// An object that does not exist is [`Error::Missing`].
+    /// Reads an object. Returns [`Error::Missing`] if it does not exist.
     fn get(&self, name: &str) -> Result<Vec<u8>, Error>;
 
-    /// The bytes of an object in a range that is not empty. At the object's end they are fewer.
+    /// Reads a non-empty byte range of an object. The result is shorter if the object ends first.
     fn get_range(&self, name: &str, range: Range<usize>) -> Result<Vec<u8>, Error> {
         let all = self.get(name)?;
         Ok(all[range.start.min(all.len())..range.end.min(all.len())].to_vec())
     }
 
-    /// The objects whose names begin with `folder`, in the order of their names. It may stop once
-    /// it has `enough`.
+    /// Lists the objects whose names start with `folder`, sorted by name. May stop after `enough`
+    /// results.
     fn list(&self, folder: &str, enough: usize) -> Result<Vec<Listed>, Error>;
 
-    /// The names of the folders directly in `folder`, without slashes.
+    /// Lists the immediate subfolders of `folder`, without slashes.
     fn folders(&self, folder: &str) -> Result<Vec<String>, Error>;
 
-    /// An object that does not exist is no error.
+    /// Deletes an object. Succeeds if it does not exist.
     fn delete(&self, name: &str) -> Result<(), Error>;
 }
 
 #[derive(Clone, Debug)]
 pub struct Listed {
-    /// Without the folder that was listed.
+    /// Relative to the listed folder.
     pub name: String,
-    /// Nanoseconds since the Unix epoch, by the clock of the bucket.
+    /// Nanoseconds since the Unix epoch, by the bucket's clock.
     pub modified: u64,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Error {
-    /// The archive as a whole cannot be used now, for this reason.
+    /// The whole archive is currently unusable, for the given reason.
     Unavailable(String),
-    /// The object of this name.
+    /// The named object does not exist.
     Missing(String),
     Damaged(String),
-    /// The bucket works, and does not give the object of this name, for this reason.
+    /// The bucket is reachable but rejects reads of an object. Holds the name and the reason.
     Refused(String, String),
     Stream(TapRefusal),
 }
@@ -93,7 +93,7 @@ impl fmt::Display for Error {
     }
 }
 
-/// The digest by which a bucket checks an upload.
+/// Computes the digest with which a bucket verifies an upload.
 pub fn content_md5(bytes: &[u8]) -> [u8; 16] {
     Md5::digest(bytes).into()
 }

@@ -1,8 +1,8 @@
-//! Claims reveal a *fork*: two copies of one store that have both written to its archive.
+//! Claims detect a *fork*: two copies of one store that have both written to its archive.
 //!
-//! A store counts its claims. It saves each one before the upload, and uploads it before it makes
-//! the next. So its claims in the bucket have each count once, without a gap. A started copy of the
-//! store, or a volume that was set back, breaks that row.
+//! A store numbers its claims. It persists each claim before uploading it, and uploads it before
+//! making the next. Its claims in the bucket therefore form a sequence without gaps or duplicates.
+//! Starting a copy of the store, or rolling back its volume, breaks that sequence.
 
 use crate::bucket::Error;
 use crate::deployment::Deployment;
@@ -12,7 +12,7 @@ use std::collections::BTreeSet;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Claim {
-    /// It is random, and is the id of a single server's deployment.
+    /// The store's random id. For a standalone server, this is also the deployment id.
     pub store: u64,
     pub count: u64,
     pub time: u64,
@@ -20,7 +20,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The last claim of this server's store, or else its first one.
+    /// Loads the store's last claim, or creates its first.
     pub(crate) fn saved(host: &dyn Host, writer: u64) -> Result<Claim, Error> {
         let Some(text) = host.saved_claim()? else {
             return Claim {
@@ -35,7 +35,7 @@ impl Claim {
         Claim::parse(text.trim()).ok_or_else(|| Error::Unavailable(damaged.to_owned()))
     }
 
-    /// Makes and uploads the next claim.
+    /// Creates and uploads the next claim.
     pub(crate) fn renew(
         deployment: &Deployment,
         host: &dyn Host,
@@ -75,15 +75,15 @@ pub fn list(deployment: &Deployment) -> Result<BTreeSet<Claim>, Error> {
     deployment.names(CLAIMS, Claim::parse)
 }
 
-/// The stores of which two copies have made these claims.
+/// Returns the stores whose claims show a fork.
 pub fn forked_stores(claims: &BTreeSet<Claim>) -> BTreeSet<u64> {
     let pairs = claims.iter().zip(claims.iter().skip(1));
     let breaks = pairs.filter(|(one, next)| one.store == next.store && next.count - one.count != 1);
     breaks.map(|(one, _)| one.store).collect()
 }
 
-/// Ends a fork, and lets the discarded writers of `deployment` stay so. Each running server then
-/// misses its claim, and compares its streams with the archive again.
+/// Ends a fork, and permanently records the discarded writers of `deployment`. Each running server
+/// then finds its claim missing, and compares its streams with the archive again.
 pub fn resolve(deployment: &Deployment) -> Result<(), Error> {
     for writer in &deployment.discarded {
         deployment.put_name(&format!("{DISCARDED}{writer:016x}"))?;

@@ -1,19 +1,20 @@
-//! Deletes the objects that no point within the history needs.
+//! Garbage collection: deletes the objects that no point within the history needs.
 //!
-//! The *base* of a stream is its newest manifest that is older than the history. Each later
-//! manifest, written or not, descends from one of the base's generation. So a segment of an earlier
-//! generation is garbage unless one of those lists it.
+//! A stream's *base* is its newest manifest that is older than the history. Every later manifest,
+//! even one not yet written, descends from a manifest of the base's generation. A segment of an
+//! earlier generation is therefore garbage unless a manifest of the base's generation lists it.
 //!
-//! A stream that the deployment does not have gets no manifest from an uploader. The collector
-//! closes its last one, which would keep the bundles of its window for ever.
+//! No uploader writes manifests for a stream that is no longer in the deployment. The collector
+//! closes its last manifest, which would otherwise pin the bundles of its window forever.
 //!
-//! The last point before a [loss](crate::losses) is kept beyond the history, with the checkpoints
-//! of its time. After a setback, all points of the stream are.
+//! The last point before a [loss](crate::losses) is kept beyond the history, along with the
+//! checkpoints of that time. After a setback, all points of the stream are kept.
 //!
-//! Invariants
-//! - An object is old only if the clocks of the server and of the bucket both say so.
-//! - Nothing is deleted during a fork, or from a stream whose base cannot be read.
-//! - A collection may end at any step, and may run beside another one.
+//! Invariants:
+//!
+//! - An object is old only if both the server's clock and the bucket's clock agree.
+//! - Nothing is deleted during a fork, or from a stream whose base is unreadable.
+//! - A collection may be interrupted at any step, and may run concurrently with another.
 
 use crate::bucket::Error;
 use crate::claims::{Claim, forked_stores};
@@ -34,28 +35,29 @@ use trunkline_log::tap::TappedStream;
 #[derive(Debug, Default)]
 pub struct Collection {
     pub deleted: u64,
-    /// Sentences about objects that are missing or damaged.
+    /// Error messages about missing or damaged objects.
     pub faults: BTreeSet<String>,
-    /// The archived streams that are not deleted, and that the deployment does not have: number,
-    /// account and name.
+    /// Number, account and name of each archived stream that is gone from the deployment without a
+    /// recorded deletion.
     pub absent: Vec<(u64, String, String)>,
-    /// The account and the name of each stream with a loss that is not dismissed.
+    /// Account and name of each stream with an undismissed loss.
     pub with_losses: Vec<(String, String)>,
 }
 
 struct Collector<'a> {
     deployment: &'a Deployment,
     own: Claim,
-    /// The history begins at this time.
+    /// The start of the history.
     horizon: u64,
-    /// The ends of the windows of kept manifests, by their writers and first bundles.
+    /// The end of each kept manifest's window, keyed by writer and first bundle.
     windows: BTreeMap<(u64, u64), u64>,
-    /// The times of the points that are kept for a loss.
+    /// The times of the points that are kept because of a loss.
     kept_times: BTreeSet<u64>,
     report: Collection,
 }
 
-/// `own` is a recent claim of this server, and `streams` are those that the deployment has now.
+/// Runs a collection. `own` is a recent claim of this server, and `streams` are the deployment's
+/// current streams.
 pub(crate) fn collect(
     deployment: &Deployment,
     own: Claim,
@@ -122,8 +124,8 @@ pub(crate) fn collect(
 }
 
 impl Collector<'_> {
-    /// The manifests that a stream's losses need. `None` if that is not known, because an object
-    /// cannot be read.
+    /// Returns the manifests that a stream's losses pin, or `None` if an unreadable object makes
+    /// that unknown.
     fn manifests_before_losses(
         &mut self,
         objects: &StreamObjects,
@@ -134,7 +136,7 @@ impl Collector<'_> {
         let Some(newest) = newest.filter(|_| manifests.len() > 1) else {
             return Ok(Some(BTreeSet::new()));
         };
-        // A loss is in a manifest within six hours, which is less than any history.
+        // A loss appears in a manifest within six hours, which is shorter than any history.
         let mut reader = Reader::selective(self.deployment, Box::new(Cursor::new(Vec::new())));
         let point = tolerate(self.deployment.manifest(newest), &mut reader.faults)?;
         let mut found: Vec<ArchivedLoss> = Vec::new();
@@ -153,7 +155,7 @@ impl Collector<'_> {
         let is_known = reader.faults.is_empty();
         self.report.faults.append(&mut reader.faults);
         let mut pinned: BTreeSet<_> = found.into_iter().flat_map(|it| it.manifests).collect();
-        // The search for a loss starts there, also in a deleted stream.
+        // The search for a loss starts at the newest manifest, even for a deleted stream.
         pinned.extend((!pinned.is_empty()).then_some(*newest));
         Ok(is_known.then_some(pinned))
     }
@@ -176,7 +178,8 @@ impl Collector<'_> {
         Ok(!open.is_empty())
     }
 
-    /// Reports what the newest manifest lacks, and whether its stream is gone without an end.
+    /// Reports objects missing from the newest manifest, and whether its stream is gone without an
+    /// end manifest.
     fn check_newest(&mut self, objects: &StreamObjects, exists: bool) -> Result<(), Error> {
         let mut all = objects.manifests.iter();
         let newest = all.rfind(|it| self.counts(&it.0));
@@ -198,7 +201,8 @@ impl Collector<'_> {
         let Some(last) = reader.point(&[*name], u64::MAX)? else {
             return Ok(());
         };
-        // Memory streams have no messages here, and each restart of a single server takes them.
+        // Memory streams have no archived messages, and vanish whenever a standalone server
+        // restarts.
         if last.next == 1 && reader.faults.is_empty() {
             let ended = TappedStream::deleted(name.stream, Vec::new());
             return write_end(&ended, self.deployment, (self.own.time, self.own.writer));
@@ -225,7 +229,8 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// Keeps the last checkpoint before the history, and its base, unless no later one has come.
+    /// Deletes a store's old checkpoints. The last one before the history is kept with its base,
+    /// unless the store has written no later one.
     fn collect_checkpoints(&mut self, store: u64) -> Result<(), Error> {
         let parse = |it: &str| CheckpointName::parse(store, it);
         let all = self.deployment.dated(&checkpoints_of(store), parse)?;
@@ -250,7 +255,8 @@ impl Collector<'_> {
         Ok(())
     }
 
-    /// Returns the index from which all manifests stay. The `pinned` ones before it stay too.
+    /// Collects one stream. Returns the index from which all manifests are kept. Earlier ones are
+    /// kept only if `pinned`.
     fn collect_stream(
         &mut self,
         stream: u64,
@@ -314,7 +320,7 @@ impl Collector<'_> {
     }
 }
 
-/// Records the deletion of a stream that the deployment does not have, at the time `time`.
+/// Records that a stream which is no longer in the deployment was deleted at `time`.
 pub fn forget(deployment: &Deployment, stream: u64, time: u64) -> Result<(), Error> {
     write_end(
         &TappedStream::deleted(stream, Vec::new()),

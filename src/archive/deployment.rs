@@ -1,7 +1,8 @@
-//! The objects of one *deployment*: a single server or a cluster, under its random id.
+//! Access to the objects of one *deployment*: a standalone server or a cluster, stored under its
+//! random id.
 //!
-//! Invariant: each name that it writes or deletes is made of numbers, below its own folder. It
-//! ignores objects with other names.
+//! Invariant: every name that is written or deleted consists of numbers and lies in the
+//! deployment's own folder. Objects with other names are ignored.
 
 use crate::bucket::{Bucket, Error};
 use crate::format::checkpoints::Checkpoint;
@@ -23,37 +24,37 @@ pub struct Deployment {
     bucket: Arc<dyn Bucket>,
     pub id: u64,
     pub(crate) key: MasterKey,
-    /// The writers whose points do not count.
+    /// The writers whose points are ignored.
     pub discarded: BTreeSet<u64>,
-    /// Objects that are fetched at the same time.
+    /// Maximum number of concurrent downloads.
     pub downloads: usize,
     pub cache: Option<Arc<dyn Cache>>,
 }
 
-/// Keeps objects that were fetched, as they are in the bucket. It may forget or spoil any of them.
+/// A cache of downloaded objects in their stored form. It may drop or corrupt any of them.
 pub trait Cache: Debug + Send + Sync {
     fn get(&self, name: &str) -> Option<Vec<u8>>;
 
     fn put(&self, name: &str, object: &[u8]);
 
-    /// Whether it would keep an object now, and does not have it yet.
+    /// Returns whether the object is not cached yet and would be accepted now.
     fn wants(&self, name: &str) -> bool;
 }
 
-/// The objects of one stream, of all writers.
+/// The objects of one stream, across all writers.
 #[derive(Clone, Debug, Default)]
 pub struct StreamObjects {
-    /// The oldest first, each with the time of its upload.
+    /// Oldest first, each with its upload time.
     pub(crate) manifests: Vec<(ManifestName, u64)>,
     pub(crate) segments: BTreeSet<SegmentName>,
 }
 
-/// One list has the bundles whose numbers differ only in so many last digits.
+/// One list request covers the bundles whose numbers differ only in this many trailing hex digits.
 const BLOCK_DIGITS: usize = 2;
 pub(crate) const BLOCK_BUNDLES: u64 = 1 << (4 * BLOCK_DIGITS);
 
 impl Deployment {
-    /// The ids of the deployments in a bucket that have any stream.
+    /// Returns the ids of the deployments in a bucket that have at least one stream.
     pub fn all(bucket: &dyn Bucket) -> Result<Vec<u64>, Error> {
         let mut all = Vec::new();
         for id in bucket
@@ -67,10 +68,10 @@ impl Deployment {
         Ok(all)
     }
 
-    /// Writes nothing.
+    /// Opens a deployment without writing anything.
     ///
     /// # Errors
-    /// Also if the deployment has been written with another key.
+    /// Fails on bucket errors, and if the deployment was written with a different key.
     pub fn open(bucket: Arc<dyn Bucket>, id: u64, key: Option<&str>) -> Result<Deployment, Error> {
         let key = MasterKey::new(key, id);
         let discarded = BTreeSet::new();
@@ -95,10 +96,10 @@ impl Deployment {
         Ok(own)
     }
 
-    /// Leaves the id of its key in the bucket.
+    /// Stores the key's id in the bucket.
     ///
     /// # Errors
-    /// Also if another server has left that of another key.
+    /// Fails on bucket errors, and if another server has stored the id of a different key.
     pub(crate) fn announce_key(&self) -> Result<(), Error> {
         self.put_name(&format!("{KEYS}{:016x}", self.key.id()))?;
         let text =
@@ -118,7 +119,7 @@ impl Deployment {
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())
     }
 
-    /// The objects of all streams, by one list.
+    /// Returns the objects of all streams, using a single listing.
     pub(crate) fn all_stream_objects(&self) -> Result<BTreeMap<u64, StreamObjects>, Error> {
         self.stream_objects("")
     }
@@ -151,7 +152,7 @@ impl Deployment {
         Ok(all)
     }
 
-    /// The bundles of a writer from the number `block * BLOCK_BUNDLES` on, up to the next block.
+    /// Lists a writer's bundles from number `block * BLOCK_BUNDLES` up to the next block.
     pub(crate) fn bundle_block(&self, writer: u64, block: u64) -> Result<Vec<BundleName>, Error> {
         let mut start = names::join(&[writer, block * BLOCK_BUNDLES]);
         start.truncate(start.len() - BLOCK_DIGITS);
@@ -160,13 +161,14 @@ impl Deployment {
         Ok(all.into_iter().map(|it| it.0).collect())
     }
 
-    /// The stores that have written a checkpoint.
+    /// Returns the stores that have written a checkpoint.
     pub(crate) fn stores(&self) -> Result<Vec<u64>, Error> {
         let folders = self.bucket.folders(&self.whole_name(CHECKPOINTS))?;
         Ok(folders.iter().filter_map(|it| names::number(it)).collect())
     }
 
-    /// The checkpoints of a store that count, the oldest first: at least the newest `enough`.
+    /// Returns at least the newest `enough` checkpoints of a store, oldest first, ignoring
+    /// discarded writers.
     pub(crate) fn checkpoints(
         &self,
         store: u64,
@@ -176,8 +178,8 @@ impl Deployment {
         self.newest(&names::checkpoints_of(store), enough, parse)
     }
 
-    /// The objects of a folder that count, the oldest first: all, or at least the `enough` newest.
-    /// `parse` also gives the writer of each.
+    /// Returns at least the newest `enough` objects in a folder, oldest first, ignoring discarded
+    /// writers. `parse` returns an object's name and writer.
     fn newest<N: Ord>(
         &self,
         folder: &str,
@@ -207,7 +209,7 @@ impl Deployment {
         Checkpoint::read(*name, &content, base).ok_or_else(|| self.damaged(&name.path()))
     }
 
-    /// The manifests of a stream that count, the oldest first.
+    /// Returns a stream's manifests, oldest first, ignoring discarded writers.
     pub fn manifests(&self, stream: u64) -> Result<Vec<ManifestName>, Error> {
         self.newest_manifests(stream, usize::MAX)
     }
@@ -230,7 +232,7 @@ impl Deployment {
             .ok_or_else(|| self.damaged(&name.path()))
     }
 
-    /// The objects of a folder in ascending order, each with the time of its upload.
+    /// Lists a folder in ascending order, with each object's upload time.
     pub(crate) fn dated<T: Ord>(
         &self,
         folder: &str,
@@ -268,7 +270,7 @@ impl Deployment {
         self.bucket.put(&name, &parts.seal(&self.key, &name))
     }
 
-    /// Writes an object whose name says all.
+    /// Writes an empty object, whose name carries all the information.
     pub(crate) fn put_name(&self, path: &str) -> Result<(), Error> {
         self.put(path, b"")
     }
@@ -297,7 +299,7 @@ impl Deployment {
         self.bucket.get_range(&self.whole_name(path), range)
     }
 
-    /// Gives `take` the index and the content of each object in order, and fetches some ahead.
+    /// Calls `take` with the index and content of each object in order, downloading ahead.
     pub(crate) fn get_each(
         &self,
         paths: &[String],
@@ -306,7 +308,7 @@ impl Deployment {
         self.fetch_each(paths, &|path| self.get(path), take)
     }
 
-    /// Runs any download for each item, several at once.
+    /// Runs `fetch` on the items concurrently, and passes the results to `take` in order.
     pub(crate) fn fetch_each<I: Sync, T: Send>(
         &self,
         items: &[I],
@@ -337,7 +339,7 @@ impl Deployment {
         })
     }
 
-    /// Fills the cache with these objects side by side, so that their readers need not wait.
+    /// Downloads the objects into the cache in parallel, so that later reads do not wait.
     pub fn prefetch(&self, paths: &[String]) -> Result<(), Error> {
         let Some(cache) = &self.cache else {
             return Ok(());
@@ -349,7 +351,7 @@ impl Deployment {
             }
             Ok(())
         };
-        // The reader of a bad object names it.
+        // A bad object is reported later, by its reader.
         self.fetch_each(paths, &fetch, &mut |_, result| {
             tolerate(result, &mut BTreeSet::new()).map(drop)
         })
@@ -374,7 +376,8 @@ impl Deployment {
 
 type Take<'a, T> = dyn FnMut(usize, Result<T, Error>) -> Result<(), Error> + 'a;
 
-/// Notes a missing, damaged or refused object among `faults`, so that the work can go on.
+/// Adds an error about a missing, damaged or rejected object to `faults`, so that work can
+/// continue. Other errors are returned.
 pub(crate) fn tolerate<T>(
     result: Result<T, Error>,
     faults: &mut BTreeSet<String>,

@@ -1,4 +1,4 @@
-//! The server as the archive sees it, and the settings that it gives the archive.
+//! The archive's interface to the server, and its settings.
 
 use crate::bucket::Error;
 use std::time::Duration;
@@ -6,10 +6,10 @@ use trunkline_base::clock::Now;
 use trunkline_log::tap::{Catalog, Chunk, TapRefusal, TapRequest, TappedStream};
 
 pub trait Host {
-    /// Asks the stream of this number, and waits for its shard.
+    /// Sends a request to the stream with this number, and blocks until its shard responds.
     fn ask(&self, stream: u64, request: TapRequest) -> Result<Chunk, TapRefusal>;
 
-    /// Waits a moment before a request is repeated.
+    /// Sleeps briefly before a request is retried.
     fn pause(&self);
 
     fn now(&self) -> Now;
@@ -19,23 +19,24 @@ pub trait Host {
 
     fn random(&self) -> u64;
 
-    /// The last text of [`Host::save_claim`], also from before a restart.
+    /// Returns the text last passed to [`Host::save_claim`], even across restarts.
     fn saved_claim(&self) -> Result<Option<String>, Error>;
 
     fn save_claim(&self, claim: &str) -> Result<(), Error>;
 
-    /// The numbers of all streams of the deployment, if this server is the one that collects.
+    /// Returns the numbers of all streams in the deployment, if this server runs the garbage
+    /// collection.
     fn all_streams(&self) -> Option<Vec<u64>>;
 }
 
-/// The streams and the catalog of a server at one moment.
+/// A snapshot of a server's streams and catalog.
 #[derive(Debug)]
 pub struct Census {
-    /// The time of day just before the streams were listed.
+    /// The wall-clock time just before the streams were listed.
     pub time: u64,
-    /// The streams that it answers for.
+    /// The streams that the server is responsible for.
     pub streams: Vec<TappedStream>,
-    /// `None` on a single server, and if the catalog is that of the last census.
+    /// `None` on a standalone server, or if the catalog is unchanged since the previous snapshot.
     pub catalog: Option<Catalog>,
 }
 
@@ -43,14 +44,15 @@ pub struct Census {
 pub struct Settings {
     pub interval: Duration,
     pub history: Duration,
-    /// A segment or a bundle ends when it has so many bytes, before compression.
+    /// Uncompressed size at which a segment or bundle is closed.
     pub object_bytes: usize,
-    /// Streams that upload segments and manifests at the same time.
+    /// Maximum number of streams that upload segments and manifests concurrently.
     pub uploads: usize,
 }
 
 impl Settings {
-    /// Fits the objects that are on their way, packed and unpacked, into `memory` bytes.
+    /// Chooses settings so that in-flight objects, both compressed and uncompressed, fit in
+    /// `memory` bytes.
     pub fn within(memory: u64, interval: Duration, history: Duration) -> Settings {
         let memory = usize::try_from(memory).unwrap_or(usize::MAX);
         let uploads = (memory >> 23).clamp(2, 8);
@@ -71,17 +73,17 @@ impl Settings {
         u64::try_from(self.interval.as_nanos()).unwrap_or(u64::MAX)
     }
 
-    /// The bytes that a shard copies in one turn.
+    /// Maximum bytes that a shard copies in one turn.
     pub(crate) fn chunk_bytes(&self) -> usize {
         (self.object_bytes / 4).min(256 << 10)
     }
 
-    /// A manifest has so many bytes of messages itself. More become a segment.
+    /// Maximum message bytes stored inline in a manifest. More become a segment.
     pub(crate) fn tail_bytes(&self) -> usize {
         (self.object_bytes / 4).min(1 << 20)
     }
 
-    /// The deltas behind one manifest have so many bytes together.
+    /// Maximum total size of the deltas that follow one manifest.
     pub(crate) fn chain_bytes(&self) -> usize {
         self.object_bytes / 2
     }

@@ -1,28 +1,29 @@
-//! The continuous archive of streams in an S3 bucket, and the way back from it. *Control path*, on
-//! threads beside the shards.
+//! Continuous archiving of streams to an S3 bucket, and restoring from it. *Control path*, on
+//! threads separate from the shards.
 //!
-//! The crate does no I/O of its own. It calls a [`Bucket`] and a [`Host`], which may block, so the
+//! The crate does no I/O itself. It calls a [`Bucket`] and a [`Host`], which may block, so the
 //! simulator runs the same code. `docs/internals/archive-format.md` describes the objects.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | [`archiver`] | decides which work a server does next |
-//! | `upload` | makes the restore points of a stream |
-//! | [`collector`] | deletes what no kept point needs |
-//! | [`survey`] | says by the checkpoints up to when each stream is whole |
-//! | [`verify`], [`reader`] | check all objects; find the point of a stream at some time |
+//! | [`archiver`] | schedules a server's archive work |
+//! | `upload` | creates a stream's restore points |
+//! | [`collector`] | deletes objects that no retained point needs |
+//! | [`survey`] | derives from the checkpoints how current each stream's archive is |
+//! | [`verify`], [`reader`] | check all objects; find a stream's point at a given time |
 //! | [`losses`] | finds the last point before a stream lost messages |
-//! | [`claims`] | reveals two copies of one store |
+//! | [`claims`] | detects two copies of one store |
 //! | [`deployment`] | reads and writes the objects of one server or cluster |
-//! | `format` | has the names and the contents of objects, and their encryption |
-//! | `bucket`, `host` | are the two interfaces to the outside |
+//! | `format` | object names, contents and encryption |
+//! | `bucket`, `host` | the two external interfaces |
 //!
-//! Invariants
+//! Invariants:
+//!
 //! - Each restore point equals a committed state of its stream.
-//! - No name is ever written with two contents, so nothing needs a conditional write.
-//! - Only the collector deletes data, and none that a kept point or an uploader needs.
+//! - No name is ever written with two different contents, so conditional writes are not needed.
+//! - Only the collector deletes data, and never data that a retained point or an uploader needs.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 pub mod archiver;

@@ -1,8 +1,8 @@
-//! Finds the messages that a stream has lost and that an earlier restore point still has.
+//! Finds messages that a stream has lost but an earlier restore point still has.
 //!
-//! A stream that has lost messages goes on, and its later restore points lack them. Each point
-//! contains the stream's list of losses, so the point before a loss is the last one that does not
-//! list it. Nothing else is stored, so this also works on the archives of earlier releases.
+//! A stream keeps running after it loses messages, and its later restore points lack them. Each
+//! point contains the stream's list of losses, so the point before a loss is the last one that does
+//! not list it. Nothing else is stored, so this also works on archives written by earlier releases.
 //!
 //! ```text
 //! manifest 7 ── delta ── delta    (the server is replaced)    manifest 8 ── delta
@@ -10,14 +10,14 @@
 //!               has messages 1 to 1,000              is empty, and lists the loss
 //! ```
 //!
-//! A stream that loses everything loses its list too. So the search continues in each point that it
-//! finds.
+//! A stream that loses everything also loses its list, so the search recurses into each point that
+//! it finds.
 //!
-//! A stream whose files were replaced with an older copy lists no loss. The archiver notices that
-//! its last sequence has gone backwards, and records a [`Setback`] in its checkpoints.
+//! A stream whose files were replaced with an older copy lists no loss. The archiver detects that
+//! its last sequence has decreased, and records a [`Setback`] in its checkpoints.
 //!
-//! Invariant: the collector keeps that point, and each verdict names it, until an operator has
-//! dismissed the loss.
+//! Invariant: the collector keeps the point before a loss, and every status report names it, until
+//! an operator dismisses the loss.
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
@@ -29,7 +29,7 @@ use std::collections::BTreeSet;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Loss, LossCause, RECOPY_STATE};
 
-/// Messages that only the restore points before a loss have.
+/// Messages that exist only in the restore points before a loss.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ArchivedLoss {
     /// Identifies the loss to `archive resolve --forget`.
@@ -37,12 +37,12 @@ pub struct ArchivedLoss {
     /// The time of the last restore point before the loss.
     pub before: u64,
     pub messages: u64,
-    /// The manifests that lead to that point: its own, and those before later losses.
+    /// The manifests needed to find that point: its own, and those preceding later losses.
     pub manifests: Vec<ManifestName>,
 }
 
-/// Returns the losses up to `latest` that are not dismissed, and that earlier points can undo.
-/// `manifests` are those of its stream, the oldest first.
+/// Returns the undismissed losses up to `latest` that earlier points can undo. `manifests` are the
+/// stream's manifests, oldest first.
 pub fn find(
     reader: &mut Reader<'_>,
     manifests: &[ManifestName],
@@ -60,7 +60,7 @@ pub fn find(
     without_dismissed(reader.deployment, found)
 }
 
-/// Like [`find`], for the setbacks that checkpoints have recorded of one stream.
+/// Like [`find`], for the setbacks that checkpoints have recorded for one stream.
 pub(crate) fn of_setbacks(
     reader: &mut Reader<'_>,
     manifests: &[ManifestName],
@@ -77,7 +77,7 @@ pub(crate) fn of_setbacks(
             Some(name) => reader.point(&[*name], name.time)?,
             None => None,
         };
-        // A mirror that starts again copies the same messages, or else lists a loss.
+        // A mirror that starts over either copies the same messages again or lists a loss.
         let is_recopying = after.is_some_and(|it| it.states.contains_key(RECOPY_STATE));
         let messages = before.inventory.alive.range_cardinality(setback.first..);
         if messages > 0 && !is_recopying {
@@ -104,19 +104,19 @@ fn without_dismissed(
     Ok(losses)
 }
 
-/// Lets the restore point before a loss expire with the history.
+/// Dismisses a loss, so that the restore point before it expires with the history.
 pub fn dismiss(deployment: &Deployment, id: u64) -> Result<(), Error> {
     deployment.put_name(&format!("{DISMISSED}{id:016x}"))
 }
 
-/// It is stored in the bucket, so it must never change. The end of a loss is left out, because a
-/// mirror extends it while it catches up.
+/// Computes the id of a loss. Ids are stored in the bucket, so this function must never change. The
+/// end of the lost range is excluded because a mirror extends it while catching up.
 pub(crate) fn id_of(stream: u64, loss: &Loss) -> u64 {
     let name = names::join(&[stream, *loss.sequences.start(), loss.found_at]);
     fnv_1a_64(name.as_bytes())
 }
 
-/// The ids of the losses that a point of this stream lists.
+/// Returns the ids of the losses that `point` lists.
 pub(crate) fn ids_in(stream: u64, point: &Point) -> BTreeSet<u64> {
     let losses = point.losses();
     losses.all().iter().map(|it| id_of(stream, it)).collect()
@@ -126,13 +126,13 @@ struct Search<'s, 'a> {
     reader: &'s mut Reader<'a>,
     manifests: &'s [ManifestName],
     latest: &'s Point,
-    /// The ids of the losses that were examined.
+    /// The ids of the losses already examined.
     seen: BTreeSet<u64>,
     found: Vec<ArchivedLoss>,
 }
 
 impl Search<'_, '_> {
-    /// Examines the losses that `point` lists. `path` has the manifests that have led to it.
+    /// Examines the losses that `point` lists. `path` holds the manifests that led to `point`.
     fn visit(&mut self, point: &Point, path: &[ManifestName]) -> Result<(), Error> {
         let own = point.place.expect("a reader has found it").manifest;
         let candidates = self.manifests.iter().copied();
@@ -166,14 +166,15 @@ impl Search<'_, '_> {
 
     fn count_lost(&self, before: &Point, loss: &Loss) -> u64 {
         let mut lost = &before.inventory.alive - &self.latest.inventory.erased;
-        // After a fork, the same sequences belong to other messages.
+        // After a fork, the same sequences refer to different messages.
         if loss.cause != LossCause::Fork {
             lost -= &self.latest.inventory.alive;
         }
         lost.range_cardinality(loss.sequences.clone())
     }
 
-    /// The last point that does not list `loss`. `None` if the archive no longer has one.
+    /// Returns the last point that does not list `loss`, or `None` if the archive no longer has
+    /// one.
     fn point_before(
         &mut self,
         manifests: &[ManifestName],
@@ -184,7 +185,7 @@ impl Search<'_, '_> {
             let id = id_of(name.stream, loss);
             let mut time = None;
             self.reader.each_point(name, u64::MAX, &mut |point| {
-                // A mirror lists a loss only when it finds that its origin lacks the messages.
+                // A mirror lists a loss only once it discovers that its origin lacks the messages.
                 let is_recopying = point.states.contains_key(RECOPY_STATE)
                     && point.next <= *loss.sequences.start();
                 if !is_recopying && !ids_in(name.stream, point).contains(&id) {
@@ -198,21 +199,21 @@ impl Search<'_, '_> {
         Ok(None)
     }
 
-    /// A binary search for the first manifest that lists `loss`.
+    /// Binary-searches for the index of the first manifest that lists `loss`.
     fn count_manifests_before(
         &mut self,
         manifests: &[ManifestName],
         loss: &Loss,
     ) -> Result<usize, Error> {
         let mut range = 0..manifests.len();
-        // Most losses are older than the history, which the first manifest shows.
+        // Probe the first manifest first, since most losses are older than the history.
         let mut middle = 0;
         while !range.is_empty() {
             let name = &manifests[middle];
             let point = self.reader.deployment.manifest(name);
             let point = tolerate(point, &mut self.reader.faults)?;
             let id = id_of(name.stream, loss);
-            // The time stands in for a manifest that cannot be read.
+            // Fall back to the timestamp if the manifest is unreadable.
             let lists_it = point.map_or(name.time >= loss.found_at, |it| {
                 ids_in(name.stream, &it).contains(&id)
             });

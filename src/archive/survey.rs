@@ -1,10 +1,12 @@
-//! Compares the bucket with its checkpoints: which streams should exist at some time, and up to
-//! when each of them is whole. Each verdict about the archive comes from here.
+//! Compares the bucket with its checkpoints, to determine which streams should exist at a given
+//! time and up to when each is completely archived. Every status report about the archive comes
+//! from here.
 //!
-//! Invariants
-//! - A stream counts as whole beyond the time of its point only if a checkpoint says that it has
-//!   equalled that very point. So a lost checkpoint makes the time earlier, and never later.
-//! - Points and catalogs are chosen by their succession. Clocks only measure a gap.
+//! Invariants:
+//!
+//! - A stream counts as complete beyond the time of its point only if a checkpoint confirms that it
+//!   still matched that exact point. Losing a checkpoint can therefore only make the time earlier.
+//! - Points and catalogs are chosen by their logical order. Clocks are used only to measure gaps.
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, StreamObjects, tolerate};
@@ -15,41 +17,41 @@ use crate::losses::{self, ArchivedLoss};
 use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// An idle server writes a checkpoint once in so many intervals.
+/// Number of intervals between the checkpoints of an idle server.
 pub(crate) const HEARTBEAT_INTERVALS: u32 = 6;
-/// A change may take so many intervals, and a second, until it is in the bucket.
+/// Number of intervals, plus one second, that a change may take to reach the bucket.
 const SLACK_INTERVALS: u64 = 3;
 const SECOND: u64 = 1_000_000_000;
-/// So many checkpoints of a store are tried, apart from those whose base cannot be read.
+/// Maximum number of a store's checkpoints to try, not counting those with an unreadable base.
 const ATTEMPTS_MAX: usize = 16;
 
-/// The checkpoints around one time.
+/// The checkpoints just before and after a point in time.
 #[derive(Debug)]
 pub struct Survey {
-    /// `u64::MAX` means the end.
+    /// The time of interest. `u64::MAX` means the end of the archive.
     pub at: u64,
-    /// For each store: its last checkpoint up to that time, and the one behind it.
+    /// For each store, its last checkpoint up to `at`, and the next one.
     stores: Vec<(Option<Checkpoint>, Option<Checkpoint>)>,
     /// The streams that should exist.
     pub expected: BTreeMap<u64, Record>,
 }
 
-/// One stream, as the bucket and the checkpoints have it.
+/// The state of one stream according to the bucket and the checkpoints.
 #[derive(Clone, Debug)]
 pub struct Finding {
     pub number: u64,
     pub account: String,
     pub name: String,
-    /// The oldest first.
+    /// Oldest first.
     pub manifests: Vec<ManifestName>,
     /// For a stream that has ended, the last point before its end.
     pub reached: Option<Reached>,
     pub standing: Standing,
-    /// Messages that no user removed, and that only earlier points have.
+    /// Messages that no user removed, but that only earlier points have.
     pub losses: Vec<ArchivedLoss>,
 }
 
-/// The last point of a stream that can be reached.
+/// A stream's last reachable point.
 #[derive(Clone, Debug)]
 pub struct Reached {
     pub place: Place,
@@ -57,30 +59,31 @@ pub struct Reached {
     pub messages: u64,
     pub last: u64,
     pub segments: Vec<SegmentName>,
-    /// Changes behind this time are lost. 0 if messages of any age are.
+    /// Changes after this time are lost. 0 if messages of any age may be lost.
     pub broken_after: Option<u64>,
 }
 
-/// Times say up to when the stream is whole.
+/// A stream's archive status. Unless stated otherwise, the value is the time up to which the
+/// archive is complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
     Whole(u64),
-    /// It has no point, and was created at this time, just before the end.
+    /// The stream has no point yet. It was created at this time, just before the target time.
     New(u64),
-    /// No server has confirmed it since.
+    /// No server has confirmed the stream since this time.
     Behind(u64),
-    /// Objects are lost. 0 if it is whole at no time.
+    /// Objects are missing. 0 if the archive is not complete at any time.
     Broken(u64),
-    /// It should exist since this time, and has no point.
+    /// The stream should have existed since this time, but has no point.
     Missing(u64),
-    /// The deployment does not have it any more, and no deletion is on record.
+    /// The stream is no longer in the deployment, but no deletion is recorded.
     Gone(u64),
     /// There is no checkpoint, or the last one is much older than the points.
     Unknown(u64),
-    /// It was deleted at this time.
+    /// The stream was deleted at this time.
     Deleted(u64),
     Excluded,
-    /// It is gone, and has never had a message here, or a later stream has its name.
+    /// The stream is gone and never had an archived message, or a later stream has taken its name.
     Superseded,
 }
 
@@ -103,7 +106,7 @@ impl Standing {
     }
 }
 
-/// The time up to which all these streams are whole. `None` if any has a gap or a loss.
+/// Returns the time up to which all the streams are complete, or `None` if any has a gap or a loss.
 pub fn whole_until(findings: &[Finding]) -> Option<u64> {
     if findings.iter().any(|it| !it.losses.is_empty()) {
         return None;
@@ -117,7 +120,7 @@ pub fn whole_until(findings: &[Finding]) -> Option<u64> {
 }
 
 impl Survey {
-    /// Notes the checkpoints among `faults` that cannot be read.
+    /// Reads the checkpoints around `at`. Unreadable ones are added to `faults`.
     pub fn read(
         deployment: &Deployment,
         at: u64,
@@ -145,7 +148,7 @@ impl Survey {
         self.stores.len()
     }
 
-    /// The time that the streams should reach. `None` without a checkpoint.
+    /// The time that the streams' archives should reach. `None` without a checkpoint.
     fn target(&self) -> Option<u64> {
         let newest = self.newest()?;
         Some(if self.at == u64::MAX { newest } else { self.at })
@@ -176,7 +179,7 @@ impl Survey {
             .saturating_add(SECOND)
     }
 
-    /// The time until which the next checkpoint of an idle server is due.
+    /// Returns the deadline for an idle server's next checkpoint after `checkpoint`.
     fn due_after(&self, checkpoint: &Checkpoint) -> u64 {
         let heartbeat = checkpoint
             .interval
@@ -185,8 +188,8 @@ impl Survey {
         checkpoint.name.time.saturating_add(wait)
     }
 
-    /// Those of the latest catalog that a running server has had, and those that a server has found
-    /// in its store and has yet to bring into that catalog.
+    /// Returns the streams in the latest catalog of any running server, plus streams that a server
+    /// found in its store and has not yet added to that catalog.
     fn find_expected(&self) -> BTreeMap<u64, Record> {
         let Some(newest) = self.newest() else {
             return BTreeMap::new();
@@ -208,8 +211,8 @@ impl Survey {
             .collect()
     }
 
-    /// The expected streams that no server has confirmed in time, each with the time up to which it
-    /// is whole. This trusts the checkpoints, and looks at no other object.
+    /// Returns the expected streams that no server has confirmed in time, each with the time up to
+    /// which it is complete. Trusts the checkpoints, and reads no other object.
     pub(crate) fn unconfirmed(&self) -> impl Iterator<Item = (u64, &Record, Option<u64>)> {
         self.expected.iter().filter_map(|(&number, record)| {
             let upload = self.uploads(number).max_by_key(|it| it.whole_until);
@@ -223,8 +226,8 @@ impl Survey {
         })
     }
 
-    /// Looks at all streams. With `reads_points` it reads the manifest and the deltas of each.
-    /// Without it, a checkpoint stands for them if their objects are there.
+    /// Examines all streams. With `reads_points`, reads each stream's manifest and deltas.
+    /// Otherwise trusts the checkpoint, provided that the objects exist.
     pub fn all_streams(
         &self,
         reader: &mut Reader<'_>,
@@ -253,7 +256,7 @@ impl Survey {
         self.settle(reader, all)
     }
 
-    /// Looks at the streams for which `is_wanted` holds, given their account and name.
+    /// Examines the streams whose account and name satisfy `is_wanted`.
     pub fn named_streams(
         &self,
         reader: &mut Reader<'_>,
@@ -265,7 +268,7 @@ impl Survey {
             .map(|it| *it.0)
             .collect();
         let deployment = reader.deployment;
-        // A stream of that name that has vanished may have messages that its successor lacks.
+        // A vanished stream of the same name may have messages that its successor lacks.
         let has_expected = !numbers.is_empty();
         let mut newest = Vec::new();
         for number in deployment.streams()? {
@@ -300,8 +303,8 @@ impl Survey {
         supersede(&mut all);
         let times = all.iter().filter_map(|it| Some(it.reached.as_ref()?.time));
         let latest = times.max().unwrap_or(0);
-        // Running servers write restore points while the bucket is listed, so their checkpoints
-        // are read again before they count as missing.
+        // Running servers write restore points while the bucket is being listed, so reread the
+        // checkpoints before declaring them missing.
         if self.lacks_checkpoint_for(latest)
             && Survey::read(reader.deployment, self.at, &mut BTreeSet::new())?
                 .lacks_checkpoint_for(latest)
@@ -315,14 +318,14 @@ impl Survey {
         Ok(all)
     }
 
-    /// Whether a restore point of this time is much newer than all checkpoints. Then they are lost,
-    /// or a release without checkpoints has continued the archive.
+    /// Returns whether a restore point at `time` is much newer than all checkpoints. If so,
+    /// checkpoints were lost, or a release without checkpoints continued the archive.
     fn lacks_checkpoint_for(&self, time: u64) -> bool {
         let due = self.last_ones().map(|it| self.due_after(it)).max();
         due.is_some_and(|due| time > due)
     }
 
-    /// The time up to which a stream has surely equalled this point.
+    /// Returns the time up to which the stream is known to have matched `point`.
     pub fn confirmed_until(&self, point: &Point) -> u64 {
         let place = point.place.expect("a reader has found it");
         let uploads = self.uploads(place.manifest.stream);
@@ -330,7 +333,7 @@ impl Survey {
         own.map(|it| it.whole_until).fold(point.time, u64::max)
     }
 
-    /// `None` if the stream had not begun at that time.
+    /// Examines one stream. Returns `None` if it did not exist yet.
     fn stream(
         &self,
         reader: &mut Reader<'_>,
@@ -365,7 +368,7 @@ impl Survey {
             && (!reads_points
                 || tolerate(deployment.get(&end.path()), &mut reader.faults)?.is_some())
         {
-            // A lost object of a deleted stream does not count as a fault.
+            // A missing object of a deleted stream is not an error.
             let faults = std::mem::take(&mut reader.faults);
             let last = &points[points.len().saturating_sub(1)..];
             let at = last
@@ -379,7 +382,7 @@ impl Survey {
                 own.name = point.inventory.stream;
             }
             reader.faults = faults;
-            // A stream that was excluded for a while gets points again.
+            // A stream that was temporarily excluded gets points again.
             let is_back = end.time.saturating_add(self.slack()) < self.newest().unwrap_or(0);
             own.standing = match record {
                 Some(record) if record.is_excluded => Standing::Excluded,
@@ -428,7 +431,7 @@ impl Survey {
             self.judge(number, own.reached.as_ref()),
             own.manifests.last(),
         ) {
-            // The catalog loses a stream before its end marker is written.
+            // A stream leaves the catalog before its end marker is written.
             (Standing::Gone(_), Some(end)) if end.kind == ManifestKind::End => {
                 Standing::Deleted(end.time)
             }
@@ -437,7 +440,8 @@ impl Survey {
         Ok(Some(own))
     }
 
-    /// The manifests of a stream that count, with those that a checkpoint names and that are lost.
+    /// Returns a stream's manifests, ignoring discarded writers, plus missing manifests that a
+    /// checkpoint names.
     fn manifests(
         &self,
         deployment: &Deployment,
@@ -453,7 +457,7 @@ impl Survey {
             .collect();
         let last = all.iter().rfind(|it| it.time <= self.at).copied();
         let named = self.uploads(number).map(|it| it.manifest).filter(counts);
-        // The collector has taken all objects of a stream that has ended long ago.
+        // The collector has deleted all objects of a stream that ended long ago.
         let named = named.filter(|_| self.expected.contains_key(&number));
         all.extend(
             named.filter(|it| it.time <= self.at && last.is_none_or(|last| follows(it, &last))),
@@ -461,7 +465,8 @@ impl Survey {
         all.into_iter().collect()
     }
 
-    /// The point that a checkpoint names for the last of these manifests, if its objects are there.
+    /// Returns the point that a checkpoint records for the last of `manifests`, if its objects
+    /// exist.
     fn recorded(
         &self,
         reader: &mut Reader<'_>,
@@ -474,7 +479,7 @@ impl Survey {
         };
         let uploads = self.uploads(name.stream);
         let upload = uploads.filter(|it| it.manifest == *name && it.time <= self.at);
-        // The points of a stream with losses must be read, to find what those have cost.
+        // The points of a stream with losses must be read, to count the lost messages.
         let upload = upload.max_by_key(|it| it.place());
         let Some(upload) = upload.filter(|it| it.losses == Some(0)) else {
             return Ok(None);
@@ -529,7 +534,7 @@ impl Survey {
             Some(record) if record.is_excluded => Standing::Excluded,
             Some(_) if is_recent || self.is_idle(number, own, target) => Standing::Whole(until),
             Some(_) => Standing::Behind(until),
-            // No checkpoint has come since it was created.
+            // No checkpoint has been written since the stream was created.
             None if reached.time.saturating_add(slack) >= self.newest().unwrap_or(0)
                 && !is_known() =>
             {
@@ -540,7 +545,8 @@ impl Survey {
         }
     }
 
-    /// Whether a server has confirmed a point in its last checkpoint, and the next one is not due.
+    /// Returns whether a server confirmed the point in its last checkpoint, and its next checkpoint
+    /// is not yet due.
     fn is_idle(&self, number: u64, place: Place, target: u64) -> bool {
         self.stores.iter().any(|(last, next)| {
             let Some(last) = last else {
@@ -579,14 +585,15 @@ impl Reached {
     }
 }
 
-/// Whether a manifest succeeds another one. After a loss, generations begin again at the newest
-/// manifest that is left, so an older one of another writer may have a higher generation.
+/// Returns whether `one` succeeds `other`. After a loss, generations restart from the newest
+/// surviving manifest, so an older manifest of another writer may have a higher generation.
 fn follows(one: &ManifestName, other: &ManifestName) -> bool {
     one > other && (one.writer == other.writer || one.time > other.time)
 }
 
-/// An account has each name once: an expected stream hides one that is gone, and a later one hides
-/// an earlier one. Unless a user deleted the hidden stream, its messages are a loss.
+/// Resolves duplicate stream names within an account: an expected stream supersedes one that is
+/// gone, and a later one supersedes an earlier one. Unless a user deleted the superseded stream,
+/// its messages count as a loss.
 fn supersede(all: &mut [Finding]) {
     let rank = |it: &Finding| {
         let is_gone = matches!(it.standing, Standing::Gone(_));
@@ -616,7 +623,7 @@ fn supersede(all: &mut [Finding]) {
     }
 }
 
-/// The last checkpoint of a store up to the time `at`, and the one behind it.
+/// Returns a store's last checkpoint up to time `at`, and the next one.
 pub(crate) fn around(
     deployment: &Deployment,
     store: u64,

@@ -1,4 +1,4 @@
-//! Reads and checks every object that a kept point needs.
+//! Reads and checks every object that a retained point needs.
 
 use crate::bucket::Error;
 use crate::deployment::{Deployment, tolerate};
@@ -9,13 +9,13 @@ use crate::reader::Reader;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Cursor;
 
-/// Returns sentences about the objects that are missing or damaged. `progress` gets the bytes of
-/// each one that is read.
+/// Returns error messages for the missing or damaged objects. `progress` is called with the size of
+/// each object read.
 pub fn verify(
     deployment: &Deployment,
     progress: &mut dyn FnMut(usize),
 ) -> Result<BTreeSet<String>, Error> {
-    // The bundles are listed first, so that the manifests of all their deltas are there.
+    // List the bundles first, so that the later listing includes the manifests of all their deltas.
     let mut reader = Reader::selective(deployment, Box::new(Cursor::new(Vec::new())));
     let bundles = reader.list_bundles()?;
     let mut faults = BTreeSet::new();
@@ -45,7 +45,7 @@ pub fn verify(
         reader.window(name, u64::MAX)?;
     }
     let paths: Vec<String> = manifests.iter().map(ManifestName::path).collect();
-    // The collector leaves a hole behind the last manifest before a loss.
+    // The collector leaves a gap in the generations after the last manifest before a loss.
     let mut holes = Vec::new();
     let mut previous: Option<(ManifestName, BTreeSet<u64>)> = None;
     check(&paths, &mut |index, content| {
@@ -67,7 +67,7 @@ pub fn verify(
     check(&paths, &mut |index, content| {
         encoded_messages(content).count() as u64 == counts[index]
     })?;
-    // A manifest is missing if it lies between two others, or if a delta follows it.
+    // A manifest is missing if its generation lies between two others, or if a delta refers to it.
     let mut wanted = BTreeSet::new();
     for (stream, all) in generations
         .iter()

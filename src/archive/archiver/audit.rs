@@ -1,8 +1,8 @@
-//! Compares a server's record with the bucket while it runs: whether its own objects are there, and
-//! whether some server confirms each stream of the catalog.
+//! Periodically compares a running server's record with the bucket. An audit checks that the
+//! server's own objects exist, and that every stream in the catalog is confirmed by some server.
 //!
-//! Invariant: on average, an audit of an idle server takes about two lists, however large the
-//! deployment is. A part that takes more is left out of the next audits.
+//! Invariant: on average, auditing an idle server costs about two list requests, regardless of the
+//! deployment's size. A check that costs more is skipped in the following audits.
 
 use crate::bucket::Error;
 use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
@@ -11,36 +11,37 @@ use crate::format::names::{CheckpointName, ManifestKind, bundle_pattern};
 use crate::survey::Survey;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The objects that one request lists.
+/// Number of objects returned by one list request.
 const PAGE: usize = 1000;
 
 #[derive(Debug, Default)]
 pub(super) struct Audit {
-    /// The last points of the streams that the server answers for.
+    /// The latest points of the streams that this server is responsible for.
     pub(super) uploads: Vec<Upload>,
-    /// The server's last full checkpoint. It becomes `None` if it cannot be read.
+    /// The server's last full checkpoint. Reset to `None` if it is unreadable.
     pub(super) base: Option<CheckpointName>,
     pub(super) pauses: Pauses,
-    /// The streams whose last point needs a missing object, each with the name of one.
+    /// Streams whose latest point depends on a missing object, with an error that names one such
+    /// object.
     pub(super) lost: BTreeMap<u64, Error>,
-    /// `None` unless it has read the checkpoints of the other servers.
+    /// `None` unless this audit read the other servers' checkpoints.
     pub(super) unconfirmed: Option<Vec<Unconfirmed>>,
 }
 
-/// The audits that go without each of the larger parts.
+/// Number of upcoming audits that skip each of the expensive checks.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pauses {
     streams: usize,
     servers: usize,
 }
 
-/// A stream of the catalog that no server archives.
+/// A stream in the catalog that no server is archiving.
 #[derive(Clone, Debug)]
 pub(super) struct Unconfirmed {
     pub(super) number: u64,
     pub(super) account: String,
     pub(super) name: String,
-    /// The seconds since it was last whole. `None` if it has no point.
+    /// Seconds since its archive was last known to be current. `None` if it has no point.
     pub(super) seconds: Option<u64>,
 }
 
@@ -83,7 +84,7 @@ impl Audit {
         Ok(())
     }
 
-    /// Returns how many objects it has listed.
+    /// Returns the number of objects listed.
     fn check_streams(&mut self, deployment: &Deployment) -> Result<usize, Error> {
         let all = deployment.all_stream_objects()?;
         let none = Default::default();
@@ -107,7 +108,7 @@ impl Audit {
         Ok(counts.sum())
     }
 
-    /// Returns how many audits may go without this.
+    /// Returns the number of following audits that may skip this check.
     fn check_servers(&mut self, deployment: &Deployment) -> Result<usize, Error> {
         let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
         let newest = survey.newest().unwrap_or(0);

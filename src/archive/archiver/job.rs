@@ -1,4 +1,4 @@
-//! One piece of an archiver's work. It may wait for the bucket, so it gets a thread of its own.
+//! A unit of archiver work. A job may block on the bucket, so it runs on its own thread.
 
 use super::audit::Audit;
 use super::recorder::Draft;
@@ -16,13 +16,13 @@ use std::fmt;
 use std::sync::Arc;
 use trunkline_log::tap::TappedStream;
 
-/// The constants of an archiver.
+/// The immutable configuration of an archiver.
 pub struct Setup {
     pub bucket: Arc<dyn Bucket>,
     pub key: Option<String>,
-    /// The random number of the server's cluster.
+    /// The random id of the server's cluster.
     pub cluster: Option<u64>,
-    /// A random number for this start.
+    /// The writer id, chosen at random each time the server starts.
     pub writer: u64,
     pub settings: Settings,
 }
@@ -36,17 +36,17 @@ impl fmt::Debug for Setup {
 #[derive(Debug)]
 pub struct Job {
     pub(super) setup: Arc<Setup>,
-    /// `None` until [`Work::Open`] is done.
+    /// `None` until [`Work::Open`] has completed.
     pub(super) deployment: Option<Arc<Deployment>>,
     pub(super) next_bundle: u64,
     pub(super) work: Work,
-    /// For a manifest, whether it is written. For a bundle, whether it has had any delta.
+    /// For a manifest, whether it was written. For a bundle, whether it contained any delta.
     pub(super) result: Result<bool, Error>,
 }
 
 #[derive(Debug)]
 pub(super) enum Work {
-    /// With the name of the store's last checkpoint, and the last one that can be read.
+    /// Also yields the name of the store's last checkpoint, and the last readable checkpoint.
     Open(ClaimCheck, CheckpointName, Option<Checkpoint>),
     Checkpoint(Draft),
     Audit(Audit),
@@ -58,11 +58,12 @@ pub(super) enum Work {
 
 #[derive(Debug, Default)]
 pub(super) struct ClaimCheck {
-    /// The server's last claim in the bucket. It becomes `None` if it is gone from there.
+    /// The server's latest claim in the bucket. Reset to `None` if the bucket no longer has it.
     pub(super) own: Option<Claim>,
     pub(super) renews: bool,
     pub(super) is_forked: bool,
-    /// The id of the key is gone with the claim, which `resolve` would have left.
+    /// Whether the key id disappeared along with the claim. `resolve` would have kept the key id,
+    /// so the bucket was emptied.
     pub(super) is_emptied: bool,
 }
 
@@ -71,7 +72,7 @@ impl Job {
         self.result = self.work(host);
     }
 
-    /// The job could not be run.
+    /// Marks a job that could not be run as failed.
     pub fn fail(&mut self, why: String) {
         self.result = Err(Error::Unavailable(why));
     }
@@ -145,7 +146,8 @@ impl ClaimCheck {
             self.is_emptied = !context.deployment.has_announced_key()?;
             return Ok(());
         };
-        // A copy that has just started continues the row, until the original makes its next claim.
+        // A newly started copy of the store continues the claim sequence without a conflict, until
+        // the original makes its next claim.
         let is_overtaken = all
             .iter()
             .any(|it| it.store == own.store && it.count > own.count);

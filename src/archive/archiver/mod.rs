@@ -1,13 +1,16 @@
-//! Decides which work the archive of one server does next. It never waits itself.
+//! Schedules the archive work of one server. The scheduler itself never blocks.
 //!
-//! How to use an [`Archiver`]
-//! - Once an interval, [`Archiver::follow_list`] gets the streams that the server answers for.
-//! - When the work for that list is done, [`Archiver::wants_list`] asks for one more list. That
-//!   tells which streams still equal their points, and [`Archiver::close_round`] takes it.
-//! - After each call, [`Archiver::take_job`] gives jobs, which may run at the same time.
-//! - [`Archiver::finish`] takes each of them back.
+//! To drive an [`Archiver`]:
 //!
-//! Invariant: no queue of data grows while the bucket is away, because the log is the queue.
+//! - Once per interval, pass the list of streams that the server is responsible for to
+//!   [`Archiver::follow_list`].
+//! - When the work for that list is done, [`Archiver::wants_list`] requests a second list, which
+//!   shows the streams that are unchanged since their latest points. Pass it to
+//!   [`Archiver::close_round`].
+//! - After each call, poll [`Archiver::take_job`] for jobs. They may run concurrently.
+//! - Return each job with [`Archiver::finish`].
+//!
+//! Invariant: no data is buffered while the bucket is unreachable, because the log is the queue.
 
 mod audit;
 mod job;
@@ -35,47 +38,48 @@ use trunkline_log::tap::{TapState, TappedStream};
 
 pub use job::{Job, Setup};
 
-/// The numbers of deleted streams, each with its last erasures.
+/// The final erasures of deleted streams, keyed by stream number.
 pub type Deletions = BTreeMap<u64, Vec<Sequence>>;
 
 const HOUR: Duration = Duration::from_secs(3600);
-/// A copy of a store has seen the next claim of its original by then.
+/// Delay before the first garbage collection. By then, a copy of a store has seen the original's
+/// next claim.
 const FIRST_COLLECTION_AFTER: Duration = Duration::from_secs(2 * 3600);
 const COLLECTION_EVERY: Duration = Duration::from_secs(24 * 3600);
-/// The claims are listed, and the bucket is audited, once in so many intervals.
+/// Number of intervals between claim checks. Each check is followed by an audit.
 const CHECK_INTERVALS: u32 = 30;
 const RETRY_MILLIS_MAX: u32 = 60_000;
-/// The failures of a stream are shown when it has been behind for so long.
+/// How long a stream must lag before its failures are reported.
 const FAILURE_SHOWN_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub struct Archiver {
     setup: Arc<Setup>,
-    /// With the server's last claim. `None` until the bucket has taken one.
+    /// The deployment and the server's latest claim. `None` until a claim has been uploaded.
     opened: Option<(Arc<Deployment>, Claim)>,
     streams: Streams,
     recorder: Recorder,
-    /// The last list has begun work, and no list has followed that work.
+    /// Whether the last stream list started work that has not yet been followed by another list.
     is_round_open: bool,
     is_audit_due: bool,
     audit_pauses: Pauses,
     unconfirmed: Vec<Unconfirmed>,
     next_bundle: u64,
-    /// A bundle whose upload has failed.
+    /// A bundle whose upload failed and must be retried.
     unsent: Option<Bundle>,
     jobs_out: usize,
     manifests_out: usize,
     has_bundle_out: bool,
-    /// These two are [`Now::NEVER`] while their job is out.
+    /// `check_at` and `collect_at` are [`Now::NEVER`] while their job is in flight.
     check_at: Now,
     collect_at: Now,
     claim_at: Now,
-    /// After a failure of the bucket, no job begins before this time.
+    /// After a bucket failure, no job starts before this time.
     retry_at: Now,
     retry_millis: u32,
     rng: Rng,
     pub troubles: Troubles,
-    /// Lines for the server's log. The owner takes them out.
+    /// Pending lines for the server's log. The owner drains them.
     pub records: Vec<Record>,
 }
 
@@ -117,7 +121,7 @@ impl Archiver {
     pub fn follow_list(&mut self, census: Census, now: Now) {
         self.take_census(census, true);
         self.streams.begin_round(self.terms(now));
-        // A checkpoint waits for the work of one list, and no longer.
+        // Delay a checkpoint for at most one round of work.
         let has_work = self.has_round_work();
         if std::mem::replace(&mut self.is_round_open, has_work) || !has_work {
             self.recorder.ask_for(Due::IfNeeded);
@@ -134,7 +138,7 @@ impl Archiver {
         self.recorder.ask_for(Due::IfNeeded);
     }
 
-    /// The server stops, so a checkpoint must tell the time of its last list.
+    /// Forces a checkpoint at shutdown, to record the time of the last stream list.
     pub fn ask_for_checkpoint(&mut self) {
         self.recorder.ask_for(Due::Always);
     }
@@ -162,7 +166,7 @@ impl Archiver {
             || self.unsent.is_some()
     }
 
-    /// The deletions that are not in the bucket. The owner keeps them for the next start.
+    /// Returns the deletions not yet uploaded. The owner persists them for the next start.
     pub fn deletions(&self) -> Deletions {
         let pending = self
             .streams
@@ -173,7 +177,8 @@ impl Archiver {
             .collect()
     }
 
-    /// Takes those of the last start, before the first list.
+    /// Restores the deletions that the previous run left pending. Call it before the first stream
+    /// list.
     pub fn follow_deletions(&mut self, deletions: &Deletions, now: Now) {
         let all = deletions
             .iter()
@@ -206,7 +211,7 @@ impl Archiver {
         match (&job.work, &job.result) {
             (Work::Collect(..), _) | (_, Err(Error::Stream(_))) => {}
             (_, Err(error)) => self.note_failure(error, now),
-            // A bucket that is full may still answer a list, and take a small object.
+            // A full bucket may still serve a list request and accept a small object.
             (_, Ok(_)) if is_probe && self.behind_since().is_some() => {}
             (_, Ok(_)) => self.note_success(),
         }
@@ -270,12 +275,12 @@ impl Archiver {
         self.jobs_out > 0
     }
 
-    /// When it tries the bucket again, if that has failed.
+    /// When the bucket is retried after a failure.
     pub fn retry_at(&self) -> Now {
         self.retry_at
     }
 
-    /// When the oldest change was found that is not in the bucket.
+    /// When the oldest change that is not yet in the bucket was detected.
     pub fn behind_since(&self) -> Option<Now> {
         self.streams
             .entries()
@@ -283,7 +288,7 @@ impl Archiver {
             .min()
     }
 
-    /// The streams that stay behind for a reason of their own: account, name and reason.
+    /// Returns the account, name and reason for each stream that lags for a stream-specific reason.
     pub fn failed_streams(&self, now: Now) -> impl Iterator<Item = [String; 3]> {
         let own = self.streams.entries().filter_map(move |it| {
             let why = it.failure.as_ref()?;
@@ -358,8 +363,8 @@ impl Archiver {
         Some(Work::Manifest(stream, uploader))
     }
 
-    /// At the start, and when the server's claim is gone: an operator has resolved a fork, or has
-    /// emptied the bucket.
+    /// Reopens the deployment. Runs at startup, and when the server's claim has disappeared because
+    /// an operator resolved a fork or emptied the bucket.
     fn begin_anew(&mut self, now: Now) -> Work {
         if let Some(bundle) = &mut self.unsent {
             for number in bundle.release_streams() {
@@ -499,7 +504,7 @@ impl Archiver {
         }
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Archiver {
             streams,
@@ -508,9 +513,9 @@ impl Archiver {
             manifests_out,
             has_bundle_out,
             recorder,
-            // The claim can go at any time. A bundle then waits for the next one.
+            // The claim can disappear at any time. A bundle then waits for the next claim.
             opened: _,
-            // These only say when something is tried.
+            // Scheduling state only.
             is_round_open: _,
             is_audit_due: _,
             audit_pauses: _,
@@ -520,7 +525,7 @@ impl Archiver {
             retry_at: _,
             retry_millis: _,
             rng: _,
-            // Settings, numbers and outputs.
+            // Settings, counters and outputs.
             setup: _,
             next_bundle: _,
             troubles: _,

@@ -1,8 +1,10 @@
-//! Keeps a server's record of what the bucket should have, and makes its checkpoints.
+//! Tracks what the bucket should contain according to this server, and builds checkpoints from that
+//! record.
 //!
-//! Invariants
-//! - The first checkpoint of a writer is in the bucket before any of its points.
-//! - An upload is in the record only when all its objects are stored.
+//! Invariants:
+//!
+//! - A writer's first checkpoint is in the bucket before any of its points.
+//! - An upload is recorded only after all of its objects are stored.
 
 use crate::format::checkpoints::{Checkpoint, Encoded, Record, Upload};
 use crate::format::names::CheckpointName;
@@ -13,21 +15,22 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::tap::{Catalog, CatalogStream};
 
-/// A checkpoint up to this size is always a full one.
+/// Checkpoints up to this size are always written in full.
 const SMALL_BYTES: usize = 4 << 10;
-/// The loss of a full checkpoint costs at most so much of the record.
+/// Maximum age of the base of an incremental checkpoint. This bounds how much of the record is lost
+/// with one full checkpoint.
 const FULL_EVERY: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
-    /// The streams that should exist, as of the last list, and the time of that list.
+    /// The streams that should exist as of the last stream list, which was taken at `listed_at`.
     records: BTreeMap<u64, Record>,
     catalog: u64,
     pub(super) listed_at: u64,
     /// The store's last checkpoint in the bucket.
     last: CheckpointName,
     attempts: u64,
-    /// The records of this writer's last checkpoint, and its time. `None` before the first one.
+    /// The records and time of this writer's last checkpoint. `None` before the first.
     stored: Option<(Encoded, Now)>,
     base: Option<Base>,
     failed_since: Option<u64>,
@@ -39,7 +42,7 @@ pub(super) struct Recorder {
 struct Base {
     content: (CheckpointName, Encoded),
     written: Now,
-    /// The bytes that checkpoints on this base may still take, before a full one is cheaper.
+    /// Bytes that incremental checkpoints on this base may still use before a full one is cheaper.
     room: usize,
 }
 
@@ -47,12 +50,12 @@ struct Base {
 pub(super) enum Due {
     #[default]
     No,
-    /// If the record has changed, or the last checkpoint is old.
+    /// Only if the record changed or the last checkpoint is old.
     IfNeeded,
     Always,
 }
 
-/// A checkpoint on its way.
+/// A checkpoint that is being uploaded.
 #[derive(Debug)]
 pub(super) struct Draft {
     pub(super) name: CheckpointName,
@@ -62,7 +65,7 @@ pub(super) struct Draft {
 }
 
 impl Recorder {
-    /// Takes the streams that should exist.
+    /// Replaces the set of streams that should exist.
     pub(super) fn follow_catalog(&mut self, catalog: Catalog) {
         let mut earlier = std::mem::take(&mut self.records);
         let record = |stream: CatalogStream| {
@@ -79,7 +82,7 @@ impl Recorder {
         self.catalog = catalog.revision;
     }
 
-    /// Goes on behind the last checkpoint of the store, whose uploads still count.
+    /// Resumes after the store's last checkpoint, carrying over its uploads.
     pub(super) fn begin(&mut self, last: CheckpointName, earlier: Option<Checkpoint>) {
         let mut earlier = earlier.unwrap_or_default().records;
         for (number, record) in &mut self.records {
@@ -99,7 +102,7 @@ impl Recorder {
         self.records.get_mut(&stream).map(|it| &mut it.upload)
     }
 
-    /// The name of the full checkpoint on which the next one builds.
+    /// The name of the full checkpoint that the next one builds on.
     pub(super) fn base(&self) -> Option<CheckpointName> {
         self.base.as_ref().map(|it| it.content.0)
     }
@@ -117,7 +120,7 @@ impl Recorder {
         self.failed_since.get_or_insert(self.listed_at);
     }
 
-    /// The next checkpoint, if one is due.
+    /// Returns the next checkpoint, if one is due.
     pub(super) fn take_draft(
         &mut self,
         (writer, next_bundle): (u64, u64),
@@ -145,7 +148,7 @@ impl Recorder {
         };
         let all = self.records.iter();
         let records: Encoded = all.map(|(key, it)| (*key, it.to_bytes(&head))).collect();
-        // Lists come a little more than an interval apart, or a little less.
+        // Allow for jitter: stream lists are not exactly one interval apart.
         let heartbeat = settings.interval * HEARTBEAT_INTERVALS - settings.interval / 2;
         let is_known = self
             .stored

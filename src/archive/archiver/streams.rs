@@ -1,6 +1,7 @@
-//! The streams that a server answers for, and the queues in which they wait for their next point.
+//! The streams that a server is responsible for archiving, and the queues in which they wait for
+//! their next point.
 //!
-//! Invariant: a stream has its uploader unless a job has it, and is in one queue at most.
+//! Invariant: a stream holds its uploader unless a job has taken it, and is in at most one queue.
 
 use super::recorder::Recorder;
 use crate::format::checkpoints::Upload;
@@ -22,28 +23,30 @@ pub(super) struct Entry {
     pub(super) listed: TappedStream,
     uploader: Option<Uploader>,
     is_queued: bool,
-    /// Lists in a row that have not had it. One may miss a stream that moves between shards.
+    /// Number of consecutive lists that omitted the stream. A single list can miss a stream that is
+    /// moving between shards.
     absences: u32,
     pub(super) behind_since: Option<Now>,
-    /// Why its last job has failed, if that was not the bucket's fault.
+    /// Why the stream's last job failed, unless the bucket was the cause.
     pub(super) failure: Option<String>,
-    /// The bucket lacks an object of its last point, so it must be compared with it again.
+    /// Whether an object of the latest point is missing, so that the stream must be compared with
+    /// the bucket again.
     is_doubted: bool,
-    /// Its upload was whole up to this time before the last interval. A leader that is deposed does
-    /// not know so at once, so only this time holds once the stream has left.
+    /// The upload's `whole_until` as of the previous interval. A deposed leader does not notice at
+    /// once, so only this older time can be trusted after the stream has left the server.
     surely_until: u64,
 }
 
-/// How a job has ended for one stream.
+/// The result of a job for one stream.
 pub(super) enum Outcome {
     Stored,
-    /// It goes to the back of its queue.
+    /// The stream goes to the back of its queue.
     Unfinished,
-    /// It waits for the next interval.
+    /// The stream is retried in the next interval.
     Failed(String),
 }
 
-/// The facts by which a stream's [`Need`] is judged.
+/// The inputs that determine a stream's [`Need`].
 #[derive(Clone, Copy)]
 pub(super) struct Terms {
     pub(super) next_bundle: u64,
@@ -77,7 +80,7 @@ impl Streams {
         self.all.values()
     }
 
-    /// Takes a list, and begins no work for it.
+    /// Applies a new stream list without queueing any work.
     pub(super) fn take_list(&mut self, list: Vec<TappedStream>) {
         self.all.values_mut().for_each(|it| it.absences += 1);
         for mut listed in list {
@@ -91,7 +94,7 @@ impl Streams {
                 is_doubted: false,
                 surely_until: 0,
             });
-            // The catalog tells of a deletion too, and knows no erasures.
+            // The catalog also reports deletions, but without the erasures.
             if listed.state == TapState::Deleted && listed.erasures.is_empty() {
                 listed.erasures = std::mem::take(&mut entry.listed.erasures);
             }
@@ -100,7 +103,7 @@ impl Streams {
         }
     }
 
-    /// The streams of a single server.
+    /// Builds the catalog of a standalone server from its streams.
     pub(super) fn as_catalog(&self) -> Catalog {
         let all = self.entries();
         let all = all.filter(|it| it.listed.state != TapState::Deleted && it.absences <= 1);
@@ -117,7 +120,7 @@ impl Streams {
         }
     }
 
-    /// Notes which streams have equalled their last point when they were listed.
+    /// Records which streams were unchanged since their latest point when they were listed.
     pub(super) fn confirm(
         &mut self,
         recorder: &mut Recorder,
@@ -152,7 +155,7 @@ impl Streams {
         }
     }
 
-    /// Queues the streams of the last list that need a point.
+    /// Queues the streams in the last list that need a new point.
     pub(super) fn begin_round(&mut self, terms: Terms) {
         self.all.retain(|_, entry| !entry.is_over());
         self.for_delta.retain(|it| self.all.contains_key(it));
@@ -174,7 +177,7 @@ impl Streams {
         self.all.get(&number).is_some_and(|it| it.absences == 0)
     }
 
-    /// The last points that the server has uploaded of the streams that it answers for.
+    /// Returns the latest uploaded point of each stream that this server is responsible for.
     pub(super) fn uploads(&self, recorder: &mut Recorder) -> Vec<Upload> {
         let is_archived = |it: &&Entry| {
             let has_ended = matches!(it.listed.state, TapState::Deleted | TapState::Excluded);
@@ -197,7 +200,7 @@ impl Streams {
         }
     }
 
-    /// All streams must be compared with the bucket again. No job may have one.
+    /// Forces all streams to be compared with the bucket again. No job may hold a stream.
     pub(super) fn forget_uploads(&mut self) {
         for entry in self.all.values_mut() {
             *entry.uploader.as_mut().expect("no job is out") = Uploader::Unknown;
@@ -244,7 +247,7 @@ impl Streams {
             .all
             .get_mut(&number)
             .expect("a stream stays while a job has it");
-        // The job may have attached the tap since the stream was listed.
+        // The job may have attached the tap after the stream was listed.
         if let (Uploader::Following(_), TapState::Detached | TapState::Unloaded) =
             (&uploader, entry.listed.state)
         {

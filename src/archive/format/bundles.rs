@@ -1,4 +1,4 @@
-//! The form of a bundle, from which a reader can fetch the delta of one stream alone.
+//! The bundle format, which lets a reader fetch the delta of a single stream.
 //!
 //! ```text
 //! bundle: "TRKLARC", 2 u8 | length of the index u32 | index | parts
@@ -6,8 +6,8 @@
 //! part:   deltas
 //! ```
 //!
-//! The index and each part are sealed as objects of their own, under the bundle's name with `#` and
-//! their place. A bundle of version 1 is one sealed row of deltas.
+//! The index and each part are sealed like separate objects, under the bundle's name followed by
+//! `#` and, for a part, its position. A version 1 bundle is a single sealed sequence of deltas.
 
 use super::frames;
 use super::keys::MasterKey;
@@ -18,14 +18,14 @@ use trunkline_base::codec::{Put, Take};
 
 const MAGIC: &[u8; 8] = b"TRKLARC\x02";
 pub(crate) const HEAD_BYTES: usize = 12;
-/// Small deltas share a part of up to this size.
+/// Maximum size of a part that small deltas share.
 const SHARED_BYTES_MAX: usize = 8 << 10;
 
-/// The deltas of a bundle that is not sealed yet, in parts, each with the numbers of its streams.
+/// The parts of an unsealed bundle, each with its stream numbers and encoded deltas.
 #[derive(Debug, Default)]
 pub(crate) struct Parts(Vec<(Vec<u64>, Vec<u8>)>);
 
-/// A line of the index.
+/// An entry in the index.
 #[derive(Clone, Debug)]
 pub struct Part {
     place: usize,
@@ -62,7 +62,7 @@ impl Parts {
 }
 
 impl Part {
-    /// Returns its deltas. `bytes` are those of its range.
+    /// Unseals the part and returns its deltas. `bytes` is the content of its range.
     pub(crate) fn open(
         &self,
         key: &MasterKey,
@@ -74,13 +74,13 @@ impl Part {
     }
 }
 
-/// Where the index ends in a bundle that begins with these bytes. `None` for version 1.
+/// Returns the end offset of the index, given the bundle's first bytes. `None` for version 1.
 pub(crate) fn index_end(head: &[u8]) -> Option<usize> {
     let length = u32::from_le_bytes(*head.strip_prefix(MAGIC)?.first_chunk()?);
     HEAD_BYTES.checked_add(length as usize)
 }
 
-/// Reads the index from the beginning of a bundle.
+/// Parses the index at the start of a bundle.
 pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part>, Error> {
     let read = || {
         let mut end = index_end(head)?;
@@ -106,7 +106,7 @@ pub(crate) fn index(key: &MasterKey, name: &str, head: &[u8]) -> Result<Vec<Part
 /// Returns all deltas of a bundle of either version.
 ///
 /// # Errors
-/// If any byte of it is damaged.
+/// Fails if any byte of the bundle is damaged.
 pub fn open(key: &MasterKey, name: &str, object: Vec<u8>) -> Result<Vec<u8>, Error> {
     let Some(mut end) = index_end(&object) else {
         return frames::open(key, name, object);

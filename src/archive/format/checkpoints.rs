@@ -1,17 +1,17 @@
-//! A *checkpoint* is one server's record of what the bucket should have: all streams of the
-//! deployment, and the last point of each that the server has uploaded.
+//! A *checkpoint* is one server's record of what the bucket should contain: all streams of the
+//! deployment, and the latest point that this server has uploaded for each.
 //!
 //! ```text
 //! checkpoint: interval, catalog, next bundle, failed since | the name of its base, if it has one
-//!             | for each stream: number, record; an empty record removes that of the base
+//!             | for each stream: number, record; an empty record removes the base's record
 //! record:     account, name | created, is excluded | upload, if there is one
 //! upload:     the name of the manifest | time, messages, last, whole until, end of bundles
-//!             | bundles | the count of segments and one, or 0 if they are left out | segments
+//!             | bundles | segment count + 1, or 0 if segments are omitted | segments
 //!             | from version 3 on: the count of losses | for each setback: before, first
 //! ```
 //!
-//! In an upload, 0 stands for the time or the next bundle of the checkpoint. So the record of an
-//! idle stream stays the same, and only a *full* checkpoint repeats it.
+//! In an upload, 0 stands for the checkpoint's own time or next bundle. The record of an idle
+//! stream therefore does not change, and only a *full* checkpoint repeats it.
 
 use super::names::{CheckpointName, ManifestName, SegmentName};
 use super::points::Place;
@@ -21,20 +21,21 @@ use std::sync::Arc;
 use trunkline_base::codec::{Put, Take};
 use trunkline_log::Sequence;
 
-/// The manifest of a stream with more segments is small beside the stream.
+/// Maximum number of segments listed in an upload. With more, the manifest is small relative to the
+/// stream.
 const SEGMENTS_MAX: usize = 16;
 const SETBACKS_MAX: usize = 16;
 
-/// Times are nanoseconds since the Unix epoch.
+/// A decoded checkpoint. Times are nanoseconds since the Unix epoch.
 #[derive(Clone, Debug, Default)]
 pub struct Checkpoint {
     pub name: CheckpointName,
-    /// The nanoseconds between two lists of its server.
+    /// Nanoseconds between two stream lists on the writing server.
     pub interval: u64,
-    /// Counts the changes of a cluster's catalog.
+    /// The revision of the cluster's catalog.
     pub catalog: u64,
     pub next_bundle: u64,
-    /// The first failure of the bucket since the last checkpoint of its writer.
+    /// Time of the first bucket failure since this writer's previous checkpoint.
     pub failed_since: Option<u64>,
     pub records: BTreeMap<u64, Record>,
 }
@@ -45,42 +46,43 @@ pub struct Record {
     pub account: String,
     pub name: String,
     pub created: u64,
-    /// Its metadata keeps it out of the archive.
+    /// Whether the stream's metadata excludes it from the archive.
     pub is_excluded: bool,
     pub upload: Option<Upload>,
 }
 
-/// The last point of a stream that one store has uploaded, and the objects that it needs.
+/// The latest point of a stream that one store has uploaded, and the objects that it needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Upload {
     pub manifest: ManifestName,
-    /// The bundles with its deltas, one in each. The bundles before `bundles_end` have no others.
+    /// The bundles that hold the point's deltas, one delta each. No other bundle before
+    /// `bundles_end` has any.
     pub bundles: RoaringTreemap,
     pub bundles_end: u64,
-    /// `None` if only the manifest lists them.
+    /// `None` if the segments are listed only in the manifest.
     pub segments: Option<Arc<[SegmentName]>>,
     pub time: u64,
     pub messages: u64,
     pub last: Sequence,
-    /// The stream has equalled the point until this time.
+    /// The stream is known to have matched the point until this time.
     pub whole_until: u64,
     /// The number of losses that the point lists. `None` if release 0.6 wrote the upload.
     pub losses: Option<u64>,
-    /// The latest ones that its store has noticed.
+    /// The most recent setbacks that the store has detected.
     pub setbacks: Vec<Setback>,
 }
 
-/// A stream's last sequence went backwards, because its files were replaced with an older copy.
-/// The stream cannot know that, so it lists no loss.
+/// A rollback: the stream's last sequence decreased because its files were replaced with an older
+/// copy. The stream cannot detect this, so it lists no loss.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Setback {
-    /// The time of the last point before it.
+    /// The time of the last point before the setback.
     pub before: u64,
-    /// The sequence after the last one of the first point after it.
+    /// One past the last sequence of the first point after the setback.
     pub first: Sequence,
 }
 
-/// The records of a checkpoint as they are written, by the numbers of their streams.
+/// The encoded records of a checkpoint, keyed by stream number.
 pub(crate) type Encoded = BTreeMap<u64, Vec<u8>>;
 
 impl Upload {
@@ -91,7 +93,8 @@ impl Upload {
         }
     }
 
-    /// This upload as the successor of `earlier` in the same store's record.
+    /// Returns this upload with the setbacks of `earlier`, its predecessor in the same store's
+    /// record, plus a new one if the last sequence decreased.
     pub(crate) fn succeeding(&self, earlier: Option<&Upload>) -> Upload {
         let mut own = self.clone();
         if let Some(earlier) = earlier {
@@ -190,8 +193,8 @@ impl Record {
 }
 
 impl Checkpoint {
-    /// The content of a checkpoint with this head and these records. It has only what differs from
-    /// its `base`.
+    /// Encodes a checkpoint with this header and `records`, omitting records that equal those in
+    /// `base`.
     pub(crate) fn write(
         &self,
         records: &Encoded,
@@ -216,12 +219,13 @@ impl Checkpoint {
         out
     }
 
-    /// The full checkpoint on which this content builds. `None` if it names none.
+    /// Returns the name of the full checkpoint that `content` builds on, if any.
     pub fn base_of(name: &CheckpointName, content: &[u8]) -> Option<CheckpointName> {
         Checkpoint::read_head(*name, &mut { content })?.1
     }
 
-    /// `base` is the name and the content of [`Checkpoint::base_of`]. `None` if either is damaged.
+    /// Decodes a checkpoint. `base` is the name and content of [`Checkpoint::base_of`]. Returns
+    /// `None` if either is damaged.
     pub fn read(
         name: CheckpointName,
         mut content: &[u8],

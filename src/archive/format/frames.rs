@@ -1,12 +1,12 @@
-//! The form of each object that has content. Numbers have the lowest byte first.
+//! The envelope of every object with content. Integers are little-endian.
 //!
 //! ```text
 //! object: "TRKLARC", version u8 | id of the master key u64, 0 for none | salt [16] | frames
-//! frame:  length u32 | up to 128 KiB, packed with Snappy | tag of AES-256-GCM [16], or crc32c u32
+//! frame:  length u32 | up to 128 KiB, Snappy-compressed | AES-256-GCM tag [16], or crc32c u32
 //! ```
 //!
-//! Invariant: the tag or checksum of a frame covers the object's name and head, the frame's
-//! position, and whether it is the last one. So no frame can be moved or cut off unseen.
+//! Invariant: a frame's tag or checksum covers the object's name and header, the frame's position,
+//! and whether it is the last frame. Moving a frame or truncating the object is therefore detected.
 
 use super::keys::{MasterKey, random};
 use crate::bucket::Error;
@@ -16,13 +16,13 @@ const MAGIC: &[u8; 8] = b"TRKLARC\x01";
 const HEAD_BYTES: usize = 32;
 const FRAME_BYTES: usize = 128 << 10;
 
-/// Protects the frames of one object.
+/// Checksums or encrypts the frames of one object.
 enum Guard {
     Checksum(u32),
     Cipher(Box<LessSafeKey>),
 }
 
-/// `name` is the whole name below the prefix.
+/// Wraps `content` in the envelope. `name` is the object's full name under the prefix.
 pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     let mut object = Vec::with_capacity(content.len() + content.len() / 256 + 128);
     object.extend([&MAGIC[..], &master.id().to_le_bytes(), &random::<16>()].concat());
@@ -47,8 +47,10 @@ pub fn seal(master: &MasterKey, name: &str, content: &[u8]) -> Vec<u8> {
     object
 }
 
+/// Verifies an object and returns its content.
+///
 /// # Errors
-/// If it is not what [`seal`] has made under this name.
+/// Fails unless [`seal`] produced the object under this name.
 pub fn open(master: &MasterKey, name: &str, mut object: Vec<u8>) -> Result<Vec<u8>, Error> {
     content_of(master, name, &mut object).ok_or_else(|| Error::Damaged(name.to_owned()))
 }
@@ -61,7 +63,7 @@ fn content_of(master: &MasterKey, name: &str, mut rest: &mut [u8]) -> Option<Vec
         let length = u32::from_le_bytes(*rest.split_off_mut(..4)?.first_chunk()?);
         let frame = rest.split_off_mut(..length as usize)?;
         let packed = guard.open(position(frames.len(), rest.is_empty()), frame)?;
-        // Snappy packs 64 bytes into three at best.
+        // Snappy's best case compresses 64 bytes to 3.
         let is_possible = |bytes: &usize| *bytes <= FRAME_BYTES.min(packed.len() * 22);
         total += snap::raw::decompress_len(packed).ok().filter(is_possible)?;
         frames.push(packed);
@@ -93,7 +95,7 @@ impl Guard {
         })
     }
 
-    /// Returns the bytes that follow the frame.
+    /// Protects a frame in place, and returns the tag or checksum to append.
     fn seal(&self, position: [u8; 12], packed: &mut [u8]) -> Vec<u8> {
         match self {
             Guard::Checksum(start) => {

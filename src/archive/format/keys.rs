@@ -1,8 +1,9 @@
-//! The master key of a deployment, from which each object derives its own.
+//! A deployment's master key, from which each object's key is derived.
 //!
-//! It comes from the configured key by PBKDF2 with SHA-256, with the deployment's random id as the
-//! salt. So all servers find the same one without an agreement, and no lost object can take it
-//! away. Its id is derived from it, and shows whether a configured key is the right one.
+//! The master key is derived from the configured key with PBKDF2-SHA256, salted with the
+//! deployment's random id. All servers thus get the same key without coordination, and losing an
+//! object cannot lose the key. The key id is derived from the master key, and shows whether a
+//! configured key is correct.
 
 use aws_lc_rs::aead::{AES_256_GCM, LessSafeKey, UnboundKey};
 use aws_lc_rs::{hmac, pbkdf2};
@@ -10,7 +11,7 @@ use std::num::NonZeroU32;
 
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
 
-/// The default encrypts nothing.
+/// The default value disables encryption.
 #[derive(Clone, Debug, Default)]
 pub struct MasterKey(Option<hmac::Key>);
 
@@ -30,7 +31,7 @@ impl MasterKey {
         }))
     }
 
-    /// It is 0 only without encryption.
+    /// Returns the key id, which is 0 only without encryption.
     pub(crate) fn id(&self) -> u64 {
         self.0.as_ref().map_or(0, |key| {
             let tag = hmac::sign(key, b"id");
@@ -38,7 +39,7 @@ impl MasterKey {
         })
     }
 
-    /// The key of the object with this head and name. `None` without encryption.
+    /// Derives an object's key from its header and name. `None` without encryption.
     pub(super) fn derive(&self, identity: &[u8]) -> Option<LessSafeKey> {
         let key = UnboundKey::new(
             &AES_256_GCM,

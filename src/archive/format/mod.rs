@@ -1,13 +1,13 @@
-//! The objects of an archive.
+//! The object formats of an archive.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | [`names`] | their names, which say enough to plan a restore or a collection |
-//! | [`frames`] | how each one is compressed, and checked or encrypted |
+//! | [`names`] | object names, which suffice to plan a restore or a garbage collection |
+//! | [`frames`] | the envelope: compression, and checksums or encryption |
 //! | [`keys`] | the master key |
 //! | [`points`] | the contents of manifests and deltas |
-//! | [`bundles`] | the parts of a bundle, and its index |
-//! | [`checkpoints`] | a server's record of what the bucket should have |
+//! | [`bundles`] | the parts and index of a bundle |
+//! | [`checkpoints`] | a server's record of what the bucket should contain |
 
 pub mod bundles;
 pub mod checkpoints;

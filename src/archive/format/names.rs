@@ -1,7 +1,7 @@
-//! The names of objects below `PREFIX/DEPLOYMENT/`. Each number has 16 hexadecimal digits.
+//! Object names under `PREFIX/DEPLOYMENT/`. Each number has 16 hexadecimal digits.
 //!
 //! ```text
-//! streams/NUMBER/manifests/!GENERATION-!TIME-WRITER-FIRST_BUNDLE    ! inverts: the newest is first
+//! streams/NUMBER/manifests/!GENERATION-!TIME-WRITER-FIRST_BUNDLE
 //! streams/NUMBER/segments/GENERATION-RANDOM
 //! bundles/WRITER-NUMBER-TIME
 //! checkpoints/STORE/!NUMBER-TIME-WRITER-BASE-ATTEMPT
@@ -11,7 +11,8 @@
 //! dismissed/LOSS
 //! ```
 //!
-//! A *writer* is one start of one server. No name has a text that a user has chosen.
+//! `!` is bitwise negation, which makes the newest object sort first. A *writer* is one run of one
+//! server. No name contains user-chosen text.
 
 use std::ops::Range;
 
@@ -23,14 +24,14 @@ pub(crate) const KEYS: &str = "keys/";
 pub(crate) const DISCARDED: &str = "discarded/";
 pub(crate) const DISMISSED: &str = "dismissed/";
 
-/// The deltas of a manifest are among so many bundles of its writer.
+/// Number of consecutive bundles of a writer that may hold a manifest's deltas.
 const WINDOW: u64 = 2160;
 
-/// Later manifests of a stream are greater.
+/// The name of a manifest. A stream's later manifests compare greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ManifestName {
     pub stream: u64,
-    /// One more than that of the manifest from which it was made.
+    /// The parent manifest's generation plus one.
     pub generation: u64,
     pub time: u64,
     pub writer: u64,
@@ -39,17 +40,17 @@ pub struct ManifestName {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum ManifestKind {
-    /// No delta follows, so the restore of an idle stream reads no bundle.
+    /// No deltas follow, so restoring an idle stream reads no bundle.
     Closed,
-    /// Deltas may follow, from the bundle with this number on. The first bundle is 1.
+    /// Deltas may follow, starting with this bundle number. Bundle numbers start at 1.
     Open(u64),
-    /// The stream is deleted or excluded. The object has only its last erasures, as numbers.
+    /// The stream was deleted or excluded. The object holds only its final erasures, as numbers.
     End,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SegmentName {
-    /// That of the newest manifest when the segment was written.
+    /// The generation of the newest manifest when the segment was written.
     pub generation: u64,
     pub random: u64,
 }
@@ -57,24 +58,25 @@ pub struct SegmentName {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BundleName {
     pub writer: u64,
-    /// A writer leaves none out.
+    /// A writer numbers its bundles without gaps.
     pub number: u64,
-    /// That of its earliest delta.
+    /// The time of the earliest delta.
     pub time: u64,
 }
 
-/// Later checkpoints of a store are greater, whatever its clock has said.
+/// The name of a checkpoint. A store's later checkpoints compare greater, regardless of its clock.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct CheckpointName {
     pub store: u64,
-    /// One more than that of the store's last checkpoint.
+    /// The number of the store's previous checkpoint plus one.
     pub number: u64,
-    /// When its server has listed its streams.
+    /// When the server listed its streams.
     pub time: u64,
     pub writer: u64,
-    /// The number of the full checkpoint on which it builds, or else its own.
+    /// The number of the full checkpoint that this one builds on. Equals `number` for a full
+    /// checkpoint.
     pub base: u64,
-    /// Counts the uploads of its writer, so that a second attempt has another name.
+    /// Counts the writer's upload attempts, so that a retry gets a different name.
     pub attempt: u64,
 }
 
@@ -150,7 +152,7 @@ impl ManifestName {
         (name.generation < 1 << 63).then_some(name)
     }
 
-    /// The numbers of the bundles that may have its deltas.
+    /// The range of bundle numbers that may hold this manifest's deltas.
     pub(crate) fn window(&self) -> Range<u64> {
         match self.kind {
             ManifestKind::Open(first) => first..first.saturating_add(WINDOW),
@@ -187,7 +189,7 @@ pub(crate) fn checkpoints_of(store: u64) -> String {
     format!("{CHECKPOINTS}{store:016x}/")
 }
 
-/// The name of a bundle whose time is not known.
+/// Returns a wildcard name for a bundle whose time is unknown.
 pub(crate) fn bundle_pattern(writer: u64, number: u64) -> String {
     format!("{BUNDLES}{}-*", join(&[writer, number]))
 }
@@ -205,7 +207,7 @@ pub(crate) fn join(numbers: &[u64]) -> String {
     words.join("-")
 }
 
-/// `None` unless [`join`] has written the name.
+/// Parses a name produced by [`join`]. Returns `None` for any other name.
 pub(crate) fn split<const COUNT: usize>(name: &str) -> Option<[u64; COUNT]> {
     name.split('-')
         .map(number)
@@ -214,7 +216,7 @@ pub(crate) fn split<const COUNT: usize>(name: &str) -> Option<[u64; COUNT]> {
         .ok()
 }
 
-/// A name that is one number.
+/// Parses a name that is a single number.
 pub fn number(word: &str) -> Option<u64> {
     let is_ours = word.len() == 16
         && word

@@ -1,12 +1,12 @@
 //! The contents of manifests and deltas. Each manifest and each delta is a restore point.
 //!
 //! ```text
-//! segment:  messages, as the changes of a log
+//! segment:  messages, encoded as log changes
 //! manifest: account, stream, since | count, segments | alive, erased | changes
 //! delta:    stream, generation and time of its manifest, index, time | changes
 //! ```
 //!
-//! Numbers and strings are those of `base::codec`. Sets are portable Roaring bitmaps of 64 bits.
+//! Numbers and strings use `base::codec`. Sets are 64-bit Roaring bitmaps in the portable format.
 
 use super::names::{ManifestName, SegmentName};
 use roaring::RoaringTreemap;
@@ -21,11 +21,11 @@ pub struct Inventory {
     pub stream: String,
     /// The time of the stream's first point.
     pub since: u64,
-    /// They ascend, and do not overlap.
+    /// In ascending order, without overlap.
     pub segments: Vec<Segment>,
-    /// The sequences that have a message.
+    /// The sequences of live messages.
     pub alive: RoaringTreemap,
-    /// The sequences that no restore may bring back.
+    /// The sequences of erased messages, which no restore may bring back.
     pub erased: RoaringTreemap,
 }
 
@@ -36,27 +36,27 @@ pub struct Segment {
     pub last: Sequence,
     pub messages: u64,
     pub bytes: u64,
-    /// The crc32c of its last message.
+    /// The crc32c of the segment's last message.
     pub last_checksum: u64,
 }
 
-/// A stream at one moment.
+/// A restore point: the state of a stream at one moment.
 #[derive(Debug, Default)]
 pub struct Point {
     pub time: u64,
     pub inventory: Inventory,
-    /// The messages behind the last segment, as changes. Some of them may not be alive.
+    /// The messages after the last segment, encoded as changes. Some may have been removed.
     pub tail: Vec<u8>,
     pub states: BTreeMap<Box<[u8]>, SavedState>,
     pub next: Sequence,
     pub last_time: u64,
-    /// `None` unless a reader has found it.
+    /// Set only on points returned by a reader.
     pub place: Option<Place>,
-    /// Deltas before it are lost: the time of the last point before them.
+    /// If earlier deltas were lost, the time of the last point before the gap.
     pub broken_after: Option<u64>,
 }
 
-/// Where a point stands in the succession of its stream's points.
+/// The position of a point in its stream's sequence of points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Place {
     pub manifest: ManifestName,
@@ -66,16 +66,16 @@ pub struct Place {
 /// The changes of one stream since its previous point.
 #[derive(Clone, Copy, Debug)]
 pub struct Delta<'a> {
-    /// The stream, the generation and the time of its manifest.
+    /// The stream, generation and time of the delta's manifest.
     pub manifest: [u64; 3],
-    /// How many deltas lie between that manifest and this one.
+    /// Number of deltas between the manifest and this delta.
     pub index: u64,
     pub time: u64,
     pub changes: &'a [u8],
 }
 
 impl Inventory {
-    /// No segment has this sequence, or a later one.
+    /// Returns one past the last sequence in any segment.
     pub(crate) fn segments_end(&self) -> Sequence {
         self.segments.last().map_or(1, |it| it.last + 1)
     }
@@ -84,7 +84,7 @@ impl Inventory {
         self.alive.range_cardinality(segment.first..=segment.last)
     }
 
-    /// The beginning of a manifest.
+    /// Encodes the first part of a manifest.
     pub(crate) fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.string(self.account.as_bytes());
@@ -142,7 +142,7 @@ impl Inventory {
 }
 
 impl Point {
-    /// `None` if the content is no manifest.
+    /// Decodes a manifest. Returns `None` if `content` is malformed.
     pub fn of_manifest(time: u64, mut content: &[u8]) -> Option<Point> {
         let mut inventory = Inventory::read(&mut content)?;
         let alive = std::mem::take(&mut inventory.alive);
@@ -157,8 +157,8 @@ impl Point {
         (point.inventory.alive.max() < Some(point.next)).then_some(point)
     }
 
-    /// Makes it the next point. `None` if these are no changes that can follow, which leaves it
-    /// half changed.
+    /// Applies `changes` to advance to the next point. Returns `None` if they are malformed or
+    /// cannot follow this point, which is then left partially updated.
     pub fn apply(&mut self, time: u64, changes: &[u8]) -> Option<()> {
         self.apply_with(time, changes, true)
     }
@@ -202,7 +202,7 @@ impl Point {
         Some(())
     }
 
-    /// The content of a manifest that equals it, and has no bytes of removed messages in its tail.
+    /// Encodes this point as a manifest, leaving removed messages out of the tail.
     pub(crate) fn to_manifest(&self) -> Vec<u8> {
         let mut content = self.inventory.to_bytes();
         let tail = encoded_messages(&self.tail);
@@ -224,7 +224,7 @@ impl Point {
         Losses::among(&self.states)
     }
 
-    /// The segments that have any of its messages.
+    /// Returns the segments that hold live messages of this point.
     pub fn needed_segments(&self) -> impl Iterator<Item = SegmentName> {
         let all = self.inventory.segments.iter();
         all.filter(|it| self.inventory.alive_in(it) > 0)
@@ -239,7 +239,7 @@ impl<'a> Delta<'a> {
         bundle.string(self.changes);
     }
 
-    /// `None` unless the content is a row of deltas.
+    /// Decodes a sequence of deltas. Returns `None` if it is malformed.
     pub fn all_in(mut bundle: &'a [u8]) -> Option<Vec<Delta<'a>>> {
         let mut all = Vec::new();
         while !bundle.is_empty() {
@@ -256,7 +256,7 @@ impl<'a> Delta<'a> {
     }
 }
 
-/// The messages of a segment or a chunk, each with its bytes.
+/// Iterates over the messages of a segment or chunk, each with its encoded bytes.
 pub(crate) fn encoded_messages(mut rest: &[u8]) -> impl Iterator<Item = (Sequence, &[u8])> {
     std::iter::from_fn(move || {
         let before = rest;

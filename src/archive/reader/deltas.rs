@@ -1,7 +1,8 @@
-//! Finds the deltas of a manifest among the bundles of its writer.
+//! Finds a manifest's deltas in its writer's bundles.
 //!
-//! A bundle has the deltas of many streams. It is fetched once, whole or only in the parts that are
-//! asked for. Its deltas wait in a spool, so that the memory does not grow with the messages.
+//! A bundle holds the deltas of many streams. It is fetched once, either whole or only the
+//! requested parts. The deltas are kept in a spool, so memory use does not grow with the number of
+//! messages.
 
 use crate::bucket::Error;
 use crate::deployment::{BLOCK_BUNDLES, Deployment, tolerate};
@@ -16,30 +17,31 @@ use std::fmt::Debug;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::sync::Arc;
 
-/// Room for temporary bytes, which are encrypted if the archive is.
+/// Temporary storage. Its contents are encrypted if the archive is.
 pub trait Spool: Read + Write + Seek + Debug {}
 
 impl<T: Read + Write + Seek + Debug> Spool for T {}
 
-/// The first request for the index of a bundle asks for so many bytes.
+/// Size of the first range request for a bundle's index.
 const INDEX_GUESS_BYTES: usize = 2 << 10;
 
 #[derive(Debug)]
 pub(super) struct Deltas<'a> {
     deployment: &'a Deployment,
-    /// The times of bundles, by writer and number.
+    /// Bundle times, keyed by writer and bundle number.
     listed: BTreeMap<(u64, u64), u64>,
-    /// The blocks that are listed, by writer and number. `None` once all bundles are.
+    /// The blocks already listed, as writer and block number. `None` once all bundles are listed.
     blocks: Option<BTreeSet<(u64, u64)>>,
-    /// By manifest: the bundles with its deltas, and the number up to which that set is complete.
+    /// For each manifest, the bundles that hold its deltas, and the number up to which that set is
+    /// complete.
     known: BTreeMap<ManifestName, (RoaringTreemap, u64)>,
-    /// The bundles that are in the spool: whole, or with the delta of one stream.
+    /// The bundles in the spool, either whole (`None`) or only one stream's delta.
     fetched: BTreeSet<(BundleName, Option<u64>)>,
     indexes: BTreeMap<BundleName, Arc<[Part]>>,
-    /// By manifest and index.
+    /// Keyed by manifest and delta index.
     spooled: BTreeMap<([u64; 3], u64), Spooled>,
     spool: Box<dyn Spool>,
-    /// Whether it fetches only the parts of the stream that is read.
+    /// Whether to fetch only the parts for the stream being read.
     pub(super) is_selective: bool,
 }
 
@@ -51,7 +53,7 @@ pub(super) struct Spooled {
     length: usize,
 }
 
-/// Deltas of a bundle, and its index if these are not all.
+/// Deltas from a bundle, plus the bundle's index if they are only a subset.
 type Fetched = (Vec<u8>, Option<Arc<[Part]>>);
 
 impl<'a> Deltas<'a> {
@@ -85,7 +87,8 @@ impl<'a> Deltas<'a> {
         *end = upload.bundles_end.max(*end);
     }
 
-    /// The bundles up to the time `at` that may have deltas of a manifest. It notes the lost ones.
+    /// Returns the bundles up to time `at` that may hold a manifest's deltas. Missing ones are
+    /// added to `faults`.
     pub(super) fn window(
         &mut self,
         name: &ManifestName,
@@ -102,7 +105,8 @@ impl<'a> Deltas<'a> {
         let first_unknown = unknown.start;
         let known = known.iter().filter(|it| *it < first_unknown);
         if let Some(blocks) = &mut self.blocks {
-            // One more, because only a later bundle shows that the last ones are lost.
+            // List one past the window, because only a later bundle shows that the last ones are
+            // missing.
             for block in window.start / BLOCK_BUNDLES..=window.end / BLOCK_BUNDLES {
                 if blocks.insert((writer, block)) {
                     let all = self.deployment.bundle_block(writer, block)?.into_iter();
@@ -134,7 +138,7 @@ impl<'a> Deltas<'a> {
         Ok(found)
     }
 
-    /// The deltas of a manifest up to the time `at` that can be read, in order.
+    /// Returns a manifest's readable deltas up to time `at`, in order.
     pub(super) fn of(
         &mut self,
         name: &ManifestName,
@@ -194,7 +198,7 @@ impl<'a> Deltas<'a> {
     }
 }
 
-/// Fetches the part of a bundle with the delta of a stream. A bundle of version 1 comes whole.
+/// Fetches the part of a bundle that holds a stream's delta. A version 1 bundle is fetched whole.
 fn fetch_part(
     deployment: &Deployment,
     path: &str,

@@ -1,9 +1,11 @@
-//! Finds the point of a stream at some time, and reads its messages. It needs only the bucket and
-//! the key, and writes nothing there.
+//! Finds a stream's restore point at a given time, and reads its messages. Needs only the bucket
+//! and the key, and never writes to the bucket.
 //!
-//! Invariants
-//! - Each object that it has had to do without is named in [`Reader::faults`].
-//! - A lost delta or manifest costs only its own changes. The point then says that it is broken.
+//! Invariants:
+//!
+//! - Every object that could not be used is named in [`Reader::faults`].
+//! - Losing a delta or manifest loses only its own changes. The resulting point is marked as
+//!   broken.
 
 mod deltas;
 
@@ -24,13 +26,13 @@ pub type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Er
 #[derive(Debug)]
 pub struct Reader<'a> {
     pub deployment: &'a Deployment,
-    /// Sentences about objects that are missing or damaged.
+    /// Error messages about missing or damaged objects.
     pub faults: BTreeSet<String>,
     deltas: Deltas<'a>,
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of most streams. It lists all bundles now, and fetches whole ones.
+    /// Creates a reader for most streams. It lists all bundles up front, and fetches them whole.
     pub fn new(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Result<Reader<'a>, Error> {
         let mut own = Reader::selective(deployment, spool);
         own.deltas.is_selective = false;
@@ -38,7 +40,7 @@ impl<'a> Reader<'a> {
         Ok(own)
     }
 
-    /// A reader of few streams. It lists and fetches only what these need.
+    /// Creates a reader for a few streams. It lists and fetches only what they need.
     pub fn selective(deployment: &'a Deployment, spool: Box<dyn Spool>) -> Reader<'a> {
         let mut deltas = Deltas::new(deployment, spool);
         deltas.is_selective = true;
@@ -53,12 +55,13 @@ impl<'a> Reader<'a> {
         self.deltas.list_all()
     }
 
-    /// Takes from a checkpoint which bundles have the deltas of a manifest.
+    /// Records which bundles hold a manifest's deltas, according to a checkpoint.
     pub(crate) fn learn(&mut self, upload: &Upload) {
         self.deltas.learn(upload);
     }
 
-    /// The bundles up to the time `at` that may have deltas of a manifest. It notes the lost ones.
+    /// Returns the bundles up to time `at` that may hold a manifest's deltas. Missing ones are
+    /// added to `faults`.
     pub(crate) fn window(
         &mut self,
         name: &ManifestName,
@@ -67,8 +70,8 @@ impl<'a> Reader<'a> {
         self.deltas.window(name, at, &mut self.faults)
     }
 
-    /// The last point up to the time `at` that can be reached. `manifests` are those of one stream,
-    /// the oldest first. `None` if the stream has none, or was deleted then.
+    /// Returns the last reachable point up to time `at`. `manifests` are one stream's manifests,
+    /// oldest first. Returns `None` if the stream had no point or was deleted at that time.
     pub fn point(&mut self, manifests: &[ManifestName], at: u64) -> Result<Option<Point>, Error> {
         let mut unreadable = Vec::new();
         for name in manifests.iter().rev().filter(|it| it.time <= at) {
@@ -77,7 +80,8 @@ impl<'a> Reader<'a> {
                     break;
                 }
             } else if let Some(mut point) = self.follow(name, at, at)? {
-                // A delta has whole messages and states, so it is of use without its manifest.
+                // A delta holds complete messages and states, so it is useful even without its
+                // manifest.
                 for later in unreadable.iter().rev() {
                     point.broken_after.get_or_insert(point.time);
                     self.apply_deltas(&mut point, later, at, at, &mut |_| {})?;
@@ -90,7 +94,7 @@ impl<'a> Reader<'a> {
         Ok(None)
     }
 
-    /// The same, or else the first point behind that time.
+    /// Like `point`, but falls back to the first point after `at`.
     pub fn point_or_first(
         &mut self,
         manifests: &[ManifestName],
@@ -105,7 +109,7 @@ impl<'a> Reader<'a> {
         first.map_or(Ok(None), |name| self.follow(name, name.time, name.time))
     }
 
-    /// As [`Reader::point`], without the messages that were erased later.
+    /// Like [`Reader::point`], but excludes messages that were erased later.
     pub fn point_to_restore(
         &mut self,
         manifests: &[ManifestName],
@@ -115,7 +119,7 @@ impl<'a> Reader<'a> {
             return Ok(None);
         };
         let mut erased = point.inventory.erased.clone();
-        // A stream that was excluded for a while has begun anew behind its end marker.
+        // A stream that was temporarily excluded starts over after its end marker.
         let own = manifests
             .iter()
             .rposition(|it| it.time <= at)
@@ -139,7 +143,7 @@ impl<'a> Reader<'a> {
         Ok(Some(point))
     }
 
-    /// Gives `each` the messages of a point in order. Returns how many it could not read.
+    /// Calls `each` with the point's messages in order. Returns the number of unreadable messages.
     pub fn messages(
         &mut self,
         stream: u64,
@@ -172,8 +176,8 @@ impl<'a> Reader<'a> {
         Ok(lost)
     }
 
-    /// As [`Reader::messages`], with the messages that earlier points have had, and that were
-    /// removed after the time `since`. `point` is that of [`Reader::point_to_restore`] for `at`.
+    /// Like [`Reader::messages`], but includes messages from earlier points that were removed after
+    /// time `since`. `point` must come from [`Reader::point_to_restore`] for `at`.
     pub fn messages_since(
         &mut self,
         manifests: &[ManifestName],
@@ -186,7 +190,7 @@ impl<'a> Reader<'a> {
         let is_first = |it: &ManifestName| it.time <= since || it.kind == ManifestKind::End;
         let first = earlier.iter().rposition(is_first).unwrap_or(0);
         let mut lost = 0;
-        // Each message comes from the first manifest that has it, so they are in order.
+        // Each message is taken from the first manifest that has it, which keeps them in order.
         let mut next = 0;
         for name in earlier[first..]
             .iter()
@@ -210,7 +214,8 @@ impl<'a> Reader<'a> {
         Ok(lost + self.messages(own.stream, point, each)?)
     }
 
-    /// Calls `each` with a manifest's own point, and with that of each delta up to the time `at`.
+    /// Calls `each` with the manifest's own point, and then with each delta's point up to time
+    /// `at`.
     pub fn each_point(
         &mut self,
         name: &ManifestName,
@@ -224,7 +229,8 @@ impl<'a> Reader<'a> {
         self.apply_deltas(&mut point, name, at, at, each)
     }
 
-    /// A manifest with its deltas up to the time `at`, and their removals up to `removals_until`.
+    /// Reads a manifest and applies its deltas up to time `at`, ignoring removals after
+    /// `removals_until`.
     fn follow(
         &mut self,
         name: &ManifestName,

@@ -1,4 +1,5 @@
-//! A bucket that fails, stalls, loses answers, and lands a write hours late. It has the clock.
+//! A simulated bucket that fails, stalls, drops responses, and applies writes hours late. It also
+//! owns the clock.
 
 use crate::{Bucket, Error, Listed};
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,13 +18,13 @@ pub(super) struct SimBucket(Mutex<State>);
 pub(super) struct State {
     pub now: u64,
     pub objects: BTreeMap<String, (Vec<u8>, u64)>,
-    /// So many of a hundred requests go wrong.
+    /// Percentage of requests that fail.
     pub faults: u32,
     pub away_until: u64,
-    /// A mutant: some segments are acknowledged and not stored.
+    /// A mutant that acknowledges some segments without storing them.
     pub loses_segments: bool,
     pub writes_of_streams: usize,
-    /// Of all requests, in dollars.
+    /// Total cost of all requests, in dollars.
     pub price: f64,
     late: Vec<(u64, String, Option<Vec<u8>>)>,
     rng: Rng,
@@ -48,7 +49,7 @@ impl SimBucket {
         self.0.lock().unwrap()
     }
 
-    /// Returns the new time.
+    /// Advances the clock, and returns the new time.
     pub(super) fn pass(&self, nanos: u64) -> u64 {
         let mut state = self.state();
         state.now += nanos;

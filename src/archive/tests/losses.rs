@@ -1,4 +1,4 @@
-//! The collector keeps the last point before a loss for as long as that is not dismissed.
+//! Tests that the collector keeps the last point before a loss until the loss is dismissed.
 
 use super::bucket::{HOUR, SECOND};
 use super::busy_world;
@@ -9,7 +9,7 @@ use crate::survey::{Standing, whole_until};
 use crate::verify::verify;
 use trunkline_log::{LOSSES_STATE, Loss, LossCause, Losses, SavedState};
 
-/// Replaces stream 1 by an empty one that lists the loss. Returns how many messages it had.
+/// Replaces stream 1 with an empty one that lists the loss. Returns how many messages it had.
 fn lose_everything(world: &mut World) -> u64 {
     let mut losses = Losses::default();
     losses.add(Loss {
@@ -19,7 +19,7 @@ fn lose_everything(world: &mut World) -> u64 {
         last_time: 0,
     });
     let mut empty = Stream::new(9);
-    // As in a server, its sequences continue above the lost ones.
+    // As on a real server, the sequences continue above the lost ones.
     empty.run.skip_far();
     empty.run.log.put_state(LOSSES_STATE, &losses.to_state());
     let state = SavedState {
@@ -36,7 +36,7 @@ fn losses(world: &World) -> Vec<ArchivedLoss> {
     world.findings(u64::MAX).remove(0).losses
 }
 
-/// Lets the stream get several manifests, and the history pass.
+/// Runs long enough for the stream to get several manifests and for the history to expire.
 fn pass_days(world: &mut World) {
     for _ in 0..3 {
         let stream = world.server.store.streams.get_mut().get_mut(&1).unwrap();

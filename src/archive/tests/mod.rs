@@ -1,4 +1,4 @@
-//! The simulator of the archive, and single stories in its world.
+//! The archive simulator, and individual scenarios that run on it.
 #![allow(
     clippy::disallowed_types,
     reason = "a bucket is shared between threads"
@@ -139,7 +139,7 @@ fn a_stream_that_is_gone_is_a_gap_and_keeps_no_bundle() {
     assert_eq!(messages, gone.run.model.messages.len() as u64);
 }
 
-/// A memory stream has no messages in the archive, and is gone after the restart of its server.
+/// A memory stream has no messages in the archive, and disappears when its server restarts.
 #[test]
 fn a_stream_without_messages_that_is_gone_leaves_the_bucket() {
     let mut world = busy_world();
@@ -205,7 +205,7 @@ fn a_checkpoint_of_many_streams_has_only_what_has_changed() {
     assert!(findings.len() == 199 && whole_until(&findings).is_some());
 }
 
-/// Amazon takes $0.005 for a thousand writes or lists, and less than a tenth of that for reads.
+/// Amazon charges $0.005 per thousand writes or lists, and less than a tenth of that for reads.
 #[test]
 fn an_idle_server_costs_less_than_half_a_dollar_a_month() {
     let mut world = busy_world();

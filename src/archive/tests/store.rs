@@ -1,5 +1,5 @@
-//! The store of a simulated server: real logs on simulated disks, which clients change between any
-//! two requests of the archive.
+//! The store of a simulated server: real logs on simulated disks, which clients modify between any
+//! two archive requests.
 
 use super::Mutant;
 use super::bucket::{SECOND, SimBucket};
@@ -18,8 +18,8 @@ use trunkline_log::testing::Run;
 use trunkline_log::testing::model::{Message, Model};
 use trunkline_log::{Applied, Change, Position, Removal};
 
-/// The states at the cuts that have become durable, by their times, and the cuts that the archive
-/// has reported as stored, with their streams.
+/// The oracle's record: the state at each durable cut, keyed by time, and the stream and time of
+/// each cut that the archive reported as stored.
 #[derive(Default)]
 pub(super) struct Ledger {
     pub committed: BTreeMap<u64, Model>,
@@ -38,7 +38,7 @@ pub(super) struct Store {
     pub claim: RefCell<Option<String>>,
     pub ledger: Rc<RefCell<Ledger>>,
     pub is_busy: bool,
-    /// How far its time of day is ahead.
+    /// How far the store's wall clock runs ahead.
     pub skew: u64,
     mutant: Option<Mutant>,
     bucket: Arc<SimBucket>,
@@ -61,7 +61,8 @@ impl Stream {
         self.run.settle();
     }
 
-    /// The messages of `Run` count their times on from this one, so two histories differ in them.
+    /// Publishes a message at `time`. Later messages of `Run` continue from that timestamp, so
+    /// diverging histories have different messages.
     pub(super) fn publish_at(&mut self, time: u64) {
         let message = Message::random(&mut self.run.rng, time, 20);
         self.run.store(message);
@@ -96,7 +97,7 @@ impl Stream {
         self.cuts.clear();
     }
 
-    /// It goes on as a leader that commits nothing any more.
+    /// Turns the stream into a deposed leader, which keeps running but commits nothing.
     pub(super) fn depose(&mut self) {
         self.run.log.replicate(Applied::default(), None);
         self.run.log.replicator().lead();

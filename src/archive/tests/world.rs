@@ -1,8 +1,8 @@
-//! Days in the life of a deployment: crashes, elections, started copies of its volume, and a bad
-//! bucket.
+//! Simulates days of a deployment, with crashes, elections, running copies of its volume, and an
+//! unreliable bucket.
 //!
-//! The oracle: each restore point equals a committed state, each point that was reported as stored
-//! stays for the history, and all else is deleted in the end.
+//! The oracle checks that each restore point equals a committed state, that each point reported as
+//! stored is kept for the whole history, and that everything else is eventually deleted.
 
 use super::Mutant;
 use super::bucket::{HOUR, SECOND, SimBucket};
@@ -43,7 +43,7 @@ pub(super) struct World {
     pub server: Server,
     deposed: Option<Server>,
     copy: Option<Server>,
-    /// The writers of all started copies.
+    /// The writer ids of all copies that were started.
     copies: BTreeSet<u64>,
     earlier_volume: Option<Store>,
     has_forks: bool,
@@ -82,7 +82,7 @@ impl Server {
         }
     }
 
-    /// One interval, in which so many jobs end at most, in any order.
+    /// Runs one interval, in which at most `jobs` jobs complete, in random order.
     fn work(&mut self, jobs: u32, rng: &mut Rng) {
         self.archiver
             .follow_list(self.store.census(), self.store.now());
@@ -107,7 +107,7 @@ impl Server {
     }
 
     fn serve_clients(&mut self, rng: &mut Rng) {
-        // Streams rest for a day or so.
+        // Each stream is idle for about a day at a time.
         let period = self.store.now().nanos() / (30 * HOUR);
         for (_, stream) in self
             .store
@@ -195,7 +195,7 @@ impl World {
         }
     }
 
-    /// Returns the server that has run until now.
+    /// Starts a server on `store`, and returns the previous one.
     fn replace_server(&mut self, store: Store) -> Server {
         std::mem::replace(&mut self.server, Server::start(store, &self.bucket))
     }
@@ -212,7 +212,7 @@ impl World {
         let store = &mut self.server.store;
         match self.rng.below(200) {
             0..4 => self.crash(),
-            // A copy is revealed only by the server whose store it has.
+            // Only the server whose store was copied can detect the copy.
             4..7 if self.copy.is_none() => {
                 let next = store.copy();
                 next.claim.take();
@@ -274,7 +274,7 @@ impl World {
         claims::resolve(&self.deployment()).unwrap();
     }
 
-    /// The archive without the points of copies, in a bucket that makes no mistakes from now on.
+    /// Opens the archive with the copies' points discarded, and stops injecting bucket faults.
     pub(super) fn deployment(&self) -> Deployment {
         self.bucket.state().faults = 0;
         let mut deployment =
@@ -305,7 +305,7 @@ impl World {
                 }
             }
         }
-        // The oldest ones are those that a collector may get wrong.
+        // The collector is most likely to get the oldest points wrong.
         let kept = ledger.stored.iter().filter(|it| is_kept(it.1)).enumerate();
         for (_, (stream, time)) in kept.filter(|(place, _)| *place < 10 || place % 8 == 0) {
             let point = reader
@@ -327,7 +327,7 @@ impl World {
         self.bucket.state().away_until = away_until;
     }
 
-    /// The clients rest, and the archive must catch up.
+    /// Pauses the clients, and checks that the archive catches up.
     pub(super) fn catch_up(&mut self) {
         self.server.store.is_busy = false;
         // A log may repeat the removal of a state for each file that it retires.
@@ -357,7 +357,8 @@ impl World {
         survey.all_streams(&mut reader, true).unwrap()
     }
 
-    /// Only an earlier volume or a copy sets a stream back. Crashes and elections must not.
+    /// Dismisses all setbacks. Only a rolled-back volume or a copy may cause one, never a crash or
+    /// an election.
     fn dismiss_setbacks(&mut self) {
         let away_until = std::mem::take(&mut self.bucket.state().away_until);
         for loss in self.findings(u64::MAX).iter().flat_map(|it| &it.losses) {
@@ -376,7 +377,7 @@ impl World {
         self.resolve();
         self.catch_up();
         self.dismiss_setbacks();
-        // A crash has taken some deletions with it.
+        // A crash may have lost some pending deletions.
         for one in self.findings(u64::MAX) {
             if matches!(one.standing, Standing::Gone(_)) {
                 forget(&self.deployment(), one.number, self.bucket.pass(0)).unwrap();

@@ -1,7 +1,7 @@
 //! Gathers the deltas of many streams, and uploads them as one object.
 //!
-//! Invariant: a bundle whose upload has failed is sent again as it is, so a gap among the numbers
-//! of a writer's bundles means a lost object.
+//! Invariant: a failed bundle upload is retried unchanged, so a gap in a writer's bundle numbers
+//! means a lost object.
 
 use super::{Context, Follower, PATIENCE, follow_request};
 use crate::bucket::Error;
@@ -14,7 +14,7 @@ use trunkline_log::{Change, Sequence};
 #[derive(Debug, Default)]
 pub(crate) struct Bundle {
     drafts: Vec<Draft>,
-    /// Once the deltas are gathered: the time of the earliest one, and the content.
+    /// The time of the earliest delta, and the content. `None` until the deltas are gathered.
     gathered: Option<(Option<u64>, Parts)>,
 }
 
@@ -32,7 +32,7 @@ enum Stage {
     Reading,
     Confirming(Cut),
     Ready(Cut),
-    /// The stream gets its point in another way.
+    /// The stream has dropped out of this bundle, and gets its point another way.
     Left,
 }
 
@@ -56,7 +56,7 @@ impl Bundle {
         self.drafts.is_empty()
     }
 
-    /// The streams, each with whether the bundle has its delta.
+    /// Returns the streams, each with whether the bundle holds its delta.
     pub(crate) fn into_streams(self) -> impl Iterator<Item = (u64, Box<Follower>, bool)> {
         let drafts = self.drafts.into_iter();
         drafts.map(|it| {
@@ -68,12 +68,12 @@ impl Bundle {
         })
     }
 
-    /// Gives up its streams, and keeps its content.
+    /// Releases the streams, but keeps the gathered content.
     pub(crate) fn release_streams(&mut self) -> Vec<u64> {
         self.drafts.drain(..).map(|it| it.follower.stream).collect()
     }
 
-    /// Returns whether it has had anything to upload.
+    /// Uploads the bundle. Returns `false` if there was nothing to upload.
     pub(crate) fn upload(&mut self, context: &Context<'_>) -> Result<bool, Error> {
         let gathered = self
             .gathered
@@ -106,7 +106,7 @@ impl Bundle {
     }
 }
 
-/// Asks the streams in turn, so that they wait for their disks and replicas at the same time.
+/// Polls the streams round-robin, so that their waits for disks and replicas overlap.
 fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
     let host = context.host;
     let mut room = 2 * context.settings.object_bytes;
@@ -128,7 +128,7 @@ fn gather(drafts: &mut [Draft], context: &Context<'_>) -> (Option<u64>, Parts) {
             host.pause()
         }
     }
-    // A stream that waits must not hold up the next bundle too.
+    // A stalled stream must not delay the next bundle too.
     for draft in open {
         draft.follower.has_loose_changes = true;
     }
@@ -173,7 +173,7 @@ impl Draft {
         Ok(())
     }
 
-    /// Returns the time of its delta, if it has one.
+    /// Adds the stream's delta to `bundle` and returns its time, if the delta is ready.
     fn write(&mut self, bundle: &mut Parts) -> Option<u64> {
         let changes = std::mem::take(&mut self.changes);
         let Stage::Ready(cut) = &self.stage else {

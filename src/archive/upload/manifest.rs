@@ -1,7 +1,7 @@
-//! Uploads the segments of a stream, and then a manifest that lists them.
+//! Uploads a stream's segments, followed by a manifest that lists them.
 //!
-//! Invariant: a manifest lists segments of its predecessor, and new ones that are named after the
-//! predecessor's generation. The collector relies on that.
+//! Invariant: a manifest lists only segments of its predecessor, and new segments named after the
+//! predecessor's generation. The collector relies on this.
 
 use super::{Chain, Context, Follower, follow_request};
 use crate::bucket::Error;
@@ -14,23 +14,23 @@ use trunkline_base::clock::Now;
 use trunkline_log::tap::{Chunk, Cut, TapRefusal, TapRequest};
 use trunkline_log::{Change, Sequence};
 
-/// After so many segments, a stream makes way for others.
+/// Number of segments after which a job yields to other streams.
 const SEGMENTS_A_JOB: usize = 4;
-/// So many half empty segments are written anew before one manifest.
+/// Maximum number of half-empty segments rewritten for one manifest.
 const COMPACTED_MAX: usize = 32;
 
-/// The messages of a segment that is not uploaded yet.
+/// The messages of a segment that has not been uploaded yet.
 #[derive(Default)]
 struct Draft {
     bytes: Vec<u8>,
     first: Option<Sequence>,
     messages: u64,
-    /// Where the last chunk with messages begins.
+    /// Offset of the last chunk that contains messages.
     last_chunk: usize,
 }
 
 impl Draft {
-    /// Begins the next segment in the same memory.
+    /// Starts the next segment, reusing the buffer.
     fn clear(&mut self) {
         self.bytes.clear();
         self.first = None;
@@ -49,7 +49,7 @@ impl Draft {
 }
 
 impl Follower {
-    /// Returns `false` if it has made way for other streams.
+    /// Returns `false` if the job yielded to other streams before writing the manifest.
     pub(super) fn write_manifest(
         &mut self,
         has_changes: bool,
@@ -82,7 +82,7 @@ impl Follower {
             )?;
             draft.add(&chunk);
             if chunk.cut.is_none() {
-                // To grow in steps would copy the bytes, and touch twice as many pages.
+                // Growing incrementally would copy the bytes and touch twice as many pages.
                 draft.bytes.reserve_exact(
                     (context.settings.object_bytes + context.settings.chunk_bytes())
                         .saturating_sub(draft.bytes.len()),
@@ -109,7 +109,7 @@ impl Follower {
         }
     }
 
-    /// Chooses the segments to write anew.
+    /// Chooses the segments to rewrite.
     fn plan(&mut self, is_active: bool, now: Now) {
         self.drop_empty_segments();
         let inventory = &self.inventory;
@@ -124,7 +124,7 @@ impl Follower {
             self.outdated
                 .extend(segment.filter(|it| it.first <= *sequence).map(|it| it.name));
         }
-        // The limits of an active stream will soon take the rest of its first segment.
+        // Skip the first segment of an active stream, whose limits will soon remove the rest of it.
         let candidates = segments.iter().skip(usize::from(is_active));
         let sparse = candidates.filter(|it| inventory.alive_in(it) * 2 < it.messages);
         self.outdated
@@ -138,7 +138,7 @@ impl Follower {
         self.inventory.segments = segments;
     }
 
-    /// The places of an outdated segment, and of the neighbours that join it.
+    /// Returns the index range of an outdated segment and the neighbours to merge with it.
     fn next_outdated(&self, context: &Context<'_>) -> Option<RangeInclusive<usize>> {
         let segments = &self.inventory.segments;
         let settings = &context.settings;
@@ -182,7 +182,7 @@ impl Follower {
         Ok(())
     }
 
-    /// `None` if the draft has no message.
+    /// Uploads `draft` as a segment. Returns `None` if it has no messages.
     fn upload(&self, draft: &Draft, context: &Context<'_>) -> Result<Option<Segment>, Error> {
         let last = encoded_messages(&draft.bytes[draft.last_chunk..]).last();
         let Some((first, (last, message))) = draft.first.zip(last) else {
@@ -215,7 +215,8 @@ impl Follower {
         context: &Context<'_>,
     ) -> Result<(), Error> {
         self.ask(TapRequest::Confirm, context.host)?;
-        // A manifest that has landed late may have let the collector take segments of this one.
+        // A manifest that landed late may have allowed the collector to delete segments of this
+        // one.
         if self.chain.take().is_none()
             && context.deployment.newest_manifest(self.stream)? != self.base
         {
@@ -237,7 +238,7 @@ impl Follower {
         if !(1..=name.time).contains(&inventory.since) {
             inventory.since = name.time;
         }
-        // Another history may have erased messages under these sequences.
+        // A diverged history may have erased other messages with these sequences.
         inventory.erased -= &inventory.alive;
         inventory.erased.remove_range(cut.next..);
         inventory.alive.optimize();

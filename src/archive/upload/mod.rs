@@ -1,14 +1,14 @@
-//! Makes the restore points of a stream. An uploader keeps nothing in the store: after a restart or
-//! an election, it learns from the bucket what it can build on.
+//! Creates a stream's restore points. An uploader persists nothing in the store. After a restart or
+//! an election, it reads the bucket to find what it can build on.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
 //! | `resume` | compares a stream with its newest manifest |
 //! | `manifest` | uploads segments, and then a manifest |
 //! | `bundle` | uploads the deltas of many streams in one object |
 //!
-//! Invariant: a point leaves only after its stream has confirmed the cut. So a deposed leader
-//! uploads true history, or a segment that nothing refers to.
+//! Invariant: a point is uploaded only after its stream has confirmed the cut. A deposed leader
+//! therefore uploads either committed history, or a segment that nothing refers to.
 
 mod bundle;
 mod manifest;
@@ -29,20 +29,21 @@ use trunkline_log::tap::{Archived, Chunk, Cut, TapRefusal, TapRequest, TapState,
 
 pub(crate) use bundle::Bundle;
 
-/// A manifest takes deltas for so long. That limits how long bundles are needed.
+/// How long a manifest accepts deltas. This limits how long bundles are needed.
 const OPEN_FOR: Duration = Duration::from_secs(6 * 3600);
-/// Erasures wait for one rewrite of their segments: for [`OPEN_FOR`], or until they are so many.
+/// Number of pending erasures that triggers a rewrite of their segments. Fewer are batched for up
+/// to [`OPEN_FOR`].
 const ERASURES_MAX: usize = 4096;
-/// A stream that gives no answer for so long must try again in a later interval.
+/// Timeout for a stream's response. After it, the stream is retried in a later interval.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The surroundings of one job.
+/// The environment of one job.
 pub(crate) struct Context<'a> {
     pub(crate) deployment: &'a Deployment,
     pub(crate) host: &'a dyn Host,
     pub(crate) settings: Settings,
     pub(crate) writer: u64,
-    /// The number of the writer's first bundle that is not stored yet.
+    /// The number of the writer's first bundle that is not yet stored.
     pub(crate) next_bundle: u64,
 }
 
@@ -51,9 +52,10 @@ pub(crate) enum Uploader {
     /// The stream has not been compared with the bucket.
     #[default]
     Unknown,
-    /// The stream is not loaded, and equals its newest manifest.
+    /// The stream is not loaded, and matches its newest manifest.
     Dormant(Box<Upload>),
-    /// The bucket has its end marker, or nothing of it. With the last erasure in that marker.
+    /// The bucket has the stream's end marker, or nothing of the stream. Holds the last erasure in
+    /// that marker.
     Ended(Option<Sequence>),
     Following(Box<Follower>),
 }
@@ -61,43 +63,44 @@ pub(crate) enum Uploader {
 /// The kind of point that a stream needs next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
-    /// With an estimate of its bytes.
+    /// Holds the estimated size in bytes.
     Delta(usize),
     Manifest,
 }
 
-/// What an uploader knows of a stream whose tap is attached.
+/// The uploader's state for a stream whose tap is attached.
 #[derive(Debug, Default)]
 pub(crate) struct Follower {
     stream: u64,
     inventory: Inventory,
     /// The newest manifest in the bucket.
     base: Option<ManifestName>,
-    /// `None` unless this uploader has written `base`, and has tried no later manifest.
+    /// `None` unless this uploader wrote `base` and has not attempted a later manifest.
     chain: Option<Chain>,
-    /// It has taken changes from the tap that no point has.
+    /// Whether changes were read from the tap that are not in any point yet.
     has_loose_changes: bool,
-    /// The time of a manifest whose upload has failed, and may still happen.
+    /// The time of a manifest whose upload failed but may still take effect.
     failed_time: u64,
-    /// Those of the last cut, as far as the stream still has them.
+    /// The erasures of the last cut that the stream still lists.
     erasures: Vec<Sequence>,
-    /// When their bytes must leave the segments. No restore brings them back meanwhile.
+    /// When the erased bytes must be purged from the segments. Until then, restores already omit
+    /// them.
     erasures_due: Option<Now>,
-    /// The last point that it has stored.
+    /// The last point that this uploader stored.
     stored: Option<Upload>,
-    /// Once the next manifest is planned: how many of these erasures it deals with.
+    /// How many of `erasures` the next manifest purges. `None` until that manifest is planned.
     planned_erasures: Option<usize>,
-    /// Segments to write anew from the stream.
+    /// Segments to rewrite from the stream.
     outdated: BTreeSet<SegmentName>,
 }
 
-/// The deltas behind a manifest.
+/// The deltas that follow a manifest.
 #[derive(Debug)]
 struct Chain {
     began: Now,
     deltas: u64,
     bytes: usize,
-    /// The first sequence that no point has.
+    /// The first sequence that is not in any point.
     next: Sequence,
 }
 
@@ -106,7 +109,7 @@ impl Uploader {
         matches!(self, Uploader::Ended(last) if stream.erasures.last().is_none_or(|it| Some(*it) == *last))
     }
 
-    /// The stream's last point in the bucket, as far as this uploader knows it.
+    /// The stream's last point in the bucket, as far as this uploader knows.
     pub(crate) fn stored(&self) -> Option<&Upload> {
         match self {
             Uploader::Dormant(upload) => Some(upload),
@@ -115,7 +118,7 @@ impl Uploader {
         }
     }
 
-    /// Whether a stream in this state equals [`Uploader::stored`].
+    /// Returns whether a stream in `state` matches [`Uploader::stored`].
     pub(crate) fn is_level(&self, state: TapState) -> bool {
         match (self, state) {
             (Uploader::Dormant(_), TapState::Unloaded) => true,
@@ -156,8 +159,8 @@ impl Uploader {
         }
     }
 
-    /// Works towards a manifest or an end marker. Returns `false` if it has made way for other
-    /// streams, and must be called again.
+    /// Makes progress towards a manifest or an end marker. Returns `false` if it yielded to other
+    /// streams and must be called again.
     pub(crate) fn write_manifest(
         &mut self,
         stream: &TappedStream,
@@ -209,7 +212,8 @@ pub(crate) fn write_end(
     let mut content = Vec::new();
     content.numbers(&listed.erasures);
     let generation = match deployment.newest_manifest(stream)? {
-        // A deletion is told only once, and the marker of another writer may be discarded.
+        // Skip only for exclusions: a deletion is reported just once, and another writer's marker
+        // may be discarded.
         Some(newest)
             if newest.kind == ManifestKind::End
                 && listed.state == TapState::Excluded
@@ -236,7 +240,7 @@ pub(crate) fn write_end(
 }
 
 impl Follower {
-    /// Asks the stream once, and takes note of its answer.
+    /// Sends one request to the stream, and applies the response to the inventory.
     fn try_ask(&mut self, request: TapRequest, host: &dyn Host) -> Result<Chunk, TapRefusal> {
         let chunk = host.ask(self.stream, request)?;
         let inventory = &mut self.inventory;
@@ -258,7 +262,7 @@ impl Follower {
             }
             inventory.erased.extend(&cut.erasures);
             self.erasures.clone_from(&cut.erasures);
-            // Those that an earlier uploader has left may have waited for long.
+            // Erasures inherited from an earlier uploader may already have waited a long time.
             let wait = self.stored.as_ref().map_or(Duration::ZERO, |_| OPEN_FOR);
             let due = self.erasures_due.unwrap_or_else(|| host.now().after(wait));
             self.erasures_due = (!self.erasures.is_empty()).then_some(due);
@@ -276,7 +280,8 @@ impl Follower {
         }
     }
 
-    /// The point of this cut is in the bucket, and has dealt with so many erasures.
+    /// Records that the point for `cut` is in the bucket, and has purged the first `erasures`
+    /// erasures.
     fn note_stored(&mut self, cut: &Cut, erasures: usize, context: &Context<'_>) {
         let since = self.inventory.since;
         let history = context.settings.history_nanos();
@@ -286,7 +291,7 @@ impl Follower {
             since,
             history,
         };
-        // A stream that does not hear of it names the erasures again.
+        // If the stream misses this request, it reports the erasures again.
         if self
             .ask(
                 TapRequest::Stored {
@@ -315,8 +320,8 @@ impl Follower {
     }
 }
 
-/// The size of the next chunk before a cut. It grows with the states that have come, so that states
-/// which change all the time cannot prevent the cut.
+/// Builds the request for the next chunk before a cut. The chunk size grows with the state bytes
+/// received so far, so that constantly changing states cannot prevent the cut.
 fn follow_request(from: Sequence, state_bytes: usize, settings: &Settings) -> TapRequest {
     TapRequest::Follow {
         from,

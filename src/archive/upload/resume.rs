@@ -1,10 +1,10 @@
-//! Finds which segments of a stream's newest manifest an uploader can build on.
+//! Determines which segments of a stream's newest manifest an uploader can reuse.
 //!
-//! That manifest may be of another history: a volume may have been set back, or a cluster rescued.
-//! A message has its time in nanoseconds, so two histories that have one equal message under one
-//! sequence have stored the same messages before it. They may have removed different ones.
+//! The manifest may belong to a diverged history, after a volume rollback or a cluster rescue.
+//! Messages have nanosecond timestamps, so two histories with an identical message at one sequence
+//! stored the same messages before it. They may have removed different ones.
 //!
-//! Invariant: a segment that is kept has each message that the stream has in its range.
+//! Invariant: a reused segment contains every message that the stream has in its range.
 
 use super::{Context, Follower, Uploader};
 use crate::bucket::Error;
@@ -74,7 +74,7 @@ pub(super) fn resume(stream: &TappedStream, context: &Context<'_>) -> Result<Upl
     Ok(Uploader::Following(Box::new(own)))
 }
 
-/// Without a manifest that can be read, the stream begins anew.
+/// Reads the base manifest. Without a readable one, the stream starts from an empty point.
 fn readable(base: Option<ManifestName>, context: &Context<'_>) -> Result<Point, Error> {
     let Some(name) = base.filter(|it| it.kind != ManifestKind::End) else {
         return Ok(Point::default());
@@ -108,7 +108,7 @@ impl Follower {
         Ok(())
     }
 
-    /// Drops segments from the end, until the last message in them is one that the stream has too.
+    /// Drops trailing segments until the last live message in them is identical to the stream's.
     fn keep_common_history(&mut self, context: &Context<'_>) -> Result<(), Error> {
         while let Some(segment) = self.inventory.segments.last().copied() {
             let alive = &self.inventory.alive;
