@@ -1,15 +1,15 @@
-//! The readers of the two large configurations. They are not generic, so their machine code is made
-//! in this crate, and the crates above share it.
+//! Non-generic parsers for the two large configuration types. Their machine code is generated once,
+//! in this crate, and shared by the crates that depend on it.
 
 use crate::config::StreamConfig;
 use crate::consumer_config::ConsumerConfig;
 use crate::json::{UnknownFields, read};
 use serde::de::DeserializeOwned;
 
-/// A configuration as a client writes it.
+/// A configuration that can be parsed from a client's JSON.
 pub trait ReadConfig: DeserializeOwned {
     /// # Errors
-    /// Go's text for the first mistake.
+    /// Returns Go's error text for the first mistake.
     fn read(body: &[u8], unknown: UnknownFields) -> Result<Self, String>;
 }
 

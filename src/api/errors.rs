@@ -1,29 +1,29 @@
-//! The errors of the JetStream API: codes and texts. *Control path.*
+//! The error codes and texts of the JetStream API. *Control path.*
 //!
-//! Clients compare the codes, and tools show the texts, so both are nats-server's
+//! Clients match on the codes and tools display the texts, so both are the same as nats-server's
 //! (`server/errors.json`).
 
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::fmt;
 
-/// The `error` of an answer or of a publish acknowledgement.
+/// The `error` field of an API response or a publish ack.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ApiError {
-    /// Like a status of HTTP.
+    /// An HTTP-like status code.
     pub code: u16,
-    /// Names the mistake.
+    /// Identifies the specific error.
     pub err_code: u16,
     pub description: Cow<'static, str>,
 }
 
 impl ApiError {
-    /// Whether it is one of these errors, with any detail in its text.
+    /// Whether this error is one of `errors`. Only `err_code` is compared.
     pub(crate) fn is_among(&self, errors: &[ApiError]) -> bool {
         errors.iter().any(|one| one.err_code == self.err_code)
     }
 
-    /// The error with `detail` in place of `{…}` in its text.
+    /// Substitutes `detail` for the `{…}` placeholder in the description.
     #[must_use]
     pub fn with(&self, detail: impl fmt::Display) -> ApiError {
         let text = &*self.description;
@@ -36,7 +36,7 @@ impl ApiError {
         }
     }
 
-    /// The same for a text with two places.
+    /// Like `with`, for a description with two placeholders.
     #[must_use]
     pub fn with_both(&self, first: &str, second: &str) -> ApiError {
         let (start, rest) = self
@@ -57,7 +57,7 @@ impl ApiError {
     }
 }
 
-/// Makes a constant of each row: its name, `err_code`, `code` and text.
+/// Defines a constant for each row of name, `err_code`, `code` and description.
 macro_rules! errors {
     ($($name:ident: $err_code:literal, $code:literal, $text:literal;)*) => {
         $(pub const $name: ApiError = ApiError {
@@ -70,7 +70,7 @@ macro_rules! errors {
         pub(crate) const ALL: &[ApiError] = &[$($name),*];
 
         impl ApiError {
-            /// The name of its constant.
+            /// Returns the name of the error's constant.
             pub(crate) fn name(&self) -> &'static str {
                 match self.err_code {
                     $($err_code => stringify!($name),)*

@@ -1,7 +1,7 @@
-//! The errors and statuses of JetStream as failures for the monitor. *Control path.*
+//! Converts JetStream errors and statuses to failures for the monitor. *Control path.*
 //!
-//! Answers are read here in the form in which they leave. So each error counts, wherever it was
-//! made, and it becomes a trouble unless this file says that applications expect it.
+//! Responses are inspected in their serialized form, as they are sent. Every error is therefore
+//! counted, wherever it originated, and it raises an alert unless this module lists it as expected.
 
 use crate::config::StreamConfig;
 use crate::errors::{self, ApiError};
@@ -10,10 +10,10 @@ use crate::requests::Call;
 use serde::Deserialize;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
-/// Each answer of the API begins with its type.
+/// The prefix of every API response, which starts with its `type` field.
 pub const API_START: &[u8] = br#"{"type":"io.nats.jetstream.api."#;
 
-/// Applications try, and take one of these errors as a plain "no".
+/// Errors that applications provoke in normal operation, and treat as a plain "no".
 const EXPECTED: &[ApiError] = &[
     errors::CONSUMER_NAME_IN_USE,
     errors::NO_MESSAGE_FOUND,
@@ -26,12 +26,12 @@ const EXPECTED: &[ApiError] = &[
     errors::STREAM_WRONG_LAST_SEQUENCE_IN_BATCH,
 ];
 
-/// These are expected where a client looks for a stream or a consumer, or deletes or updates it.
+/// Errors that are expected in response to an info, delete or update request.
 const ABSENT: &[ApiError] = &[errors::CONSUMER_NOT_FOUND, errors::STREAM_NOT_FOUND];
 
 const NO_RESPONDERS: Reason = Reason::new(Outcome::RefusedRequest, "no_responders");
 
-/// A message whose id the stream has stored before. Publishers that retry cause it.
+/// The failure for a message whose ID the stream has already stored. Publisher retries cause it.
 #[cold]
 pub fn duplicate() -> Failure {
     let reason = Reason::new(Outcome::Dropped, "duplicate_id").expected_if(true);
@@ -41,7 +41,7 @@ pub fn duplicate() -> Failure {
     )
 }
 
-/// A message that a stream with interest retention acknowledges and does not keep.
+/// The failure for a message that a stream with interest retention acks but does not keep.
 #[cold]
 pub fn unwanted() -> Failure {
     let reason = Reason::new(Outcome::Dropped, "no_interest").expected_if(true);
@@ -51,7 +51,7 @@ pub fn unwanted() -> Failure {
     )
 }
 
-/// The kind of a stream's work in which applications expect this failure.
+/// Returns the kind of stream operation in which applications expect this failure.
 pub fn attempt_of(reason: Reason) -> Option<Attempt> {
     match reason.outcome {
         _ if !reason.is_expected => None,
@@ -61,7 +61,7 @@ pub fn attempt_of(reason: Reason) -> Option<Attempt> {
     }
 }
 
-/// Whether the same request fails each time, until a user creates or changes its stream.
+/// Whether the request will keep failing until a user creates or changes the stream.
 pub fn is_about_existence(reason: Reason) -> bool {
     is_for(
         reason,
@@ -69,7 +69,7 @@ pub fn is_about_existence(reason: Reason) -> bool {
     )
 }
 
-/// Whether clients get this failure while a stream has no server or no leader.
+/// Whether this is a failure that clients see while a stream is offline or leaderless.
 pub fn is_unavailability(reason: Reason) -> bool {
     let errors = [
         errors::CLUSTER_NOT_AVAILABLE,
@@ -79,20 +79,21 @@ pub fn is_unavailability(reason: Reason) -> bool {
     reason == NO_RESPONDERS || reason.name == "unavailable" || is_for(reason, &errors)
 }
 
-/// A status may have the name of an error, in lower case.
+/// Whether `reason` names one of `errors`. Case is ignored, because a status may use an error's
+/// name in lower case.
 fn is_for(reason: Reason, errors: &[ApiError]) -> bool {
     errors
         .iter()
         .any(|error| reason.name.eq_ignore_ascii_case(error.name()))
 }
 
-/// Work that has ended with an error of the API.
+/// The failure for an operation that ended with an API error.
 pub fn of_error(outcome: Outcome, error: &ApiError) -> Failure {
     let reason = Reason::new(outcome, error.name()).expected_if(error.is_among(EXPECTED));
     Failure::new(reason, error.description.clone())
 }
 
-/// A message that a stream has refused. The text names the stream's limit, if that is the cause.
+/// The failure for a rejected publish. If a stream limit is the cause, the text names it.
 pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
     let mut failure = of_error(Outcome::RefusedPublish, error);
     let (key, limit) = match &*error.description {
@@ -113,19 +114,19 @@ pub fn of_publish(error: &ApiError, config: &StreamConfig) -> Failure {
     failure
 }
 
-/// The failure that the answer to a request tells of, if it is an error or a status of one.
+/// Returns the failure that a response reports, if it is an API error or an error status.
 #[inline]
 pub fn of_answer(to: &[u8], headers: &[u8], payload: &[u8]) -> Option<Failure> {
     let mut failure = match payload {
         [] => of_status(headers).filter(|_| !to.is_empty())?,
         _ => of_api_answer(payload.strip_prefix(API_START)?)?,
     };
-    // A mirror or a source asks, which reports its errors itself.
+    // The requester is a mirror or source, which reports its own errors.
     failure.reason = failure.reason.expected_if(to.starts_with(b"$JSC."));
     Some(failure.of_message(b"", to))
 }
 
-/// `answer` begins with the rest of its type, which the error follows.
+/// `answer` starts with the remainder of the `type` value, which the `error` field follows.
 fn of_api_answer(answer: &[u8]) -> Option<Failure> {
     let (kind, rest) = answer.split_at(memchr::memchr(b'"', answer)?);
     let rest = rest.strip_prefix(br#"","error":"#)?;
@@ -147,7 +148,7 @@ fn of_status(headers: &[u8]) -> Option<Failure> {
             let reason = reason("no_message_found").expected_if(true);
             return Some(Failure::new(reason, "no message found"));
         }
-        // A pull ends with its leader, and its client pulls again.
+        // A leader change cancels pull requests, and the client simply pulls again.
         b"409 Leadership Change" => reason("leadership_change").expected_if(true),
         [b'4', b'2', b'9', ..] => reason("too_many_requests"),
         [b'4', ..] => reason("bad_request"),
@@ -158,13 +159,13 @@ fn of_status(headers: &[u8]) -> Option<Failure> {
     Some(Failure::new(reason, text))
 }
 
-/// A request, or a publish that waits for its acknowledgement, has reached no subscriber.
+/// The failure for a request, or a publish that expects an ack, that reached no subscriber.
 pub fn no_responders() -> Failure {
     let text = "no responders (no stream or subscriber within reach takes the subject)";
     Failure::new(NO_RESPONDERS, text)
 }
 
-/// The failure of a request to the API, with the stream and the consumer that this names.
+/// Attributes a failure to the stream and consumer named in an API request.
 pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
     if failure.reason == NO_RESPONDERS && !call.consumer.is_empty() {
         let text = "no responders (the consumer is deleted, perhaps for its inactive_threshold, or \
@@ -174,7 +175,7 @@ pub fn of_call(mut failure: Failure, call: &Call<'_>) -> Failure {
     failure.of_stream(call.stream, call.consumer)
 }
 
-/// The failures of a stream or an account, until its shard takes them.
+/// Buffers the failures of a stream or account until the shard collects them.
 #[derive(Debug, Default)]
 pub struct Failures(Vec<Failure>);
 

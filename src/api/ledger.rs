@@ -1,27 +1,27 @@
-//! The ledgers of streams and consumers: counts of their messages, by the way each has ended.
+//! The ledgers of streams and consumers: message counts, broken down by how each message ended.
 //!
-//! The counts begin when a server begins to run the stream. Those in [`LostWork`] are stored, so
-//! they outlast a restart and a failover.
+//! Counting starts when a server starts running the stream. Only the counts in [`LostWork`] are
+//! stored, and survive restarts and failovers.
 
 use crate::json::Time;
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::time::Duration;
 
-/// Losses that lie further apart than this are told apart.
+/// Losses that are further apart than this count as separate incidents.
 pub const LOSS_RECENT_FOR: Duration = Duration::from_secs(24 * 3600);
 
-/// Why a message has left a stream, or has not reached its end.
+/// Why a message left a stream, or was never finished.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// A work queue or an interest stream has no consumer that still needs it.
+    /// No consumer of a work queue or interest stream still needed the message.
     Released,
-    /// An interest stream had no consumer for it when it came.
+    /// No consumer of an interest stream wanted the message when it arrived.
     Unwanted,
-    /// The last consumer that needed it was ephemeral, or a user has deleted or changed it.
+    /// The last consumer that needed the message was ephemeral, or a user deleted or changed it.
     Abandoned,
-    /// The server has deleted the last durable consumer that needed it.
+    /// The server deleted the last durable consumer that needed the message.
     InactiveThreshold,
     MaxMsgs,
     MaxBytes,
@@ -32,9 +32,9 @@ pub enum Cause {
     Purged,
     Deleted,
     Damaged,
-    /// A consumer has given it up.
+    /// A consumer gave up on the message.
     MaxDeliver,
-    /// The origin of a mirror or a source has removed it before it was copied.
+    /// The origin of a mirror or source removed the message before it was copied.
     Origin,
 }
 
@@ -57,9 +57,9 @@ impl Cause {
         Cause::Origin,
     ];
 
-    /// Whether an unfinished message that ends so is lost work. It is not if a user has ordered its
-    /// end, nor if a newer value has taken its place outside a queue. `is_queue`: the stream keeps
-    /// messages only until they are finished.
+    /// Whether an unfinished message that ends this way counts as lost work. It does not if a user
+    /// asked for its removal, or if a newer value replaced it outside a queue. `is_queue` means
+    /// that the stream keeps messages only until they are finished.
     #[inline]
     pub fn loses_work(self, is_queue: bool) -> bool {
         match self {
@@ -68,13 +68,13 @@ impl Cause {
             Cause::MaxMsgsPerSubject | Cause::Ttl => is_queue,
             Cause::Released | Cause::Unwanted | Cause::Abandoned => false,
             Cause::Rollup | Cause::Purged | Cause::Deleted => false,
-            // The stream's list of losses has it.
+            // Already recorded in the stream's list of losses.
             Cause::Damaged => false,
         }
     }
 }
 
-/// A count of messages for each cause. Its JSON leaves out those without any.
+/// A message count for each cause. Zero counts are omitted from the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ByCause([u64; Cause::ALL.len()]);
 
@@ -103,31 +103,31 @@ impl Serialize for ByCause {
     }
 }
 
-/// The unfinished messages that one cause has ended.
+/// The unfinished messages lost to one cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LostTo {
     pub cause: Cause,
     pub messages: u64,
-    /// The messages lost since the last whole day without such a loss.
+    /// The number of messages lost since the last full day without such a loss.
     pub recent: u64,
-    /// The recently lost messages that a worker still had, and has acknowledged after all.
+    /// How many of the recently lost messages a worker still held, and acknowledged after all.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub acknowledged_late: u64,
-    /// In nanoseconds since the Unix epoch.
+    /// The time of the latest loss, in nanoseconds since the Unix epoch.
     #[serde(serialize_with = "write_time", deserialize_with = "read_time")]
     pub last_at: u64,
-    /// When an origin was made anew, whose reused sequences are among these messages.
+    /// The creation time of a recreated origin whose reused sequences are included in this count.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub origin_created: Option<Time>,
 }
 
 impl LostTo {
-    /// The recent ones that no worker has finished.
+    /// Returns the number of recently lost messages that no worker finished.
     pub fn unfinished(&self) -> u64 {
         self.recent.saturating_sub(self.acknowledged_late)
     }
 
-    /// The time since the last of them. `wall` is the time of day.
+    /// Returns the time since the latest loss. `wall` is the current wall-clock time.
     pub fn age(&self, wall: u64) -> Duration {
         Duration::from_nanos(wall.saturating_sub(self.last_at))
     }
@@ -145,14 +145,14 @@ fn read_time<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error
     Time::deserialize(deserializer).map(|time| time.nanos().try_into().unwrap_or(0))
 }
 
-/// All work that a stream or a consumer has lost since its creation. Its JSON is also its state in
-/// a log.
+/// All the work that a stream or consumer has lost since its creation. It is stored in the log as
+/// JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LostWork(Vec<LostTo>);
 
 impl LostWork {
-    /// `None` if the state is damaged.
+    /// Parses the stored state. Returns `None` if it is corrupt.
     pub fn read(state: &[u8]) -> Option<LostWork> {
         serde_json::from_slice(state).ok()
     }
@@ -191,21 +191,22 @@ impl LostWork {
         });
     }
 
-    /// Whether the sequences are counted that the origin of this time of creation uses again.
+    /// Whether the sequences reused by the origin created at `created` have already been counted.
     pub fn has_reuse(&self, created: Time) -> bool {
         self.0
             .iter()
             .any(|lost| lost.origin_created == Some(created))
     }
 
-    /// The last loss to an origin was of the sequences that the origin of this time uses again.
+    /// Records that the latest `Cause::Origin` loss covers the sequences reused by the origin
+    /// created at `created`.
     pub fn mark_reuse(&mut self, created: Time) {
         if let Some(known) = self.0.iter_mut().find(|known| known.cause == Cause::Origin) {
             known.origin_created = Some(created);
         }
     }
 
-    /// A message that counts as lost has got its ack.
+    /// Records an ack for a message that was already counted as lost.
     pub fn acknowledge_late(&mut self, cause: Cause) {
         if let Some(known) = self.0.iter_mut().find(|known| known.cause == cause) {
             known.acknowledged_late = known.recent.min(known.acknowledged_late + 1);
@@ -213,15 +214,16 @@ impl LostWork {
     }
 }
 
-/// The kinds of work whose failures applications expect, as long as other attempts succeed.
+/// The kinds of operation that applications expect to fail at times, as long as other attempts
+/// succeed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Attempt {
     Publish,
-    /// A request that shows, creates or changes a consumer.
+    /// A request that inspects, creates or changes a consumer.
     ConsumerRequest,
 }
 
-/// The successes and the expected failures of a stream, for each kind of [`Attempt`].
+/// A stream's counts of successes and expected failures, indexed by [`Attempt`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Attempts {
     pub succeeded: [u64; 2],
@@ -239,7 +241,8 @@ impl Attempts {
     }
 }
 
-/// `held_at_start + accepted` is `held` and all that is `removed`.
+/// A stream's message counts. Invariant: `held_at_start + accepted` equals `held` plus the total of
+/// `removed`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StreamLedger {
     pub since: Time,
@@ -247,32 +250,33 @@ pub struct StreamLedger {
     pub accepted: u64,
     pub held: u64,
     pub removed: ByCause,
-    /// Publishes that were answered with the sequence of an earlier message.
+    /// Duplicate publishes, which were acked with the sequence of the earlier message.
     pub duplicates: u64,
-    /// Sequences of an origin that a mirror or a source without a filter has not got.
+    /// Origin sequences that an unfiltered mirror or source did not receive.
     pub skipped: u64,
     pub lost: LostWork,
     #[serde(skip)]
     pub attempts: Attempts,
 }
 
-/// `messages` is the sum of the counts from `acknowledged` to `waiting`.
+/// A consumer's message counts. Invariant: `messages` is the sum of the fields from `acknowledged`
+/// to `waiting`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct ConsumerLedger {
     pub since: Time,
-    /// The messages that the consumer was to get.
+    /// All messages that the consumer was meant to receive.
     pub messages: u64,
-    /// Or delivered, if the consumer wants no acks.
+    /// If the consumer uses no acks, this counts the delivered messages.
     pub acknowledged: u64,
     pub terminated: u64,
     pub given_up: u64,
-    /// Before the consumer had finished them.
+    /// Removed from the stream before the consumer finished them.
     pub removed: ByCause,
-    /// By a reset or a new filter.
+    /// Skipped because of a reset or a filter change.
     pub skipped: u64,
     pub pending: u64,
     pub waiting: u64,
-    /// With the redeliveries.
+    /// Includes redeliveries.
     pub deliveries: u64,
     pub redeliveries: u64,
     pub lost: LostWork,

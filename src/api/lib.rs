@@ -1,24 +1,24 @@
-//! The values of JetStream's API: requests, answers, configurations, advisories and backups. They
-//! are plain data, with the rules by which nats-server reads and checks them. *Control path.*
+//! The data types of the JetStream API: requests, responses, configurations, advisories and
+//! backups. They are plain data, parsed and validated by nats-server's rules. *Control path.*
 //!
-//! | folder | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | `requests` | what a subject asks for, who may send it, and request and reply bodies |
-//! | `config`, `consumer_config` | configurations, with their defaults, checks and updates |
-//! | `config_readers` | reads them from JSON, once for all crates |
-//! | `advisory` | what the server tells of streams and consumers |
-//! | `ledger` | what has become of the messages of a stream or a consumer |
+//! | `requests` | request subjects, who may send them, and request and response bodies |
+//! | `config`, `consumer_config` | configurations, with defaults, validation and update rules |
+//! | `config_readers` | their JSON parsers, compiled once for all crates |
+//! | `advisory` | advisories about streams and consumers |
+//! | `ledger` | counts of what happened to a stream's or consumer's messages |
 //! | `history` | the events in the history of a stream |
-//! | `errors` | codes and texts |
+//! | `errors` | error codes and texts |
 //! | `failures` | errors and statuses as the monitor counts them |
-//! | `backup` | the formats of backups, among them the files of nats-server |
-//! | `portable` | a stream without its messages, as values that move between stores |
-//! | `progress` | the same for the progress of a consumer, and its records in a log |
-//! | `patterns` | which subjects of streams, or filters of consumers, match or overlap |
+//! | `backup` | backup formats, including nats-server's files |
+//! | `portable` | a stream without its messages, in a store-independent form |
+//! | `progress` | the same for a consumer's progress, and its log records |
+//! | `patterns` | matching and overlap tests for stream subjects and consumer filters |
 //! | `schedule` | when scheduled messages are due |
-//! | `json` | JSON by Go's rules |
+//! | `json` | JSON that follows Go's rules |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Its API may change in any release.
 #![forbid(unsafe_code)]
 
 pub mod advisory;

@@ -1,13 +1,14 @@
-//! Patterns with their owners: the subjects of streams, and the filters of consumers. *Both paths.*
+//! An index from subject patterns to their owners, used for stream subjects and consumer filters.
+//! *Both paths.*
 //!
-//! Unlike the trie of `interest`, this one also finds the patterns that overlap a pattern, for
-//! which each node must be able to list its children.
+//! It is a trie of tokens, and a search visits only the branches that can match. Unlike the trie in
+//! `interest`, it can also find the patterns that overlap another pattern, which requires each node
+//! to list its children. Nodes live in a slab, because nested nodes would be dropped recursively,
+//! to a depth that a client controls.
 //!
-//! A trie of tokens, of which a search visits only the branches that can match. Its nodes are in a
-//! slab, because nested ones would be dropped by recursion, as deep as a client likes.
-//!
-//! Patterns with `*` in many places can make every comparison visit every node, and no structure
-//! avoids that. So a `Comparison` has a limit, and the configuration that needs more is refused.
+//! Patterns with many `*` tokens can force every comparison to visit every node, and no data
+//! structure avoids that. A `Comparison` therefore has a work limit, and a configuration that
+//! exceeds it is rejected.
 
 use super::errors::{ApiError, STREAM_INVALID_CONFIG};
 use hashbrown::HashMap;
@@ -17,34 +18,35 @@ use trunkline_base::slab::Slab;
 use trunkline_base::subject::tokens;
 use trunkline_log::buffers::is_oversized;
 
-/// Tokens of all subjects of a stream, or of all filters of a consumer. Each may become a node of
-/// some 200 bytes. nats-server has no limit.
+/// Maximum total number of tokens in a stream's subjects or a consumer's filters. Each may become a
+/// node of about 200 bytes. nats-server has no limit.
 pub const TOKENS_MAX: usize = 16_384;
 
-/// Nodes that the comparisons for one configuration may visit: some 10 ms.
+/// Maximum number of nodes that the comparisons for one configuration may visit, which takes about
+/// 10 ms.
 const COMPARED_NODES_MAX: usize = 1 << 18;
 
-/// Patterns, each with the numbers of its owners.
+/// A set of patterns, each with the IDs of its owners.
 #[derive(Debug, Default)]
 pub struct Patterns {
     nodes: Slab<Node>,
-    /// `None` without patterns.
+    /// The root node, or `None` if the set is empty.
     top: Option<u32>,
 }
 
 #[derive(Debug, Default)]
 struct Node {
-    /// By token; `*` and `>` are among them.
+    /// The children by token, including `*` and `>`.
     next: HashMap<Box<[u8]>, u32, Keyed>,
-    /// Of the pattern that ends here.
+    /// The owners of the pattern that ends at this node.
     owners: Vec<u32>,
-    /// The children for `*` and `>` again, which each search needs.
+    /// The children for `*` and `>`, cached because every search needs them.
     any: Option<u32>,
     open: Option<u32>,
 }
 
 impl Node {
-    /// Follows a change of the child for a token.
+    /// Keeps `any` and `open` in sync when the child for `token` changes.
     fn note_child(&mut self, token: &[u8], child: Option<u32>) {
         match token {
             b"*" => self.any = child,
@@ -54,15 +56,15 @@ impl Node {
     }
 }
 
-/// The buffers of a search for the patterns that match a subject.
+/// Reusable buffers for finding the patterns that match a subject.
 #[derive(Debug, Default)]
 pub struct Search {
-    /// Nodes that are still to be visited, each with the place of its token in the subject.
+    /// The nodes still to visit, each with the offset of its token in the subject.
     branches: Vec<(u32, usize)>,
     owners: Vec<u32>,
 }
 
-/// The searches for overlapping patterns that one configuration needs.
+/// The work limit shared by all overlap searches for one configuration.
 #[derive(Clone, Copy, Debug)]
 pub struct Comparison<'a> {
     meter: &'a Meter,
@@ -70,22 +72,23 @@ pub struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// Its work is counted in `meter`.
+    /// Starts a comparison whose work is charged to `meter`.
     pub fn new(meter: &'a Meter) -> Comparison<'a> {
         let end = meter.after(COMPARED_NODES_MAX * price::NODE);
         Comparison { meter, end }
     }
 
-    /// For what was accepted once: after a restart, streams come in another order.
+    /// Starts a comparison without a limit, for a configuration that was accepted before. After a
+    /// restart, streams are loaded in a different order.
     pub fn unlimited(meter: &'a Meter) -> Comparison<'a> {
         let end = meter.after(usize::MAX / 2);
         Comparison { meter, end }
     }
 
-    /// Counts one look at these bytes.
+    /// Charges the cost of examining `bytes`.
     ///
     /// # Errors
-    /// At the limit.
+    /// Fails once the limit is reached.
     pub(super) fn look_at(&self, bytes: &[u8]) -> Result<(), ApiError> {
         self.meter.count(price_of_node(bytes));
         if self.meter.has_reached(self.end) {
@@ -96,7 +99,7 @@ impl<'a> Comparison<'a> {
     }
 }
 
-/// Refuses patterns with more than [`TOKENS_MAX`] tokens in all.
+/// Rejects patterns with more than [`TOKENS_MAX`] tokens in total.
 pub(super) fn check_size<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<(), ApiError> {
     let mut all = patterns.flat_map(|pattern| tokens(pattern.as_bytes()));
     match all.nth(TOKENS_MAX) {
@@ -107,7 +110,7 @@ pub(super) fn check_size<'a>(patterns: impl Iterator<Item = &'a str>) -> Result<
     }
 }
 
-/// The error for a configuration beyond a limit that nats-server does not have.
+/// Builds the error for a configuration that exceeds a limit which nats-server does not have.
 pub(super) fn unsupported(what: &str) -> ApiError {
     STREAM_INVALID_CONFIG.with(format_args!("{what} are not supported by this server"))
 }
@@ -117,7 +120,7 @@ fn price_of_node(token: &[u8]) -> usize {
 }
 
 impl Patterns {
-    /// The owner of each pattern is its place in the list.
+    /// Builds a set in which each pattern's owner is its index in `list`.
     pub(super) fn numbered<'a>(list: impl Iterator<Item = &'a str>) -> Patterns {
         let mut patterns = Patterns::default();
         for (pattern, owner) in list.zip(0..) {
@@ -130,7 +133,7 @@ impl Patterns {
         self.top.is_none()
     }
 
-    /// Memory of nodes that are gone, which the others keep.
+    /// Returns the bytes of vacant slab slots, which stay allocated while other nodes remain.
     pub fn unused_bytes(&self) -> usize {
         self.nodes
             .further_capacity()
@@ -154,7 +157,8 @@ impl Patterns {
         nodes[at].owners.push(owner);
     }
 
-    /// Removes an owner of a pattern once, and the nodes that no other pattern needs.
+    /// Removes one occurrence of `owner` from a pattern, and prunes the nodes that are no longer
+    /// needed.
     pub fn remove(&mut self, pattern: &[u8], owner: u32) {
         let Some(mut at) = self.top else { return };
         let mut path = Vec::new();
@@ -185,14 +189,14 @@ impl Patterns {
         }
     }
 
-    /// The owners of the patterns that match `subject`, each once.
+    /// Returns the owners of the patterns that match `subject`, without duplicates.
     pub fn matching(&self, subject: &[u8], meter: &Meter) -> Vec<u32> {
         let mut search = Search::default();
         self.search(subject, &mut search, meter);
         search.owners
     }
 
-    /// [`Patterns::matching`] in buffers that are used again.
+    /// Like [`Patterns::matching`], but reuses the buffers in `search`.
     pub fn search<'a>(&self, subject: &[u8], search: &'a mut Search, meter: &Meter) -> &'a [u32] {
         let Search { branches, owners } = search;
         owners.clear();
@@ -215,7 +219,7 @@ impl Patterns {
             meter.count(token.len() / price::SUBJECT_BYTES);
             let behind = from + token.len() + 1;
             next = node.any.map(|any| (any, behind));
-            // A subject may have `*` and `>` as ordinary tokens.
+            // A subject may contain `*` and `>` as literal tokens.
             if others > usize::from(node.any.is_some())
                 && !matches!(token, b"*" | b">")
                 && let Some(child) = node.next.get(token)
@@ -230,11 +234,11 @@ impl Patterns {
         owners
     }
 
-    /// Asks `is_it` about the owners of all patterns that have a subject in common with `pattern`,
-    /// in no order, until it says yes. Returns whether it did.
+    /// Calls `is_it` for the owners of all patterns that overlap `pattern`, in no particular order,
+    /// until it returns `true`. Returns whether it did.
     ///
     /// # Errors
-    /// At the limit of the comparison, and those of `is_it`.
+    /// Fails if the comparison reaches its limit, or if `is_it` fails.
     pub fn any_overlapping(
         &self,
         pattern: &[u8],
@@ -242,9 +246,9 @@ impl Patterns {
         mut is_it: impl FnMut(u32) -> Result<bool, ApiError>,
     ) -> Result<bool, ApiError> {
         let wanted: Vec<&[u8]> = tokens(pattern).collect();
-        // A last `>` stands for all further tokens, too.
+        // A trailing `>` also matches all further tokens.
         let open_end = wanted.last().copied().filter(|last| *last == b">");
-        // Nodes, each with the number of tokens of `pattern` that lead to it.
+        // The nodes to visit, each with the number of tokens of `pattern` consumed so far.
         let mut waiting: Vec<(u32, usize)> = self.top.map(|top| (top, 0)).into_iter().collect();
         while let Some((at, depth)) = waiting.pop() {
             let Node { next, owners, .. } = &self.nodes[at];
@@ -296,7 +300,7 @@ mod tests {
     }
 
     proptest! {
-        /// The model compares with each pattern.
+        /// The reference model checks every pattern in turn.
         #[test]
         fn searches_find_what_comparisons_find(
             list in prop::collection::vec(PATTERN, 0..12),

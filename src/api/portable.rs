@@ -1,5 +1,5 @@
-//! All of a stream but its messages, as plain values that can move between two kinds of store. *In
-//! a restore, and in commands that move a store.*
+//! Everything about a stream except its messages, as plain values that can move between two kinds
+//! of store. *Used by restores, and by commands that move a store.*
 
 use crate::config::StreamConfig;
 use crate::consumer_config::{ConsumerConfig, KeyRule};
@@ -15,9 +15,9 @@ pub struct PortableStream {
     pub created: Time,
     pub consumers: BTreeMap<String, PortableConsumer>,
     pub sources: SourcePositions,
-    /// The states of its service, such as MQTT sessions, by their names.
+    /// The states of the stream's service, such as MQTT sessions, keyed by name.
     pub sessions: BTreeMap<Box<[u8]>, Vec<u8>>,
-    /// The last sequence that was used, and its time.
+    /// The last assigned sequence, and its timestamp.
     pub last: Sequence,
     pub last_time: u64,
 }
@@ -26,17 +26,17 @@ pub struct PortableStream {
 pub struct PortableConsumer {
     pub config: ConsumerConfig,
     pub created: Time,
-    /// `None`: it has yet to find the start of its deliver policy.
+    /// `None` if the consumer has not yet resolved the start position of its deliver policy.
     pub progress: Option<PortableProgress>,
 }
 
-/// For the key of each source, the last sequence of its origin that the stream has, and the
-/// identity of that origin.
+/// Maps each source's key to the last origin sequence that the stream has copied, and the identity
+/// of that origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SourcePositions(pub BTreeMap<Vec<u8>, (Sequence, Vec<u8>)>);
 
 impl PortableStream {
-    /// A stream that has had no messages and no consumers.
+    /// Creates a stream that has never had messages or consumers.
     pub fn new(config: StreamConfig, created: Time) -> PortableStream {
         PortableStream {
             config,
@@ -49,20 +49,20 @@ impl PortableStream {
         }
     }
 
-    /// The names of its consumers that keep each key in order.
+    /// Returns the names of the consumers with per-key ordering.
     pub fn consumers_with_key_order(&self) -> impl Iterator<Item = &str> {
         let all = self.consumers.iter();
         all.filter_map(|(name, one)| KeyRule::of(&one.config).map(|_| name.as_str()))
     }
 
-    /// Makes the progress of its consumers one that a server without order by key can have.
+    /// Converts the progress of all consumers for a server that does not support per-key ordering.
     pub fn forget_keys(&mut self) {
         for progress in self.consumers.values_mut().flat_map(|it| &mut it.progress) {
             *progress = progress.without_keys();
         }
     }
 
-    /// To be called once `last` is known: see [`PortableProgress::fit`].
+    /// Applies [`PortableProgress::fit`] to all consumers. Call this once `last` is known.
     pub fn fit_consumers(&mut self) {
         for consumer in self.consumers.values_mut() {
             if let Some(progress) = &mut consumer.progress {
@@ -73,7 +73,8 @@ impl PortableStream {
 }
 
 impl SourcePositions {
-    /// Takes in a run of keys, each with its position and identity. `None` if it is cut.
+    /// Decodes and adds a series of (key, position, identity) records. Returns `None` if it is
+    /// truncated.
     pub fn add_run(&mut self, mut run: &[u8]) -> Option<()> {
         while !run.is_empty() {
             let key = run.string()?;

@@ -1,4 +1,4 @@
-//! Advisories about leaders and servers of a cluster. *Control path.*
+//! Advisories about leader changes and cluster membership. *Control path.*
 
 use super::Origin;
 use crate::json::{self, Time, is_default};
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 #[derive(Clone, Copy, Debug)]
 pub enum ClusterEvent<'a> {
-    /// Of a stream, or of one of its consumers. `is_lost`: it has no leader any more.
+    /// A stream or one of its consumers elected a leader or, if `is_lost`, lost its quorum.
     Leader {
         stream: &'a str,
         consumer: Option<&'a str>,
@@ -26,7 +26,7 @@ pub enum ClusterEvent<'a> {
     },
 }
 
-/// One field for each that any of them has.
+/// The union of the fields of all cluster advisories.
 #[derive(Default, Serialize)]
 struct Payload<'a> {
     #[serde(rename = "type")]
@@ -83,7 +83,7 @@ impl ClusterEvent<'_> {
         format!("$JS.EVENT.ADVISORY.{ending}")
     }
 
-    /// `account` is named only in the system account.
+    /// Serializes the advisory. `account` is only set on the copy for the system account.
     pub fn payload(&self, origin: &Origin<'_>, cluster_name: &str, account: &str) -> Vec<u8> {
         let mut payload = Payload {
             id: origin.id,

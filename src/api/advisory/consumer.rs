@@ -1,4 +1,4 @@
-//! What happens to a consumer and its messages, for advisories and the monitor.
+//! Consumer events, which are reported as advisories and to the monitor.
 
 use crate::config::StreamConfig;
 use crate::consumer_config::{ConsumerConfig, dead_letter_subject};
@@ -7,7 +7,7 @@ use std::sync::Arc;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_log::Sequence;
 
-/// What other clients may want to know.
+/// An event in the life of a consumer or of one of its messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Event {
     Created,
@@ -27,7 +27,7 @@ pub enum Event {
         deliveries: u64,
         reason: String,
     },
-    /// One of the acks that are sampled.
+    /// A sampled ack.
     Acked {
         sequence: Sequence,
         consumer_sequence: u64,
@@ -35,8 +35,8 @@ pub enum Event {
         /// Nanoseconds since the delivery.
         took: u64,
     },
-    /// The stream has removed so many messages since the last such event, before the consumer had
-    /// finished them. nats-server has no such advisory.
+    /// Since the previous such event, the stream removed `messages` messages that the consumer had
+    /// not finished. nats-server has no such advisory.
     Lost {
         cause: Cause,
         messages: u64,
@@ -53,15 +53,16 @@ pub enum Event {
     },
 }
 
-/// The reason of [`Event::Terminated`] if the stream has removed a message that awaited its ack.
+/// The reason in [`Event::Terminated`] when the stream removed a message with a pending ack.
 pub const REMOVED_UNACKED: &str = "Unacknowledged message was deleted";
 
 impl Event {
-    /// The failure that it tells of, if a message has ended without an ack.
+    /// Returns the failure to report if this event ends a message without an ack.
     pub fn failure(&self, stream: &StreamConfig, consumer: &ConsumerConfig) -> Option<Failure> {
         let (sequence, mut failure) = match self {
             Event::MaxDeliveries { sequence, .. } => {
-                // Dead letters lose nothing, and have troubles of their own.
+                // With a dead-letter subject the message is not lost. Dead letters have their own
+                // alerts.
                 let is_kept = dead_letter_subject(consumer).is_some();
                 let reason = Reason::new(Outcome::GivenUp, "max_deliver").expected_if(is_kept);
                 let text = format!(
@@ -73,7 +74,7 @@ impl Event {
             Event::Terminated {
                 sequence, reason, ..
             } if reason == REMOVED_UNACKED => {
-                // In a bucket, a newer value takes the place of the one before.
+                // In a key-value bucket, a newer value is expected to replace the previous one.
                 let reason = Reason::new(Outcome::Dropped, "removed_before_ack")
                     .expected_if(stream.max_msgs_per_subject > 0);
                 let text = "a limit of the stream, or a request, has removed them before their ack";

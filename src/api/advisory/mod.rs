@@ -1,7 +1,8 @@
-//! Advisories: messages in which the server tells of streams and consumers. *Control path.*
+//! Advisories: the event messages that the server publishes about streams and consumers. *Control
+//! path.*
 //!
-//! Most have no subscriber. So the caller asks for the subject first, and for the payload only if
-//! the subject has one. Subjects, names and order of the fields are nats-server's
+//! Most advisories have no subscriber, so the caller builds the subject first, and builds the
+//! payload only if there is interest. Subjects, field names and field order match nats-server's
 //! (`jetstream_events.go`).
 
 mod cluster;
@@ -16,41 +17,41 @@ use crate::requests::StreamState;
 use serde::{Deserialize, Serialize};
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// Where requests to the API are reported.
+/// The subject of API audit advisories.
 pub const AUDIT_SUBJECT: &str = "$JS.EVENT.ADVISORY.API";
 
-/// Something that others may want to know.
+/// An event that is published as an advisory.
 #[derive(Clone, Copy, Debug)]
 pub enum Advisory<'a> {
     Stream {
         name: &'a str,
         action: Action,
     },
-    /// What has happened to a consumer.
+    /// A consumer event.
     OfConsumer {
         stream: &'a str,
         name: &'a str,
         event: &'a Event,
-        /// The consumer's own; the zero time without a pause.
+        /// The end of the consumer's pause, or the zero time if it has none.
         pause_until: Time,
     },
-    /// An atomic batch is given up.
+    /// An atomic batch was abandoned.
     BatchAbandoned {
         stream: &'a str,
         batch: &'a str,
         reason: Abandonment,
     },
-    /// A backup or a restore begins or ends.
+    /// A backup or restore started or finished.
     Transfer {
         stream: &'a str,
         event: &'a Transfer,
     },
-    /// A power cut may have taken acknowledged messages. nats-server has no such advisory.
+    /// Acknowledged messages may have been lost in a power cut. nats-server has no such advisory.
     MessagesLost {
         stream: &'a str,
         loss: &'a Loss,
     },
-    /// A request to the API and its answer.
+    /// An API request and its response, for auditing.
     Request {
         server: &'a str,
         client: &'a ClientInfo,
@@ -60,7 +61,7 @@ pub enum Advisory<'a> {
     },
 }
 
-/// What has happened to a stream or consumer.
+/// A lifecycle change of a stream or consumer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -70,7 +71,7 @@ pub enum Action {
     Delete,
 }
 
-/// The beginning or the end of a backup or a restore.
+/// The start or end of a backup or restore.
 #[derive(Clone, Debug, Serialize)]
 #[serde(untagged)]
 pub enum Transfer {
@@ -92,7 +93,7 @@ pub enum Transfer {
 }
 
 impl Transfer {
-    /// Its token in the subject, and its type.
+    /// Returns the advisory's subject token and its `type` field.
     fn names(&self) -> (&'static str, &'static str) {
         match self {
             Transfer::BackupBegins { .. } => (
@@ -115,7 +116,7 @@ impl Transfer {
     }
 }
 
-/// Acknowledged messages between these two sequences are lost, or may be.
+/// A gap between `last_seq` and `next_seq` in which acknowledged messages are, or may be, lost.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Loss {
@@ -128,7 +129,7 @@ pub struct Loss {
 }
 
 impl Loss {
-    /// The loss that release 0.5 has stored in this form, which was one of a power cut.
+    /// Converts a loss that release 0.5 stored in this format. Its cause was always a power cut.
     pub fn to_listed(self) -> Option<trunkline_log::Loss> {
         let nanos = |time: Time| time.nanos().try_into().unwrap_or(0);
         let sequences = self.last_seq.checked_add(1)?..=self.next_seq.checked_sub(1)?;
@@ -153,28 +154,28 @@ impl From<&trunkline_log::Loss> for Loss {
     }
 }
 
-/// Why an atomic batch is given up.
+/// Why an atomic batch was abandoned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Abandonment {
     Timeout,
     Large,
     Incomplete,
-    /// It requires a higher level of the API.
+    /// The batch requires a higher API level.
     Unsupported,
 }
 
-/// What all advisories have in common.
+/// The fields common to all advisories.
 #[derive(Clone, Copy, Debug)]
 pub struct Origin<'a> {
-    /// A new one for each advisory.
+    /// Unique for each advisory.
     pub id: &'a str,
     pub time: Time,
-    /// Of the server; empty: none.
+    /// The server's JetStream domain, or empty if it has none.
     pub domain: &'a str,
 }
 
-/// One field for each that any advisory has, in an order that suits them all.
+/// The union of the fields of all advisories, in an order that is right for each of them.
 #[derive(Default, Serialize)]
 struct Payload<'a> {
     #[serde(rename = "type")]
@@ -243,7 +244,7 @@ enum Details<'a> {
 }
 
 impl Advisory<'_> {
-    /// Where it is published.
+    /// Returns the subject to publish the advisory on.
     pub fn subject(&self) -> String {
         let ending = |action: Action| match action {
             Action::Create => "CREATED",
@@ -287,8 +288,8 @@ impl Advisory<'_> {
         }
     }
 
-    /// The payload, with the texts of clients cut short if it would exceed `bytes_max`. A larger
-    /// message would not pass a leaf node link.
+    /// Serializes the advisory. If it would exceed `bytes_max`, client-supplied text is truncated,
+    /// because a larger message could not cross a leaf node link.
     pub fn payload(&self, origin: &Origin<'_>, bytes_max: usize) -> Vec<u8> {
         let mut payload = self.whole(origin);
         let mut text_max = bytes_max;
@@ -378,7 +379,7 @@ impl Payload<'_> {
     }
 }
 
-/// The type of a consumer's event, and what it tells.
+/// Returns the advisory type and the event-specific fields of a consumer event.
 fn details(event: &Event, pause_until: Time) -> (&'static str, Details<'_>) {
     let delivery = |consumer_seq, stream_seq, deliveries| Details::Delivery {
         consumer_seq,
@@ -482,7 +483,7 @@ mod tests {
         }
     }
 
-    /// The expected texts are nats-server 2.15.1's.
+    /// The expected payloads come from nats-server 2.15.1.
     #[test]
     fn advisories_are_nats_servers() {
         let terminated = Event::Terminated {

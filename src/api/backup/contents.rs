@@ -1,4 +1,4 @@
-//! The entries of a backup that stand before its messages.
+//! The entries of a backup that precede its messages: the stream state and the consumers.
 
 use super::{Entry, Writer};
 use crate::consumer_config::ConsumerConfig;
@@ -12,7 +12,7 @@ use trunkline_log::LogState;
 pub const STATE_ENTRY: &[u8] = b"state.json";
 pub const CONSUMER_ENTRY: &str = "consumers/";
 
-/// The entry of a consumer.
+/// The backup entry of a consumer.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct BackupConsumer {
     pub config: ConsumerConfig,
@@ -20,9 +20,9 @@ pub struct BackupConsumer {
 }
 
 impl PortableStream {
-    /// Begins the backup of a stream that does not run.
-    /// Returns the body of a restore request, and a writer that lacks only the messages of `state`.
-    /// `now_seconds` is the time of day.
+    /// Starts the backup of a stream that is not running. Returns the body of a restore request,
+    /// and a writer to which the caller only has to add the messages described by `state`.
+    /// `now_seconds` is the wall-clock time.
     pub fn begin_backup(&self, state: &LogState, now_seconds: u64) -> (Vec<u8>, Writer) {
         let mut writer = Writer::default();
         let state = StreamState::new(state, self.consumers.len());

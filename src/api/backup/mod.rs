@@ -1,4 +1,4 @@
-//! The backup of a stream, as nats-server 2.15 writes it for a backup. *Off the hot path.*
+//! Reads and writes stream backups in the format of nats-server 2.15. *Off the hot path.*
 //!
 //! ```text
 //! backup: an S2 stream of "NATSARC1", then entries, then an entry of five zeros
@@ -6,10 +6,11 @@
 //!           name, headers, payload
 //! ```
 //!
-//! Versions up to 2.14 write an S2 stream of a tar file of the stream's directory, which is read.
-//! The formats of those files are in [`nats_files`].
+//! Versions up to 2.14 write an S2-compressed tar file of the stream's directory, which can be read
+//! too. The formats of the files in it are in [`nats_files`].
 //!
-//! Invariant: a reader keeps only bytes that have come. No length makes it allocate.
+//! Invariant: a reader only buffers bytes that it has received. It never allocates based on a
+//! length field.
 
 mod contents;
 pub mod nats_files;
@@ -21,7 +22,7 @@ use trunkline_base::codec::{Put, Take};
 use trunkline_protocols::wire::s2::S2;
 use trunkline_protocols::wire::stages::{self, StreamEnd};
 
-/// A message under its subject, or a file with the sequence 0.
+/// A message, named by its subject, or a file, which has sequence 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Entry<'a> {
     pub name: &'a [u8],
@@ -35,7 +36,7 @@ pub struct Entry<'a> {
 const MAGIC: &[u8] = b"NATSARC1";
 const BLOCK_BYTES: usize = 64 << 10;
 const NAME_BYTES_MAX: u64 = u16::MAX as u64;
-/// Five numbers.
+/// Maximum size of an entry's header, which is five varints.
 const HEAD_BYTES_MAX: usize = 50;
 const TAR_BLOCK: usize = 512;
 
@@ -43,7 +44,7 @@ const TAR_BLOCK: usize = 512;
 pub struct Writer {
     s2: S2,
     plain: Vec<u8>,
-    /// The next bytes of the backup. The owner takes them from the front.
+    /// Compressed output. The caller drains it from the front.
     pub packed: Vec<u8>,
 }
 
@@ -89,13 +90,13 @@ impl Writer {
 pub struct Reader {
     s2: S2,
     packed: Vec<u8>,
-    /// How much of `packed` is unpacked, and how much of `plain` is read.
+    /// The number of bytes of `packed` already decompressed. `read` is the same cursor for `plain`.
     unpacked: usize,
     plain: Plain,
     read: usize,
     has_stream: bool,
     version: Version,
-    /// The name that an extended header has given the next file of a tar archive.
+    /// The name of the next file in a tar archive, if a PAX extended header supplied one.
     long_name: Option<Vec<u8>>,
 }
 
@@ -106,16 +107,16 @@ enum Version {
     Tar,
 }
 
-/// What [`Reader::next`] has found.
+/// The result of [`Reader::next`].
 #[derive(Debug, PartialEq, Eq)]
 pub enum Next<'a> {
     Entry(Entry<'a>),
-    /// The name and the content of a file of a stream's directory, in a tar archive.
+    /// The name and contents of a file from the stream's directory, in a tar archive.
     File(String, Vec<u8>),
     End,
-    /// So many bytes were unpacked. There may be an entry now.
+    /// This many bytes were decompressed. The next call may return an entry.
     Unpacked(usize),
-    /// It needs further bytes.
+    /// More input is needed.
     Hungry,
 }
 
@@ -128,7 +129,7 @@ impl stages::Reader for Plain {
         bytes.len()
     }
 
-    /// One block at a time.
+    /// Stops the decoder after each block.
     fn pay(&mut self, _steps: usize) -> bool {
         false
     }
@@ -154,21 +155,22 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Adds the next bytes of the backup.
+    /// Appends the next chunk of the backup to the input buffer.
     pub fn take(&mut self, bytes: &[u8]) {
         self.packed.drain(..std::mem::take(&mut self.unpacked));
         self.packed.extend_from_slice(bytes);
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         self.packed.len() + self.plain.0.len()
     }
 
-    /// Reads on. The headers and the payload of an entry may have `bytes_max` together.
+    /// Parses the next item. `bytes_max` limits the combined size of an entry's headers and
+    /// payload.
     ///
     /// # Errors
-    /// If the backup is damaged or of another version, with a text for the user.
+    /// Returns a user-facing message if the backup is corrupt or has an unsupported version.
     #[inline]
     pub fn next(&mut self, bytes_max: u64) -> Result<Next<'_>, String> {
         if self.version == Version::Unknown {
@@ -268,7 +270,7 @@ impl Reader {
         if self.unpacked == self.packed.len() {
             return Ok(Next::Hungry);
         }
-        // The chunk that begins a stream of S2.
+        // An S2 stream starts with a stream identifier chunk, of type 0xff.
         if !self.has_stream && self.packed[0] != 0xff {
             return Err("it is no archive of a stream: it is not packed with s2".to_owned());
         }
@@ -288,7 +290,7 @@ impl Reader {
 mod tests {
     use super::*;
 
-    /// The sequences and payloads up to the end, or why there is none.
+    /// Reads all sequences and payloads, feeding the reader `piece` bytes at a time.
     fn read(archive: &[u8], piece: usize) -> Result<Vec<(u64, Vec<u8>)>, String> {
         let mut reader = Reader::default();
         let mut pieces = archive.chunks(piece);

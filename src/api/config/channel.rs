@@ -1,12 +1,12 @@
-//! The mark of a stream that is a channel of NATS Streaming. *Control path.*
+//! The metadata key that marks a stream as a NATS Streaming channel. *Control path.*
 //!
-//! A channel is an ordinary stream without a service. JetStream reads the mark because a channel
-//! reserves no bytes and has no default limit of consumers.
+//! A channel is an ordinary stream without a service. JetStream checks for the key because a
+//! channel reserves no bytes and has no default consumer limit.
 
 use super::StreamConfig;
 use trunkline_base::subject::{Pattern, is_short_enough};
 
-/// In the metadata of a stream: the channel that it is.
+/// The stream metadata key that holds the channel's name.
 pub const CHANNEL_KEY: &str = "stan.channel";
 
 const CHANNEL_BYTES_MAX: usize = 1024;
@@ -19,7 +19,7 @@ pub fn is_channel(name: &str) -> bool {
         && Pattern::new(name.as_bytes()).is_some()
 }
 
-/// The channel that a stream is.
+/// Returns the channel name if the stream is a channel.
 pub fn channel_of(config: &StreamConfig) -> Option<&str> {
     let name = config.metadata.get(CHANNEL_KEY)?;
     is_channel(name).then_some(name)

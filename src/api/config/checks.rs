@@ -1,4 +1,5 @@
-//! What cannot be. The order is nats-server's: of several mistakes, a client learns of the first.
+//! Validates a stream configuration. The checks run in nats-server's order, so a configuration with
+//! several mistakes gets the same error.
 
 use super::names::{is_asset_name, is_valid, overlap};
 use super::{
@@ -14,15 +15,14 @@ use trunkline_base::subject::covers;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_log::CHOSEN_SEQUENCE_MAX;
 
-/// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
 const DESCRIPTION_BYTES_MAX: usize = 4096;
 const METADATA_BYTES_MAX: usize = 128 * 1024;
-/// nats-server takes any number of subjects. All pairs are compared, and this many take some
-/// milliseconds.
+/// Maximum number of subjects per stream. nats-server has no limit. All pairs are compared for
+/// overlap, which takes a few milliseconds at this size.
 const SUBJECTS_MAX: usize = 1024;
 
-/// Whether a configuration has a mistake, and what the client is told.
+/// A predicate that detects an invalid configuration, and the error text for the client.
 type Rule = (fn(&StreamConfig) -> bool, &'static str);
 
 const ABOUT_NAMES: &[Rule] = &[
@@ -121,7 +121,7 @@ const ABOUT_SUBJECTS: &[Rule] = &[
     ),
 ];
 
-/// Also those of features that this server does not have yet.
+/// Includes the rules for features that this server does not support yet.
 const ABOUT_FEATURES: &[Rule] = &[
     (
         |config| config.persist_mode == PersistMode::Async && config.storage != Storage::File,
@@ -149,7 +149,7 @@ const ABOUT_PLACEMENT: &[Rule] = &[(
     "preferred server not permitted in placement",
 )];
 
-/// Checks a configuration, and fills in what it leaves out.
+/// Validates a configuration and fills in its defaults.
 pub fn check(
     mut config: StreamConfig,
     account: &AccountLimits,
@@ -182,7 +182,7 @@ pub fn check(
     }
     super::limits::check_stream_bytes(account, &config)?;
     transforms::check(&mut config)?;
-    // An empty one says nothing.
+    // An empty placement is the same as none.
     config.placement = config
         .placement
         .filter(|placement| *placement != super::Placement::default());
@@ -205,7 +205,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     }
     let subjects = || config.subjects.iter().map(String::as_str);
     patterns::check_size(subjects())?;
-    // The bytes of the request pay for this.
+    // This work is paid for by the size of the request, so the meter is not read.
     let meter = Meter::default();
     let all = Patterns::numbered(subjects());
     let comparison = Comparison::new(&meter);
@@ -221,7 +221,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
                 return refuse("capturing all subjects requires replicas of 1");
             }
         }
-        // An acknowledgement would be a message for the stream.
+        // The stream would capture its own acks.
         if !config.no_ack {
             for (own, allowed, text) in [
                 (
@@ -255,7 +255,7 @@ fn check_subjects(config: &StreamConfig) -> Result<(), ApiError> {
     Ok(())
 }
 
-/// Whether a period is set, but shorter than the server's timers.
+/// Whether a duration is set, but below the resolution of the server's timers.
 fn is_short(period: Nanos) -> bool {
     period > Nanos::ZERO && period < Nanos::from_millis(100)
 }

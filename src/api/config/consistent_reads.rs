@@ -1,21 +1,22 @@
-//! Whether the direct gets of a stream must be consistent. That is in the metadata, which every
-//! client can set. *Control path.*
+//! The setting that makes a stream's direct gets consistent. It is a metadata key, so that any
+//! client can set it. *Control path.*
 
 use super::StreamConfig;
 use super::extensions::{CONSISTENT_READS_KEY, switch};
 use std::collections::BTreeMap;
 
-/// Answers have this while the setting is in force.
+/// Added to responses while the setting is in effect.
 const IN_FORCE_KEY: &str = "_nats.trunkline.consistent_reads";
 
-/// `None` without the setting, or with a value that an earlier release has stored unchecked.
+/// Returns `None` if the setting is absent, or has an invalid value that an earlier release stored
+/// without validation.
 pub fn consistent_reads(config: &StreamConfig) -> Option<bool> {
     switch(&config.metadata, CONSISTENT_READS_KEY)
 }
 
-/// Makes the metadata of an answer say whether the server honours the setting.
+/// Updates a response's metadata to show whether the server honours the setting.
 pub fn show_consistent_reads(metadata: &mut BTreeMap<String, String>, is_in_force: bool) {
-    // A server of an earlier release may have stored what a client has sent back.
+    // An earlier release may have stored the key after a client echoed it back.
     metadata.remove(IN_FORCE_KEY);
     metadata.extend(is_in_force.then(|| (IN_FORCE_KEY.to_owned(), "true".to_owned())));
 }

@@ -1,13 +1,13 @@
-//! What a request leaves out.
+//! Default values for the fields that a stream configuration omits.
 
 use super::{ServerLimits, StreamConfig};
 use crate::errors::{ApiError, PEDANTIC, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 
-/// How long ids of messages are remembered, if the request does not say it.
+/// The default for how long message IDs are remembered for deduplication.
 const DUPLICATE_WINDOW: Nanos = Nanos::from_secs(120);
 
-/// Sets limits that are zero or negative to -1.
+/// Normalizes zero and negative limits to -1.
 pub(super) fn fill_in_limits(config: &mut StreamConfig) -> Result<(), ApiError> {
     let mut message_size = i64::from(config.max_msg_size);
     for (name, limit) in [
@@ -28,7 +28,8 @@ pub(super) fn fill_in_limits(config: &mut StreamConfig) -> Result<(), ApiError> 
     Ok(())
 }
 
-/// The window that a stream without origins gets, on a server without a limit for it.
+/// Returns the default duplicate window of a stream without a mirror or sources, ignoring the
+/// server's limit.
 pub(super) fn usual_window(config: &StreamConfig) -> Nanos {
     match config.max_age {
         Nanos::ZERO => DUPLICATE_WINDOW,
@@ -36,8 +37,8 @@ pub(super) fn usual_window(config: &StreamConfig) -> Nanos {
     }
 }
 
-/// Sets the window for duplicates: no longer than the server allows, or than messages stay. A
-/// stream with origins has none unless it asks.
+/// Sets the default duplicate window, capped by the server's limit and by `max_age`. A stream with
+/// a mirror or sources has no window by default.
 pub(super) fn fill_in_window(
     config: &mut StreamConfig,
     server: &ServerLimits,
@@ -67,8 +68,8 @@ pub(super) fn fill_in_window(
     Ok(())
 }
 
-/// Delete markers end at a time of their own. They replace older messages, and so do schedules:
-/// allows both.
+/// Enables the features that others depend on. Delete markers need per-message TTLs. Both delete
+/// markers and schedules replace older messages, so they need rollups.
 pub(super) fn fill_in_rollups(config: &mut StreamConfig) -> Result<(), ApiError> {
     let has_markers = config.subject_delete_marker_ttl != Nanos::ZERO;
     let refuse = |text| Err(STREAM_INVALID_CONFIG.with(text));

@@ -1,8 +1,8 @@
-//! Trunkline's own settings of streams and consumers. They are keys of the metadata, which every
-//! client can set, and which nats-server stores without reading. *Control path.*
+//! Trunkline-specific stream and consumer settings. They are metadata keys, which any client can
+//! set and which nats-server stores without interpreting. *Control path.*
 //!
-//! Applications often do not know of a key that an operator has added. So a create request need not
-//! repeat it, and the server tells of an update that drops it.
+//! Applications are often unaware of a key that an operator added. A create request therefore need
+//! not repeat the key, and the server warns when an update drops it.
 
 use super::filling::FILLING_KEY;
 use std::collections::BTreeMap;
@@ -19,18 +19,18 @@ pub const DEAD_LETTER_KEY: &str = "trunkline.dead_letter_subject";
 pub const ORDER_KEY: &str = "trunkline.order_by";
 pub const NAK_BACKOFF_KEY: &str = "trunkline.nak_backoff";
 pub const REDELIVER_KEY: &str = "trunkline.redeliver_on_disconnect";
-/// The name of the user that owns a consumer, or a stream with sources. The server sets it.
+/// The name of the user that owns a consumer, or a stream with sources. Set by the server.
 pub const OWNER_KEY: &str = "trunkline.owner";
 
-/// The settings that the last change has dropped. It is stored.
+/// Lists the settings that the last update dropped. This key is stored.
 const DROPPED_KEY: &str = "_nats.trunkline.dropped";
-/// This metadata key is added to answers, and never stored.
+/// Added to responses, and never stored.
 const WARNING_KEY: &str = "_nats.trunkline.warning";
 
-/// The metadata key with which a stream's info shows the durability in force.
+/// Shows the effective durability in a stream's info.
 pub const DURABILITY_IN_FORCE_KEY: &str = "_nats.trunkline.durability";
 
-/// The settings of a stream. Code that must consider each of them matches on this.
+/// The Trunkline-specific stream settings. Code that must handle all of them matches on this enum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StreamSetting {
     Archive,
@@ -73,7 +73,7 @@ impl StreamSetting {
     }
 }
 
-/// The settings of one kind of asset.
+/// The Trunkline-specific settings of either streams or consumers.
 #[derive(Clone, Copy, Debug)]
 pub struct Extensions {
     kind: &'static str,
@@ -89,7 +89,8 @@ pub const OF_CONSUMERS: Extensions = Extensions {
     keys: &[DEAD_LETTER_KEY, ORDER_KEY, NAK_BACKOFF_KEY, REDELIVER_KEY],
 };
 
-/// `None` without the key, or with a value that was stored unchecked.
+/// Parses a boolean setting. Returns `None` if the key is absent, or if an invalid value was stored
+/// without validation.
 pub fn switch(metadata: &Metadata, key: &str) -> Option<bool> {
     metadata.get(key)?.parse().ok()
 }
@@ -99,7 +100,7 @@ pub fn is_on(metadata: &Metadata, key: &str) -> bool {
 }
 
 impl Extensions {
-    /// Gives a create request the settings of the existing asset that it does not name.
+    /// Copies the settings that a create request omits from the existing stream or consumer.
     pub fn inherit(self, existing: &Metadata, requested: &mut Metadata) {
         for (key, value) in (self.keys.iter()).filter_map(|key| existing.get_key_value(*key)) {
             requested
@@ -108,7 +109,7 @@ impl Extensions {
         }
     }
 
-    /// The settings that are there, and not at their default.
+    /// Returns the keys of the settings that have a non-default value.
     pub fn in_use(self, metadata: &Metadata) -> impl Iterator<Item = &'static str> {
         let default = |key: &str| if key == ARCHIVE_KEY { "true" } else { "false" };
         let is_used = move |key: &&str| {
@@ -119,8 +120,8 @@ impl Extensions {
         self.keys.iter().copied().filter(is_used)
     }
 
-    /// Records in `new` which settings an update drops. An update that changes nothing keeps the
-    /// earlier record, because an application may repeat it at each start.
+    /// Records in `new` which settings an update drops. A no-op update keeps the previous record,
+    /// because an application may repeat its update at every start.
     pub fn note_dropped(self, old: &Metadata, new: &mut Metadata, is_change: bool) {
         let dropped = self.in_use(old).filter(|key| !new.contains_key(*key));
         let dropped = if is_change {
@@ -133,7 +134,8 @@ impl Extensions {
         }
     }
 
-    /// The rest of a sentence about an asset whose metadata probably does not do what was meant.
+    /// Returns a warning if the metadata probably does not do what the user intended. The text is a
+    /// sentence without its subject, which is the stream or consumer.
     pub fn warning(self, metadata: &Metadata) -> Option<String> {
         let dropped = metadata.get(DROPPED_KEY);
         let dropped = dropped.map(|keys| format!("has lost {keys}: an update has left it out"));
@@ -149,13 +151,13 @@ impl Extensions {
         both.reduce(|one, other| format!("{one}. It also {other}"))
     }
 
-    /// The [`Extensions::warning`] about `new`, unless `old` has had it.
+    /// Returns the [`Extensions::warning`] for `new`, unless `old` had the same warning.
     pub fn new_warning(self, old: &Metadata, new: &Metadata) -> Option<String> {
         let before = self.warning(old);
         self.warning(new).filter(|it| Some(it) != before.as_ref())
     }
 
-    /// Adds the warning to the metadata of an answer, and returns it.
+    /// Adds the warning to a response's metadata, and returns it.
     pub fn show_warning(self, metadata: &mut Metadata) -> Option<String> {
         metadata.remove(WARNING_KEY);
         let text = format!("The {} {}", self.kind, self.warning(metadata)?);

@@ -1,21 +1,23 @@
-//! The mark of a stream that a live migration fills. *Control path.*
+//! The metadata key that marks a stream as being filled by a live migration. *Control path.*
 //!
-//! Such a stream has its final configuration and its replicas. It takes no publishes, removes
-//! nothing by itself, and runs no consumers, schedules or sources. An update with [`FILLED`] opens
-//! it.
+//! Such a stream already has its final configuration and its replicas. It accepts no publishes,
+//! removes no messages on its own, and runs no consumers, schedules or sources. An update with
+//! [`FILLED`] opens it.
 //!
-//! Invariant: only a new stream gets the mark, so no request can rewrite a stream that has served.
+//! Invariant: only a new stream can be marked, so no request can rewrite a stream that has been in
+//! service.
 
 use super::StreamConfig;
 use crate::errors::{ApiError, STREAM_INVALID_CONFIG, STREAM_OFFLINE};
 use crate::json::Time;
 
-/// Its value is the time at which the original was created. The copy takes that time, because a
-/// source recognises its origin by it.
+/// The value is the creation time of the original stream. The copy adopts that time, because a
+/// source uses it to identify its origin.
 pub const FILLING_KEY: &str = "trunkline.filling";
-/// The value with which an update opens the stream. It is not stored.
+/// The value of `FILLING_KEY` with which an update opens the stream. It is not stored.
 pub const FILLED: &str = "done";
-/// The stream with the record of a migration. It stays filling, and its messages can be read.
+/// The stream that holds a migration's record. It stays marked as filling, but its messages can be
+/// read.
 pub const RECORD_NAME: &str = "TRUNKLINE_MIGRATE_RECORD";
 
 impl StreamConfig {
@@ -23,12 +25,12 @@ impl StreamConfig {
         self.metadata.contains_key(FILLING_KEY)
     }
 
-    /// When the stream was created of which this one is filled.
+    /// Returns the creation time of the original stream from which this one is being filled.
     pub fn original_created(&self) -> Option<Time> {
         serde_json::from_value(self.metadata.get(FILLING_KEY)?.as_str().into()).ok()
     }
 
-    /// The subjects on which it takes publishes at present.
+    /// Returns the subjects on which the stream currently accepts publishes.
     pub fn served_subjects(&self) -> &[String] {
         if self.is_filling() {
             &[]
@@ -38,12 +40,12 @@ impl StreamConfig {
     }
 }
 
-/// The error for a client that has come too early.
+/// The error for a client that uses the stream before it is open.
 pub fn not_open() -> ApiError {
     STREAM_OFFLINE.with("a migration is filling it")
 }
 
-/// Checks the mark in the configuration of a new stream.
+/// Validates `FILLING_KEY` in the configuration of a new stream.
 pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
     if config.is_filling() && config.original_created().is_none_or(Time::is_zero) {
         Err(STREAM_INVALID_CONFIG.with(format_args!("{FILLING_KEY} must be a time")))
@@ -52,8 +54,8 @@ pub fn check_new(config: &StreamConfig) -> Result<(), ApiError> {
     }
 }
 
-/// Checks the mark in an update, and removes it if the update opens the stream. An application
-/// that declares its stream too early must not do that.
+/// Validates `FILLING_KEY` in an update, and removes it if the update opens the stream. An
+/// application that declares its stream too early must not open it by accident.
 pub(super) fn update(old: &StreamConfig, new: &mut StreamConfig) -> Result<(), ApiError> {
     match [old, new].map(|it| it.metadata.get(FILLING_KEY)) {
         [_, Some(value)] if value == FILLED => {

@@ -1,4 +1,4 @@
-//! What an account and the server allow for streams.
+//! Account and server limits on streams.
 
 use super::{Storage, StreamConfig};
 use crate::errors::{
@@ -11,29 +11,30 @@ use trunkline_configuration::model::Durability;
 
 pub use trunkline_configuration::model::JetstreamLimits as AccountLimits;
 
-/// The limits of the server for each stream and consumer. `capacity` has those for all together.
+/// The server's per-stream and per-consumer limits. The server-wide totals are in `capacity`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServerLimits {
-    /// `max_duplicate_window`; zero: none.
+    /// `max_duplicate_window`. Zero means unlimited.
     pub duplicate_window: Nanos,
-    /// Of each consumer, as the next one; zero: none.
+    /// This limit and `max_request_batch` apply to each consumer. Zero means unlimited.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
-    /// Consumers of a stream, if neither the stream nor its account has a limit; -1 or zero: none.
+    /// The consumer limit of a stream if neither it nor its account sets one. -1 and zero mean
+    /// unlimited.
     pub default_max_consumers: i64,
     pub batch: BatchLimits,
-    /// Whether direct gets are consistent, if neither the stream nor its account says.
+    /// Whether direct gets are consistent, unless the stream or its account overrides this.
     pub consistent_reads: bool,
-    /// The durability of a stream, unless the stream or its account chooses one.
+    /// The durability of a stream, unless the stream or its account overrides it.
     pub durability: Durability,
-    /// Files are flushed at an interval, whatever the durability.
+    /// Whether files are fsynced periodically, regardless of durability.
     pub has_sync_interval: bool,
     pub has_archive: bool,
 }
 
 impl ServerLimits {
-    /// The open batches of one kind that a stream may have, and all streams. Without a configured
-    /// total there is none: one account could use it up for all others.
+    /// Returns the limits on open batches of one kind: per stream, and in total. The total is
+    /// unlimited unless configured, because one account could exhaust it for all the others.
     pub fn open_batches(&self, per_stream_default: u64) -> (u64, u64) {
         (
             or_default(self.batch.max_inflight_per_stream, per_stream_default),
@@ -41,12 +42,12 @@ impl ServerLimits {
         )
     }
 
-    /// The messages that an atomic batch may have.
+    /// Returns the maximum number of messages in an atomic batch.
     pub fn batch_messages(&self) -> u64 {
         or_default(self.batch.max_msgs, BATCH_MESSAGES)
     }
 
-    /// When a batch is given up that has got a message at `now`, if no other one comes.
+    /// Returns the time at which a batch is abandoned if its latest message arrived at `now`.
     pub fn batch_end(&self, now: u64) -> u64 {
         let nanos = u64::try_from(self.batch.timeout.as_nanos()).unwrap_or(u64::MAX);
         now.saturating_add(or_default(nanos, BATCH_TIMEOUT_NANOS))
@@ -61,7 +62,7 @@ fn or_default(configured: u64, default: u64) -> u64 {
     if configured == 0 { default } else { configured }
 }
 
-/// Checks the size of one stream.
+/// Checks a stream's `max_bytes` against the account's limits.
 pub(super) fn check_stream_bytes(
     limits: &AccountLimits,
     config: &StreamConfig,
@@ -79,8 +80,8 @@ pub(super) fn check_stream_bytes(
     Ok(())
 }
 
-/// Checks a reservation of `bytes`: by the account, which has reserved `by_account` for other
-/// streams, and by the server, where `unreserved` bytes are left.
+/// Checks that a reservation of `bytes` fits both the account, which has reserved `by_account` for
+/// other streams, and the server, which has `unreserved` bytes left.
 pub fn check_reservation(
     limits: &AccountLimits,
     storage: Storage,

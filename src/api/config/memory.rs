@@ -1,17 +1,17 @@
-//! The memory that a configuration takes. *Control path.*
+//! Estimates the memory used by a configuration. *Control path.*
 
 use crate::json;
 use serde::Serialize;
 
-/// How often a text is kept: by its owner, by the catalog, and in the indexes of subjects.
+/// How many copies of each string exist: in its owner, in the catalog and in the subject indexes.
 const COPIES: usize = 4;
 
-/// What a value or a token of a subject takes beside its text. A token of a stream's subject takes
-/// most, and this is what was measured for it with two shards.
+/// The overhead of each value or subject token. Tokens of a stream's subjects cost the most, and
+/// this is their overhead as measured with two shards.
 const PART_BYTES: usize = 384;
 
-/// About the most bytes that the configuration of a stream takes, with all that is made from it.
-/// It goes by the JSON, so that no field can be forgotten.
+/// Returns an approximate upper bound on the memory used by a stream's configuration and everything
+/// derived from it. The estimate is based on the JSON, so that no field can be missed.
 pub fn memory_of(config: &impl Serialize) -> usize {
     let text = json::write(config);
     let parts = memchr::memchr2_iter(b',', b'.', &text).count();

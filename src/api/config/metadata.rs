@@ -1,4 +1,4 @@
-//! The metadata that the server itself keeps with a configuration: `_nats.*`.
+//! The `_nats.*` metadata keys, which the server maintains.
 
 use super::extensions::{ARCHIVE_KEY, switch};
 use super::{PersistMode, StreamConfig};
@@ -7,41 +7,42 @@ use serde::Serialize;
 use std::collections::BTreeMap;
 use trunkline_log::tap::Archived;
 
-/// The level of the API that this server has.
+/// The JetStream API level that this server supports.
 pub const API_LEVEL: u32 = trunkline_configuration::config::JETSTREAM_API_LEVEL;
 
-/// The level that a configuration needs. It is stored.
+/// The API level that a configuration requires. This key is stored.
 const REQUIRED_LEVEL: &str = "_nats.req.level";
-/// Facts about the server. They are added to answers only.
+/// The server's version and API level. Only added to responses.
 const VERSION: &str = "_nats.ver";
 const LEVEL: &str = "_nats.level";
-/// Facts about a consumer that keeps each key in order, for clients that know no field for them.
-/// They are added to answers only, and nats-server adds neither.
+/// The status of a consumer with per-key ordering, for clients that have no fields for it. Only
+/// added to responses. nats-server adds neither key.
 const ORDER_BY: &str = "_nats.trunkline.order_by";
 const DEFERRED: &str = "_nats.trunkline.num_deferred";
 
-/// Answers show the last archived sequence, and the period that can be restored.
+/// Added to responses: the last archived sequence, and the period that can be restored.
 const ARCHIVED_KEYS: [&str; 3] = [
     "_nats.trunkline.archived_seq",
     "_nats.trunkline.archived_since",
     "_nats.trunkline.archived_time",
 ];
 
-/// All keys that Trunkline adds begin so.
+/// The prefix of all keys that Trunkline adds.
 const STATUS_PREFIX: &str = "_nats.trunkline.";
 
-/// How much of a stream the archive has.
+/// The part of a stream that has been archived.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct ArchivedPeriod {
-    /// The last sequence.
+    /// The last archived sequence.
     seq: u64,
-    /// The first and the last moment that can be restored.
+    /// `since` and `time` are the earliest and the latest restorable point in time.
     since: Time,
     time: Time,
 }
 
 impl StreamConfig {
-    /// `None` if the archive has nothing of the stream at the time `now`, or is to leave it out.
+    /// Returns `None` if nothing of the stream is archived at `now`, or if the stream opts out of
+    /// archiving.
     pub fn archived_period(&self, archived: Option<Archived>, now: u64) -> Option<ArchivedPeriod> {
         let own = archived.filter(|_| switch(&self.metadata, ARCHIVE_KEY) != Some(false))?;
         Some(ArchivedPeriod {
@@ -51,7 +52,7 @@ impl StreamConfig {
         })
     }
 
-    /// The configuration for an answer at the time `now`, with how much the archive has.
+    /// Adds the archive status at `now` to the metadata, for a response.
     pub fn with_archived(mut self, archived: Option<Archived>, now: u64) -> StreamConfig {
         if let Some(own) = self.archived_period(archived, now) {
             let values = [
@@ -71,26 +72,26 @@ pub fn remove_status(metadata: &mut BTreeMap<String, String>) {
     metadata.retain(|key, _| !key.starts_with(STATUS_PREFIX));
 }
 
-/// Sets the metadata that is stored, in place of what the client has sent. `level` is what the
-/// configuration needs.
+/// Prepares metadata for storage, replacing any server-maintained keys that the client sent.
+/// `level` is the API level that the configuration requires.
 pub fn set_required_level(metadata: &mut BTreeMap<String, String>, level: u32) {
     remove_own(metadata);
     metadata.insert(REQUIRED_LEVEL.to_owned(), level.to_string());
 }
 
-/// Adds what answers have.
+/// Adds the server's version and API level to a response's metadata.
 pub fn add_server(metadata: &mut BTreeMap<String, String>, version: &str) {
     metadata.insert(VERSION.to_owned(), version.to_owned());
     metadata.insert(LEVEL.to_owned(), API_LEVEL.to_string());
 }
 
-/// Adds what the answers about such a consumer have.
+/// Adds the per-key ordering status to the metadata of a consumer's response.
 pub fn add_key_order(metadata: &mut BTreeMap<String, String>, pattern: &str, deferred: u64) {
     metadata.insert(ORDER_BY.to_owned(), pattern.to_owned());
     metadata.insert(DEFERRED.to_owned(), deferred.to_string());
 }
 
-/// Removes all of the server's metadata. Clients send back what they have got from an answer.
+/// Removes all server-maintained keys, which clients echo back from responses.
 pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
     for name in [REQUIRED_LEVEL, VERSION, LEVEL] {
         metadata.remove(name);
@@ -98,7 +99,7 @@ pub(super) fn remove_own(metadata: &mut BTreeMap<String, String>) {
     remove_status(metadata);
 }
 
-/// The level that a stream needs.
+/// Returns the API level that a stream requires.
 pub(super) fn required_level(config: &StreamConfig) -> u32 {
     let is_async = config.persist_mode == PersistMode::Async;
     let has_counters = config.allow_msg_counter;

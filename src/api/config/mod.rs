@@ -1,24 +1,25 @@
-//! The configuration of a stream, as clients send it and tools show it. *Control path.*
+//! The stream configuration, as clients send it and tools display it. *Control path.*
 //!
-//! `defaults` fills in what a request leaves out, `checks` refuses what cannot be, and `update`
-//! says what may change later. The rules, their order and their texts are nats-server's
+//! `defaults` fills in omitted fields, `checks` rejects invalid configurations, and `update`
+//! decides what may change later. The rules, their order and their error texts match nats-server's
 //! (`stream.go`).
 //!
-//! Features that this server does not have yet are refused by name, never accepted and ignored.
+//! A feature that this server does not support yet is rejected by name. It is never accepted and
+//! then ignored.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
 //! | `defaults`, `checks`, `update` | the three steps above |
-//! | `names` | the names and subjects that a configuration may have |
-//! | `limits` | the limits that an account and the server put on streams |
-//! | `sources` | the origins of a stream: the one that it mirrors, or its sources |
-//! | `transforms` | how a stream changes subjects, to store a message or to publish it again |
-//! | `metadata` | the metadata that the server itself keeps, under `_nats.*` |
-//! | `channel` | the mark of a stream that is a channel of NATS Streaming |
-//! | `extensions` | Trunkline's own settings in the metadata, under `trunkline.*` |
-//! | `filling` | the mark of a stream that a live migration fills |
-//! | `consistent_reads` | the setting in the metadata that makes direct gets consistent |
-//! | `memory` | the memory that a configuration takes |
+//! | `names` | validation of names and subjects |
+//! | `limits` | account and server limits on streams |
+//! | `sources` | a stream's origins: its mirror or its sources |
+//! | `transforms` | subject transforms for storing and republishing |
+//! | `metadata` | server-maintained metadata, under `_nats.*` |
+//! | `channel` | the key that marks a NATS Streaming channel |
+//! | `extensions` | Trunkline-specific settings, under `trunkline.*` |
+//! | `filling` | the key that marks a stream being filled by a live migration |
+//! | `consistent_reads` | the setting that makes direct gets consistent |
+//! | `memory` | an estimate of a configuration's memory usage |
 
 pub mod channel;
 mod checks;
@@ -52,7 +53,7 @@ pub use sources::{External, StreamSource, check_origins};
 pub use transforms::{Republish, SubjectTransform};
 pub use update::{check_switches, is_same, update};
 
-/// One field for each of nats-server's `StreamConfig`, in its order.
+/// Has the same fields as nats-server's `StreamConfig`, in the same order.
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default, rename = "StreamConfigRequest")]
@@ -63,11 +64,11 @@ pub struct StreamConfig {
     #[serde(skip_serializing_if = "is_default")]
     pub subjects: Vec<String>,
     pub retention: Retention,
-    /// Of all limits, -1 means none.
+    /// For this and the other limits, -1 means unlimited.
     pub max_consumers: i64,
     pub max_msgs: i64,
     pub max_bytes: i64,
-    /// Zero: messages do not grow old.
+    /// Zero means that messages never expire.
     pub max_age: Nanos,
     pub max_msgs_per_subject: i64,
     #[serde(skip_serializing_if = "is_default")]
@@ -103,8 +104,8 @@ pub struct StreamConfig {
     pub allow_rollup: bool,
     pub consumer_limits: ConsumerLimits,
     pub allow_msg_ttl: bool,
-    /// How long the marker stays that replaces the last message of a subject when its time is
-    /// over. Zero: there are no markers.
+    /// The TTL of the marker that replaces a subject's last message when that message expires. Zero
+    /// disables markers.
     #[serde(skip_serializing_if = "is_default")]
     pub subject_delete_marker_ttl: Nanos,
     #[serde(skip_serializing_if = "is_default")]
@@ -119,12 +120,12 @@ pub struct StreamConfig {
     pub allow_batched: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub metadata: BTreeMap<String, String>,
-    /// Of a request: contradictions are refused, not mended.
+    /// Only in requests: reject conflicting settings instead of adjusting them.
     #[serde(skip_serializing)]
     pub pedantic: bool,
 }
 
-/// How long messages stay, beside all limits.
+/// The retention policy: how long messages are kept within the stream's limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Retention {
@@ -136,7 +137,7 @@ pub enum Retention {
     WorkQueue,
 }
 
-/// What a stream refuses or removes when it is full.
+/// Whether a full stream removes old messages or rejects new ones.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Discard {
@@ -168,11 +169,11 @@ pub enum PersistMode {
     #[default]
     #[serde(alias = "")]
     Default,
-    /// Before it is on stable storage.
+    /// Before it reaches stable storage.
     Async,
 }
 
-/// In which cluster, and on which servers.
+/// Constrains the cluster and the servers that host a stream.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -184,7 +185,7 @@ pub struct Placement {
     pub preferred: String,
 }
 
-/// What the consumers of the stream may ask for; zero: anything.
+/// Limits on the settings of the stream's consumers. Zero means unlimited.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename = "StreamConsumerLimits")]
 pub struct ConsumerLimits {
@@ -195,19 +196,19 @@ pub struct ConsumerLimits {
 }
 
 impl StreamConfig {
-    /// How many seconds delete markers stay, if the stream has them.
+    /// Returns the TTL of delete markers in seconds, if they are enabled.
     #[inline]
     pub fn marker_seconds(&self) -> Option<u64> {
         let lifetime = self.subject_delete_marker_ttl;
         (lifetime > Nanos::ZERO).then(|| lifetime.duration().as_secs())
     }
 
-    /// A limit that is set.
+    /// Converts a configured limit, returning `None` for unlimited.
     pub fn limit(value: i64) -> Option<u64> {
         u64::try_from(value).ok()
     }
 
-    /// Whether headers of publishers may remove older messages.
+    /// Whether publishers may remove older messages with a rollup header.
     pub fn rollup_is_allowed(&self) -> bool {
         self.allow_rollup && !self.deny_purge
     }

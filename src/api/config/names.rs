@@ -1,13 +1,13 @@
-//! The names and subjects that a configuration may have.
+//! Validation of the names and subjects in a configuration.
 
 use trunkline_base::subject::{Pattern, has_white_space, intersection};
 
-/// Whether streams and consumers may have this name. It becomes a token of subjects.
+/// Whether `name` is a valid stream or consumer name. Names are used as subject tokens.
 pub fn is_asset_name(name: &str) -> bool {
     !name.is_empty() && !name.contains([' ', '\t', '\r', '\n', '\u{c}', '.', '*', '>', '\\', '/'])
 }
 
-/// Whether a message can match both.
+/// Whether some subject matches both patterns.
 pub fn overlap(left: &str, right: &str) -> bool {
     intersection(left.as_bytes(), right.as_bytes()).is_some()
 }

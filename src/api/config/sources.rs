@@ -1,4 +1,4 @@
-//! The *origins* of a stream: the one that it mirrors, or its sources. *Control path.*
+//! A stream's *origins*: the stream that it mirrors, or its sources. *Control path.*
 
 use super::names::{is_asset_name, is_valid, overlap};
 use super::{StreamConfig, SubjectTransform};
@@ -11,7 +11,7 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Transform, covers, is_pedantic_publish};
 use trunkline_protocols::events::server_hash;
 
-/// A stream whose messages are copied.
+/// The configuration of an origin, a stream from which messages are copied.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct StreamSource {
@@ -22,7 +22,7 @@ pub struct StreamSource {
     pub opt_start_time: Option<WrittenTime>,
     #[serde(skip_serializing_if = "is_default")]
     pub filter_subject: String,
-    /// Their sources are filters too.
+    /// The source pattern of each transform also acts as a filter.
     #[serde(skip_serializing_if = "is_default")]
     pub subject_transforms: Vec<SubjectTransform>,
     #[serde(skip_serializing_if = "is_default")]
@@ -31,17 +31,17 @@ pub struct StreamSource {
     pub consumer: Option<SourceConsumer>,
 }
 
-/// The subjects that lead to an origin in another account or domain.
+/// The subject prefixes for reaching an origin in another account or domain.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename = "ExternalStream")]
 pub struct External {
-    /// In the place of `$JS.API`.
+    /// Replaces `$JS.API`.
     pub api: String,
-    /// What the subject of the deliveries begins with.
+    /// The prefix of the deliver subject.
     pub deliver: String,
 }
 
-/// A durable consumer that a user has made on the origin.
+/// A durable consumer that the user has created on the origin.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename = "StreamConsumerSource")]
 pub struct SourceConsumer {
@@ -51,7 +51,8 @@ pub struct SourceConsumer {
     pub deliver_subject: String,
 }
 
-/// What a mirror and a source are refused with for the same mistake.
+/// The error for each kind of mistake. Mirrors and sources report the same mistakes with different
+/// codes.
 struct Refusals {
     name: ApiError,
     consumer: ApiError,
@@ -59,7 +60,7 @@ struct Refusals {
     filter: ApiError,
     destination: ApiError,
     overlap: ApiError,
-    /// Whether two filters may not stand together.
+    /// Whether two filters conflict.
     clash: fn(&str, &str) -> bool,
 }
 
@@ -83,15 +84,16 @@ const OF_SOURCE: Refusals = Refusals {
     clash: |one, other| covers(other.as_bytes(), one.as_bytes()),
 };
 
-/// nats-server takes any number of sources, and of transforms in one. All pairs of transforms are
-/// compared.
+/// Limits on the sources of a stream, and on the transforms of a source, which are compared
+/// pairwise. nats-server limits neither.
 const SOURCES_MAX: usize = 10_000;
 const TRANSFORMS_MAX: usize = 256;
 
 const API: &str = "$JS.API";
 
 impl StreamSource {
-    /// The stream, and what tells it from others of its name.
+    /// Returns the origin's name, qualified by hashes of its API prefix and consumer name if it has
+    /// them.
     pub fn label(&self) -> String {
         let mut label = self.place();
         if let Some(consumer) = &self.consumer {
@@ -107,7 +109,7 @@ impl StreamSource {
         }
     }
 
-    /// Its filters and its destinations, as two words.
+    /// Returns the filters and the destinations as two space-separated words.
     pub fn selection(&self) -> String {
         let or_all = |subject: &str| match subject {
             "" => ">".to_owned(),
@@ -123,12 +125,12 @@ impl StreamSource {
         format!("{} {}", filters.join("\u{c}"), destinations.join("\u{c}"))
     }
 
-    /// Names it among the sources of a stream, as in nats-server.
+    /// Returns the key that identifies this source within its stream, in nats-server's format.
     pub fn key(&self) -> String {
         format!("{} {}", self.label(), self.selection())
     }
 
-    /// The subject of a request to its JetStream.
+    /// Returns the subject for sending an API request to the origin's JetStream.
     pub fn api_subject(&self, request: &str) -> String {
         let own = self
             .external
@@ -189,12 +191,12 @@ impl StreamSource {
 }
 
 impl StreamConfig {
-    /// The stream that it mirrors, or its sources.
+    /// Iterates over the mirrored stream or the sources.
     pub fn origins(&self) -> impl Iterator<Item = &StreamSource> + Clone {
         self.mirror.as_deref().into_iter().chain(&self.sources)
     }
 
-    /// Whether the two are equal, and their start times have the same zones too.
+    /// Whether the configurations are equal, including the time zones of their start times.
     pub fn is_written_as(&self, other: &StreamConfig) -> bool {
         let zone = |it: &StreamSource| it.opt_start_time.map(WrittenTime::offset_minutes);
         self == other && self.origins().map(zone).eq(other.origins().map(zone))
@@ -209,7 +211,7 @@ fn is_literal(subject: &str) -> bool {
     is_valid(subject) && is_pedantic_publish(subject.as_bytes())
 }
 
-/// The checks that need no other stream.
+/// Runs the checks that do not depend on other streams.
 pub(super) fn check(config: &StreamConfig) -> Result<(), ApiError> {
     if let Some(mirror) = &config.mirror {
         check_mirror(config)?;
@@ -271,8 +273,9 @@ fn check_mirror(config: &StreamConfig) -> Result<(), ApiError> {
     first.map_or(Ok(()), |(_, error)| Err(error))
 }
 
-/// Compares a checked configuration with the streams of its account, which `find` has by name. A
-/// mirror takes its `mirror_direct` from its origin, unless the request was `pedantic`.
+/// Checks a validated configuration against the other streams of its account, which `find` looks up
+/// by name. A mirror inherits `mirror_direct` from its origin. If the request was `pedantic`, a
+/// mismatch is an error instead.
 pub fn check_origins<'a>(
     config: &mut StreamConfig,
     pedantic: bool,
@@ -292,7 +295,7 @@ pub fn check_origins<'a>(
     let externals = config.origins().filter_map(|it| it.external.as_ref());
     let prefixes: BTreeSet<&str> = externals.map(|it| &*it.deliver).collect();
     for prefix in prefixes.into_iter().filter(|it| !it.is_empty()) {
-        // Only a pattern with a tail can match its own subjects behind a prefix.
+        // Only a pattern that ends in `>` can match its own subjects with a prefix added.
         let subjects = local().flat_map(|origin| &origin.subjects);
         let mut open = subjects.filter(|it| it.ends_with('>'));
         if let Some(subject) = open.find(|it| overlap(it, &format!("{prefix}.{it}"))) {
@@ -313,9 +316,9 @@ pub fn check_origins<'a>(
     Ok(())
 }
 
-/// Whether messages could come back to a stream. Two streams may source each other if their filters
-/// leave out their own subjects. As in nats-server, a second way to an origin whose own origins
-/// have been looked at counts too: its messages would be copied twice.
+/// Whether messages could flow back into a stream. Two streams may source each other if their
+/// filters exclude their own subjects. As in nats-server, a second path to an already visited
+/// origin also counts, because its messages would be copied twice.
 fn has_cycle<'a: 'b, 'b>(
     config: &'b StreamConfig,
     find: &impl Fn(&str) -> Option<&'a StreamConfig>,

@@ -1,4 +1,4 @@
-//! What nats-server's dialogues in `tests/jetstream` do not show.
+//! Cases that the nats-server dialogues in `tests/jetstream` do not cover.
 
 use super::*;
 use crate::errors::{ApiError, STREAM_MAX_BYTES_REQUIRED, STREAM_MAX_STREAM_BYTES_EXCEEDED};

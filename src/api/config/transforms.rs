@@ -1,5 +1,4 @@
-//! How a stream changes the subjects of its messages: before it stores them, and where it publishes
-//! them again.
+//! A stream's subject transforms: one applied before storing a message, and one for republishing.
 
 use super::StreamConfig;
 use super::names::{is_valid, overlap};
@@ -11,7 +10,7 @@ use crate::json::is_default;
 use serde::{Deserialize, Serialize};
 use trunkline_base::subject::Transform;
 
-/// A transform of subjects. Without a destination it does nothing.
+/// A subject transform. It has no effect if the destination is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename = "SubjectTransformConfig")]
 pub struct SubjectTransform {
@@ -21,7 +20,7 @@ pub struct SubjectTransform {
     pub destination: String,
 }
 
-/// Where stored messages are published again. Without a destination they are not.
+/// Where stored messages are republished. An empty destination disables republishing.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename = "RePublish")]
 pub struct Republish {
@@ -33,7 +32,8 @@ pub struct Republish {
     pub headers_only: bool,
 }
 
-/// Checks both, and fills in what the request leaves out. The stream has its subjects.
+/// Validates the subject transform and the republish settings, and fills in their defaults. The
+/// stream's subjects must already be filled in.
 pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
     let transform = config.subject_transform.as_ref();
     if let Some(SubjectTransform {
@@ -64,8 +64,8 @@ pub(super) fn check(config: &mut StreamConfig) -> Result<(), ApiError> {
         }
         ">".clone_into(source);
     }
-    // From `>` to `>` means: with the subject that the transform has made, if it is for all
-    // messages of the stream.
+    // Republishing from `>` to `>` means using the transformed subject, provided that the transform
+    // applies to all of the stream's messages.
     if source == ">"
         && destination == ">"
         && let Some(transform) = transform

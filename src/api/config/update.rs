@@ -1,4 +1,4 @@
-//! What may change later, and when two configurations are the same.
+//! Rules for updating a stream's configuration, and for comparing two configurations.
 
 use super::extensions::{DURABILITY_KEY, OF_STREAMS, OWNER_KEY, RENEW_TTL_KEY, is_on, switch};
 use super::{Discard, Retention, StreamConfig, defaults, filling, metadata};
@@ -6,8 +6,8 @@ use crate::errors::{ApiError, MIRROR_NOT_UPDATABLE, STREAM_INVALID_CONFIG};
 use crate::json::Nanos;
 use trunkline_configuration::model::Durability;
 
-/// Whether a change from the first to the second configuration is forbidden, and what the client is
-/// told.
+/// A predicate that detects a forbidden change from an old to a new configuration, and the error
+/// text for the client.
 type Rule = (fn(&StreamConfig, &StreamConfig) -> bool, &'static str);
 
 const RULES: &[Rule] = &[
@@ -52,7 +52,7 @@ const RULES: &[Rule] = &[
     ),
 ];
 
-/// The configuration after an update from `old` to `new`, which is checked.
+/// Returns the configuration that results from updating `old` to `new`, which is already validated.
 pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig, ApiError> {
     filling::update(old, &mut new)?;
     if let Some((_, text)) = RULES
@@ -62,7 +62,7 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
         return Err(STREAM_INVALID_CONFIG.with(text));
     }
     check_switches(Some(old), &new)?;
-    // Without its mirror, it is promoted to an ordinary stream.
+    // Removing the mirror is allowed, and promotes the stream to an ordinary one.
     if new.mirror.is_some() && new.mirror != old.mirror {
         return Err(MIRROR_NOT_UPDATABLE);
     }
@@ -78,8 +78,8 @@ pub fn update(old: &StreamConfig, mut new: StreamConfig) -> Result<StreamConfig,
     Ok(new)
 }
 
-/// Refuses a wrong value of a setting in the metadata that a request brings anew. The one that
-/// `old` has may stay, and so may that of a backup or of a migrated store.
+/// Rejects invalid values that a request introduces for the settings in the metadata. A value that
+/// `old` already has is accepted, as is one from a backup or a migrated store.
 pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<(), ApiError> {
     for &key in OF_STREAMS.keys {
         let value = new.metadata.get(key);
@@ -103,13 +103,13 @@ pub fn check_switches(old: Option<&StreamConfig>, new: &StreamConfig) -> Result<
     Ok(())
 }
 
-/// Whether a create request asks for the stream that exists.
+/// Whether a create request matches the existing stream.
 pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     let mut requested = as_asked_for(requested);
     OF_STREAMS.inherit(&existing.metadata, &mut requested.metadata);
-    // nats-py asks for this with each bucket, and nats-server 2.10 has ignored it.
+    // nats-py sets this on every bucket, and nats-server 2.10 ignored it.
     requested.allow_msg_ttl &= existing.allow_msg_ttl || !existing.name.starts_with("KV_");
-    // Up to 2.12, nats-server has given the default window to a stream with sources too.
+    // Up to 2.12, nats-server also gave the default window to streams with sources.
     let has_earlier_default = existing.duplicate_window == defaults::usual_window(existing);
     if has_earlier_default
         && !existing.sources.is_empty()
@@ -120,7 +120,7 @@ pub fn is_same(existing: &StreamConfig, requested: &StreamConfig) -> bool {
     as_asked_for(existing) == requested
 }
 
-/// A configuration without the metadata that the server adds.
+/// Returns the configuration without the metadata that the server adds.
 fn as_asked_for(config: &StreamConfig) -> StreamConfig {
     let mut config = config.clone();
     metadata::remove_own(&mut config.metadata);

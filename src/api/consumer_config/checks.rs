@@ -1,5 +1,5 @@
-//! Which configurations are refused, in nats-server's order: of several mistakes clients see the
-//! first. *Control path.*
+//! Validates a consumer configuration. The checks run in nats-server's order, so a configuration
+//! with several mistakes gets the same error. *Control path.*
 
 use super::defaults::SOURCE_HEARTBEAT;
 use super::{AckPolicy, ConsumerConfig, DeliverPolicy, PriorityPolicy, Surroundings};
@@ -14,13 +14,13 @@ use trunkline_configuration::config::duration::GoDuration;
 const DESCRIPTION_BYTES_MAX: usize = 4 * 1024;
 const METADATA_BYTES_MAX: usize = 128 * 1024;
 const GROUP_NAME_BYTES_MAX: usize = 16;
-/// nats-server has no limit.
+/// Maximum number of backoff values. nats-server has no limit.
 const BACKOFF_MAX: usize = 1024;
 
-/// Checks a configuration whose defaults are filled in.
+/// Validates a configuration whose defaults are filled in.
 ///
 /// # Errors
-/// The first mistake, with nats-server's code and text.
+/// Returns the first mistake, with nats-server's code and text.
 pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), ApiError> {
     check_names(config)?;
     check_replicas(config, around)?;
@@ -67,12 +67,12 @@ pub fn check(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<(), A
     check_priorities(config)
 }
 
-/// The further rules for consumers of a work queue: each message belongs to one of them. `others`
-/// are the stream's other consumers, without direct and sourcing ones. The work is counted in
-/// `meter`.
+/// Checks the extra rules of a work queue, where each message belongs to at most one consumer.
+/// `others` are the stream's other consumers, excluding direct and sourcing ones. The work is
+/// charged to `meter`.
 ///
 /// # Errors
-/// The first broken rule.
+/// Returns the first violated rule.
 pub fn check_work_queue<'a>(
     config: &ConsumerConfig,
     mut others: impl Iterator<Item = &'a ConsumerConfig>,
@@ -113,10 +113,10 @@ pub fn check_work_queue<'a>(
     Ok(())
 }
 
-/// The share of acks that are sampled, in percent.
+/// Parses the percentage of acks to sample.
 ///
 /// # Errors
-/// If the text is no number, with or without a percent sign, or a negative one.
+/// Fails unless the text is a non-negative integer, with an optional percent sign.
 pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
     if frequency.is_empty() {
         return Ok(0);
@@ -125,7 +125,7 @@ pub fn sampling(frequency: &str) -> Result<u32, ApiError> {
     let syntax = format!("strconv.Atoi: parsing {number:?}: invalid syntax");
     match number.parse::<i64>() {
         Ok(percent @ 0..) => Ok(u32::try_from(percent).unwrap_or(u32::MAX)),
-        // Go prints a missing reason like this.
+        // This is how Go formats a nil error.
         Ok(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with("<nil>")),
         Err(_) => Err(errors::CONSUMER_INVALID_SAMPLING.with(syntax)),
     }
@@ -277,7 +277,7 @@ fn check_limits(config: &ConsumerConfig, around: &Surroundings<'_>) -> Result<()
     )
 }
 
-/// Filters need not be inside the subjects of the stream.
+/// Filters need not be subsets of the stream's subjects.
 fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
     refuse_if(
         !config.filter_subject.is_empty() && !config.filter_subjects.is_empty(),
@@ -288,7 +288,7 @@ fn check_filters(config: &ConsumerConfig) -> Result<(), ApiError> {
         &errors::CONSUMER_EMPTY_FILTER,
     )?;
     patterns::check_size(config.filters())?;
-    // The bytes of the request pay for this.
+    // This work is paid for by the size of the request, so the meter is not read.
     let meter = Meter::default();
     let comparison = Comparison::new(&meter);
     let all = Patterns::numbered(config.filters());
@@ -311,7 +311,7 @@ fn is_subject(bytes: &[u8]) -> bool {
     !has_white_space(bytes) && Pattern::new(bytes).is_some()
 }
 
-/// Each policy needs its own start, and no other.
+/// Checks that the start option of the deliver policy is set, and that no other one is.
 fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
     let (name, needed) = match config.deliver_policy {
         DeliverPolicy::All => ("all", None),
@@ -334,7 +334,7 @@ fn check_start(config: &ConsumerConfig) -> Result<(), ApiError> {
         return Err(policy(format_args!("{needed} is not set")));
     }
     if config.opt_start_seq != 0 && needed != Some("start sequence") {
-        // nats-server's text for this policy has one word twice.
+        // nats-server's text for this policy repeats a word.
         let twice = if needed.is_some() { "start " } else { "" };
         return Err(policy(format_args!("start {twice}sequence is also set")));
     }

@@ -1,5 +1,5 @@
-//! The subject for the dead letters of a consumer. It is in the metadata, which every client can
-//! set. *Control path.*
+//! A consumer's dead-letter subject. It is a metadata key, so that any client can set it. *Control
+//! path.*
 
 use super::{AckPolicy, ConsumerConfig};
 use crate::config::StreamConfig;
@@ -9,17 +9,17 @@ use trunkline_base::subject::{self, Pattern};
 
 pub use crate::config::extensions::DEAD_LETTER_KEY;
 
-/// Bytes of the subject, so that its messages fit any control line.
+/// Maximum length of the subject, so that its messages fit in any control line.
 const SUBJECT_BYTES_MAX: usize = 1024;
 
-/// The subject that the metadata names, unchecked. `false` turns dead letters off, in any case:
-/// Python writes it as `False`.
+/// Returns the subject in the metadata, unvalidated. `false` disables dead letters. The comparison
+/// ignores case, because Python writes `False`.
 pub fn asked_letter_subject(metadata: &Metadata) -> Option<&str> {
     let subject = metadata.get(DEAD_LETTER_KEY)?;
     (!subject.eq_ignore_ascii_case("false")).then_some(subject)
 }
 
-/// `None` without one, or with one that an earlier release has stored unchecked.
+/// Returns `None` if no subject is set, or if an earlier release stored an invalid one.
 pub fn dead_letter_subject(config: &ConsumerConfig) -> Option<&str> {
     let subject = asked_letter_subject(&config.metadata)?;
     fault_of(subject, config).is_none().then_some(subject)

@@ -1,4 +1,4 @@
-//! What a configuration gets where a request says nothing. *Control path.*
+//! Default values for the fields that a consumer configuration omits. *Control path.*
 
 use super::{AckPolicy, ConsumerConfig, PriorityPolicy, Surroundings};
 use crate::errors::{ApiError, PEDANTIC};
@@ -10,15 +10,15 @@ const ACK_WAIT: Nanos = Nanos::from_secs(30);
 pub(super) const INACTIVE_THRESHOLD: Nanos = Nanos::from_secs(5);
 const PIN_TIMEOUT: Nanos = Nanos::from_secs(120);
 
-/// The heartbeat of consumers whose acks are answers to flow control: other servers' mirrors and
-/// sources count on it.
+/// The heartbeat interval of consumers with the flow control ack policy. Mirrors and sources on
+/// other servers rely on this value.
 pub(super) const SOURCE_HEARTBEAT: Nanos = Nanos::from_secs(1);
 
-/// Fills in what `config` leaves open. A pedantic request is refused where this would contradict
-/// it.
+/// Fills in the defaults of `config`. A pedantic request is rejected wherever this would override
+/// what it says.
 ///
 /// # Errors
-/// For pedantic requests only.
+/// Only pedantic requests can fail.
 pub fn fill_in(
     config: &mut ConsumerConfig,
     around: &Surroundings<'_>,
@@ -101,14 +101,14 @@ pub fn fill_in(
     Ok(())
 }
 
-/// Limits that the stream, the account or the server set for consumers without their own.
+/// Applies the limits of the stream, the account or the server as defaults.
 fn fill_in_limits(
     config: &mut ConsumerConfig,
     around: &Surroundings<'_>,
     refuse: impl Fn(bool, &str) -> Result<(), ApiError>,
 ) -> Result<(), ApiError> {
     let of_stream = &around.stream.consumer_limits;
-    // With that limit, the consumer of a mirror or a source would be refused for having no acks.
+    // With this limit, the consumer of a mirror or source would be rejected for not using acks.
     let is_feed_without_acks = !config.is_worker() && config.ack_policy == AckPolicy::None;
     if config.max_ack_pending == 0 && !is_feed_without_acks {
         let text = "max_ack_pending must be set if it's configured in stream limits";

@@ -1,7 +1,7 @@
-//! Order by key: the rule that gives the key of a subject. It is in the metadata, which every
-//! client can set. *The rule: hot path. The checks: control path.*
+//! Per-key ordering: the rule that derives a key from a subject. It is a metadata key, so that any
+//! client can set it. *The rule: hot path. The checks: control path.*
 //!
-//! [`KeyRule::of`] is the only reader of the setting, so another spelling of it is added there.
+//! [`KeyRule::of`] is the only reader of the setting, so any alternative spelling belongs there.
 
 use super::{AckPolicy, ConsumerConfig};
 use crate::errors::{ApiError, CONSUMER_KEY_ORDER_INVALID, CONSUMER_KEY_ORDER_NEEDS_EXPLICIT_ACKS};
@@ -14,11 +14,11 @@ pub use crate::config::extensions::ORDER_KEY;
 const WHOLE_SUBJECT: &str = "subject";
 const PATTERN_BYTES_MAX: usize = 1024;
 
-/// Which part of a subject is its key.
+/// Which part of a subject forms the key.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum KeyRule {
     Subject,
-    /// The tokens that the `*` tokens of this pattern match.
+    /// The key consists of the tokens matched by the pattern's `*` wildcards.
     Tokens(Box<[Token]>),
 }
 
@@ -30,7 +30,7 @@ pub enum Token {
 }
 
 impl KeyRule {
-    /// `None` without the setting, or with a wrong one that an earlier release has stored.
+    /// Returns `None` if the setting is absent, or if an earlier release stored an invalid value.
     pub fn of(config: &ConsumerConfig) -> Option<KeyRule> {
         let rule = KeyRule::parse(config.metadata.get(ORDER_KEY)?).ok();
         rule.filter(|_| config.ack_policy == AckPolicy::Explicit && config.is_worker())
@@ -59,7 +59,8 @@ impl KeyRule {
         }
     }
 
-    /// Writes the key of a subject over `key`. Returns `false` if the subject has none.
+    /// Replaces the contents of `key` with the key of `subject`. Returns `false` if the subject has
+    /// no key.
     #[inline]
     pub fn write_key(&self, subject: &[u8], key: &mut Vec<u8>) -> bool {
         key.clear();
@@ -84,7 +85,7 @@ impl KeyRule {
         given.next().is_none()
     }
 
-    /// A key as users see it: the filter that matches all its subjects.
+    /// Formats a key for display, as the filter that matches all of its subjects.
     pub fn show(&self, key: &[u8]) -> String {
         let KeyRule::Tokens(pattern) = self else {
             return String::from_utf8_lossy(key).into_owned();
@@ -99,7 +100,7 @@ impl KeyRule {
     }
 }
 
-/// The error for a consumer with this setting that cannot be.
+/// Builds the error for an invalid per-key ordering setting.
 pub fn key_order_refusal(cause: impl Display) -> ApiError {
     CONSUMER_KEY_ORDER_INVALID.with(format_args!("{ORDER_KEY} {cause}"))
 }
@@ -121,7 +122,8 @@ pub(super) fn check(config: &ConsumerConfig) -> Result<(), ApiError> {
     }
 }
 
-/// The messages that wait are remembered by their keys, so another rule would lose them.
+/// Rejects changes to the rule. Deferred messages are tracked by key, so a different rule would
+/// lose them.
 pub(super) fn check_update(old: &ConsumerConfig, new: &ConsumerConfig) -> Result<(), ApiError> {
     if KeyRule::of(old) == KeyRule::of(new) {
         Ok(())

@@ -1,7 +1,7 @@
-//! The configuration of a consumer, as clients send it and tools show it. *Control path.*
+//! The consumer configuration, as clients send it and tools display it. *Control path.*
 //!
-//! `defaults` fills in what a request leaves out, `checks` refuses what cannot be, and `update`
-//! says what may change later. All three are nats-server's rules (`consumer.go`).
+//! `defaults` fills in omitted fields, `checks` rejects invalid configurations, and `update`
+//! decides what may change later. All three follow nats-server's rules (`consumer.go`).
 
 mod checks;
 mod dead_letters;
@@ -23,7 +23,7 @@ pub use key_order::{KeyRule, ORDER_KEY, key_order_refusal};
 pub use redelivery::Redelivery;
 pub use update::{is_same, update};
 
-/// One field for each of nats-server's `ConsumerConfig`, in its order.
+/// Has the same fields as nats-server's `ConsumerConfig`, in the same order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ConsumerConfig {
@@ -97,7 +97,7 @@ pub struct ConsumerConfig {
     pub priority_timeout: Nanos,
 }
 
-/// Where a new consumer begins.
+/// Where in the stream a new consumer starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DeliverPolicy {
@@ -117,10 +117,10 @@ pub enum DeliverPolicy {
 pub enum AckPolicy {
     #[default]
     None,
-    /// An ack stands for all earlier messages too.
+    /// An ack also acknowledges all earlier messages.
     All,
     Explicit,
-    /// Like `All`, but the answers to flow control are the acks.
+    /// Like `All`, but flow control responses serve as the acks.
     FlowControl,
 }
 
@@ -129,7 +129,7 @@ pub enum AckPolicy {
 pub enum ReplayPolicy {
     #[default]
     Instant,
-    /// With the pauses that the messages had when they were published.
+    /// Reproduces the intervals at which the messages were published.
     Original,
 }
 
@@ -139,22 +139,22 @@ pub enum ReplayPolicy {
 pub enum PriorityPolicy {
     #[default]
     None,
-    /// A request can wait until enough messages are pending.
+    /// A request can ask to be served only once enough messages are pending.
     Overflow,
-    /// One client gets all messages, until it stops asking.
+    /// One client receives all messages until it stops pulling.
     PinnedClient,
-    /// Requests have numbers, and the lowest is served first.
+    /// Each request has a priority, and the lowest value is served first.
     Prioritized,
 }
 
 impl ConsumerConfig {
-    /// Whether it serves clients, and feeds no other stream. In a work queue, no two of these have
-    /// a subject in common.
+    /// Whether the consumer serves clients, as opposed to a mirror or source. In a work queue, the
+    /// filters of such consumers must not overlap.
     pub fn is_worker(&self) -> bool {
         !self.direct && !self.sourcing
     }
 
-    /// Writes the level of nats-server's API that it needs into its metadata.
+    /// Records the API level that this configuration requires in its metadata.
     pub fn note_required_level(&mut self) {
         let has_pause = self.pause_until.is_some_and(|until| !until.time.is_zero());
         let has_priorities = self.priority_policy != PriorityPolicy::None
@@ -171,8 +171,8 @@ impl ConsumerConfig {
         !self.durable.is_empty()
     }
 
-    /// Whether clients expect it back after a cluster has lost its progress. Libraries create
-    /// their short-lived consumers again by themselves.
+    /// Whether clients expect the consumer to still exist after a cluster has lost its progress.
+    /// Client libraries recreate short-lived consumers on their own.
     pub fn is_lasting(&self) -> bool {
         let outlasts_restart = self.inactive_threshold > defaults::INACTIVE_THRESHOLD;
         self.is_durable() || outlasts_restart && !self.mem_storage && !self.direct
@@ -182,17 +182,17 @@ impl ConsumerConfig {
         !self.deliver_subject.is_empty()
     }
 
-    /// The filters, whichever of the two fields has them. Without filters a consumer gets all
-    /// messages.
+    /// Iterates over the filters in `filter_subject` and `filter_subjects`. A consumer without
+    /// filters receives all messages.
     pub fn filters(&self) -> impl Iterator<Item = &str> + Clone {
         let one = (!self.filter_subject.is_empty()).then_some(&*self.filter_subject);
         one.into_iter()
             .chain(self.filter_subjects.iter().map(|filter| &**filter))
     }
 
-    /// About the bytes that it takes, with its filters in the stream's index.
+    /// Returns the approximate memory usage in bytes, including the filters in the stream's index.
     pub fn memory(&self) -> usize {
-        /// An item of a list, or a token of a filter, beside its text.
+        /// The overhead of each list item or filter token.
         const PART_BYTES: usize = 128;
         let filters = self.filters();
         let of_filter = |it: &str| 2 * it.len() + PART_BYTES * it.split('.').count();
@@ -204,12 +204,12 @@ impl ConsumerConfig {
     }
 }
 
-/// What the rules need to know beside the configuration itself.
+/// The context that defaults and validation need besides the configuration itself.
 #[derive(Clone, Copy, Debug)]
 pub struct Surroundings<'a> {
     pub stream: &'a StreamConfig,
     pub account: &'a AccountLimits,
-    /// `max_ack_pending` and `max_request_batch` of the server's limits; 0: none.
+    /// The server's limits on `max_ack_pending` and `max_request_batch`. Zero means unlimited.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
 }

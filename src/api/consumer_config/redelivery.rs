@@ -1,4 +1,4 @@
-//! The settings in the metadata that say when a message comes again. *Control path.*
+//! The metadata settings that control when a message is redelivered. *Control path.*
 
 use super::{AckPolicy, ConsumerConfig};
 use crate::config::extensions::{NAK_BACKOFF_KEY, REDELIVER_KEY, is_on, switch};
@@ -6,15 +6,15 @@ use crate::errors::{ApiError, CONSUMER_INVALID_POLICY};
 use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
 
-/// The subscriptions of a closed connection must have ended on all servers, or they would get the
-/// message again.
+/// Minimum grace period. The subscriptions of a closed connection must be gone from all servers by
+/// then, or the redelivery could be routed to them.
 const GRACE_MIN: Duration = Duration::from_millis(250);
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Redelivery {
-    /// A nak without a delay waits as `backoff` says.
+    /// Whether a nak without a delay follows `backoff`.
     pub has_nak_backoff: bool,
-    /// The messages of a worker come again so long after its connection has ended.
+    /// How long after a worker disconnects its messages are redelivered.
     pub grace: Option<Duration>,
 }
 

@@ -1,4 +1,5 @@
-//! Configurations with the answers of nats-server 2.15.1, on streams with the subjects `a.>`.
+//! Compares the handling of configurations with the responses of nats-server 2.15.1, on a stream
+//! with the subjects `a.>`.
 
 use super::*;
 use crate::config::ConsumerLimits;
@@ -14,7 +15,7 @@ fn read(text: &str) -> ConsumerConfig {
     json::read(text.as_bytes(), UnknownFields::Refuse).expect("a configuration")
 }
 
-/// The complete configuration, or code and text of the error.
+/// Returns the filled-in configuration, or the error's code and text.
 fn outcome(text: &str, limits: ConsumerLimits, pedantic: bool) -> String {
     let stream = StreamConfig {
         subjects: vec!["a.>".to_owned()],

@@ -1,13 +1,14 @@
-//! What may change in the configuration of an existing consumer. *Control path.*
+//! Rules for updating the configuration of an existing consumer. *Control path.*
 
 use super::ConsumerConfig;
 use super::checks::check_backoff;
 use crate::errors::{self, ApiError};
 
-/// Metadata that the server adds. Clients send it back, but it is no part of what they ask for.
+/// The prefix of server-maintained metadata. Clients echo it back, but it is not part of their
+/// request.
 const SERVERS_METADATA: &str = "_nats.";
 
-/// Whether two configurations with filled-in defaults ask for the same consumer.
+/// Whether two configurations, with defaults filled in, describe the same consumer.
 pub fn is_same(one: &ConsumerConfig, other: &ConsumerConfig) -> bool {
     let clients = |config: &ConsumerConfig| {
         let mut metadata = config.metadata.clone();
@@ -24,7 +25,7 @@ pub fn is_same(one: &ConsumerConfig, other: &ConsumerConfig) -> bool {
 /// whether the old deliver subject still has a subscriber.
 ///
 /// # Errors
-/// The first field that may not change.
+/// Reports the first changed field that is immutable.
 pub fn update(old: &ConsumerConfig, new: &ConsumerConfig, is_heard: bool) -> Result<(), ApiError> {
     for (differs, text) in [
         (

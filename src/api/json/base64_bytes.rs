@@ -1,4 +1,4 @@
-//! Bytes that JSON carries as Base64.
+//! A byte string that is Base64-encoded in JSON.
 
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

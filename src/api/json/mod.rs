@@ -1,8 +1,8 @@
-//! JSON by the rules of Go's `encoding/json`: what clients of nats-server send, and what they
-//! expect. *Control path.*
+//! JSON that follows the rules of Go's `encoding/json`, which is what clients of nats-server send
+//! and expect. *Control path.*
 //!
-//! The field lists of the types are serde's derived ones. `read` adds the rules of Go's decoder to
-//! them, [`write()`] those of its encoder.
+//! Types use serde's derives for their fields. `read` adds the rules of Go's decoder, and
+//! [`write()`] those of its encoder.
 
 mod base64_bytes;
 mod read;
@@ -19,19 +19,19 @@ pub use read::{UnknownFields, read};
 pub use stamp::write_time;
 pub use values::{Nanos, Time, WrittenTime, base64, is_default, read_time};
 
-/// The JSON of an answer.
+/// Serializes a response, with Go's HTML escaping.
 pub fn write(value: &impl Serialize) -> Vec<u8> {
-    // Plain data can always be serialized.
+    // Serializing plain data cannot fail.
     escape_html(serde_json::to_vec(value).unwrap_or_default())
 }
 
-/// Whether a request has options. nats-server ignores any other body of a request whose options may
-/// all be left out.
+/// Whether a request body looks like JSON options. If all options of a request are optional,
+/// nats-server ignores any other body.
 pub fn has_options(body: &[u8]) -> bool {
     matches!(body.trim_ascii_start(), [b'{' | b'[', ..])
 }
 
-/// Whether a request that may not have options has none.
+/// Whether the body is empty or an empty object, as required of requests that take no options.
 pub fn is_empty(body: &[u8]) -> bool {
     let is_empty_object = |value: Value| value.as_object().is_some_and(serde_json::Map::is_empty);
     body.is_empty() || json_errors::parse(body).is_ok_and(is_empty_object)

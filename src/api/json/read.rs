@@ -1,11 +1,12 @@
-//! Reads JSON into types with derived `Deserialize`, by the rules of Go's `json.Decoder`:
+//! Deserializes JSON into types that derive `Deserialize`, following the rules of Go's
+//! `json.Decoder`:
 //!
-//! - Names of fields match in any case, and the last of several counts.
-//! - `null` leaves a field at its zero value. So do missing fields, if the type is
+//! - Field names are case-insensitive, and the last duplicate wins.
+//! - `null` leaves a field at its zero value. So does a missing field, if the type is
 //!   `#[serde(default)]`.
-//! - A struct is an object, and an enum a string.
-//! - Mistakes are told in Go's words, with the path of the field. Tools show them to their users.
-//!   Go's names of types come from `#[serde(rename)]`; its `int` is called `int64` here.
+//! - A struct is an object, and an enum is a string.
+//! - Errors use Go's wording and include the field's path, because tools show them to users. The Go
+//!   type names come from `#[serde(rename)]`. Go's `int` is reported as `int64`.
 
 use serde::de::value::StrDeserializer;
 use serde::de::{
@@ -17,18 +18,18 @@ use std::fmt;
 use trunkline_base::go_text::go_quote;
 use trunkline_base::json_errors;
 
-/// What a field means that the type does not have.
+/// How to handle fields that the target type does not have.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum UnknownFields {
-    /// The request is refused, unless `jetstream { strict: false }` is set.
+    /// Reject the request. This applies unless `jetstream { strict: false }` is set.
     Refuse,
     Ignore,
 }
 
-/// Reads the body of a request. An empty one is an empty object.
+/// Parses a request body. An empty body is treated as an empty object.
 ///
 /// # Errors
-/// Go's text for the first mistake.
+/// Returns Go's error text for the first mistake.
 #[inline(never)]
 pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<T, String> {
     let value = json_errors::decode(body)?;
@@ -41,7 +42,7 @@ pub fn read<T: DeserializeOwned>(body: &[u8], unknown: UnknownFields) -> Result<
     T::deserialize(reader).map_err(|Mistake(text)| text)
 }
 
-/// Go's text for a mistake.
+/// A deserialization error, in Go's wording.
 #[derive(Debug)]
 struct Mistake(String);
 
@@ -59,10 +60,10 @@ impl Error for Mistake {
     }
 }
 
-/// The way from the whole value to a part of it.
+/// The path from the root of the document to a value.
 #[derive(Clone, Copy)]
 enum JsonPath<'a> {
-    /// The name of the type is known as soon as it asks for its fields.
+    /// Holds the root type's name, which is known once `deserialize_struct` is called.
     Root(&'static str),
     Field(&'a JsonPath<'a>, &'a str),
     Item(&'a JsonPath<'a>, usize),
@@ -78,12 +79,12 @@ impl fmt::Display for JsonPath<'_> {
     }
 }
 
-/// One value and its path.
+/// A deserializer for one value, which tracks its path for error messages.
 #[derive(Clone, Copy)]
 struct Reader<'de, 'p> {
     value: &'de Value,
     path: JsonPath<'p>,
-    /// Go's name of the type, where it is not that of the plain type.
+    /// The Go name of the type, if it differs from that of the underlying primitive.
     type_name: Option<&'static str>,
     unknown: UnknownFields,
 }
@@ -98,7 +99,7 @@ impl<'de, 'p> Reader<'de, 'p> {
         }
     }
 
-    /// The value is none of `type_name`.
+    /// Builds the error for a value that is not of type `type_name`.
     fn mismatch(self, type_name: &str) -> Mistake {
         let found = match self.value {
             Value::Null => "null".to_owned(),
@@ -144,7 +145,8 @@ impl<'de, 'p> Reader<'de, 'p> {
         }
     }
 
-    /// The fields of an object that `names` has, each under its name there.
+    /// Matches the fields of an object against `names`, and returns them under their canonical
+    /// names.
     fn fields(
         self,
         object: &'de Map<String, Value>,
@@ -154,7 +156,7 @@ impl<'de, 'p> Reader<'de, 'p> {
         for (given, value) in object {
             let mut known = names.iter().copied();
             match known.find(|name| name.eq_ignore_ascii_case(given)) {
-                // serde refuses the same name twice.
+                // serde rejects duplicate fields.
                 Some(name) => match fields.iter_mut().find(|(earlier, _)| *earlier == name) {
                     Some(earlier) => earlier.1 = value,
                     None => fields.push((name, value)),
@@ -169,7 +171,7 @@ impl<'de, 'p> Reader<'de, 'p> {
     }
 }
 
-/// Reads an integer of one type.
+/// Defines the `deserialize_*` method for each integer type.
 macro_rules! integers {
     ($($method:ident, $visit:ident, $type_name:literal;)*) => {
         $(fn $method<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Mistake> {
@@ -251,8 +253,9 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         visitor.visit_map(Fields::of(self, fields))
     }
 
-    // A crate uses the instances of the crates below it, unless they may be inlined. So the reader
-    // of a configuration is compiled once, for `config_readers`, also where it is a field.
+    // A crate reuses the generic instantiations of its dependencies, unless they are inlinable. A
+    // configuration's deserializer is thus compiled only once, for `config_readers`, even where the
+    // configuration is a field of another type.
     #[inline(never)]
     fn deserialize_struct<V: Visitor<'de>>(
         self,
@@ -279,7 +282,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
         visitor: V,
     ) -> Result<V::Value, Mistake> {
         let wrong = || match name {
-            // The only type of nats-server with words of its own.
+            // The only nats-server enum with a custom error text.
             "StoreCompression" => Mistake("unknown compression algorithm".to_owned()),
             _ => {
                 let json = self.value.to_string();
@@ -297,7 +300,7 @@ impl<'de> Deserializer<'de> for Reader<'de, '_> {
     }
 }
 
-/// The items of an array.
+/// Gives serde access to the items of an array.
 struct Items<'de, 'p> {
     reader: Reader<'de, 'p>,
     rest: std::iter::Enumerate<std::slice::Iter<'de, Value>>,
@@ -318,7 +321,7 @@ impl<'de> SeqAccess<'de> for Items<'de, '_> {
     }
 }
 
-/// The fields of a struct, or the entries of a map.
+/// Gives serde access to the fields of a struct or the entries of a map.
 struct Fields<'de, 'p, 'k> {
     reader: Reader<'de, 'p>,
     rest: std::vec::IntoIter<(&'k str, &'de Value)>,
@@ -351,7 +354,7 @@ impl<'de> MapAccess<'de> for Fields<'de, '_, '_> {
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Mistake> {
-        // serde asks for a value after each key.
+        // serde always requests a key before its value.
         let (name, value) = self.current.unwrap_or(("", &Value::Null));
         let path = JsonPath::Field(&self.reader.path, name);
         seed.deserialize(self.reader.part(value, path))

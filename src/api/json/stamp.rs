@@ -1,13 +1,13 @@
-//! Writes the time of a stored message without the machinery of `fmt`. *Hot path* of direct gets.
+//! Formats a stored message's timestamp without the overhead of `fmt`. *Hot path* of direct gets.
 //!
-//! Gain: `kv-get --window 64` takes 6 % more processor time without it.
+//! Without this, `kv-get --window 64` uses 6 % more CPU time.
 
 use jiff::Timestamp;
 use jiff::tz::Offset;
 
 const NANOS_A_SECOND: u64 = 1_000_000_000;
 
-/// Appends the text of [`Time::since_epoch`](super::Time::since_epoch).
+/// Appends the same text as formatting [`Time::since_epoch`](super::Time::since_epoch).
 pub fn write_time(nanos: u64, into: &mut Vec<u8>) {
     let nanos = nanos.min(i64::MAX.cast_unsigned());
     let seconds = Timestamp::from_second((nanos / NANOS_A_SECOND).cast_signed());

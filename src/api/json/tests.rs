@@ -1,4 +1,4 @@
-//! Requests, and what nats-server 2.15.1 answers to them.
+//! Compares the parsing of requests with the responses of nats-server 2.15.1.
 
 use super::*;
 use serde::Deserialize;

@@ -1,4 +1,4 @@
-//! The values that Go writes in its own way: times, durations and bytes.
+//! Values with Go-specific JSON encodings: times, durations and byte strings.
 
 use data_encoding::BASE64;
 use jiff::civil::DateTime;
@@ -10,15 +10,16 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 use std::time::Duration;
 
-/// Reads a time in RFC 3339. A timestamp ends a day before the year 9999 does: later times are cut
-/// to that limit.
+/// Parses an RFC 3339 time. `Timestamp` ends a day before the end of the year 9999, and later times
+/// are clamped to that limit.
 pub fn read_time(text: &str) -> Option<Timestamp> {
     let time = read_written(text)?.time.0;
     Some(Offset::UTC.to_timestamp(time).unwrap_or(Timestamp::MAX))
 }
 
-/// RFC 3339 has no years with a sign, at whose limits jiff may panic. A time before the year 0 in
-/// UTC would be written with one, and could not be read again.
+/// Parses a time along with its UTC offset. Signed years are rejected: RFC 3339 does not allow
+/// them, and jiff may panic at their limits. So are times before the year 0 in UTC, which would be
+/// written with a sign and could not be read back.
 fn read_written(text: &str) -> Option<WrittenTime> {
     if text.starts_with(['+', '-']) {
         return None;
@@ -29,7 +30,8 @@ fn read_written(text: &str) -> Option<WrittenTime> {
     let time = local
         .checked_sub(SignedDuration::from_secs(seconds.into()))
         .ok()?;
-    // RFC 3339 has only whole minutes, and less than a day. Go refuses a whole answer for more.
+    // RFC 3339 offsets are whole minutes and less than a day. Go would reject an entire response
+    // that contained any other.
     let is_valid = seconds % 60 == 0 && seconds.abs() < 24 * 60 * 60;
     let minutes = if is_valid { seconds / 60 } else { 0 };
     (time.year() >= 0).then_some(WrittenTime {
@@ -56,33 +58,33 @@ impl Nanos {
         Nanos(millis * 1_000_000)
     }
 
-    /// Zero for a negative one.
+    /// Converts to a `Duration`, clamping negative values to zero.
     pub fn duration(self) -> Duration {
         Duration::from_nanos(u64::try_from(self.0).unwrap_or_default())
     }
 }
 
-/// A point in time: Go's `time.Time`, in UTC. It is written in RFC 3339 with as many digits of the
-/// second as it needs.
+/// A point in time in UTC, like Go's `time.Time`. It is written in RFC 3339, with only as many
+/// fractional digits as needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Time(DateTime);
 
 const EPOCH: DateTime = DateTime::constant(1970, 1, 1, 0, 0, 0, 0);
 
 impl Time {
-    /// The time since the Unix epoch in nanoseconds.
+    /// Creates a time from nanoseconds since the Unix epoch.
     pub fn from_nanos(since_epoch: i64) -> Time {
-        // All 64-bit numbers are within the years that `jiff` knows.
+        // Every `i64` is within the range that `jiff` supports.
         let time = Timestamp::from_nanosecond(since_epoch.into()).unwrap_or_default();
         Time(Offset::UTC.to_datetime(time))
     }
 
-    /// The same, for the unsigned times of the store.
+    /// Like `from_nanos`, for the store's unsigned timestamps.
     pub fn since_epoch(nanos: u64) -> Time {
         Time::from_nanos(i64::try_from(nanos).unwrap_or(i64::MAX))
     }
 
-    /// Nanoseconds since the Unix epoch. Times before 1677 and after 2262 are cut to these limits.
+    /// Returns nanoseconds since the Unix epoch. Times before 1677 or after 2262 are clamped.
     pub fn nanos(self) -> i64 {
         let nanos = self.0.duration_since(EPOCH).as_nanos();
         let limited = nanos.clamp(i64::MIN.into(), i64::MAX.into());
@@ -95,7 +97,7 @@ impl Time {
     }
 }
 
-/// Go's zero time: the first of January of the year 1.
+/// Go's zero time: January 1 of the year 1.
 impl Default for Time {
     fn default() -> Time {
         Time(DateTime::constant(1, 1, 1, 0, 0, 0, 0))
@@ -120,9 +122,9 @@ impl<'de> Deserialize<'de> for Time {
     }
 }
 
-/// A time in a configuration. It comes back with the offset from UTC that it was written with,
-/// because tools compare the texts. The offset does not count for `==`, because releases before 0.6
-/// have stored such times in UTC, and applications create their streams again at each start.
+/// A time in a configuration, which keeps its original UTC offset because tools compare the text.
+/// Equality ignores the offset: releases before 0.6 stored these times in UTC, and applications
+/// recreate their streams at every start.
 #[derive(Clone, Copy, Debug, Default, Eq)]
 pub struct WrittenTime {
     pub time: Time,
@@ -202,12 +204,12 @@ impl<'de> Deserialize<'de> for WrittenTime {
     }
 }
 
-/// Writes bytes as Go does: in base64.
+/// Serializes bytes in Base64, as Go does.
 pub fn base64<S: Serializer>(bytes: &[u8], serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&BASE64.encode_display(bytes))
 }
 
-/// Whether a field is left out where Go's type has `omitempty`.
+/// Implements Go's `omitempty`, for use with `skip_serializing_if`.
 pub fn is_default<T: Default + PartialEq>(value: &T) -> bool {
     *value == T::default()
 }

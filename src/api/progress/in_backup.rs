@@ -1,4 +1,4 @@
-//! The progress of a consumer as nats-server has it in backups. *Control path.*
+//! A consumer's progress in nats-server's backup format. *Control path.*
 
 use super::portable::{PortablePending, PortableProgress};
 use super::state::{ConsumerState, Malformed, SequencePair};
@@ -16,11 +16,12 @@ pub struct BackupProgress {
     pub ack_floor: Sequences,
     #[serde(skip_serializing_if = "is_default")]
     pub pending: BTreeMap<Sequence, BackupDelivery>,
-    /// Deliveries but the first. A message that is here and not pending was given up.
+    /// Redelivery counts, excluding the first delivery. A message that is listed here but is not
+    /// pending was given up.
     #[serde(skip_serializing_if = "is_default")]
     pub redelivered: BTreeMap<Sequence, u64>,
-    /// The whole record of a consumer that keeps each key in order, in Base64. Other servers ignore
-    /// it, and the fields above let them begin again at the first deferred message.
+    /// For a consumer with per-key ordering, its full state record in Base64. Other servers ignore
+    /// it, and the fields above make them resume at the first deferred message.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_state: String,
 }
@@ -35,17 +36,19 @@ pub struct Sequences {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
 pub struct BackupDelivery {
-    /// The consumer's, of the first delivery.
+    /// The consumer sequence of the first delivery.
     pub sequence: u64,
-    /// When the wait for its ack has begun, in nanoseconds since the Unix epoch.
+    /// When the ack wait started, in nanoseconds since the Unix epoch.
     pub timestamp: i64,
 }
 
 const NANOS_A_SECOND: u64 = 1_000_000_000;
 
 impl BackupProgress {
+    /// Converts a consumer's state record.
+    ///
     /// # Errors
-    /// If `record` is no whole state.
+    /// Fails if `record` is not a valid full state.
     pub fn of(record: &[u8], config: &ConsumerConfig) -> Result<BackupProgress, Malformed> {
         let state = ConsumerState::read(record)?;
         let plain = PortableProgress::of(&state, config).without_keys();
@@ -84,8 +87,8 @@ impl BackupProgress {
         own
     }
 
-    /// The state in a stream that ends at `last`. `None` if the consumer has not begun.
-    /// `now_seconds` is the time of day.
+    /// Converts to a consumer state that is consistent with a stream ending at `last`. Returns
+    /// `None` if the consumer has not started. `now_seconds` is the wall-clock time.
     pub fn within(
         &self,
         last: Sequence,
@@ -97,7 +100,7 @@ impl BackupProgress {
         ConsumerState::read(&own.to_state(config, now_seconds)).ok()
     }
 
-    /// The progress in its own record, if it has one and still keeps its keys in order.
+    /// Decodes `trunkline_state`, if it is present and the consumer still uses per-key ordering.
     fn exact(&self, config: &ConsumerConfig) -> Option<PortableProgress> {
         KeyRule::of(config)?;
         let record = BASE64.decode(self.trunkline_state.as_bytes()).ok()?;

@@ -1,10 +1,11 @@
-//! The progress of a consumer as values: in its log, in a backup, and on its way to another server.
+//! Representations of a consumer's progress: in its log, in a backup, and for transfer to another
+//! server.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `state` | the state that the log has of a consumer, and its records |
-//! | `portable` | the progress as far as nats-server has it too |
-//! | `in_backup` | the same in the JSON of a backup |
+//! | `state` | a consumer's persistent state, and its log records |
+//! | `portable` | the part of the progress that nats-server also has |
+//! | `in_backup` | the same, as JSON in a backup |
 //! | `ranges` | a set of sequences |
 
 mod in_backup;

@@ -1,5 +1,5 @@
-//! The progress of a consumer as far as nats-server has it too, so that it can move between the
-//! two. *In commands that move a store.*
+//! The part of a consumer's progress that nats-server also has, so that it can move between the two
+//! servers. *Used by commands that move a store.*
 
 use super::state::{
     self, Changes, ConsumerState, Delivered, Marks, NotedWait, SavedKeys, SequencePair,
@@ -13,24 +13,24 @@ pub struct PortableProgress {
     pub delivered: SequencePair,
     pub floor: SequencePair,
     pub pending: BTreeMap<Sequence, PortablePending>,
-    /// Messages that were delivered as often as allowed.
+    /// Messages that reached `max_deliver`.
     pub given_up: BTreeSet<Sequence>,
-    /// nats-server has none of these: see [`PortableProgress::without_keys`].
+    /// nats-server has no equivalent: see [`PortableProgress::without_keys`].
     pub keys: SavedKeys,
 }
 
-/// A message without its ack.
+/// A delivered message that is not yet acked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PortablePending {
-    /// Of the first delivery.
+    /// The consumer sequence of the first delivery.
     pub consumer_sequence: u64,
     pub deliveries: u32,
-    /// When its ack wait has begun, since the Unix epoch. For a delayed message, that is one ack
-    /// wait before the end of the delay.
+    /// When the ack wait started, in seconds since the Unix epoch. For a delayed message, this is
+    /// one ack wait before the delay ends.
     pub since_seconds: u64,
 }
 
-/// Later times are cut to this one, so that they fit into nanoseconds.
+/// Later times are clamped to this value, so that they can be expressed in nanoseconds.
 const SECONDS_MAX: u64 = i64::MAX.cast_unsigned() / 1_000_000_000;
 
 impl PortableProgress {
@@ -55,8 +55,9 @@ impl PortableProgress {
         }
     }
 
-    /// The progress for a server that knows no deferred messages. It goes on at the first of them,
-    /// so it skips none, and delivers later messages again.
+    /// Converts the progress for a server that does not support deferred messages. That server
+    /// resumes at the first deferred message, so it skips nothing, but redelivers the later
+    /// messages.
     #[must_use]
     pub fn without_keys(&self) -> PortableProgress {
         let mut plain = self.clone();
@@ -70,8 +71,8 @@ impl PortableProgress {
         plain
     }
 
-    /// Removes what contradicts the rest, or a stream that ends at `last`. A consumer that is
-    /// beyond its stream, as after a power cut, would miss the next messages.
+    /// Makes the progress consistent with itself and with a stream that ends at `last`. A consumer
+    /// that is ahead of its stream, as after a power cut, would miss the next messages.
     pub fn fit(&mut self, config: &ConsumerConfig, last: Sequence) {
         let delivered = &mut self.delivered;
         let floor = &mut self.floor;
@@ -93,7 +94,8 @@ impl PortableProgress {
         self.given_up.retain(|sequence| seen.contains(sequence));
     }
 
-    /// The value of its state, once it [fits](Self::fit). `now_seconds` is the time of day.
+    /// Encodes the progress as a full state record. It must already [fit](Self::fit). `now_seconds`
+    /// is the wall-clock time.
     pub fn to_state(&self, config: &ConsumerConfig, now_seconds: u64) -> Vec<u8> {
         let marks = Marks {
             next: self.delivered.stream_sequence + 1,

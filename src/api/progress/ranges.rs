@@ -1,11 +1,11 @@
-//! A set of sequences. Neighbours cost one entry together. *Off the hot path.*
+//! A set of sequences, stored as ranges. *Off the hot path.*
 
 use std::collections::BTreeMap;
 use trunkline_log::Sequence;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SequenceSet {
-    /// First and last sequence of each range. Ranges neither overlap nor touch.
+    /// Maps the first sequence of each range to its last. Ranges neither overlap nor touch.
     ranges: BTreeMap<Sequence, Sequence>,
     len: u64,
 }
@@ -19,7 +19,7 @@ impl SequenceSet {
         self.len == 0
     }
 
-    /// About the memory that it takes. The nodes of a tree may be half empty.
+    /// Returns the approximate memory usage, allowing for half-empty B-tree nodes.
     pub fn bytes(&self) -> usize {
         self.ranges.len() * 2 * size_of::<(Sequence, Sequence)>()
     }
@@ -32,7 +32,7 @@ impl SequenceSet {
         self.range_at(sequence).is_some()
     }
 
-    /// Whether it has any sequence from `first` to `last`.
+    /// Whether the set contains any sequence in `first..=last`.
     #[inline]
     pub fn overlaps(&self, first: Sequence, last: Sequence) -> bool {
         self.len > 0 && (self.last_range_up_to(last)).is_some_and(|(_, end)| end >= first)
@@ -42,7 +42,7 @@ impl SequenceSet {
         self.insert_range(sequence, sequence);
     }
 
-    /// Adds all sequences from `first` to `last`, which is not the highest of all.
+    /// Inserts `first..=last`. `last` must be less than `Sequence::MAX`.
     pub fn insert_range(&mut self, first: Sequence, last: Sequence) {
         let mut first = first;
         let mut last = last;
@@ -57,8 +57,8 @@ impl SequenceSet {
         self.ranges.insert(first, last);
     }
 
-    /// Adds ranges that come in any order, and empties their list. That is several times as fast as
-    /// to add them one by one.
+    /// Inserts unordered ranges, and leaves `ranges` empty. This is several times faster than
+    /// inserting them one by one.
     pub fn insert_all(&mut self, ranges: &mut Vec<(Sequence, Sequence)>) {
         if ranges.is_empty() {
             return;
@@ -101,7 +101,7 @@ impl SequenceSet {
         *self = SequenceSet::default();
     }
 
-    /// First and last sequence of each range, ascending.
+    /// Iterates over the first and last sequence of each range, in ascending order.
     pub fn ranges(&self) -> impl ExactSizeIterator<Item = (Sequence, Sequence)> + '_ {
         self.ranges.iter().map(|(first, last)| (*first, *last))
     }
@@ -111,7 +111,7 @@ impl SequenceSet {
         range.filter(|(_, last)| sequence <= *last)
     }
 
-    /// The last range that begins at or before `sequence`.
+    /// Returns the last range that starts at or before `sequence`.
     fn last_range_up_to(&self, sequence: Sequence) -> Option<(Sequence, Sequence)> {
         let (first, last) = self.ranges.range(..=sequence).next_back()?;
         Some((*first, *last))

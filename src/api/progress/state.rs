@@ -1,11 +1,22 @@
-//! What a log remembers of a consumer, and the records that it is made of. *Off the hot path.*
+//! A consumer's persistent state, and the log records that encode it. *Off the hot path.*
 //!
-//! A record is a whole state, or a change to the one before it. It is a row of numbers, seven bits
-//! to a byte, lowest first. Changes are small: messages that were delivered and acknowledged
-//! between two records are in none.
+//! A record is either a full state or a delta against the previous one. Deltas are small, because a
+//! message that was delivered and acked between two records appears in neither. A record is a
+//! series of varints (seven bits per byte, least significant first):
 //!
-//! Records come from files. A reader believes no number in them before it has read what the number
-//! promises.
+//! ```text
+//! version | next | delivered: consumer, stream | floor: consumer, stream | lasts_end
+//! settled:     count | each range: first - previous last, last - first
+//! given up:    count | each range: first - previous last, last - first
+//! deliveries:  count | each: sequence*, consumer sequence*, deliveries, wait* (version 2+)
+//! reset_from:  optional in version 2, always present in version 3
+//! keys:        lasts_end | count | each: key, first_deferred, lingering (version 3)
+//!
+//! * zigzag-encoded difference from the previous delivery
+//! ```
+//!
+//! Records come from files, so the reader does not trust a count or length until it has read the
+//! data that it announces.
 
 use super::ranges::SequenceSet;
 use std::collections::BTreeMap;
@@ -13,82 +24,82 @@ use std::fmt;
 use trunkline_base::codec::{Put, Take};
 use trunkline_log::{LogState, Sequence};
 
-/// A point in the messages, and in the deliveries of the consumer.
+/// A position in both the stream and the consumer's deliveries.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SequencePair {
     pub consumer_sequence: u64,
     pub stream_sequence: Sequence,
 }
 
-/// A consumer at rest.
+/// The persistent state of a consumer.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ConsumerState {
     pub marks: Marks,
-    /// Delivered messages without their ack.
+    /// Delivered messages that are not yet acked.
     pub pending: BTreeMap<Sequence, Delivered>,
-    /// Messages that were delivered as often as allowed.
+    /// Messages that reached `max_deliver`.
     pub given_up: SequenceSet,
-    /// Only if it keeps each key in order.
+    /// Only present for a consumer with per-key ordering.
     pub keys: Option<SavedKeys>,
 }
 
-/// The keys that have deferred messages, or a lingering one.
+/// The keys that have deferred messages or a lingering message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedKeys {
     /// Before this sequence, only the last message of each subject can be deferred.
     pub lasts_end: Sequence,
-    /// In a change, a key with nothing is removed.
+    /// In a delta, an all-zero entry removes its key.
     pub keys: BTreeMap<Box<[u8]>, SavedKey>,
 }
 
-/// 0 stands for no message.
+/// The saved state of one key. Sequence 0 means no message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SavedKey {
-    /// The messages of the key are deferred from here up to the cursor.
+    /// The key's messages from this sequence up to the cursor are deferred.
     pub first_deferred: Sequence,
-    /// A message that the stream has removed while a client worked on it.
+    /// A message that the stream removed while a client was processing it.
     pub lingering: Sequence,
 }
 
 impl SavedKeys {
-    /// No message before this one is deferred.
+    /// Returns the lowest sequence that may be deferred.
     pub(super) fn first_deferred(&self) -> Option<Sequence> {
         let firsts = self.keys.values().map(|key| key.first_deferred);
         firsts.filter(|first| *first > 0).min()
     }
 }
 
-/// The numbers that every record has.
+/// The positions that every record contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Marks {
-    /// The first message that was not looked at.
+    /// The cursor: the first sequence not yet examined.
     pub next: Sequence,
     pub delivered: SequencePair,
-    /// Everything up to here needs no ack any more.
+    /// The ack floor: no message up to here still needs an ack.
     pub floor: SequencePair,
-    /// The end of the part in which only the last message of each subject is delivered.
+    /// The end of the range in which only the last message of each subject is delivered.
     pub lasts_end: Sequence,
-    /// Messages before this one were delivered before a reset. A record without keys has it at its
-    /// end, and only while it lies behind `next`.
+    /// Messages before this sequence were delivered before a reset. A record without keys stores it
+    /// last, and only while it is greater than `next`.
     pub reset_from: Sequence,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Delivered {
-    /// Of the first delivery.
+    /// The consumer sequence of the first delivery.
     pub consumer_sequence: u64,
     pub deliveries: u32,
     pub wait: NotedWait,
 }
 
-/// When a pending message is delivered again, in milliseconds since the Unix epoch.
+/// The saved redelivery timer of a pending message, in milliseconds since the Unix epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotedWait {
-    /// Records of version 1 do not say.
+    /// Version 1 records do not store timers.
     Unknown,
-    /// The wait for its ack has begun then.
+    /// The ack wait started at this time.
     Since(u64),
-    /// Its delay ends then.
+    /// The message is delayed until this time.
     Until(u64),
 }
 
@@ -109,16 +120,16 @@ impl NotedWait {
     }
 }
 
-/// What has changed since the last record, beside [`Marks`] and new deliveries.
+/// The changes since the previous record, other than [`Marks`] and new deliveries.
 #[derive(Debug, Default)]
 pub struct Changes {
-    /// Messages that are no longer pending, and no longer given up.
+    /// Messages that are no longer pending or given up.
     pub settled: SequenceSet,
     pub given_up: SequenceSet,
     pub keys: Option<SavedKeys>,
 }
 
-/// A record that no consumer has written.
+/// The error for a record that cannot be decoded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -130,25 +141,25 @@ impl fmt::Display for Malformed {
 
 impl std::error::Error for Malformed {}
 
-/// Version 1 has no waits.
+/// The record version of ordinary consumers. Version 1 lacks the timers.
 const VERSION: u64 = 2;
-/// That of consumers that keep each key in order. Earlier releases cannot read it, so they take
-/// such a consumer offline. They would take its deferred messages for acknowledged ones.
+/// The record version of consumers with per-key ordering. Earlier releases cannot read it, and take
+/// such a consumer offline. Otherwise they would treat its deferred messages as acknowledged.
 const VERSION_WITH_KEYS: u64 = 3;
 
 impl ConsumerState {
-    /// Reads a whole state.
+    /// Decodes a full state.
     ///
     /// # Errors
-    /// If the record is malformed.
+    /// Fails if the record is malformed.
     pub fn read(record: &[u8]) -> Result<ConsumerState, Malformed> {
         let mut state = ConsumerState::default();
         state.change(record)?;
         Ok(state)
     }
 
-    /// How many messages are left to deliver, if the state of the log says that, and the consumer
-    /// waits for no ack.
+    /// Returns the number of messages left to deliver, if it follows from the log's state alone and
+    /// no ack is pending.
     pub fn left_in(&self, log: &LogState, has_filter: bool) -> Option<u64> {
         let next = self.marks.next.max(log.first);
         let sequences = (log.last + 1).saturating_sub(next);
@@ -157,19 +168,20 @@ impl ConsumerState {
         (is_settled && (sequences == 0 || are_all_left)).then_some(sequences)
     }
 
-    /// Whether it is that of a consumer that keeps each key in order.
+    /// Whether this is the state of a consumer with per-key ordering.
     pub fn has_keys(&self) -> bool {
         self.keys.is_some()
     }
 
-    /// Whether no message needs an ack any more that was delivered in an earlier state. With keys
-    /// that proves nothing, because a lost record may also have deferred messages.
+    /// Whether all messages that were delivered in `earlier` are now below the ack floor. Always
+    /// `false` with per-key ordering, because a lost record may also have deferred messages.
     pub fn has_settled(&self, earlier: &ConsumerState) -> bool {
         self.keys.is_none()
             && self.marks.floor.stream_sequence >= earlier.marks.delivered.stream_sequence
     }
 
-    /// Whether a record tells of deliveries, and of acks, since the record `before`.
+    /// Returns whether `record` shows new deliveries, and whether it shows new acks, compared with
+    /// `before`.
     pub fn activity_in(record: &[u8], before: Option<&[u8]>) -> [bool; 2] {
         let head = |record: &[u8]| -> Result<[u64; 3], Malformed> {
             let mut record = Reader(record);
@@ -190,10 +202,10 @@ impl ConsumerState {
         [delivered > before[0], floor > before[1] || settled > 0]
     }
 
-    /// Applies a later change.
+    /// Applies a delta.
     ///
     /// # Errors
-    /// If the record is malformed. The state is then not to be used.
+    /// Fails if the record is malformed. The state must then be discarded.
     pub fn change(&mut self, record: &[u8]) -> Result<(), Malformed> {
         let mut record = Reader(record);
         let version = record.number()?;
@@ -252,7 +264,7 @@ impl ConsumerState {
     }
 }
 
-/// Writes a record: the changes, and the messages whose deliveries are new.
+/// Encodes a record. `each` must yield the `deliveries` messages that were newly delivered.
 pub fn write(
     marks: &Marks,
     changes: &Changes,
@@ -296,7 +308,7 @@ impl Writer {
         self.0.number(number);
     }
 
-    /// The way from one number to another, with the sign in the lowest bit.
+    /// Writes the zigzag-encoded difference `to - from`.
     fn difference(&mut self, from: u64, to: u64) {
         let way = to.wrapping_sub(from).cast_signed();
         self.number(((way << 1) ^ (way >> 63)).cast_unsigned());
@@ -462,7 +474,7 @@ mod tests {
     }
 
     proptest! {
-        /// Any bytes, and records of our own with one wrong byte.
+        /// Tries arbitrary bytes, and valid records with one corrupt byte.
         #[test]
         fn wrong_records_are_refused_or_read(bytes: Vec<u8>, at: prop::sample::Index, wrong: u8, has_keys: bool) {
             let _ = ConsumerState::read(&bytes);

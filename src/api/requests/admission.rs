@@ -36,45 +36,46 @@ pub enum Senders {
     SystemOnly,
 }
 
-/// Whether a request is executed without a reply subject.
+/// Whether a request needs a reply subject to be executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     Required,
     Optional,
-    /// Only if a client of this server has sent it. Replies have no reply subject, and servers up
-    /// to 0.6 send theirs to any subject.
+    /// Optional only for a client of this server. Replies have no reply subject, and servers up to
+    /// 0.6 send theirs to any subject.
     OptionalIfLocal,
 }
 
-/// Where a request waits.
+/// The queue in which a request waits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queue {
-    /// In its account's queue of [`ACCOUNT_QUEUE_BYTES`], and in a cluster also in [`META_QUEUE`].
+    /// The account's queue, limited to [`ACCOUNT_QUEUE_BYTES`], and in a cluster also
+    /// [`META_QUEUE`].
     Account,
-    /// Among the jobs of its stream, within [`STREAM_QUEUE_BYTES`].
+    /// The stream's job queue, limited to [`STREAM_QUEUE_BYTES`].
     Stream,
-    /// In its consumer, within `max_waiting`.
+    /// The consumer's pull requests, limited to `max_waiting`.
     Consumer,
     /// In [`META_QUEUE`].
     Meta,
     /// In [`OPERATOR_QUEUE`] or [`TENANT_QUEUE`].
     Services,
-    /// In a second pair of those queues, because one flush serves all requests that wait.
+    /// A second pair of the same queues, because one flush serves all waiting requests.
     Flushes,
 }
 
-/// What pays for the memory that a request holds after it has left its queue.
+/// The budget charged for the memory that a request holds after it has left its queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Budget {
-    /// It holds nothing but its response, which counts towards `max_pending`.
+    /// The request holds only its response, which counts towards `max_pending`.
     Response,
-    /// `max_asset_memory`, of which no account can take all.
+    /// `max_asset_memory`, which no single account can exhaust.
     Assets,
-    /// The table of silences, of which no account can take all.
+    /// The table of silences, which no single account can exhaust.
     Silences,
 }
 
-/// Where a request has come from, as far as its entry point knows.
+/// Where a request came from, as far as its entry point knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     LocalClient,
@@ -86,17 +87,17 @@ pub enum Origin {
 
 pub const ACCOUNT_QUEUE_BYTES: usize = 64 << 20;
 pub const STREAM_QUEUE_BYTES: usize = 8 << 20;
-/// The requests that wait for a leader, and again those that wait at the meta leader.
+/// Limits the requests that wait for a leader and, separately, those queued at the meta leader.
 pub const META_QUEUE: QueueLimit = QueueLimit {
     per_account: 32 << 20,
     total: 64 << 20,
 };
-/// Requests of the system account to `$SYS`: more than 100,000 small ones.
+/// Limits the system account's requests to `$SYS`. It holds more than 100,000 small ones.
 pub const OPERATOR_QUEUE: QueueLimit = QueueLimit {
     per_account: 32 << 20,
     total: usize::MAX,
 };
-/// Requests of the other accounts to `$SYS`.
+/// Limits the other accounts' requests to `$SYS`.
 pub const TENANT_QUEUE: QueueLimit = QueueLimit {
     per_account: 256 << 10,
     total: 16 << 20,
@@ -231,7 +232,8 @@ impl Rule {
 }
 
 impl Senders {
-    /// A user with grants needs one of these rights. Without any, the request names no stream.
+    /// Returns the rights of which a user with grants needs one. Empty if the request names no
+    /// stream.
     pub fn rights(self) -> &'static [Right] {
         match self {
             Senders::Users(rights) => rights,

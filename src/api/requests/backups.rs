@@ -1,4 +1,4 @@
-//! Requests for a backup and a restore, and the answers.
+//! Backup and restore requests, and their responses.
 
 use super::StreamState;
 use crate::config::StreamConfig;
@@ -6,7 +6,7 @@ use crate::json::Time;
 use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 
-/// The types of the answers to a restore, and to its last chunk.
+/// The response types for a restore request and for its last chunk.
 pub const RESTORE_ANSWER: &str = "io.nats.jetstream.api.v1.stream_restore_response";
 pub const CREATION_ANSWER: &str = "io.nats.jetstream.api.v1.stream_create_response";
 
@@ -16,10 +16,10 @@ pub const CREATION_ANSWER: &str = "io.nats.jetstream.api.v1.stream_create_respon
 pub struct BackupRequest {
     pub deliver_subject: String,
     pub no_consumers: bool,
-    /// 0: the default.
+    /// Zero selects the default.
     pub chunk_size: i64,
     pub window_size: i64,
-    /// Each read checks its message anyway.
+    /// Ignored, because every read verifies its message anyway.
     pub jsck: bool,
 }
 
@@ -36,7 +36,7 @@ pub struct BackupShown {
 #[serde(default, rename = "JSApiStreamRestoreRequest")]
 pub struct RestoreRequest {
     pub config: StreamConfig,
-    /// The backup has it too.
+    /// Ignored, because the backup itself contains the state.
     pub state: Option<IgnoredAny>,
 }
 
@@ -45,7 +45,7 @@ pub struct RestoreShown {
     pub deliver_subject: String,
 }
 
-/// What a restore uses of the state in a backup.
+/// The fields of a backup's stream state that a restore uses.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct BackupState {

@@ -1,4 +1,4 @@
-//! Requests about consumers, and the answers.
+//! Consumer requests and their responses.
 
 use super::{Cluster, ConsumerStatus, Page};
 use crate::consumer_config::ConsumerConfig;
@@ -16,11 +16,11 @@ pub struct ConsumerRequest {
     pub stream: String,
     pub config: ConsumerConfig,
     pub action: Action,
-    /// Contradictions are refused, not mended.
+    /// Reject conflicting settings instead of adjusting them.
     pub pedantic: bool,
 }
 
-/// What a request may do.
+/// Whether a request may create a consumer, update one, or do either.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Action {
@@ -35,7 +35,7 @@ pub enum Action {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "JSApiConsumerPauseRequest")]
 pub struct PauseRequest {
-    /// The zero time: no pause.
+    /// The zero time clears the pause.
     pub pause_until: Time,
 }
 
@@ -50,12 +50,12 @@ pub struct UnpinRequest {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "JSApiConsumerResetRequest")]
 pub struct ResetRequest {
-    /// 0: behind the ack floor.
+    /// Zero resets to the message after the ack floor.
     #[serde(rename = "seq")]
     pub sequence: u64,
 }
 
-/// One consumer, as requests show it.
+/// A consumer's configuration and state, as returned in responses.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct ConsumerInfo {
     #[serde(rename = "stream_name")]
@@ -69,7 +69,7 @@ pub struct ConsumerInfo {
     pub num_redelivered: u64,
     pub num_waiting: usize,
     pub num_pending: u64,
-    /// Those of `num_pending` that wait behind a message of their key.
+    /// How many of `num_pending` are waiting for an earlier message with the same key.
     #[serde(skip_serializing_if = "is_default")]
     pub num_deferred: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -91,13 +91,14 @@ pub struct ConsumerInfo {
     /// For the monitor.
     #[serde(skip)]
     pub stall: Option<Stall>,
-    /// For the monitor: the message that the ack floor waits for.
+    /// For the monitor: the message that holds back the ack floor.
     #[serde(skip)]
     pub first_pending: Option<u64>,
-    /// For the monitor, if the stream has `max_age`: the age of the oldest message that it needs.
+    /// For the monitor, if the stream has `max_age`: the age of the oldest message that the
+    /// consumer still needs.
     #[serde(skip)]
     pub backlog_age: Option<Duration>,
-    /// Only the server that runs the consumer has it.
+    /// Only available on the server that runs the consumer.
     #[serde(skip)]
     pub ledger: Option<Box<ConsumerLedger>>,
 }
@@ -106,30 +107,31 @@ pub struct ConsumerInfo {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stall {
     Paused,
-    /// Its owner has lost a grant, which this text names.
+    /// The consumer's owner has lost the named grant.
     Forbidden(Box<str>),
-    /// No client pulls, or subscribes to its deliveries.
+    /// No client is pulling, or subscribed to the deliver subject.
     NoClient,
-    /// Its subscriber does not answer flow control.
+    /// The subscriber does not respond to flow control.
     FlowControl,
-    /// `max_ack_pending` is reached, and no ack comes.
+    /// `max_ack_pending` is reached, and no acks arrive.
     AckPending,
-    /// Most of its pending messages are delivered again and again.
+    /// Most pending messages are being redelivered repeatedly.
     Redelivering {
-        /// Of the first pending message.
+        /// The delivery count of the first pending message.
         deliveries: u32,
-        /// The clients ask for delays, or `max_deliver` will end the retries.
+        /// Whether the clients requested the delays, or `max_deliver` will end the retries.
         is_planned: bool,
     },
-    /// Its dead letters are not stored, for this reason.
+    /// Dead letters cannot be stored, for the given reason.
     DeadLetters(String),
-    /// Its first pending message gets no ack after so many deliveries, while others may.
+    /// The first pending message is still unacked after `deliveries` deliveries, while others may
+    /// be getting acks.
     AckFloor {
         deliveries: u32,
     },
 }
 
-/// The client that gets all messages for a group of clients, if there is one.
+/// A priority group and its pinned client, if it has one.
 #[derive(Clone, Debug, Serialize)]
 pub struct PriorityGroup {
     pub group: String,
@@ -139,7 +141,7 @@ pub struct PriorityGroup {
     pub pinned_since: Time,
 }
 
-/// The keys of a consumer that keeps each of them in order.
+/// The status of a consumer with per-key ordering.
 #[derive(Clone, Debug, Serialize)]
 pub struct KeyOrder {
     pub pattern: String,
@@ -166,7 +168,7 @@ pub struct SequenceInfo {
 }
 
 impl ConsumerInfo {
-    /// The last sequence of the stream that it has delivered or passed over.
+    /// Returns the last stream sequence that the consumer delivered or skipped.
     pub fn last_delivered(&self) -> u64 {
         self.delivered.stream_seq
     }
@@ -175,7 +177,7 @@ impl ConsumerInfo {
         self.delivered.consumer_seq > 0
     }
 
-    /// The sequence of the stream up to which it has all acks.
+    /// Returns the stream sequence of the ack floor.
     pub fn last_acked(&self) -> u64 {
         self.ack_floor.stream_seq
     }
@@ -191,7 +193,7 @@ impl SequenceInfo {
     }
 }
 
-/// The answer to `CONSUMER.NAMES` and `CONSUMER.LIST`.
+/// The response to `CONSUMER.NAMES` and `CONSUMER.LIST`.
 #[derive(Clone, Debug, Serialize)]
 pub struct ConsumerList<T> {
     #[serde(flatten)]
@@ -208,7 +210,7 @@ impl<T> Default for ConsumerList<T> {
     }
 }
 
-/// The answer to `CONSUMER.PAUSE`.
+/// The response to `CONSUMER.PAUSE`.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Paused {
     pub paused: bool,
@@ -217,11 +219,11 @@ pub struct Paused {
     pub pause_remaining: Nanos,
 }
 
-/// The answer to `CONSUMER.RESET`.
+/// The response to `CONSUMER.RESET`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Reset {
     #[serde(flatten)]
     pub info: Option<ConsumerInfo>,
-    /// The next message.
+    /// The stream sequence at which delivery resumes.
     pub reset_seq: u64,
 }

@@ -1,18 +1,18 @@
-//! `STREAM.FILL`, which only Trunkline has: how a live migration writes into a stream that is not
-//! open yet. *Hot path* of a migration.
+//! `STREAM.FILL`, the Trunkline-specific request with which a live migration writes into a stream
+//! that is not open yet. *Hot path* of a migration.
 //!
-//! The request begins a session, and ends the previous one. Its answer names a subject for chunks.
-//! Each chunk is a request, whose answer leaves when it is durable.
+//! The request starts a session and ends the previous one. Its response names the subject for
+//! chunks. Each chunk is itself a request, which is answered once the chunk is durable.
 //!
 //! ```text
 //! chunk:   number u64, from 0 | the next bytes of the records
 //! record:  length of the body u32 | kind u8 | body
 //! ```
 //!
-//! A record may span chunks, so a message of `max_payload` bytes fits too.
+//! A record may span chunks, so even a message of `max_payload` bytes fits.
 //!
-//! With a [`DigestRequest`] as its body, the request only reads. It then ends no session, and works
-//! on an open stream too.
+//! With a [`DigestRequest`] as its body, the request is read-only. It then ends no session, and
+//! also works on an open stream.
 
 use crate::consumer_config::ConsumerConfig;
 use crate::json::{Time, is_default};
@@ -23,7 +23,7 @@ use std::collections::BTreeSet;
 use trunkline_log::{Change, LogState, NewMessage, Sequence};
 
 pub const FILL_ANSWER: &str = "io.nats.jetstream.api.v1.stream_fill_response";
-/// The bytes before the body of a record.
+/// The size of a record's header.
 const HEAD_BYTES: usize = 5;
 const CHANGE: u8 = 1;
 const REPLACEMENT: u8 = 2;
@@ -38,23 +38,24 @@ pub enum FillRecord<'a> {
     Order(Box<FillOrder>),
 }
 
-/// The records that are rare, as JSON.
+/// The infrequent control records, which are encoded as JSON.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum FillOrder {
-    /// Removes all consumers but these.
+    /// Removes all consumers except the named ones.
     KeepConsumers(BTreeSet<String>),
-    /// Adds or replaces a consumer. A later message removes all consumers, as it outdates them.
+    /// Adds or replaces a consumer. A later message removes all consumers, because it makes their
+    /// state stale.
     Consumer {
         config: Box<ConsumerConfig>,
         created: Time,
         progress: BackupProgress,
     },
-    /// Says how far the source with this key has copied its origin.
+    /// Sets how far the source with this key has copied its origin.
     Source { key: String, position: Sequence },
-    /// Lets the stream give no sequence up to this one. Its consumers stay.
+    /// Prevents the stream from assigning sequences up to `last`. Consumers are kept.
     Reserve { last: Sequence },
-    /// Asks which messages of a range match. It must be the last record of its chunk.
+    /// Queries which messages in a range match the filters. Must be the last record of its chunk.
     Find {
         first: Sequence,
         last: Sequence,
@@ -62,7 +63,7 @@ pub enum FillOrder {
     },
 }
 
-/// The answer to the request, and to each chunk.
+/// The response to the request and to each chunk.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct FillShown {
@@ -72,38 +73,38 @@ pub struct FillShown {
     pub bytes: u64,
     pub first_seq: Sequence,
     pub last_seq: Sequence,
-    /// Of the last message, in nanoseconds since the Unix epoch.
+    /// The timestamp of the last message, in nanoseconds since the Unix epoch.
     pub last_time: u64,
-    /// Of a chunk: the further bytes that the account and the servers have room for.
+    /// In the response to a chunk: how many more bytes the account and the servers can store.
     pub room: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub found: Option<FoundMessages>,
 }
 
-/// The beginning of the result of a [`FillOrder::Find`].
+/// The result of a [`FillOrder::Find`], which may cover only the start of the range.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FoundMessages {
     /// The first and the last sequence of each range.
     pub ranges: Vec<(Sequence, Sequence)>,
-    /// Where the next search goes on.
+    /// The sequence at which to continue the search.
     pub next: Sequence,
 }
 
-/// Asks for a digest of the messages from `first` to `last`.
+/// Requests a digest of the messages from `first` to `last`.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DigestRequest {
     pub first: Sequence,
     pub last: Sequence,
-    /// It lists the digest of each message, and may end earlier.
+    /// Also list the digest of each message. The response may then end before `last`.
     pub details: bool,
 }
 
-/// The answer to a [`DigestRequest`].
+/// The response to a [`DigestRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DigestShown {
-    /// It covers the sequences before this one.
+    /// The first sequence that the digest does not cover.
     pub next: Sequence,
     pub messages: u64,
     pub sum: u64,
@@ -111,7 +112,7 @@ pub struct DigestShown {
     pub details: Vec<MessageDigest>,
 }
 
-/// The sequence of a message, its time, and a hash of its sequence, subject, headers and payload.
+/// A message's sequence, its timestamp, and a hash of its sequence, subject, headers and payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MessageDigest(pub Sequence, pub u64, pub u64);
 
@@ -168,13 +169,14 @@ impl<'a> FillRecord<'a> {
         out[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// The length of the first record, which need not be whole. `None` if that is not known yet.
+    /// Returns the total length of the first record, which may be incomplete. Returns `None` until
+    /// its length field has arrived.
     #[inline]
     pub fn length(bytes: &[u8]) -> Option<usize> {
         Some(HEAD_BYTES + u32::from_le_bytes(*bytes.first_chunk()?) as usize)
     }
 
-    /// Reads one whole record. `None` if it is none.
+    /// Decodes one complete record. Returns `None` if it is malformed.
     #[inline]
     pub fn read(record: &'a [u8]) -> Option<FillRecord<'a>> {
         let (&[.., kind], mut body) = record.split_first_chunk::<HEAD_BYTES>()?;

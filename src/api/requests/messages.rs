@@ -1,4 +1,4 @@
-//! Requests about messages, and the answers.
+//! Message requests and their responses.
 
 use crate::json::{Time, base64, is_default};
 use serde::{Deserialize, Serialize};
@@ -25,8 +25,8 @@ pub struct MessageRequest {
 }
 
 impl MessageRequest {
-    /// Whether it says in two ways where to begin. A message of a subject can be wanted from a
-    /// sequence or time on.
+    /// Whether the request specifies conflicting start positions. `next_by_subj` may be combined
+    /// with a sequence or a time.
     pub fn is_contradictory(&self) -> bool {
         let has_sequence = self.sequence > 0;
         let has_last = !self.last.is_empty();
@@ -34,7 +34,7 @@ impl MessageRequest {
             || (has_last && (self.start_time.is_some() || !self.next.is_empty()))
     }
 
-    /// Whether it names no message.
+    /// Whether the request selects no message.
     pub fn is_empty(&self) -> bool {
         self.sequence == 0
             && self.last.is_empty()
@@ -50,7 +50,7 @@ impl MessageRequest {
 pub struct DeletionRequest {
     #[serde(rename = "seq")]
     pub sequence: u64,
-    /// The bytes may stay on the disk.
+    /// Allows the message's bytes to remain on disk.
     pub no_erase: bool,
 }
 
@@ -58,12 +58,12 @@ pub struct DeletionRequest {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "JSApiStreamPurgeRequest")]
 pub struct PurgeRequest {
-    /// Messages up to here go, without this one; 0: all.
+    /// Purge the messages before this sequence. Zero purges all.
     #[serde(rename = "seq")]
     pub sequence: u64,
-    /// Empty: all subjects.
+    /// Empty matches all subjects.
     pub filter: String,
-    /// So many of the newest messages stay.
+    /// The number of newest messages to keep.
     pub keep: u64,
 }
 
@@ -74,7 +74,7 @@ pub struct Purged {
     pub purged: u64,
 }
 
-/// The answer to `STREAM.MSG.GET`.
+/// The response to `STREAM.MSG.GET`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct MessageShown {
     #[serde(skip_serializing_if = "Option::is_none")]

@@ -1,7 +1,7 @@
-//! The requests of the JetStream API: what a subject asks for, what a body says, and what answers
-//! look like. *Control path, but for direct gets.*
+//! The requests of the JetStream API: their subjects, bodies and responses. *Control path, except
+//! for direct gets.*
 //!
-//! Names, types and their order are nats-server's (`jetstream_api.go`).
+//! Field names, types and order match nats-server's (`jetstream_api.go`).
 
 pub mod admission;
 mod backups;
@@ -38,7 +38,7 @@ pub use streams::{
     StreamList, StreamState, Tier, fitting, group_of_consumer, listed_bytes,
 };
 
-/// What a request wants.
+/// The kind of an API request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     AccountInfo,
@@ -51,12 +51,12 @@ pub enum Kind {
     StreamPurge,
     MessageGet,
     MessageDelete,
-    /// The message is in the body.
+    /// The body selects the message.
     DirectGet,
-    /// The last message of the subject at the end.
+    /// Gets the last message of the subject that ends the request's subject.
     DirectGetLast,
     ConsumerCreate,
-    /// The old form for durable consumers.
+    /// The legacy request for creating a durable consumer.
     DurableCreate,
     ConsumerNames,
     ConsumerList,
@@ -67,37 +67,37 @@ pub enum Kind {
     ConsumerReset,
     /// A pull request.
     ConsumerNext,
-    /// Something that only servers of a cluster do.
+    /// A request that only clustered servers handle.
     OfCluster,
     Backup,
     Restore,
-    /// Only Trunkline has this one.
+    /// Specific to Trunkline.
     Fill,
 }
 
-/// The part of the server that answers a request.
+/// The component that handles a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Handler {
     Catalog,
-    /// The host of the stream. If there is none, the catalog says so.
+    /// The stream's host. If the stream has none, the catalog reports that.
     Host,
 }
 
-/// A request as its subject describes it.
+/// A parsed request subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Call<'a> {
     pub kind: Kind,
-    /// The type of the answer.
+    /// The `type` field of the response.
     pub answer: &'static str,
-    /// Empty if the subject names none.
+    /// Empty if the subject names no stream.
     pub stream: &'a str,
-    /// Empty if the subject names none, or if more may follow.
+    /// Empty if the subject names no consumer, or if the name is part of `rest`.
     pub consumer: &'a str,
-    /// What stands behind them.
+    /// The remaining tokens of the subject.
     pub rest: &'a [u8],
 }
 
-/// Makes a row of [`CALLS`]: the pattern after `$JS.API.`, what it means, and the answer's type.
+/// Builds a row of [`CALLS`]: the pattern after `$JS.API.`, the request kind and the response type.
 macro_rules! call {
     ($pattern:literal, $kind:ident, $answer:literal) => {
         (
@@ -208,7 +208,8 @@ const CALLS: &[(&str, Kind, &str)] = &[
 const PREFIX: &[u8] = b"$JS.API.";
 
 impl<'a> Call<'a> {
-    /// What a request's subject asks for. nats-server does not answer any other subject.
+    /// Parses a request subject. Returns `None` for an unknown subject, which nats-server does not
+    /// answer either.
     pub fn of(subject: &'a [u8]) -> Option<Call<'a>> {
         let asked = subject.strip_prefix(PREFIX)?;
         CALLS.iter().find_map(|(pattern, kind, answer)| {
@@ -240,13 +241,13 @@ impl<'a> Call<'a> {
         })
     }
 
-    /// The subjects of all requests, behind `$JS.API.`.
+    /// Returns the subject patterns of all requests, without the `$JS.API.` prefix.
     pub fn patterns() -> impl Iterator<Item = &'static str> {
         CALLS.iter().map(|(pattern, ..)| *pattern)
     }
 
-    /// Whether the stream or consumer itself subscribes to the request in nats-server. Without it,
-    /// the request has no responder.
+    /// Whether, in nats-server, the stream or consumer itself subscribes to this request. If it
+    /// does not exist, the request has no responders.
     pub fn is_of_asset(&self) -> bool {
         matches!(
             self.kind,
@@ -254,22 +255,22 @@ impl<'a> Call<'a> {
         )
     }
 
-    /// Whether the request counts, and is reported to those who listen.
+    /// Whether the request is counted in the API statistics and reported in audit advisories.
     pub fn is_counted(&self) -> bool {
         !self.is_of_asset() && !matches!(self.kind, Kind::MessageGet | Kind::ConsumerReset)
     }
 
-    /// Whether it asks the leader of a stream or consumer to step down.
+    /// Whether this asks the leader of a stream or consumer to step down.
     pub fn is_stepdown(&self) -> bool {
         self.answer.ends_with("leader_stepdown_response")
     }
 
-    /// Whether it asks a cluster to take a stream that it has left out. Only Trunkline has that.
+    /// Whether this asks a cluster to adopt a stream that it has left out. Specific to Trunkline.
     pub fn is_adoption(&self) -> bool {
         self.answer.ends_with("stream_adopt_response")
     }
 
-    /// Its row of the admission table.
+    /// Returns the request's row in the admission table.
     #[inline]
     pub fn rule(&self) -> Rule {
         Request::JetStream(self.kind).rule()
@@ -284,7 +285,7 @@ impl<'a> Call<'a> {
     }
 }
 
-/// Whether a subject may be that of a request which [`AUDIT_SUBJECT`] reports.
+/// Whether a request with this subject might be reported on [`AUDIT_SUBJECT`].
 ///
 /// [`AUDIT_SUBJECT`]: super::advisory::AUDIT_SUBJECT
 pub fn may_be_audited(subject: &[u8]) -> bool {
@@ -321,8 +322,8 @@ fn after_api_prefix(subject: &[u8]) -> Option<&[u8]> {
     rest.strip_prefix(b"API.").or_else(with_domain)
 }
 
-/// An answer of the type `kind`: an error if there is one, and the fields of `T`. Of those, an
-/// answer with an error has the zero values that nats-server does not leave out.
+/// Serializes a response of type `kind`. An error response also contains the default values of
+/// those fields of `T` that nats-server does not omit.
 pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiError>) -> Vec<u8> {
     match result {
         Ok(content) => write(kind, None, content),
@@ -330,7 +331,7 @@ pub fn answer<T: Serialize + Default>(kind: &'static str, result: Result<T, ApiE
     }
 }
 
-/// The same, for errors with other values.
+/// Like `answer`, but an error may come with non-default content.
 pub fn write<T: Serialize>(kind: &'static str, error: Option<ApiError>, content: T) -> Vec<u8> {
     json::write(&Answer {
         kind,
@@ -339,7 +340,7 @@ pub fn write<T: Serialize>(kind: &'static str, error: Option<ApiError>, content:
     })
 }
 
-/// The first token, and what follows its dot.
+/// Splits off the first token. The remainder excludes the dot.
 fn split_token(subject: &[u8]) -> Option<(&[u8], &[u8])> {
     if subject.is_empty() {
         return None;
@@ -359,7 +360,7 @@ struct Answer<T> {
     content: T,
 }
 
-/// The content of answers that say only that something was done.
+/// The content of a response that only reports success.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub struct Success {
     #[serde(skip_serializing_if = "json::is_default")]
@@ -370,11 +371,11 @@ impl Success {
     pub const DONE: Success = Success { success: true };
 }
 
-/// The level of the API that the creation of a further MQTT session store asks for. It is no
-/// number, so earlier releases refuse it.
+/// The API level required by a request that creates an additional MQTT session store. It is not a
+/// number, so earlier releases reject it.
 pub const SPREAD_SESSIONS_LEVEL: &str = "mqtt-stores";
 
-/// Whether the headers of a request ask for a higher level of the API than this server has.
+/// Whether a request's headers require a higher API level than this server supports.
 pub fn needs_higher_level(headers: &[u8]) -> bool {
     const NAME: &[u8] = b"Nats-Required-Api-Level";
     let mut all = trunkline_protocols::protocol::headers::iter(headers);

@@ -1,14 +1,14 @@
-//! The status of Trunkline's own settings for a stream or a consumer. *Control path.*
+//! The status of the Trunkline-specific settings of a stream or consumer. *Control path.*
 //!
-//! An info has it under `trunkline` if its request says `"trunkline": true`. New status goes only
-//! here. Programs also read the keys under `_nats.trunkline.` in the metadata, and two fields of a
-//! consumer's info. Answers have those unless the server has `strict_compatibility`.
+//! An info response includes it under `trunkline` if the request has `"trunkline": true`. Add new
+//! status fields only here. Programs also read the `_nats.trunkline.` metadata keys and two fields
+//! of a consumer's info, which responses include unless the server has `strict_compatibility`.
 
 use super::{ConsumerInfo, KeyOrder, StreamInfo};
 use crate::config::{ArchivedPeriod, remove_status};
 use serde::{Deserialize, Serialize};
 
-/// The body of `CONSUMER.INFO`, which nats-server wants empty.
+/// The body of `CONSUMER.INFO`, which nats-server requires to be empty.
 #[derive(Clone, Copy, Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct StatusRequest {
@@ -17,10 +17,10 @@ pub struct StatusRequest {
 
 #[derive(Clone, Debug, Serialize)]
 pub struct StreamStatus {
-    /// The one in force. A stream in memory has none.
+    /// The effective durability. `None` for a memory stream.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub durability: Option<&'static str>,
-    /// Whether all its servers honour that setting.
+    /// Whether all of the stream's servers honour the setting.
     pub consistent_reads: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub archived: Option<ArchivedPeriod>,
@@ -38,7 +38,7 @@ pub struct ConsumerStatus {
 }
 
 impl StreamInfo {
-    /// The info as a client gets it from a server with or without `strict_compatibility`.
+    /// Removes the Trunkline-specific status if the server has `strict_compatibility`.
     pub fn for_client(mut self, is_strict: bool) -> StreamInfo {
         if is_strict {
             remove_status(&mut self.config.metadata);
@@ -48,7 +48,7 @@ impl StreamInfo {
 }
 
 impl ConsumerInfo {
-    /// The info as a client gets it from a server with or without `strict_compatibility`.
+    /// Removes the Trunkline-specific status if the server has `strict_compatibility`.
     pub fn for_client(mut self, is_strict: bool) -> ConsumerInfo {
         if is_strict {
             remove_status(&mut self.config.metadata);

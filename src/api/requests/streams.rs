@@ -1,4 +1,4 @@
-//! Requests about streams and the account, and the answers.
+//! Stream and account requests, and their responses.
 
 use super::StreamStatus;
 use crate::config::{AccountLimits, External, StreamConfig, StreamSource, SubjectTransform};
@@ -16,9 +16,9 @@ use trunkline_protocols::events::server_hash;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "JSApiStreamInfoRequest")]
 pub struct InfoRequest {
-    /// List the sequences without a message.
+    /// List the deleted sequences.
     pub deleted_details: bool,
-    /// Count the messages of each matching subject; empty: of none.
+    /// Count the messages of each matching subject. Empty counts none.
     pub subjects_filter: String,
     pub offset: i64,
     /// Add the [`StreamStatus`].
@@ -30,11 +30,11 @@ pub struct InfoRequest {
 #[serde(default, rename = "JSApiStreamNamesRequest")]
 pub struct NamesRequest {
     pub offset: i64,
-    /// Only streams that a message for it can reach; empty: all.
+    /// List only the streams that can receive messages on this subject. Empty lists all.
     pub subject: String,
 }
 
-/// Which part of a list an answer has.
+/// The part of a list that a response contains.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Page {
     pub total: usize,
@@ -43,8 +43,8 @@ pub struct Page {
 }
 
 impl Page {
-    /// The page if it has only `count` entries. Some clients add the limit to their offset, so a
-    /// page that ends early must say so.
+    /// Adjusts the page for a response with only `count` entries. Some clients add the limit to
+    /// their offset, so a truncated page must report a lower limit.
     pub fn cut_to(self, count: usize) -> Page {
         let is_cut = count < self.limit.min(self.total.saturating_sub(self.offset));
         let limit = if is_cut { count } else { self.limit };
@@ -52,13 +52,15 @@ impl Page {
     }
 }
 
-/// Bytes of the configurations in one list. Clients ask for the rest with the next page.
+/// Maximum total size of the configurations in one page of a list. Clients request the rest with
+/// further pages.
 const LIST_BYTES: usize = 1 << 20;
-/// What each text of a configuration counts beside its own bytes: it is copied and freed.
+/// The cost charged for each string of a configuration on top of its length, for copying and
+/// freeing it.
 const TEXT_BYTES: usize = 32;
 
-/// How many configurations of these sizes one list has. At least one, so that clients that ask for
-/// the next page get further.
+/// Returns how many configurations of the given sizes fit in one page. The first always fits, so
+/// that paging makes progress.
 pub fn fitting(sizes: impl Iterator<Item = usize>) -> usize {
     let mut bytes = 0;
     let fits = |(place, size): &(usize, usize)| {
@@ -68,7 +70,7 @@ pub fn fitting(sizes: impl Iterator<Item = usize>) -> usize {
     sizes.enumerate().take_while(fits).count()
 }
 
-/// The size of the parts of a configuration that can be long, for [`fitting`].
+/// Returns the size of a configuration's variable-length parts, for [`fitting`].
 pub fn listed_bytes<'a>(
     texts: impl IntoIterator<Item = &'a String>,
     metadata: &'a BTreeMap<String, String>,
@@ -78,7 +80,7 @@ pub fn listed_bytes<'a>(
     all.map(|text| TEXT_BYTES + text.len()).sum()
 }
 
-/// The answer to `STREAM.NAMES` and `STREAM.LIST`.
+/// The response to `STREAM.NAMES` and `STREAM.LIST`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct List<T> {
     #[serde(flatten)]
@@ -87,29 +89,29 @@ pub struct List<T> {
     pub streams: Option<Vec<T>>,
 }
 
-/// The answer to `STREAM.LIST`, with the streams that cannot be shown.
+/// The response to `STREAM.LIST`, including the streams whose info is unavailable.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StreamList {
     #[serde(flatten)]
     pub list: List<StreamInfo>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub missing: Vec<String>,
-    /// The same names, each with the reason.
+    /// Maps the names in `missing` to the reason.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub offline: BTreeMap<String, &'static str>,
 }
 
-/// The answer to `STREAM.INFO`.
+/// The response to `STREAM.INFO`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Info {
-    /// Of the subjects.
+    /// Pages through the subjects.
     #[serde(flatten)]
     pub page: Page,
     #[serde(flatten)]
     pub info: Option<StreamInfo>,
 }
 
-/// One stream, as requests show it.
+/// A stream's configuration and state, as returned in responses.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct StreamInfo {
     pub config: StreamConfig,
@@ -126,22 +128,22 @@ pub struct StreamInfo {
     /// In a cluster: the stream and its mirrors, if it has any.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<Alternate>,
-    /// The time of the answer.
+    /// The time of the response.
     #[serde(rename = "ts")]
     pub time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub did_create: bool,
     #[serde(rename = "trunkline", skip_serializing_if = "Option::is_none")]
     pub status: Option<Box<StreamStatus>>,
-    /// The one in force, for the console.
+    /// The effective durability, for the console.
     #[serde(skip)]
     pub durability: Option<&'static str>,
-    /// Only the server that leads the stream has it.
+    /// Only available on the stream's leader.
     #[serde(skip)]
     pub ledger: Option<Box<StreamLedger>>,
 }
 
-/// A stream that has the messages of another one.
+/// A stream that holds the same messages as another one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Alternate {
     pub name: String,
@@ -150,18 +152,18 @@ pub struct Alternate {
     pub cluster: String,
 }
 
-/// How far a mirror or a source is.
+/// The progress of a mirror or source.
 #[derive(Clone, Debug, Serialize)]
 pub struct SourceInfo {
     pub name: String,
     #[serde(skip_serializing_if = "is_default")]
     pub external: Option<External>,
-    /// Messages that the origin had left at its last delivery.
+    /// The number of messages remaining in the origin, as of its last delivery.
     pub lag: u64,
-    /// Of a source: the last sequence of the origin that it is done with.
+    /// For a source, the last origin sequence that it has processed.
     #[serde(rename = "seq", skip_serializing_if = "is_default")]
     pub sequence: u64,
-    /// How long ago the origin was heard of. -1: never.
+    /// The time since the last contact with the origin, or -1 if there was none.
     pub active: Nanos,
     #[serde(skip_serializing_if = "is_default")]
     pub error: Option<ApiError>,
@@ -172,7 +174,7 @@ pub struct SourceInfo {
 }
 
 impl SourceInfo {
-    /// Before the first contact.
+    /// Creates the info of a source that has had no contact with its origin.
     pub fn new(source: &StreamSource) -> SourceInfo {
         SourceInfo {
             name: source.name.clone(),
@@ -187,7 +189,7 @@ impl SourceInfo {
     }
 }
 
-/// The servers that have a stream. A server without a cluster leads all its streams.
+/// The servers that host a stream. A standalone server leads all its streams.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct Cluster {
     #[serde(skip_serializing_if = "is_default")]
@@ -203,23 +205,23 @@ pub struct Cluster {
     pub system_account: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub traffic_account: String,
-    /// All but the leader, by name.
+    /// All members except the leader, sorted by name.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub replicas: Vec<PeerInfo>,
-    /// During a move or a scaling.
+    /// Present while the stream is being moved or scaled.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub desired: Option<Box<Desired>>,
     /// The stream and its mirrors, if it has any.
     #[serde(skip)]
     pub alternates: Vec<Alternate>,
-    /// The name of a server of the cluster whose release has neither of the settings
-    /// `trunkline.order_by` and `trunkline.consistent_reads`.
+    /// The name of a server in the cluster whose release supports neither `trunkline.order_by` nor
+    /// `trunkline.consistent_reads`.
     #[serde(skip)]
     pub earlier_release: Option<String>,
 }
 
 impl Cluster {
-    /// The servers of a stream as those of one of its consumers.
+    /// Derives a consumer's cluster info from its stream's.
     pub fn of_consumer(&self, name: &str) -> Cluster {
         Cluster {
             raft_group: group_of_consumer(&self.raft_group, name),
@@ -228,8 +230,9 @@ impl Cluster {
     }
 }
 
-/// A consumer is in the Raft group of its stream. It shows a name of its own all the same, because
-/// tools tell consumers apart by that. Empty if the stream shows none.
+/// Returns the Raft group name to report for a consumer. A consumer belongs to its stream's group,
+/// but reports a name of its own, because tools use it to distinguish consumers. Empty if the
+/// stream reports none.
 pub fn group_of_consumer(of_stream: &str, name: &str) -> String {
     let Some((kind, _)) = of_stream
         .strip_prefix('S')
@@ -240,7 +243,7 @@ pub fn group_of_consumer(of_stream: &str, name: &str) -> String {
     format!("C{kind}-{}", server_hash(&format!("{of_stream} {name}")))
 }
 
-/// Where a stream is going.
+/// The target of a move or scaling operation.
 #[derive(Clone, Debug, Serialize)]
 pub struct Desired {
     pub created: Time,
@@ -258,7 +261,7 @@ pub struct DesiredPeer {
     pub peer: String,
 }
 
-/// What a cancellation goes back to.
+/// The settings that cancelling the operation restores.
 #[derive(Clone, Debug, Serialize)]
 pub struct Origin {
     pub replicas: i64,
@@ -266,7 +269,7 @@ pub struct Origin {
     pub placement: Option<crate::config::Placement>,
 }
 
-/// What the leader waits for.
+/// What the leader is waiting for.
 #[derive(Clone, Debug, Serialize)]
 pub struct DesiredStatus {
     pub description: &'static str,
@@ -274,20 +277,20 @@ pub struct DesiredStatus {
     pub kind: &'static str,
 }
 
-/// A server that follows, or is meant to.
+/// A follower, or a server that is about to become one.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct PeerInfo {
     pub name: String,
     pub current: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub offline: bool,
-    /// How long ago it was heard of.
+    /// The time since the last contact.
     pub active: Nanos,
-    /// Committed entries that it lacks.
+    /// The number of committed entries that the peer is missing.
     #[serde(skip_serializing_if = "is_default")]
     pub lag: u64,
     pub peer: String,
-    /// It does not vote yet.
+    /// Whether the peer is not a voter yet.
     #[serde(skip_serializing_if = "is_default")]
     pub pending: bool,
 }
@@ -304,7 +307,7 @@ pub struct StreamState {
     pub last_time: Time,
     #[serde(skip_serializing_if = "is_default")]
     pub num_subjects: u64,
-    /// In their order, each with its number of messages.
+    /// The subjects in sorted order, each with its message count.
     #[serde(skip_serializing_if = "is_default", serialize_with = "as_object")]
     pub subjects: Vec<(String, u64)>,
     #[serde(skip_serializing_if = "is_default")]
@@ -313,7 +316,7 @@ pub struct StreamState {
     pub deleted: Vec<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub lost: Option<Lost>,
-    /// The whole list, for the monitor.
+    /// The full list of losses, for the monitor.
     #[serde(skip)]
     pub losses: Losses,
     pub consumer_count: usize,
@@ -322,24 +325,24 @@ pub struct StreamState {
 /// The messages that a stream has lost (nats-server `LostStreamData`).
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Lost {
-    /// The first sequences of each loss. The log of the server names all.
+    /// The first sequences of each loss. The server's log lists all of them.
     pub msgs: Vec<u64>,
     pub bytes: u64,
 }
 
-/// Lost sequences in one answer. nats-server has no limit.
+/// Maximum number of lost sequences in a response. nats-server has no limit.
 const LOST_SHOWN: usize = 1024;
 
 impl Lost {
-    /// The losses that are recent at the time of day `wall`, or lie among the messages from `first`
-    /// on. `damage` is that of files which no other replica can repair.
+    /// Collects the losses that are recent at wall-clock time `wall`, or that reach sequence
+    /// `first` or later. `damage` describes corrupt files that no other replica can repair.
     pub fn new(losses: &Losses, damage: Option<&Report>, first: u64, wall: u64) -> Option<Lost> {
         let is_shown = |it: &&Loss| it.is_recent(wall) || *it.sequences.end() >= first;
         let mut shown: Vec<&Loss> = losses.all().iter().filter(is_shown).collect();
         if shown.is_empty() && damage.is_none() {
             return None;
         }
-        // The short ones leave their share to the long ones.
+        // Small losses come first, so that their unused share goes to the large ones.
         shown.sort_cold_by_key(|loss| loss.count());
         let mut msgs = Vec::new();
         for (place, loss) in shown.iter().enumerate() {
@@ -365,7 +368,7 @@ impl StreamState {
         StreamState {
             messages: log.messages,
             bytes: log.bytes,
-            // A stream that has had no message yet begins nowhere.
+            // A stream that has never had a message reports 0.
             first_seq: if log.last == 0 { 0 } else { log.first },
             first_time: time(log.first_time),
             last_seq: log.last,
@@ -378,14 +381,14 @@ impl StreamState {
     }
 }
 
-/// The answer to `INFO`.
+/// The response to `INFO`.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct AccountInfo {
     #[serde(flatten)]
     pub stats: Option<AccountStats>,
 }
 
-/// What an account uses, and what it may use.
+/// An account's usage and limits.
 #[derive(Clone, Debug, Serialize)]
 pub struct AccountStats {
     #[serde(flatten)]
@@ -397,7 +400,7 @@ pub struct AccountStats {
     pub tiers: BTreeMap<String, Tier>,
 }
 
-/// Use and limits of all streams of an account, or of those with the same number of replicas.
+/// The usage and limits of all of an account's streams, or of those with the same replica count.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Tier {
     pub memory: u64,
@@ -410,7 +413,7 @@ pub struct Tier {
 }
 
 impl AccountStats {
-    /// Shows `whole` as a tier too, if its limits are those of one.
+    /// Also reports `whole` as a tier if its limits are tiered.
     pub fn new(mut whole: Tier, domain: String, api: ApiCounts) -> AccountStats {
         let mut tiers = BTreeMap::new();
         if whole.limits.is_tier {

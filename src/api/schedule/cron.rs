@@ -16,12 +16,12 @@ pub struct Cron {
     zone: TimeZone,
 }
 
-/// The values of one field.
+/// The set of values that one field matches.
 #[derive(Clone, Copy, Debug, Default)]
 struct Field {
-    /// A bit for each value.
+    /// Bit `n` is set if the field matches the value `n`.
     values: u64,
-    /// Whether a `*` is among them.
+    /// Whether the field contains a `*`.
     is_any: bool,
 }
 
@@ -30,7 +30,7 @@ const MONTHS: &[&str] = &[
 ];
 const WEEKDAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// A pattern without a time in so many years has none.
+/// How many years ahead to search. A pattern with no match by then is treated as never matching.
 const YEARS_MAX: i16 = 5;
 
 impl Cron {
@@ -49,10 +49,10 @@ impl Cron {
         fields.next().is_none().then_some(cron)
     }
 
-    /// The first time after `after`, both since the Unix epoch.
+    /// Returns the first matching time after `after`. Both are in nanoseconds since the Unix epoch.
     ///
     /// Each step skips to the next month, day, hour, minute or second. Hours and shorter spans are
-    /// added to the time itself, so clocks that are put back show an hour twice.
+    /// added to the absolute time, so when clocks are set back, the repeated hour matches twice.
     pub(super) fn next(&self, after: u64) -> Option<u64> {
         let second = i64::try_from(after / super::NANOS_PER_SECOND).ok()? + 1;
         let mut time = Timestamp::from_second(second)
@@ -84,7 +84,8 @@ impl Cron {
         day.to_zoned_datetime(self.zone.clone()).ok()
     }
 
-    /// With a `*`, the other field decides. Without one, either of them.
+    /// Whether the date matches. If either day field is `*`, the other decides. Otherwise a match
+    /// in either field is enough.
     fn has_day(&self, time: &ZonedDateTime) -> bool {
         let by_month = self.days.has(time.day());
         let by_week = self.weekdays.has(time.weekday().to_sunday_zero_offset());
@@ -101,7 +102,7 @@ impl Field {
         u32::try_from(value).is_ok_and(|value| self.values >> value & 1 == 1)
     }
 
-    /// Reads ranges with commas between them.
+    /// Parses a comma-separated list of ranges.
     fn read(text: &str, min: u32, max: u32, names: &[&str]) -> Option<Field> {
         let mut field = Field::default();
         for range in text.split(',').filter(|range| !range.is_empty()) {
@@ -124,7 +125,7 @@ impl Field {
             } else if range.contains('-') {
                 (value(first)?, value(last)?)
             } else if step.is_some() {
-                // `5/10` goes on to the end.
+                // `5/10` runs from 5 to the field's maximum.
                 (value(first)?, max)
             } else {
                 (value(first)?, value(first)?)
@@ -137,7 +138,7 @@ impl Field {
             let values = (from..=to).step_by(step as usize);
             field.values |= values.fold(0, |all, value| all | 1 << value);
         }
-        // Without a value, the search for the next time would look at each second.
+        // An empty field would make the search for the next time step through every second.
         (field.values > 0).then_some(field)
     }
 }

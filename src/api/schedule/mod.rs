@@ -1,7 +1,8 @@
-//! When a scheduled message is due: a point in time, a period, or a cron pattern. *Control path.*
+//! When a scheduled message is due: at a point in time, periodically, or by a cron pattern.
+//! *Control path.*
 //!
-//! The patterns are nats-server's (`scheduler.go`, `cron.go`). A repeated message is sent once for
-//! all its times that have passed while the server was down.
+//! The syntax is nats-server's (`scheduler.go`, `cron.go`). A repeating message is sent only once
+//! for all the occurrences that were missed while the server was down.
 
 mod cron;
 
@@ -15,7 +16,7 @@ use trunkline_configuration::config::duration::parse_duration;
 /// The pattern of a scheduled message.
 #[derive(Clone, Debug)]
 pub enum Schedule {
-    /// Once, at this time since the Unix epoch.
+    /// Once, at this time in nanoseconds since the Unix epoch.
     At(u64),
     Every(Duration),
     Cron(Box<Cron>),
@@ -24,14 +25,14 @@ pub enum Schedule {
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
 impl Schedule {
-    /// Reads a pattern. Only cron patterns have a time zone.
+    /// Parses a pattern. Only cron patterns may have a time zone.
     pub fn read(pattern: &str, zone: Option<TimeZone>) -> Option<Schedule> {
         if let Some(time) = pattern.strip_prefix("@at ") {
             let time = read_time(time).filter(|_| zone.is_none())?;
             return Some(Schedule::At(nanos(time)));
         }
         if let Some(period) = pattern.strip_prefix("@every ") {
-            // A number without a unit is none for Go.
+            // Go rejects a duration without a unit.
             let has_unit = period.ends_with(|last: char| last.is_alphabetic());
             let period = parse_duration(period).filter(|_| has_unit && zone.is_none())?;
             return (period >= Duration::from_secs(1)).then_some(Schedule::Every(period));
@@ -45,7 +46,7 @@ impl Schedule {
             pattern => pattern,
         };
         let cron = Cron::read(pattern, zone.unwrap_or(TimeZone::UTC))?;
-        // A pattern for a day that does not exist is none.
+        // Reject a pattern that only matches a nonexistent date.
         cron.next(0)?;
         Some(Schedule::Cron(Box::new(cron)))
     }
@@ -54,8 +55,8 @@ impl Schedule {
         !matches!(self, Schedule::At(_))
     }
 
-    /// The first time from `now` on, for a schedule that was stored at `stored`. A period keeps its
-    /// beat, or frequent restarts would put it off for ever.
+    /// Returns the first occurrence at or after `now`, for a schedule that was stored at `stored`.
+    /// A periodic schedule keeps its phase, or frequent restarts could postpone it forever.
     pub fn first(&self, stored: u64, now: u64) -> Option<u64> {
         let period = match self {
             Schedule::At(time) => return Some(*time),
@@ -68,7 +69,8 @@ impl Schedule {
         start.checked_add(beats.checked_mul(period)?)
     }
 
-    /// The next time after `after`. If that is already over, the first one after `now`.
+    /// Returns the next occurrence after `after` or, if that is already in the past, the first one
+    /// after `now`.
     pub fn next(&self, after: u64, now: u64) -> Option<u64> {
         let find = |after: u64| match self {
             Schedule::At(time) => Some(*time),
@@ -87,12 +89,13 @@ impl Schedule {
     }
 }
 
-/// The nearest whole second.
+/// Rounds to the nearest second.
 fn rounded(nanos: u64) -> u64 {
     (nanos + NANOS_PER_SECOND / 2) / NANOS_PER_SECOND * NANOS_PER_SECOND
 }
 
-/// Times before 1970 are over, like 1970. Those after 2554 never come.
+/// Converts to nanoseconds since the Unix epoch. Times before 1970 become 0, which is equally in
+/// the past. Times after 2554 saturate, and never arrive.
 fn nanos(time: Timestamp) -> u64 {
     u64::try_from(time.as_nanosecond().max(0)).unwrap_or(u64::MAX)
 }
@@ -148,7 +151,7 @@ mod tests {
                 "2026-12-23T10:05:59.5Z",
                 "2026-12-23T10:06:00Z",
             ),
-            // Day of the month or day of the week, if both are given.
+            // If both day fields are given, either may match.
             (
                 "0 0 0 13 * fri",
                 "",
@@ -174,7 +177,7 @@ mod tests {
                 "2026-03-28T12:00:00Z",
                 "2026-03-30T00:30:00Z",
             ),
-            // And 02:30 is twice on this one.
+            // 02:30 occurs twice on this day.
             (
                 "0 30 2 * * *",
                 "Europe/Berlin",

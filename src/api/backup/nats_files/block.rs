@@ -1,12 +1,13 @@
-//! A block of nats-server: a run of records, each with a checksum. Numbers are little endian.
+//! A message block of nats-server: a series of checksummed records. Integers are little-endian.
 //!
 //! ```text
 //! length u32 (bit 31: has headers) | sequence u64 | time i64 | subject length u16 | subject |
 //! [headers length u32 | headers] | payload | checksum [8]
 //! ```
 //!
-//! A compressed block is `cmp`, the byte 1, its plain length, an S2 stream of all but its last 8
-//! bytes, and those bytes. The length is not used: nats-server 2.11 writes the packed one there.
+//! A compressed block consists of `cmp`, the byte 1, the uncompressed length, an S2 stream of all
+//! but the block's last 8 bytes, and those 8 bytes. The length is ignored, because nats-server 2.11
+//! writes the compressed length there.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, unsigned_time};
 use trunkline_base::codec::Take;
@@ -14,19 +15,20 @@ use trunkline_base::subject::{Subject, has_white_space};
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_protocols::wire::s2;
 
-/// No block is longer, packed or plain. nats-server closes one at 8 MiB, or after one message.
+/// Maximum size of a block, compressed or not. nats-server closes a block at 8 MiB, or after one
+/// message.
 pub const BYTES_MAX: usize = 128 << 20;
 
-/// nats-server takes a longer record for damage.
+/// nats-server treats a longer record as corrupt.
 const RECORD_BYTES_MAX: usize = 32 << 20;
 const HEAD_BYTES: usize = 22;
 const HAS_HEADERS: u32 = 1 << 31;
-/// Bits of the sequence.
+/// Flag bits in a record's sequence field.
 const IS_GONE: u64 = 1 << 63;
 const IS_TOMBSTONE: u64 = 1 << 62;
 const COMPRESSED: &[u8] = b"cmp\x01";
 
-/// A search for records behind damage computes checksums of so many bytes at most.
+/// Maximum number of bytes to checksum while searching for intact records after a corrupt one.
 const SEARCHED_BYTES_MAX: usize = 256 << 20;
 
 #[derive(Clone, Copy, Debug)]
@@ -39,37 +41,37 @@ pub struct Record<'a> {
 #[derive(Clone, Copy, Debug)]
 pub enum Content<'a> {
     Message(NewMessage<'a>),
-    /// A message whose subject is none.
+    /// A message with an invalid subject.
     Unusable,
-    /// The sequence was skipped, or its message is erased.
+    /// The sequence was skipped, or its message was erased.
     Gone,
-    /// The message with this sequence is deleted, in whichever block it is.
+    /// Deletes the message with this sequence, which may be in any block.
     Tombstone,
 }
 
-/// The records of a plain block, up to the first bad one.
+/// Iterates over the records of an uncompressed block, stopping at the first corrupt one.
 #[derive(Debug)]
 pub struct Records<'a> {
     rest: &'a [u8],
     checksum: Checksum,
-    /// The bytes whose checksums [`Records::skip_damage`] has computed.
+    /// The number of bytes that [`Records::skip_damage`] has checksummed so far.
     searched: usize,
 }
 
-/// The checksum of the records in a block.
+/// Returns the hasher for the records of block `number`.
 pub fn checksum(stream: &str, number: u32) -> Checksum {
     Checksum::named(&format!("{stream}-{number}"))
 }
 
-/// The plain bytes of a block that may be compressed.
+/// Decompresses a block. An uncompressed block is returned unchanged.
 ///
 /// # Errors
-/// What is wrong with it.
+/// Returns a description of the corruption.
 pub fn unpack(block: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     let Some(mut rest) = block.strip_prefix(COMPRESSED) else {
         return Ok(block);
     };
-    // The length of a plain record may look the same.
+    // The length field of an uncompressed record can look like the magic.
     if rest.number().is_none() || !s2::begins_stream(rest) {
         return Ok(block);
     }
@@ -90,13 +92,13 @@ impl<'a> Records<'a> {
         }
     }
 
-    /// The bytes that were not read. After the last record, they are bad.
+    /// Returns the number of unread bytes. Any that remain once iteration has ended are corrupt.
     pub fn bytes_left(&self) -> usize {
         self.rest.len()
     }
 
-    /// Whether the bad bytes are what a crash leaves: the beginning of a record or zeros, and no
-    /// good record behind them.
+    /// Whether the unread bytes look like a torn write: a partial record or zeros, with no intact
+    /// record after them.
     pub fn is_torn(&self) -> bool {
         let written = self.rest.iter().rposition(|byte| *byte != 0);
         let written = &self.rest[..written.map_or(0, |last| last + 1)];
@@ -111,11 +113,11 @@ impl<'a> Records<'a> {
         })
     }
 
-    /// Goes on to the next good record behind a bad one. Returns the bytes between them, or `None`
-    /// if there is no such record.
+    /// Skips from a corrupt record to the next intact one. Returns the number of bytes skipped, or
+    /// `None` if there is no such record.
     ///
-    /// It trusts the lengths if they lead to a good record or to the end, because a payload may
-    /// look like records. Otherwise it tries each byte.
+    /// The length fields are followed first, and trusted if they lead to an intact record or to the
+    /// end, because a payload may itself look like records. Otherwise every byte offset is tried.
     pub fn skip_damage(&mut self) -> Option<usize> {
         let rest = self.rest;
         let behind = |at: &usize| first(&rest[*at..]).map(|record| at + record.len());
@@ -133,7 +135,7 @@ impl<'a> Records<'a> {
         })
     }
 
-    /// All good records, also those behind bad ones.
+    /// Iterates over all intact records, skipping corrupt ones.
     pub fn intact(mut self) -> impl Iterator<Item = Record<'a>> {
         std::iter::from_fn(move || {
             self.next()
@@ -153,7 +155,7 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// The bytes of the first record, if its length is possible.
+/// Returns the bytes of the first record, if its length is plausible.
 fn first(bytes: &[u8]) -> Option<&[u8]> {
     let length = (u32::from_le_bytes(*bytes.first_chunk()?) & !HAS_HEADERS) as usize;
     bytes
@@ -201,10 +203,10 @@ fn read<'a>(record: &'a [u8], checksum: &Checksum) -> Option<Record<'a>> {
     })
 }
 
-/// Appends a message.
+/// Appends a message record.
 ///
 /// # Errors
-/// Why nats-server cannot store it.
+/// Returns the reason if nats-server could not store the message.
 pub fn write_message(
     out: &mut Vec<u8>,
     checksum: &Checksum,
@@ -215,10 +217,10 @@ pub fn write_message(
     write(out, checksum, usable(sequence)?, message.time, parts)
 }
 
-/// Appends a record that uses up a sequence.
+/// Appends a placeholder record that consumes a sequence.
 ///
 /// # Errors
-/// Why nats-server cannot store it.
+/// Returns the reason if nats-server could not store the record.
 pub fn write_gone(
     out: &mut Vec<u8>,
     checksum: &Checksum,

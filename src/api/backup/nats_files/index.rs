@@ -1,5 +1,7 @@
-//! `msgs/index.db` of nats-server, versions 1 to 4. It says which messages of the blocks are alive:
-//! removals by limits leave no other trace. It holds only if nothing was written after it.
+//! Parses nats-server's `msgs/index.db`, versions 1 to 4.
+//!
+//! The index records which messages in the blocks are live. Removals by limits leave no other
+//! trace. It is only valid if no block was written after it.
 
 use super::{CHECKSUM_BYTES, Checksum, take_array, take_signed, unsigned_time};
 use std::collections::BTreeMap;
@@ -10,10 +12,10 @@ use trunkline_log::Sequence;
 pub struct Index {
     pub last: Sequence,
     pub last_time: u64,
-    /// Those with messages, by their numbers.
+    /// The non-empty blocks, keyed by block number.
     pub blocks: BTreeMap<u32, IndexedBlock>,
     last_block: u32,
-    /// The last bytes of that block.
+    /// The trailing checksum of `last_block`.
     last_bytes: [u8; CHECKSUM_BYTES],
 }
 
@@ -23,19 +25,19 @@ pub struct IndexedBlock {
     pub last: Sequence,
     pub last_time: u64,
     pub messages: u64,
-    /// Bits for the deleted sequences from each key on.
+    /// Bitmaps of deleted sequences, keyed by the first sequence that each covers.
     deleted: BTreeMap<Sequence, Box<[u8]>>,
 }
 
-/// Decrypts the index of an encrypted store. It returns `None` if the key is wrong.
+/// Decrypts the index of an encrypted store. Returns `None` if the key is wrong.
 pub type Decrypt<'a> = dyn Fn(&[u8]) -> Option<Vec<u8>> + 'a;
 
 const MAGIC: u8 = 11;
 const SET_MAGIC: u8 = 22;
 
 impl Index {
-    /// `None` if the file is damaged, contradicts itself, or has another version. nats-server does
-    /// without it then.
+    /// Returns `None` if the file is corrupt, inconsistent or of an unknown version. nats-server
+    /// ignores the index in these cases too.
     pub fn read(file: &[u8], stream: &str, decrypt: Option<&Decrypt<'_>>) -> Option<Index> {
         let (content, expected) = file.split_last_chunk()?;
         if Checksum::named(stream).of(&[content]) != *expected {
@@ -83,7 +85,8 @@ impl Index {
         (messages == 0).then_some(index)
     }
 
-    /// Whether nothing was written after it. The arguments are of the highest block.
+    /// Whether nothing was written after the index. The arguments describe the highest-numbered
+    /// block.
     pub fn is_current(&self, number: u32, plain: &[u8]) -> bool {
         let last_bytes = plain.last_chunk().copied().unwrap_or_default();
         (number, last_bytes) == (self.last_block, self.last_bytes)
@@ -91,7 +94,7 @@ impl Index {
 }
 
 impl IndexedBlock {
-    /// Its times count from `base_time`.
+    /// Parses a block's entry, whose timestamps are relative to `base_time`.
     fn parse(rest: &mut &[u8], version: u8, base_time: i64) -> Option<IndexedBlock> {
         let _bytes = rest.number()?;
         let first = rest.number()?;
@@ -99,7 +102,7 @@ impl IndexedBlock {
         let last = take_sequence(rest)?;
         let last_time = take_signed(rest)?;
         let deleted = rest.number()?;
-        // The counts of lifetimes and of schedules.
+        // Skip the counts of TTLs and schedules.
         for _ in 1..version.min(3) {
             rest.number()?;
         }
@@ -130,7 +133,7 @@ fn take_sequence(rest: &mut &[u8]) -> Option<Sequence> {
     rest.number().filter(|sequence| *sequence < 1 << 62)
 }
 
-/// The nodes of a tree of sequences: each has a base, its bits, and a height.
+/// Parses a sequence set, a tree in which each node has a base, a bitmap and a height.
 fn take_set(rest: &mut &[u8]) -> Option<BTreeMap<Sequence, Box<[u8]>>> {
     let bytes = match take_array(rest)? {
         [SET_MAGIC, 1] => 512,

@@ -1,8 +1,8 @@
-//! `meta.inf` of a stream or a consumer: its configuration as JSON, with `Created`, and with `Name`
-//! for a consumer. `meta.sum` has the checksum of that file in hex.
+//! The `meta.inf` file of a stream or consumer: its configuration as JSON, plus `Created` and, for
+//! a consumer, `Name`. `meta.sum` holds the file's checksum in hex.
 //!
-//! A configuration is checked like that of a request, and an unknown field is refused: it may be a
-//! setting of a later nats-server.
+//! A configuration is validated like one from a request. Unknown fields are rejected, because they
+//! may be settings of a newer nats-server.
 
 use super::Checksum;
 use crate::config::{self, AccountLimits, ServerLimits, Storage, StreamConfig};
@@ -25,15 +25,16 @@ struct Meta<'a, T> {
     config: &'a T,
 }
 
-/// The content of `meta.sum`. `owner` is `STREAM` or `STREAM/CONSUMER`.
+/// Returns the contents of `meta.sum`. `owner` is `STREAM` or `STREAM/CONSUMER`.
 pub fn sum(owner: &str, file: &[u8]) -> String {
     HEXLOWER.encode(&Checksum::named(owner).of(&[file]))
 }
 
-/// Reads the stream of the directory `name`, for a single server. `notes` gets what is changed.
+/// Parses the configuration of the stream in directory `name`, and adapts it to a single server.
+/// Each adaptation is described in `notes`.
 ///
 /// # Errors
-/// Why this server cannot have it.
+/// Returns the reason if this server cannot host the stream.
 pub fn read_stream(
     name: &str,
     plain: &[u8],
@@ -57,10 +58,10 @@ pub fn read_stream(
     Ok(PortableStream::new(config.map_err(refusal)?, created))
 }
 
-/// Reads the consumer of the directory `name`.
+/// Parses the configuration of the consumer in directory `name`.
 ///
 /// # Errors
-/// Why this server cannot have it.
+/// Returns the reason if this server cannot host the consumer.
 pub fn read_consumer(
     name: &str,
     plain: &[u8],
@@ -80,7 +81,7 @@ pub fn read_consumer(
     new_consumer(config, created, stream)
 }
 
-/// A consumer with the defaults and checks that a request for it would get.
+/// Builds a consumer, with the same defaults and validation as a create request.
 pub fn new_consumer(
     mut config: ConsumerConfig,
     created: Time,
@@ -117,10 +118,10 @@ pub fn write_consumer(name: &str, consumer: &PortableConsumer) -> Vec<u8> {
     })
 }
 
-/// The configuration in a `meta.inf`, unchecked, and the time of creation.
+/// Parses a `meta.inf` into its unvalidated configuration and its creation time.
 ///
 /// # Errors
-/// Why it cannot be read.
+/// Returns a description of the parse error.
 pub fn read<T: ReadConfig>(plain: &[u8]) -> Result<(T, Time), String> {
     let unreadable = |why: String| format!("its configuration cannot be read: {why}");
     let fields = serde_json::from_slice::<Map<String, Value>>(plain);

@@ -1,16 +1,16 @@
-//! The files in which nats-server keeps a stream, as bytes. A backup of its versions up to 2.14 is
-//! a tar file of them. The crate `migration` uses them too, and has the formats that no restore
-//! needs.
+//! The formats of the files in which nats-server stores a stream. Up to version 2.14, a backup is a
+//! tar archive of these files. The `migration` crate also uses this module, and implements the
+//! formats that a restore does not need.
 //!
-//! | file | what is in it |
+//! | file | format |
 //! |---|---|
-//! | [`block`] | `msgs/N.blk`: records of messages, perhaps compressed |
-//! | [`index`] | `msgs/index.db`: which messages are alive |
+//! | [`block`] | `msgs/N.blk`: message records, optionally compressed |
+//! | [`index`] | `msgs/index.db`: which messages are live |
 //! | [`meta`] | `meta.inf` and `meta.sum`: configurations |
-//! | [`progress`] | `o.dat`: how far a consumer is |
+//! | [`progress`] | `o.dat`: a consumer's delivery state |
 //!
-//! Invariant: the files may be damaged or may lie. No count or length from a file is used before
-//! it has been compared with what is left.
+//! Invariant: the files are untrusted and may be corrupt. Every count and length is checked against
+//! the remaining input before use.
 
 pub mod block;
 pub mod index;
@@ -21,7 +21,7 @@ use highway::{HighwayHash, HighwayHasher, Key};
 use sha2::{Digest, Sha256};
 use trunkline_base::codec::{Put, Take};
 
-/// The checksum of these files: HighwayHash-64, with the SHA-256 of a name as its key.
+/// The checksum of these files: HighwayHash-64, keyed with the SHA-256 of a name.
 #[derive(Clone, Debug)]
 pub struct Checksum(HighwayHasher);
 
@@ -35,7 +35,7 @@ impl Checksum {
         Checksum(HighwayHasher::new(Key(key)))
     }
 
-    /// That of the parts, one after the other.
+    /// Returns the checksum of the concatenation of `parts`.
     pub fn of(&self, parts: &[&[u8]]) -> [u8; CHECKSUM_BYTES] {
         let mut hasher = self.0.clone();
         parts.iter().for_each(|part| hasher.append(part));
@@ -43,12 +43,12 @@ impl Checksum {
     }
 }
 
-/// Takes so many bytes from the front.
+/// Consumes `BYTES` bytes from the front of `rest`.
 pub fn take_array<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     rest.split_off(..BYTES)?.try_into().ok()
 }
 
-/// Takes a number that has its sign in the lowest bit.
+/// Consumes a zigzag-encoded varint.
 fn take_signed(rest: &mut &[u8]) -> Option<i64> {
     let number = rest.number()?;
     Some(((number >> 1) ^ (number & 1).wrapping_neg()).cast_signed())
@@ -58,7 +58,7 @@ fn put_signed(out: &mut Vec<u8>, number: i64) {
     out.number(((number << 1) ^ (number >> 63)).cast_unsigned());
 }
 
-/// A time of these files as our store has it: none is before 1970.
+/// Converts a timestamp to our store's unsigned format, clamping times before 1970 to zero.
 fn unsigned_time(time: i64) -> u64 {
     u64::try_from(time).unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! `o.dat`: the progress of a consumer of nats-server. It has no checksum.
+//! `o.dat`: the delivery state of a nats-server consumer. The file has no checksum.
 //!
 //! ```text
 //! 22, 2 | floor: consumer, stream | delivered: consumer, stream |
@@ -6,8 +6,8 @@
 //! count | each: stream - floor, deliveries - 1
 //! ```
 //!
-//! The first list has the pending messages, and the second those that were delivered again. A
-//! message in the second one alone was given up. Differences wrap around.
+//! The first list holds the pending messages, and the second the redelivered ones. A message that
+//! is only in the second list was given up. Differences use wrapping arithmetic.
 
 use super::{put_signed, take_signed, unsigned_time};
 use crate::progress::{PortablePending, PortableProgress, SequencePair};
@@ -15,7 +15,7 @@ use trunkline_base::codec::{Put, Take};
 
 const START: &[u8] = &[22, 2];
 
-/// `None` if the file is damaged, or has another version.
+/// Returns `None` if the file is corrupt or has an unknown version.
 pub fn read(plain: &[u8]) -> Option<PortableProgress> {
     let mut progress = PortableProgress::default();
     if plain.is_empty() {
@@ -41,7 +41,7 @@ pub fn read(plain: &[u8]) -> Option<PortableProgress> {
         let sequence = floor.stream_sequence.wrapping_add(sequence);
         let again = u32::try_from(again).unwrap_or(u32::MAX);
         match progress.pending.get_mut(&sequence) {
-            // It is counted up once more.
+            // Leave headroom for the next redelivery to increment the count.
             Some(pending) => pending.deliveries = again.min(u32::MAX - 2) + 1,
             None => drop(progress.given_up.insert(sequence)),
         }
@@ -57,7 +57,7 @@ fn take_progress(rest: &mut &[u8]) -> Option<SequencePair> {
     })
 }
 
-/// `max_deliver` is that of the consumer's configuration.
+/// Serializes `progress`. `max_deliver` comes from the consumer's configuration.
 pub fn write(progress: &PortableProgress, max_deliver: i64) -> Vec<u8> {
     let mut out = START.to_vec();
     let floor = progress.floor;

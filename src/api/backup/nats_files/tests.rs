@@ -1,5 +1,5 @@
-//! What is written is read again, and no bytes make a reader panic. Files of the real nats-server
-//! are in `tests/migration`.
+//! Round-trip tests, and checks that no input makes a parser panic. Tests with files from the real
+//! nats-server are in `tests/migration`.
 
 use super::block::{self, Records};
 use super::index::Index;
@@ -32,7 +32,7 @@ fn three_messages() -> Vec<u8> {
     bytes
 }
 
-/// The count of good records, and whether the rest is torn.
+/// Returns the number of intact records, and whether the remainder is a torn write.
 fn outcome(bytes: &[u8]) -> (usize, bool) {
     let mut records = Records::new(bytes, block::checksum("S", 1));
     (records.by_ref().count(), records.is_torn())
@@ -45,7 +45,7 @@ fn a_torn_end_is_told_from_damage() {
         assert_eq!(outcome(&whole[..cut]), (2, true), "{cut}");
         assert_eq!(outcome(&[&whole[..109], &[0; 99]].concat()), (2, true));
     }
-    // A length that lies, a payload in the middle, and the last payload.
+    // Corrupt a length field, the middle record's payload, and the last record's payload.
     for (at, good) in [(56, 1), (95, 1), (150, 2)] {
         let mut damaged = whole.clone();
         damaged[at] ^= 0x40;
