@@ -1,12 +1,12 @@
-//! The protocols that the broker speaks, from bytes to operations and back. It does no I/O.
+//! Parsers and encoders for the broker's wire protocols. This crate does no I/O.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! Its items are internal to the Trunkline broker, not a stable API: any release may change them.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`protocol`] | bytes to operations and back |
+//! | [`protocol`] | parsing and encoding of protocol operations |
 //! | [`wire`] | byte stages between a socket and its session: PROXY protocol, TLS, WebSocket, S2 |
-//! | [`events`] | what the JSON of all events has in common |
+//! | [`events`] | JSON fields common to all events |
 #![forbid(unsafe_code)]
 
 pub mod events;

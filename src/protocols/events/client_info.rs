@@ -1,18 +1,18 @@
-//! What the server tells of a client: in events, and in the header `Nats-Request-Info` of a request
-//! to another account. *Control path.*
+//! The description of a client in events, and in the `Nats-Request-Info` header of cross-account
+//! requests. *Control path.*
 //!
-//! Field names, order and omissions are those of nats-server (`events.go`).
+//! Field names, order and omissions match nats-server (`events.go`).
 
 use crate::protocol::headers;
 use serde::{Deserialize, Serialize};
 
-/// The header that tells a service which client asks.
+/// The header that identifies the requesting client to a service.
 pub const REQUEST_INFO: &str = "Nats-Request-Info";
 
-/// How the reply subject of a message of a fast batch ends.
+/// The suffix of the reply subject of a message in a fast batch.
 pub const FAST_BATCH_SUFFIX: &[u8] = b".$FI";
 
-/// What the receiver may know of a client.
+/// The client details that are disclosed to the receiver.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClientInfo {
@@ -25,7 +25,7 @@ pub struct ClientInfo {
     pub id: u64,
     #[serde(rename = "acc", skip_serializing_if = "String::is_empty")]
     pub account: String,
-    /// The last account that a request has passed, if it has passed several.
+    /// The last account that the request crossed, if it crossed several.
     #[serde(rename = "svc", skip_serializing_if = "String::is_empty")]
     pub service: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -36,39 +36,38 @@ pub struct ClientInfo {
     pub lang: String,
     #[serde(rename = "ver", skip_serializing_if = "String::is_empty")]
     pub version: String,
-    /// In nanoseconds.
     #[serde(rename = "rtt", skip_serializing_if = "is_zero")]
     pub round_trip_nanos: u64,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub server: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cluster: String,
-    /// Other clusters. nats-server places a stream there if this one has no room.
+    /// Alternate clusters. nats-server places a stream there if this cluster lacks capacity.
     #[serde(rename = "alts", skip_serializing_if = "Vec::is_empty")]
     pub alternates: Vec<String>,
     /// When the client disconnected; RFC 3339.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub stop: String,
-    /// The user's token, except for that of a bearer.
+    /// The user JWT. Omitted for bearer tokens.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub jwt: String,
-    /// For a client that has signed a nonce: the account, which vouches for it.
+    /// The issuing account, for a client that signed a nonce.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub issuer_key: String,
-    /// In events the name of the account, and in requests that of the user's token.
+    /// The account's name in events, and the name in the user JWT in requests.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub name_tag: String,
-    /// The tags of the user's token.
+    /// The tags of the user JWT.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub tags: Vec<String>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub kind: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_type: String,
-    /// Of an MQTT client.
+    /// The MQTT client ID.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub client_id: String,
-    /// For a message of a fast batch: its own reply subject, which tells the stream what it is.
+    /// The original reply subject of a message in a fast batch, which identifies it to the stream.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reply: String,
 }
@@ -80,7 +79,7 @@ impl ClientInfo {
         Some(serde_json::from_slice(value))
     }
 
-    /// The name of the last account that the request has passed.
+    /// The name of the last account that the request crossed.
     pub fn last_account(&mut self) -> &mut String {
         if self.service.is_empty() {
             &mut self.account
@@ -90,14 +89,14 @@ impl ClientInfo {
     }
 }
 
-/// Describes the client that publishes.
+/// A callback that describes the publishing client.
 pub type Describe<'a> = &'a dyn Fn(Detail) -> ClientInfo;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Everything, for services that the account shares it with.
+    /// All fields, for services that the account shares them with.
     Full,
-    /// The account and the round-trip time.
+    /// Only the account and the round-trip time.
     Little,
 }
 

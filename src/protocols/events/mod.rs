@@ -1,9 +1,8 @@
-//! The parts that the JSON of all events has in common: which server, which client, and when.
-//! *Control path.*
+//! JSON fields common to all events: the server, the client and the time. *Control path.*
 //!
-//! An event is a message that the server publishes about itself. The room that publishes it has its
-//! JSON: `tracing`, `services`, `session`, `system`. Field names, order and omissions are those of
-//! nats-server (`events.go`).
+//! An event is a message that the server publishes about itself. Each event's JSON is defined in
+//! the module that publishes it: `tracing`, `services`, `session`, `system`. Field names, order and
+//! omissions match nats-server (`events.go`).
 
 pub mod client_info;
 pub mod trace;
@@ -33,16 +32,16 @@ pub struct EventServer<'a> {
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub metadata: &'a BTreeMap<String, String>,
     pub jetstream: bool,
-    /// 1 with JetStream. The other flags of nats-server are for clusters.
+    /// 1 if JetStream is enabled. nats-server's other flags apply to clusters.
     pub flags: u64,
-    /// Counts the events of the server.
+    /// The server's event sequence number.
     #[serde(rename = "seq")]
     pub sequence: u64,
     /// RFC 3339.
     pub time: &'a str,
 }
 
-/// The event of a server with a gateway about an account that has a leaf node there.
+/// The event by which a server with a gateway reports that an account has a leaf node there.
 #[derive(Debug, Serialize)]
 pub struct LeafConnected<'a> {
     pub server: EventServer<'a>,
@@ -57,7 +56,7 @@ impl LeafConnected<'_> {
 }
 
 impl<'a> EventServer<'a> {
-    /// The server that sends `info` to its clients. `time` is RFC 3339.
+    /// Describes the server from its client `INFO`. `time` is RFC 3339.
     pub fn new(info: &'a ServerInfo, sequence: u64, time: &'a str) -> EventServer<'a> {
         let labels: &Labels = &info.labels;
         EventServer {
@@ -83,17 +82,17 @@ pub struct Heading<'a> {
     /// Such as `io.nats.server.advisory.v1.client_connect`.
     #[serde(rename = "type")]
     pub kind: &'static str,
-    /// A new one for each event.
+    /// Unique per event.
     pub id: &'a str,
     /// RFC 3339.
     pub timestamp: &'a str,
 }
 
-/// Followed by a [`server_hash`], the subject on which a server gets the other half of the latency
-/// of a service.
+/// Prefix of the subject on which a server receives the remote half of a service latency
+/// measurement. A [`server_hash`] follows it.
 pub const MEASUREMENTS: &str = "$SYS.LATENCY.M2.";
 
-/// A time since the Unix epoch, as the JSON of events has it.
+/// Formats a time since the Unix epoch as RFC 3339.
 pub fn rfc3339(since_epoch: Duration) -> String {
     let nanos = i128::try_from(since_epoch.as_nanos()).unwrap_or(i128::MAX);
     jiff::Timestamp::from_nanosecond(nanos).map_or_else(|_| String::new(), |at| at.to_string())

@@ -1,18 +1,18 @@
-//! What routing and streams both know of message traces. *Off the hot path.*
+//! Message tracing definitions shared by routing and streams. *Off the hot path.*
 
-/// The header that asks for a trace, with the subject for its events.
+/// The header that requests a trace. Its value is the subject for the trace events.
 pub const DESTINATION: &str = "Nats-Trace-Dest";
-/// As a destination: the message is not to be traced.
+/// The destination value that disables tracing for a message.
 pub const DISABLED: &str = "trace disabled";
 
-/// What a stream has done with a traced message.
+/// The result of a stream's handling of a traced message.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamStep {
     pub stream: String,
-    /// The subject in the stream. Empty if the message has not passed the checks.
+    /// The subject in the stream. Empty if the message failed the stream's checks.
     pub subject: String,
-    /// The stream has not kept it, because no consumer wants it.
+    /// The stream discarded the message because no consumer has interest in it.
     pub has_no_interest: bool,
-    /// Empty: none.
+    /// Empty on success.
     pub error: String,
 }

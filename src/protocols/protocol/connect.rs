@@ -8,8 +8,9 @@ use trunkline_base::go_json::fold;
 use trunkline_configuration::config::websocket::CookieCredentials;
 use trunkline_configuration::model::Secret;
 
-/// The fields of `CONNECT`. A field that is missing or null keeps its value: the default, or that
-/// of an earlier `CONNECT` on the same connection. nats-server decodes all of them into one struct.
+/// The fields of `CONNECT`. A missing or null field keeps its previous value: the default, or that
+/// of an earlier `CONNECT` on the same connection. This matches nats-server, which decodes every
+/// `CONNECT` into the same struct.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
     pub verbose: bool,
@@ -18,7 +19,8 @@ pub struct ConnectOptions {
     /// The client understands `HMSG` and may send `HPUB`.
     pub headers: bool,
     pub no_responders: bool,
-    /// With 1, the client gets every new `INFO`. Other values than 0 and 1 are refused.
+    /// If 1, the client receives asynchronous `INFO` updates. Values other than 0 and 1 are
+    /// rejected.
     pub protocol: i64,
     pub name: Box<str>,
     pub lang: Box<str>,
@@ -30,11 +32,11 @@ pub struct ConnectOptions {
     pub nkey: Box<str>,
     /// The user's signature of the nonce in `INFO`.
     pub signature: Secret,
-    /// The token of a user, in operator mode.
+    /// The user JWT, in operator mode.
     pub jwt: Secret,
     /// The signature of a trusted proxy.
     pub proxy_signature: Secret,
-    /// Obsolete. A client that sets it is refused.
+    /// Obsolete. A client that sets it is rejected.
     pub account: Box<str>,
     pub new_account: bool,
 }
@@ -42,7 +44,7 @@ pub struct ConnectOptions {
 const _: () = assert!(size_of::<ConnectOptions>() <= 160, "each client keeps one");
 
 impl Default for ConnectOptions {
-    /// nats-server's `defaultOpts`, which hold until the first `CONNECT`.
+    /// nats-server's `defaultOpts`, which apply until the first `CONNECT`.
     fn default() -> ConnectOptions {
         ConnectOptions {
             verbose: true,
@@ -68,14 +70,14 @@ impl Default for ConnectOptions {
 }
 
 impl ConnectOptions {
-    /// Reads the fields of `json` as Go's decoder does:
+    /// Merges the fields of `json` into the options, with the semantics of Go's decoder:
     ///
-    /// - The case of keys does not matter, and the last of equal keys wins.
-    /// - Bytes that are not UTF-8 and unpaired surrogates are replaced.
+    /// - Keys are case-insensitive, and the last duplicate wins.
+    /// - Invalid UTF-8 and unpaired surrogates are replaced.
     /// - `null` changes nothing.
     ///
     /// # Errors
-    /// If `json` is not an object with fields of the right types. Then the options do not change.
+    /// If `json` is not an object with fields of the right types. The options are then unchanged.
     pub fn merge(&mut self, json: &[u8]) -> Result<(), NotConnect> {
         let text = String::from_utf8_lossy(json);
         let merged = self.merged(&text);
@@ -96,7 +98,7 @@ impl ConnectOptions {
         Ok(merged)
     }
 
-    /// Takes what cookies say for what the client has left out.
+    /// Fills in the credentials that the client omitted from its cookies.
     pub fn fill_in(&mut self, cookies: &CookieCredentials) {
         if self.jwt.is_empty() {
             self.jwt.clone_from(&cookies.jwt);
@@ -112,7 +114,7 @@ impl ConnectOptions {
         }
     }
 
-    /// The client in log lines: `v<version>:<lang>:<name>`, without the parts that it has not sent.
+    /// The client's label in log lines: `v<version>:<lang>:<name>`, omitting empty parts.
     pub fn label(&self) -> String {
         let version = match &*self.version {
             "" => String::new(),
@@ -127,7 +129,7 @@ impl ConnectOptions {
     }
 }
 
-/// Replaces each escape of an unpaired surrogate with `\ufffd`, because serde_json refuses them.
+/// Replaces each escaped unpaired surrogate with `\ufffd`, because serde_json rejects them.
 fn without_unpaired_surrogates(text: &str) -> String {
     let mut whole = String::with_capacity(text.len());
     let mut rest = text;
@@ -160,7 +162,7 @@ fn escape(text: &str) -> Option<u16> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NotConnect {
     category: Category,
-    /// The position of the error in bytes, from 1 on.
+    /// The 1-based byte position of the error.
     column: usize,
 }
 
@@ -175,7 +177,8 @@ impl fmt::Display for NotConnect {
     }
 }
 
-/// Reads a JSON object into options. Unknown fields are skipped, however deep they are nested.
+/// Deserializes a JSON object into existing options. Unknown fields are skipped at any nesting
+/// depth.
 struct Merge<'a>(&'a mut ConnectOptions);
 
 impl<'de> DeserializeSeed<'de> for Merge<'_> {
@@ -228,7 +231,7 @@ impl<'de> Visitor<'de> for Merge<'_> {
     }
 }
 
-/// Reads a field. `null` does not change it.
+/// Deserializes a field's value. `null` leaves the field unchanged.
 fn set<'de, T: Deserialize<'de>, A: MapAccess<'de>>(
     field: &mut T,
     map: &mut A,

@@ -1,7 +1,7 @@
 //! Header blocks: `NATS/1.0[ status]\r\nKey: value\r\n…\r\n`. *Control path.*
 //!
-//! Works as in nats-server (`client.go`): malformed blocks are accepted, and the other headers of
-//! the publisher stay as they are.
+//! As in nats-server (`client.go`), malformed blocks are accepted, and the publisher's other
+//! headers are left untouched.
 
 const VERSION: &[u8] = b"NATS/1.0\r\n";
 const CRLF: &[u8] = b"\r\n";
@@ -14,7 +14,7 @@ pub fn with(block: &[u8], name: &str, value: &[u8]) -> Vec<u8> {
     whole
 }
 
-/// Writes the result of [`with`] over `whole`.
+/// Like [`with`], but overwrites `whole` with the result.
 pub fn write_with(block: &[u8], name: &str, value: &[u8], whole: &mut Vec<u8>) {
     let kept = block.strip_suffix(CRLF).filter(|kept| !kept.is_empty());
     whole.clear();
@@ -27,8 +27,7 @@ pub fn write_with(block: &[u8], name: &str, value: &[u8], whole: &mut Vec<u8>) {
                 }
             }
             if !whole.ends_with(b"\n") {
-                // The last line has no line end. Without one, the new header would become part of
-                // its value.
+                // Terminate the last line, or the new header would become part of its value.
                 whole.extend_from_slice(CRLF);
             }
         }
@@ -44,7 +43,7 @@ pub fn has(block: &[u8], name: &str) -> bool {
     lines.any(|line| is_named(line, name))
 }
 
-/// The headers of a block, in order, without white space around the values.
+/// Iterates over the headers of a block in order, trimming whitespace around the values.
 pub fn iter(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let lines = block.split(|byte| *byte == b'\n').skip(1);
     lines.filter_map(|line| {
@@ -53,9 +52,9 @@ pub fn iter(block: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// Whether a line is the header `name`, in any case and with blanks around the name. nats-server
-/// removes only the exact spelling. But a receiver may be less strict, and would then take a
-/// client's header for the server's.
+/// Whether `line` is the header `name`, ignoring case and surrounding whitespace. nats-server
+/// removes only the exact spelling, but a more lenient receiver could then mistake a client's
+/// header for the server's.
 fn is_named(line: &[u8], name: &str) -> bool {
     let colon = memchr::memchr(b':', line);
     colon.is_some_and(|colon| {

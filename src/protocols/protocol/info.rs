@@ -1,14 +1,14 @@
 //! The JSON of `INFO`. *Control path.*
 //!
-//! Names and order of the fields are those of nats-server (`server.go`), and so are the fields that
-//! are omitted when they are empty.
+//! Field names, field order and the omission of empty fields match nats-server (`server.go`).
 
 use serde::Serialize;
 use std::net::IpAddr;
 use std::sync::Arc;
 use trunkline_configuration::config::{JETSTREAM_API_LEVEL, Labels, NATS_SERVER_VERSION, Options};
 
-/// The value of `go`, by which `trunkline migrate` knows a server with `strict_compatibility`.
+/// The value of `go`. `trunkline migrate` uses it to recognize a server with
+/// `strict_compatibility`.
 pub const NO_GO_VERSION: &str = "none";
 
 /// The fields of `INFO` that are the same for all clients.
@@ -16,65 +16,65 @@ pub const NO_GO_VERSION: &str = "none";
 pub struct ServerInfo {
     pub server_id: String,
     pub server_name: String,
-    /// The version of nats-server that has the same client protocol. Clients choose their features
-    /// by it.
+    /// The nats-server version with the same client protocol. Clients enable features based on it.
     pub version: String,
     /// The version of Trunkline.
     pub trunkline: String,
-    /// With `strict_compatibility`, clients are not told that version.
+    /// Whether `strict_compatibility` is set, which hides the Trunkline version from clients.
     pub is_strict: bool,
     pub proto: u8,
-    /// nats-server has its Go version here. Some tools print the field, so it must exist. Ours
-    /// is [`NO_GO_VERSION`].
+    /// nats-server reports its Go version here. Some tools print the field, so it must exist. We
+    /// send [`NO_GO_VERSION`].
     pub go: String,
     pub host: String,
     pub port: u16,
     pub headers: bool,
     pub auth_required: bool,
     pub topology: Arc<Topology>,
-    /// The `INFO` is for clients of a WebSocket.
+    /// Whether this `INFO` is for WebSocket clients.
     pub is_for_websocket: bool,
-    /// The host and port that clients of a WebSocket get, if the server has any.
+    /// The host and port advertised to WebSocket clients, if WebSocket is enabled.
     pub websocket: Option<(String, u16)>,
-    /// For the monitor.
+    /// Only used by the monitoring endpoints.
     pub mqtt_port: Option<u16>,
     /// Lame duck mode: the server will stop soon, and clients should reconnect to another one.
     pub ldm: bool,
     pub jetstream: bool,
-    /// Of JetStream; empty if it has none.
+    /// The JetStream domain, or empty.
     pub domain: String,
-    /// For events in the system account. Clients do not get them.
+    /// Only used in system account events. Not sent to clients.
     pub labels: Arc<Labels>,
 }
 
-/// What clients learn of the cluster. All is empty if the server is in none.
+/// The cluster topology advertised to clients. Empty if the server is not clustered.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Topology {
     pub cluster: String,
-    /// The name is a generated one.
+    /// Whether the cluster name was generated.
     pub is_dynamic: bool,
     pub connect_urls: Urls,
     pub websocket_urls: Urls,
-    /// Where the servers of the cluster accept leaf nodes, as `host:port`. This one comes first.
+    /// The `host:port` addresses at which the cluster accepts leaf nodes, this server's first.
     pub leafnode_urls: Vec<String>,
-    /// Only of a server with JetStream. Clients do not learn it.
+    /// Only set if JetStream is enabled. Not sent to clients.
     pub routed: Routed,
 }
 
-/// What the routes of a server lead to. A new JetStream cluster waits for these servers.
+/// The servers at the other end of this server's routes. A new JetStream cluster waits for them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Routed {
-    /// The configured routes that lead to no server, as `host:port`.
+    /// The configured routes that have not reached a server, as `host:port`.
     pub unanswered: Vec<String>,
-    /// The names of the linked servers that have JetStream, or do not say.
+    /// The names of the connected servers that have JetStream, or do not report whether they do.
     pub with_jetstream: Vec<String>,
-    /// How many linked servers have no JetStream, and how many configured routes lead to them.
+    /// The number of connected servers without JetStream, and of configured routes that lead to
+    /// them.
     pub plain_servers: usize,
     pub plain_routes: usize,
 }
 
 impl Topology {
-    /// Whether clients and leaf nodes are told the same of both.
+    /// Whether the two topologies are identical as seen by clients and leaf nodes.
     pub fn looks_like(&self, other: &Topology) -> bool {
         let routed = other.routed.clone();
         Topology {
@@ -84,11 +84,11 @@ impl Topology {
     }
 }
 
-/// Where clients reach the servers of a cluster, as `host:port`.
+/// The client addresses of a cluster's servers, as `host:port`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Urls {
     pub all: Vec<String>,
-    /// So many at the beginning lead to this server.
+    /// The number of leading entries of `all` that belong to this server.
     pub own: usize,
 }
 
@@ -157,7 +157,7 @@ pub enum Occasion {
     Connected,
 }
 
-/// The client that gets an `INFO`.
+/// The recipient of an `INFO`.
 #[derive(Clone, Copy, Debug)]
 pub struct Addressee<'a> {
     pub client_id: u64,
@@ -165,24 +165,23 @@ pub struct Addressee<'a> {
     pub address: Option<IpAddr>,
     /// Only in the greeting, and only if clients may log in with nkeys.
     pub nonce: Option<&'a str>,
-    /// The client's account.
     pub account: &'a str,
-    /// The account is the system account.
+    /// Whether `account` is the system account.
     pub is_system: bool,
     /// The largest payload that the client may send. An account may have a lower limit than the
     /// server.
     pub payload_max: usize,
     /// The client must use TLS.
     pub tls_required: bool,
-    /// A client with TLS needs a certificate.
+    /// A TLS client must present a certificate.
     pub tls_verify: bool,
     /// The client may use TLS.
     pub tls_available: bool,
 }
 
 impl ServerInfo {
-    /// The `INFO` of a server with these options. The caller sets `auth_required`, and the address
-    /// if the server knows a better one than the configured one.
+    /// Builds the `INFO` from the server's options. The caller sets `auth_required`, and overrides
+    /// the address if it knows a better one than the configured one.
     pub fn new(options: &Options, server_id: &str) -> ServerInfo {
         let server_name = options.server_name.as_deref().unwrap_or(server_id);
         ServerInfo {
@@ -212,7 +211,7 @@ impl ServerInfo {
         }
     }
 
-    /// The same for the clients of a WebSocket.
+    /// Returns the variant of this `INFO` for WebSocket clients.
     pub fn for_websocket(&self, auth_required: bool) -> ServerInfo {
         let (host, port) = self.websocket.clone().unwrap_or_default();
         ServerInfo {
@@ -247,7 +246,7 @@ impl ServerInfo {
             tls_available: to.tls_available,
             max_payload: to.payload_max,
             jetstream: self.jetstream,
-            // Clients must not come back to a lame duck.
+            // Omit our own URLs in lame duck mode, so that clients do not reconnect here.
             connect_urls: &urls.all[urls.own * usize::from(self.ldm)..],
             cluster: &self.topology.cluster,
             cluster_dynamic: self.topology.is_dynamic,

@@ -1,6 +1,7 @@
-//! A message between its publisher and its subscribers. *Hot path.*
+//! A message in transit from its publisher to its subscribers. *Hot path.*
 //!
-//! The bytes from the publisher and the bytes for a subscriber have the same end:
+//! The bytes received from the publisher and the bytes sent to a subscriber share a suffix, the
+//! tail:
 //!
 //! ```text
 //! PUB  orders.new        _INBOX.7 5\r\nhello\r\n
@@ -8,18 +9,18 @@
 //!                        └───────── tail ──────┘
 //! ```
 //!
-//! So the router copies the tail unchanged, after a head that `interest` keeps.
+//! The router therefore copies the tail verbatim, after a head that `interest` caches.
 
 use std::ops::Range;
 use trunkline_base::bytes::write_decimal;
 
-/// A message in the usual form: single blanks and CRLF. Its tail can be copied.
+/// A message in canonical form (single spaces and CRLF), whose tail can be copied verbatim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Message<'a> {
     pub subject: &'a [u8],
     /// `[reply ][header_len ]total_len\r\n<headers><payload>\r\n`.
     pub tail: &'a [u8],
-    /// How many bytes of the tail come before the headers and the payload.
+    /// The offset in `tail` at which the headers and payload start.
     pub line_len: u32,
     /// 0 without a reply subject.
     pub reply_len: u32,
@@ -27,9 +28,9 @@ pub struct Message<'a> {
     pub header_len: Option<u32>,
 }
 
-/// Consecutive messages of one publisher that differ only in their payloads. They have the same
-/// subject and lengths, and no reply subject. So the server checks and routes only the first one,
-/// and delivers all. Most uniform batches have one message.
+/// Consecutive messages from one publisher that differ only in their payloads. They have the same
+/// subject and lengths, and no reply subject, so the server checks and routes only the first and
+/// then delivers them all. Most uniform batches hold a single message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct UniformBatch<'a> {
     pub first: Message<'a>,
@@ -40,8 +41,8 @@ pub struct UniformBatch<'a> {
     stride: usize,
 }
 
-/// [`UniformBatch::write_behind`] may write this many bytes too many before it truncates them. A
-/// buffer with room for them does not grow.
+/// Maximum number of excess bytes that [`UniformBatch::write_behind`] writes before truncating. A
+/// buffer with this much spare capacity does not reallocate.
 pub const COPIED_BEYOND_MAX: usize = 64;
 
 const CRLF: &[u8] = b"\r\n";
@@ -80,7 +81,7 @@ impl<'a> UniformBatch<'a> {
         self.tails.chunks(self.stride).map(move |tail| &tail[..len])
     }
 
-    /// Appends all messages, each with `head` before it.
+    /// Appends every message, each prefixed with `head`.
     pub fn write_behind(&self, head: &[u8], into: &mut Vec<u8>) {
         match head.len().max(self.first.tail.len()) {
             ..=32 => self.write_blocks::<32>(head, into),
@@ -95,9 +96,9 @@ impl<'a> UniformBatch<'a> {
         }
     }
 
-    /// Copies blocks of `N` bytes, and truncates them. To copy a constant number of bytes takes a
-    /// few instructions. Any other number takes a function call, which costs more than the copy of
-    /// a small message.
+    /// Copies fixed blocks of `N` bytes and truncates the excess. A constant-size copy takes a few
+    /// instructions, whereas a variable-size copy is a function call that costs more than copying a
+    /// small message.
     #[inline(always)]
     fn write_blocks<const N: usize>(&self, head: &[u8], into: &mut Vec<u8>) {
         let tail_len = self.first.tail.len();
@@ -135,7 +136,7 @@ impl<'a> UniformBatch<'a> {
         let UniformBatch { first, stride, .. } = *self;
         let len = first.tail.len();
         self.tails.chunks(stride * count).map(move |tails| {
-            // The last tail of a part ends the part.
+            // Drop the gap after the part's last tail.
             let count = tails.len().div_ceil(stride);
             let tails = &tails[..(count - 1) * stride + len];
             let tail = &tails[..len];
@@ -143,13 +144,13 @@ impl<'a> UniformBatch<'a> {
         })
     }
 
-    /// The first `count` messages. `count` is at least 1, and at most the number of all.
+    /// Returns the first `count` messages. `count` must be between 1 and the batch size.
     pub fn beginning(&self, count: usize) -> UniformBatch<'a> {
         let len = (count - 1) * self.stride + self.first.tail.len();
         UniformBatch::new(self.first, count, &self.tails[..len], self.stride)
     }
 
-    /// The messages after the first `count`. There must be at least one.
+    /// Skips the first `count` messages. At least one must remain.
     pub fn behind(&self, count: usize) -> UniformBatch<'a> {
         let tails = &self.tails[count * self.stride..];
         let tail = &tails[..self.first.tail.len()];
@@ -157,7 +158,7 @@ impl<'a> UniformBatch<'a> {
         UniformBatch::new(first, self.count - count, tails, self.stride)
     }
 
-    /// Each message as a uniform batch of its own.
+    /// Iterates over the messages as single-message batches.
     pub fn singly(&self) -> impl Iterator<Item = UniformBatch<'a>> + use<'a> {
         let first = self.first;
         self.tails()
@@ -166,7 +167,7 @@ impl<'a> UniformBatch<'a> {
 }
 
 impl<'a> Message<'a> {
-    /// A message from its parts. Writes the tail into the empty buffer `tail`.
+    /// Builds a message from its parts, writing the tail into the empty buffer `tail`.
     pub fn write(
         subject: &'a [u8],
         reply: &[u8],
@@ -219,7 +220,7 @@ impl<'a> Message<'a> {
         &body[self.header_len.unwrap_or(0) as usize..body.len() - CRLF.len()]
     }
 
-    /// Writes the tail for a client that does not understand headers.
+    /// Writes the tail for a client without header support.
     pub fn write_tail_without_headers(&self, into: &mut Vec<u8>) {
         let payload = self.payload();
         write_line(into, self.reply(), &[payload.len()]);
@@ -228,20 +229,20 @@ impl<'a> Message<'a> {
     }
 }
 
-/// A message in another form than the usual one. Its tail must be written again.
+/// A message in non-canonical form, whose tail must be rewritten.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LooseMessage<'a> {
     pub subject: &'a [u8],
     pub reply: &'a [u8],
     pub header_len: Option<u32>,
-    /// The lengths as the publisher has written them. nats-server forwards their digits unchanged.
+    /// The lengths as the publisher wrote them. nats-server forwards their digits unchanged.
     pub lengths: [&'a [u8]; 2],
     /// Headers, payload, CRLF.
     pub body: &'a [u8],
 }
 
 impl<'a> LooseMessage<'a> {
-    /// Writes the tail into `scratch`, and returns the message with it.
+    /// Writes the canonical tail into `scratch`, and returns a message that borrows it.
     pub fn tighten<'b>(&self, scratch: &'b mut Vec<u8>) -> Message<'b>
     where
         'a: 'b,
@@ -314,7 +315,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// The lengths are below and above those of the blocks.
+        /// The lengths range below and above the block sizes.
         #[test]
         fn a_run_is_written_as_its_messages(
             head_len in 0usize..70,

@@ -1,21 +1,21 @@
-//! The NATS client protocol: parses the operations of clients, and writes what the server sends. It
-//! does no I/O, and does not know its callers.
+//! The NATS client protocol: parses client operations and encodes server output. Does no I/O, and
+//! has no knowledge of its callers.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | [`op`] | the operations of a client |
-//! | [`parser`] | from bytes to operations |
-//! | [`refused`] | descriptions of invalid bytes for the log |
-//! | [`message`] | a message between its publisher and its subscribers |
-//! | [`tail`] | the end of a message, written straight to its destination |
-//! | [`publish_batch`] | consecutive messages that stay in the bytes in which they came |
+//! | [`op`] | client operations |
+//! | [`parser`] | parses bytes into operations |
+//! | [`refused`] | describes invalid input for the log |
+//! | [`message`] | a message in transit from publisher to subscribers |
+//! | [`tail`] | writes a message's tail directly to its destination |
+//! | [`publish_batch`] | consecutive messages, borrowed from the receive buffer |
 //! | [`dialect`] | deliveries: `MSG` and `HMSG` |
 //! | [`connect`] | the JSON of `CONNECT` |
 //! | [`info`] | the JSON of `INFO` |
 //! | [`headers`] | header blocks |
-//! | [`sender`] | the header that names the publisher of a message |
-//! | [`reply`] | all other lines of the server: `PING`, `PONG`, `+OK` and `-ERR` |
-//! | `route` | what the servers of a cluster say to each other |
+//! | [`sender`] | the header that identifies a message's publisher |
+//! | [`reply`] | all other server lines: `PING`, `PONG`, `+OK` and `-ERR` |
+//! | `route` | the protocol between the servers of a cluster |
 //! | [`mqtt`] | MQTT 3.1.1 and 5 |
 
 pub mod connect;
@@ -33,6 +33,6 @@ pub mod route;
 pub mod sender;
 pub mod tail;
 
-// Another path to the module, for code outside this repository.
+// An alias of the module, for code outside this repository.
 #[doc(hidden)]
 pub use publish_batch as train;

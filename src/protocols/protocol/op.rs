@@ -1,14 +1,14 @@
-//! The operations of a client. They borrow the bytes from which they were parsed. *Hot path.*
+//! Client operations, which borrow from the parsed input. *Hot path.*
 
 use super::message::{LooseMessage, Message};
 
 /// A complete operation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Op<'a> {
-    /// `PUB` or `HPUB` in the usual form: single blanks and CRLF. Its bytes can be forwarded
-    /// unchanged.
+    /// `PUB` or `HPUB` in canonical form (single spaces and CRLF), whose bytes can be forwarded
+    /// verbatim.
     Publish(Message<'a>),
-    /// `PUB` or `HPUB` in another form, such as with tabs or without a carriage return.
+    /// `PUB` or `HPUB` in non-canonical form, for example with tabs or without a carriage return.
     PublishLoose(LooseMessage<'a>),
     /// `SUB <subject> [queue] <sid>`. `queue` is empty for a subscription without a queue group.
     Subscribe {

@@ -1,30 +1,30 @@
-//! A publish batch: consecutive messages of one connection that stay in the bytes in which they
-//! came. *Hot path* of streams.
+//! A publish batch: consecutive messages from one connection, left in the bytes in which they
+//! arrived. *Hot path* of streams.
 //!
-//! Unlike the messages of a uniform batch, they may differ in subject, reply subject, headers and
-//! size. Their bytes are copied in one piece, with a [`Place`] for each message.
+//! Unlike in a uniform batch, the messages may differ in subject, reply subject, headers and size.
+//! Their bytes are copied as one block, with a [`Place`] for each message.
 
 use super::message::{Message, narrow};
 use super::parser::{Limits, Line};
 use trunkline_base::bytes::same;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
-/// The most bytes of a batch. Each offset in it fits two bytes.
+/// Maximum size of a batch, chosen so that every offset fits in two bytes.
 pub const PUBLISH_BATCH_BYTES_MAX: usize = 32 << 10;
 
-/// Six offsets in the bytes of a batch ([`offsets`]). They are bytes, so parcels can carry
+/// A message's six offsets into a batch ([`offsets`]), encoded as bytes so that parcels can carry
 /// them.
 pub type Place = [u8; 12];
 
-/// Where the subject and the tail begin, where the reply subject ends, where the headers and the
-/// payload begin, and where the payload ends. One blank is between the subject and the tail.
+/// Decodes the offsets: subject start, tail start, reply subject end, headers start, payload start
+/// and payload end. A single space separates the subject from the tail.
 #[inline(always)]
 pub fn offsets(place: &Place) -> [u32; 6] {
     let at = |at: usize| u32::from(u16::from_le_bytes([place[at], place[at + 1]]));
     [at(0), at(2), at(4), at(6), at(8), at(10)]
 }
 
-/// Some messages, in their order.
+/// A sequence of messages in a shared buffer.
 #[derive(Clone, Copy, Debug)]
 pub struct PublishBatch<'a> {
     pub bytes: &'a [u8],
@@ -69,9 +69,9 @@ impl<'a> PublishBatch<'a> {
     }
 }
 
-/// The words before the subject of a message.
+/// Recognizes the part of a control line that precedes the subject.
 pub trait Verbs {
-    /// Where the subject of the operation in `bytes` begins, and whether it has headers.
+    /// Returns the offset of the subject in `bytes`, and whether the message has headers.
     fn subject_at(&self, bytes: &[u8]) -> Option<(usize, bool)>;
 }
 
@@ -90,7 +90,7 @@ impl Verbs for OfClient {
     }
 }
 
-/// `RMSG` and `HMSG` in the account with this name. It is empty on the route of a pinned account.
+/// `RMSG` and `HMSG` for the named account. The name is empty on a pinned account's route.
 #[derive(Clone, Copy, Debug)]
 pub struct OfRoute<'a>(pub &'a [u8]);
 
@@ -111,8 +111,8 @@ impl Verbs for OfRoute<'_> {
     }
 }
 
-/// Reads messages up to the first operation that is something else, is not in the usual form, is
-/// not allowed, or is large enough to be shared. The parser of the connection judges that one.
+/// Reads messages until it reaches an operation that is not a message, is non-canonical, exceeds
+/// the limits, or is large enough to be shared. That operation is left to the connection's parser.
 #[derive(Debug)]
 pub struct PublishBatchReader<'a, V> {
     bytes: &'a [u8],
@@ -131,7 +131,8 @@ impl<'a, V: Verbs> PublishBatchReader<'a, V> {
         }
     }
 
-    /// The batch of the first messages that were read. It has only their bytes.
+    /// Returns the batch for `places`, a prefix of the messages read, with its bytes trimmed to
+    /// match.
     pub fn batch<'p>(&self, places: &'p [Place]) -> PublishBatch<'p>
     where
         'a: 'p,
@@ -194,7 +195,7 @@ mod tests {
         headers: true,
     };
 
-    /// Messages behind these two verbs. With `is_damaged`, one byte is another one.
+    /// Generates messages with these two verbs. With `is_damaged`, one byte is corrupted.
     fn wire(rng: &mut Rng, verbs: [&str; 2], is_damaged: bool) -> Vec<u8> {
         let mut text = String::new();
         for number in 0..=rng.below(40) {

@@ -1,19 +1,19 @@
-//! Describes invalid bytes of clients for the log. *Control path.*
+//! Describes invalid client input for the log. *Control path.*
 //!
-//! The texts are those of nats-server. They contain the state numbers of its parser (`parser.go`).
+//! The texts match nats-server's, including the state numbers of its parser (`parser.go`).
 //!
 //! Invariants
-//! - Bytes in the log are quoted, escaped, and limited in length.
-//! - The log shows nothing after the name of a secret, such as `"pass":` or `AUTH`.
+//! - Logged bytes are quoted, escaped, and limited in length.
+//! - Nothing is logged after the name of a secret, such as `"pass":` or `AUTH`.
 
 use super::parser::{self, ParseError, Verb};
 use super::reply::quoted;
 
-/// How many bytes of an unknown operation the log shows.
+/// Maximum number of logged bytes of an unknown operation.
 const SNIPPET_BYTES: usize = 32;
-/// How many bytes of the arguments the log shows.
+/// Maximum number of logged bytes of arguments.
 const ARGUMENT_BYTES: usize = 256;
-/// The name of a secret counts if it is at most this many bytes before the quoted bytes.
+/// How many bytes before the quoted range are searched for the name of a secret.
 const NAMED_WITHIN: usize = 256;
 /// The names of secrets, in lower case.
 const SECRETS: [&[u8]; 9] = [
@@ -46,8 +46,8 @@ pub fn describe(error: ParseError, bytes: &[u8], offset: usize) -> String {
     }
 }
 
-/// The control line of a refused operation for the trace log. `None` if it has no valid verb, or is
-/// too long.
+/// The control line of a rejected operation, for the trace log. `None` if it has no valid verb, or
+/// is too long.
 pub fn traced(error: ParseError, bytes: &[u8]) -> Option<String> {
     if matches!(
         error,
@@ -93,7 +93,7 @@ pub fn snippet(bytes: &[u8], start: usize, max: usize) -> String {
     quoted(bytes.get(start..end).unwrap_or_default())
 }
 
-/// The end of the first name of a secret.
+/// The offset at which the first secret's name ends.
 fn secret_ends(bytes: &[u8]) -> Option<usize> {
     let lower = bytes.to_ascii_lowercase();
     let ends = SECRETS.iter().filter_map(|name| {

@@ -1,5 +1,5 @@
-//! What the server sends besides messages and `INFO`. The texts are exactly those of nats-server,
-//! because clients compare them.
+//! Server output other than messages and `INFO`. The texts match nats-server's exactly, because
+//! clients compare them.
 
 pub const PING: &[u8] = b"PING\r\n";
 pub const PONG: &[u8] = b"PONG\r\n";
@@ -21,11 +21,11 @@ pub enum ErrorReply<'a> {
     /// The pattern has too many queue groups. nats-server has neither this limit nor the following
     /// three.
     QueueGroupsExceeded,
-    /// The client has too many equal subscriptions.
+    /// The client has too many identical subscriptions.
     TwinsExceeded,
-    /// With this pattern, look-ups of subjects would take too long.
+    /// The pattern would make subject lookups too slow.
     WildcardsExceeded,
-    /// The long patterns of the client have too many tokens.
+    /// The client's long patterns have too many tokens.
     WildcardTokensExceeded,
     PayloadViolation,
     UnknownOperation,
@@ -39,7 +39,7 @@ pub enum ErrorReply<'a> {
         subject: &'a [u8],
         queue: &'a [u8],
     },
-    /// A reload has taken away the permission for an existing subscription.
+    /// A reload revoked the permission for an existing subscription.
     SubscriptionRevoked {
         subject: &'a [u8],
         queue: &'a [u8],
@@ -162,10 +162,10 @@ fn is_printable(character: char) -> bool {
     escaped.next() == Some(character)
 }
 
-/// Stands for the answer to a direct get that the other end of a link does not take.
+/// Replaces a direct get response that is too large for the other end of a link.
 pub const TOO_LARGE_FOR_LINK: &[u8] = b"NATS/1.0 413 Message Too Large For Leaf Node\r\n\r\n";
 
-/// The headers of the answer to a request without responders, as since nats-server 2.12.
+/// The headers of a no-responders response, in the format of nats-server 2.12 and later.
 pub fn no_responders_headers(subject: &[u8]) -> Vec<u8> {
     [NO_RESPONDERS, subject, b"\r\n\r\n"].concat()
 }

@@ -1,14 +1,14 @@
-//! The header `Nats-Sender`, with which the server says who has published a message. *Hot path* of
-//! the accounts that ask for it.
+//! The `Nats-Sender` header, in which the server identifies a message's publisher. *Hot path* for
+//! accounts that enable it.
 //!
-//! Invariant: however a receiver splits the lines and spells the names, it finds one such header.
+//! Invariant: a receiver finds exactly one such header, however it splits lines and compares names.
 
 pub const NAME: &str = "Nats-Sender";
 const VERSION: &[u8] = b"NATS/1.0";
 const CRLF: &[u8] = b"\r\n";
 
-/// Whether a header or an MQTT user property could be taken for the server's, or for a copy of it
-/// such as `Original-Nats-Sender` in a dead letter.
+/// Whether a header or MQTT user property could be mistaken for the server's header, or for a copy
+/// of it such as `Original-Nats-Sender` in a dead letter.
 pub fn is_sender(name: &[u8]) -> bool {
     let ends_with_name = |text: &[u8]| {
         let end = text
@@ -20,12 +20,13 @@ pub fn is_sender(name: &[u8]) -> bool {
     if name.is_ascii() {
         ends_with_name(name)
     } else {
-        // Unicode has another letter whose capital is `S`.
+        // A non-ASCII letter, U+017F, also upper-cases to `S`.
         ends_with_name(String::from_utf8_lossy(name).to_uppercase().as_bytes())
     }
 }
 
-/// Whether a block is a status, such as a heartbeat, in which no receiver finds a sender.
+/// Whether `block` is a status message, such as a heartbeat, that contains nothing resembling a
+/// sender header.
 pub fn is_plain_status(block: &[u8]) -> bool {
     has_status(block) && !block.split(|byte| *byte == b':').any(is_sender)
 }
@@ -34,7 +35,7 @@ fn has_status(block: &[u8]) -> bool {
     matches!(block.strip_prefix(VERSION), Some([b' ', b'0'..=b'9', ..]))
 }
 
-/// The most bytes by which [`stamp`] makes a well-formed message grow.
+/// Maximum number of bytes that [`stamp`] adds to a well-formed message.
 pub fn growth(user: &str) -> usize {
     let value: usize = user
         .bytes()
@@ -43,8 +44,8 @@ pub fn growth(user: &str) -> usize {
     VERSION.len() + NAME.len() + ": ".len() + value + 3 * CRLF.len()
 }
 
-/// Appends a block with the headers of `block`, without any that names a sender, and then the name
-/// of `user`. That is written as in a URL, as far as a header could not have it.
+/// Appends the headers of `block`, minus any sender headers, plus a sender header for `user`. Bytes
+/// of `user` that a header cannot contain are percent-encoded.
 pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
     let lines = block.split(|byte| matches!(byte, b'\r' | b'\n'));
     let mut lines = lines.filter(|line| !line.is_empty());
@@ -52,8 +53,8 @@ pub fn stamp(block: &[u8], user: &str, into: &mut Vec<u8>) {
     let first = lines.next().filter(|line| has_status(line));
     into.extend_from_slice(first.map_or(VERSION, before_colon));
     into.extend_from_slice(CRLF);
-    // The stamp comes last, so that no folded line continues it. But Python's parser ends at the
-    // first line that is no header.
+    // The sender header goes last, so that no folded line can continue it. However, it must precede
+    // the first line that is not a header, because Python's parser stops there.
     let mut unwritten = Some(user);
     for line in lines.filter(|line| !is_sender(before_colon(line))) {
         let name = before_colon(line);

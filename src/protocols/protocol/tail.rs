@@ -1,12 +1,11 @@
-//! The tail of a message, for writing it straight to its destination. *Hot path* of the messages of
-//! streams.
+//! Writes a message's tail directly to its destination. *Hot path* for stream messages.
 //!
-//! A stream has the [`Parts`] of a message. Another shard or server sends a whole [`Message`].
+//! A stream has a message as [`Parts`]. Another shard or server sends a complete [`Message`].
 
 use super::message::{Message, narrow};
 use trunkline_base::bytes::write_decimal;
 
-/// The most bytes of a tail beside its reply subject, headers and payload.
+/// Maximum size of a tail, excluding its reply subject, headers and payload.
 pub const FRAME_BYTES_MAX: usize = 32;
 
 /// A reply subject, headers and a payload that can be written as [`Message::tail`].
@@ -18,10 +17,10 @@ pub trait Tail {
 
     fn headers(&self) -> &[u8];
 
-    /// The bytes of the headers and the payload.
+    /// The combined size of headers and payload.
     fn size(&self) -> usize;
 
-    /// Appends all that follows the reply subject and its blank.
+    /// Appends everything after the reply subject and its trailing space.
     fn write_behind_reply(&self, into: &mut Vec<u8>);
 
     /// Appends the tail.
@@ -34,13 +33,13 @@ pub trait Tail {
         self.write_behind_reply(into);
     }
 
-    /// The tail is not longer than this.
+    /// An upper bound on the tail's length.
     #[inline(always)]
     fn len_max(&self) -> usize {
         self.reply().len() + self.size() + FRAME_BYTES_MAX
     }
 
-    /// The message whose tail [`Tail::write_to`] has written as `tail`.
+    /// Builds the message for `tail`, which must be the output of [`Tail::write_to`].
     #[inline(always)]
     fn written<'m>(&self, subject: &'m [u8], tail: &'m [u8]) -> Message<'m> {
         Message {
@@ -53,7 +52,7 @@ pub trait Tail {
     }
 }
 
-/// A tail that has not been written yet. An empty part is left out.
+/// The parts of a tail that is not encoded yet. Empty parts are omitted.
 #[derive(Clone, Copy, Debug)]
 pub struct Parts<'a> {
     pub reply: &'a [u8],
@@ -135,8 +134,7 @@ impl Tail for Message<'_> {
     }
 }
 
-/// Appends a length and a CRLF. The usual lengths are pieces of a constant size, which are copied
-/// without a function call.
+/// Appends a length and CRLF. Common lengths use constant-size copies, which need no function call.
 #[inline(always)]
 fn end_line(len: usize, into: &mut Vec<u8>) {
     let digit = |unit: usize| b"0123456789"[len / unit % 10];

@@ -1,8 +1,9 @@
-//! What a listener asks of its connections before their sessions begin. *At start and on reload.*
+//! Listener policies: what a listener requires of a connection before its session starts. *At start
+//! and on reload.*
 //!
-//! Each listener has a policy of its own. All shards share the list of policies, and a reload makes
-//! a new list. A connection names its listener by the [`ListenerId`], so it gets the policy of the
-//! list that its shard has when the connection arrives there.
+//! All shards share one list of policies, which a reload replaces. A connection refers to its
+//! listener by [`ListenerId`], so it gets the policy that is current on its shard when it arrives
+//! there.
 
 use super::handshake::Greeting;
 use super::tls::Acceptor;
@@ -12,41 +13,41 @@ use trunkline_configuration::config::tls::HandshakeFirst;
 use trunkline_configuration::config::{Console, HttpGateway};
 use trunkline_configuration::model::ConnectionType;
 
-/// A listener's position in the list of listeners, which stays the same while the server runs.
+/// An index into the list of listeners, stable for the lifetime of the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ListenerId(pub u8);
 
 /// The policies of all listeners, in the order of their [`ListenerId`].
 pub type ListenerPolicies = Arc<[Arc<ListenerPolicy>]>;
 
-/// The stages of a listener's connections. The default has none: sessions begin at once.
+/// The stages of a listener's connections. The default has none, so sessions start immediately.
 #[derive(Clone, Debug, Default)]
 pub struct ListenerPolicy {
     /// A PROXY header may come first.
     pub proxy_protocol: bool,
-    /// Connections without TLS are accepted beside those with it.
+    /// Plaintext connections are accepted as well as TLS.
     pub allow_non_tls: bool,
     pub tls: Option<Arc<Acceptor>>,
-    /// Connections begin with a request for a WebSocket, behind TLS.
+    /// Connections start with a WebSocket upgrade request, after TLS.
     pub websocket: Option<Arc<websocket::Policy>>,
-    /// Connections bring requests for the HTTP gateway.
+    /// Connections carry requests for the HTTP gateway.
     pub gateway: Option<Arc<HttpGateway>>,
-    /// Connections bring requests for the console's pages, besides those for a WebSocket.
+    /// Connections carry requests for console pages as well as WebSocket upgrades.
     pub console: Option<Arc<Console>>,
-    /// The connections are those of leaf nodes.
+    /// The listener is for leaf nodes.
     pub is_for_leafs: bool,
-    /// The connections speak MQTT.
+    /// The listener is for MQTT.
     pub is_for_mqtt: bool,
 }
 
-/// What the clients of a listener learn about TLS before they use it.
+/// The TLS settings that a listener advertises to its clients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TlsOffer {
     /// Clients must use TLS.
     pub is_required: bool,
     /// Clients may use TLS.
     pub is_optional: bool,
-    /// Clients with TLS need a certificate.
+    /// TLS clients must present a certificate.
     pub verifies: bool,
 }
 
@@ -69,14 +70,14 @@ impl ListenerPolicy {
             || self.is_for_mqtt
     }
 
-    /// Whether the thread for HTTP accepts its connections, instead of shard 0.
+    /// Whether the HTTP thread accepts this listener's connections, instead of shard 0.
     pub fn is_relayed(&self) -> bool {
         self.gateway.is_some()
             || self.console.is_some()
             || self.websocket.as_ref().is_some_and(|own| own.options.http2)
     }
 
-    /// How its clients connect, for users who may not come in every way.
+    /// The connection type, checked against each user's allowed connection types.
     pub fn connection_type(&self) -> ConnectionType {
         match self.websocket {
             Some(_) if self.console.is_some() => ConnectionType::Console,
@@ -91,14 +92,14 @@ impl ListenerPolicy {
     pub fn tls_offer(&self) -> TlsOffer {
         self.tls.as_ref().map_or(TlsOffer::NONE, |tls| TlsOffer {
             is_required: !self.allow_non_tls,
-            // nats-server tells clients of a WebSocket both.
+            // nats-server advertises both flags to WebSocket clients.
             is_optional: self.allow_non_tls || self.websocket.is_some(),
             verifies: tls.verifies(),
         })
     }
 
-    /// How to greet a client that is refused at once because there are too many. `None`: without
-    /// `INFO`, because something else comes first.
+    /// The greeting for a client that is rejected immediately because there are too many. `None` if
+    /// no `INFO` can be sent, because another handshake must come first.
     pub fn refusal_greeting(&self) -> Option<Greeting> {
         if self.websocket.is_some() {
             return None;

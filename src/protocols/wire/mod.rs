@@ -1,17 +1,18 @@
-//! Byte stages between a socket and its session. They know bytes, not what the bytes mean. Sans-IO.
+//! Byte stages between a socket and its session. They transform bytes without interpreting the
+//! application protocol. Sans-IO.
 //!
-//! A connection without stages never comes here: neither TLS nor a PROXY header is configured for
-//! its listener. The others begin with a [`handshake::Handshake`]. Then the session follows, with
-//! TLS in between or without any stage.
+//! A connection whose listener has no stages, such as TLS or a PROXY header, bypasses this module.
+//! All others start with a [`handshake::Handshake`]. The session then runs either behind TLS or
+//! without any stage.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | [`listener`] | which stages the connections of a listener have |
-//! | [`stages`] | the stages of one connection, in their order: a new stage gets its slot there |
-//! | [`handshake`] | what happens before a session begins |
-//! | [`proxy`] | the header that a load balancer puts in front of a connection |
+//! | [`listener`] | which stages a listener's connections have |
+//! | [`stages`] | the ordered stages of one connection; add new stages there |
+//! | [`handshake`] | everything that precedes the session |
+//! | [`proxy`] | the header that a load balancer prepends to a connection |
 //! | [`tls`] | certificates, TLS handshakes, records |
-//! | [`websocket`] | the request for a WebSocket, frames, compression |
+//! | [`websocket`] | the WebSocket upgrade, frames, compression |
 //! | `s2` | compression of connections between servers |
 
 pub mod handshake;

@@ -1,9 +1,9 @@
-//! The header of the PROXY protocol, version 1 (a line of text) and 2 (binary): it gives the
-//! address of the client behind a load balancer.
+//! The PROXY protocol header, version 1 (text) and 2 (binary), which carries the address of a
+//! client behind a load balancer.
 //!
-//! Which headers are accepted, and the texts of errors, are nats-server's (`client_proxyproto.go`).
-//! The server believes every header. An operator who turns the option on has to make sure that only
-//! the load balancer can connect.
+//! The accepted headers and the error texts match nats-server (`client_proxyproto.go`). The server
+//! trusts every header, so an operator who enables the option must ensure that only the load
+//! balancer can connect.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -13,12 +13,12 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 pub const HEADER_BYTES_MAX: usize = V2_FIXED + u16::MAX as usize;
 
 const V1_PREFIX: &[u8] = b"PROXY ";
-/// With the line end.
+/// Maximum length of a version 1 line, including its CRLF.
 const V1_LINE_MAX: usize = 107;
 const V2_SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 const V2_SIGNED: usize = V2_SIGNATURE.len();
 const V2_FIXED: usize = 16;
-/// So many bytes decide which version it is. The two versions differ from the first byte on.
+/// Number of bytes used to detect the version. The two versions differ from the first byte on.
 const DETECTED_BY: usize = 6;
 
 const V2_LOCAL: u8 = 0;
@@ -30,12 +30,12 @@ const V2_INET6: u8 = 0x20;
 const V2_INET_BYTES: usize = 12;
 const V2_INET6_BYTES: usize = 36;
 
-/// What a connection begins with.
+/// The result of parsing the start of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Header {
-    /// More bytes are needed. With `is_recognized`, it is the beginning of a header.
+    /// More bytes are needed. `is_recognized` is set once they are known to start a header.
     Partial { is_recognized: bool },
-    /// No header, but bytes of the client.
+    /// There is no header: the bytes are the client's.
     Absent,
     /// A header of `len` bytes. `source` is missing when the proxy itself is the client, as for
     /// health checks.
@@ -45,7 +45,7 @@ pub enum Header {
     },
 }
 
-/// Why a header is refused.
+/// The reason why a header was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProxyError {
     Invalid(String),
@@ -65,10 +65,10 @@ impl fmt::Display for ProxyError {
     }
 }
 
-/// Reads the header at the beginning of `bytes`.
+/// Parses the header at the start of `bytes`.
 ///
 /// # Errors
-/// When it begins like a header and is not valid, or is not for TCP.
+/// If the input starts like a header but is invalid, or is not for TCP.
 pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
     let begins = |text: &[u8]| {
         let shown = bytes.len().min(DETECTED_BY);
@@ -91,12 +91,12 @@ pub fn parse(bytes: &[u8]) -> Result<Header, ProxyError> {
     }
 }
 
-/// nats-server's text for a connection that ended in the middle of a header. `bytes` have come
-/// before, and `error` is why the socket could not be read, unless the peer has closed it.
+/// nats-server's error text for a connection that ended in the middle of a header. `bytes` is the
+/// input so far. `error` is the socket's read error, or `None` if the peer closed it.
 pub fn cut_off(bytes: &[u8], error: Option<&str>) -> String {
     let is_between_parts = matches!(bytes.len(), 0 | DETECTED_BY | V2_SIGNED | V2_FIXED);
     let end = match error {
-        // While nats-server looks for the version, it does not distinguish errors.
+        // nats-server does not distinguish errors while it detects the version.
         Some(error) if bytes.len() >= DETECTED_BY => error,
         _ if is_between_parts || bytes.starts_with(V1_PREFIX) => "EOF",
         _ => "unexpected EOF",
@@ -218,7 +218,7 @@ fn parse_binary(bytes: &[u8]) -> Result<Header, ProxyError> {
     })
 }
 
-/// Which addresses a header of version 2 has.
+/// The address family of a version 2 header.
 #[derive(Clone, Copy)]
 enum Family {
     None,
@@ -451,7 +451,7 @@ mod tests {
     }
 
     proptest! {
-        /// A header that comes in pieces is partial until it is whole.
+        /// A header that arrives in chunks is reported as partial until it is complete.
         #[test]
         fn a_header_may_arrive_in_pieces(port: u16, kind in 0usize..3, tail in prop::collection::vec(any::<u8>(), 0..40)) {
             let header = match kind {

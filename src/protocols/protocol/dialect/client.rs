@@ -20,7 +20,7 @@ pub fn write_head(subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
     into.push(b' ');
 }
 
-/// Writes the head of one delivery, in the form that [`head_for`] gives.
+/// Writes the head of a single delivery, in the form that [`head_for`] returns.
 #[inline(always)]
 pub fn write_head_for(has_headers: bool, subject: &[u8], sid: &[u8], into: &mut Vec<u8>) {
     if has_headers {
@@ -40,19 +40,18 @@ pub fn write_head_for(has_headers: bool, subject: &[u8], sid: &[u8], into: &mut 
     }
 }
 
-/// The subject in a head. The subject has `len` bytes.
+/// Returns the subject in `head`, given the subject's length.
 #[inline(always)]
 pub fn subject_of(head: &[u8], len: usize) -> &[u8] {
     &head[VERB.len()..VERB.len() + len]
 }
 
-/// The length of a head.
 #[inline]
 pub fn head_len(subject: &[u8], sid: &[u8]) -> usize {
     VERB.len() + subject.len() + sid.len() + 2
 }
 
-/// The subject and the sid in a head.
+/// Splits a head into its subject and sid.
 #[inline]
 pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
     let words = &head[VERB.len()..head.len() - 1];
@@ -61,7 +60,7 @@ pub fn split_head(head: &[u8]) -> (&[u8], &[u8]) {
     (&words[..blank], &words[blank + 1..])
 }
 
-/// The form of a head for a message with or without headers.
+/// Returns the `HMSG` or `MSG` form of `head`, depending on whether the message has headers.
 #[inline(always)]
 pub fn head_for<'h>(head: &'h [u8], message: &Message<'_>) -> &'h [u8] {
     match message.header_len {
@@ -82,8 +81,8 @@ pub(super) fn write(head: &[u8], message: &Message<'_>, into: &mut Vec<u8>) -> u
     message.size()
 }
 
-/// Writes a delivery to a client that does not understand headers. nats-server omits them, too
-/// (`client.go`).
+/// Writes a delivery to a client without header support. Like nats-server (`client.go`), strips the
+/// headers.
 pub(super) fn write_without_headers(
     head: &[u8],
     message: &Message<'_>,

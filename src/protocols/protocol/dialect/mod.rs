@@ -1,39 +1,40 @@
-//! Writes deliveries in the form that a connection understands. *Hot path.*
+//! Encodes deliveries in the format that a connection supports. *Hot path.*
 //!
-//! A delivery is a head and a tail. The head is the same for all messages of a subject to a
-//! subscription, so [`client`] writes it once for many messages. The tail is usually that of the
-//! publisher, and the router copies both. If a dialect needs another tail
+//! A delivery consists of a head and a tail. The head is the same for all messages from one subject
+//! to one subscription, so [`client`] writes it once for many messages. The tail is usually the
+//! publisher's own, and the router copies both. If a dialect needs a different tail
 //! ([`Dialect::keeps_tail`]), [`Dialect::write`] writes the whole delivery.
 //!
-//! An outbox knows the dialect of its connection. A new dialect is a file in this folder, and a
-//! variant of [`Dialect`] with an arm in each of its functions.
+//! Each outbox stores its connection's dialect. To add a dialect, add a file to this folder and a
+//! variant to [`Dialect`].
 
 pub mod client;
 
 use super::message::Message;
 use client::Line;
 
-/// The form of the deliveries on a connection.
+/// The format of deliveries on a connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Dialect {
-    /// `PUBLISH`, which the window of the connection writes (`mqtt::window`). The functions here
-    /// give the form for the log.
+    /// `PUBLISH`, which the connection's window encodes (`mqtt::window`). The functions here
+    /// produce the form for the log.
     Mqtt,
-    /// `MSG`, without headers: the client does not understand them.
+    /// `MSG` only, for clients without header support.
     #[default]
     Msg,
     /// `HMSG` for messages with headers, and `MSG` for others.
     Hmsg,
-    /// The same for the server's own sessions, but always with the subject by which a message was
-    /// routed. They act on it, and only that one has passed permissions and exports.
+    /// Like `Hmsg`, for internal sessions, but always with the subject by which the message was
+    /// routed. Internal sessions act on the subject, and only the routed one has passed the
+    /// permission and export checks.
     Internal,
 }
 
 impl Dialect {
-    /// Whether a delivery ends with the tail that the publisher has sent.
+    /// Whether the delivery can reuse the publisher's tail unchanged.
     #[inline(always)]
     pub fn keeps_tail(self, message: &Message<'_>) -> bool {
-        // One comparison, by the order of the variants: never, without headers, or always.
+        // The variant order makes this one comparison: never, only without headers, or always.
         self as u8 > u8::from(message.header_len.is_some())
     }
 

@@ -1,12 +1,12 @@
-//! Whether a message of QoS 1 or 2 is followed by its copy for the session stores of other
+//! Tracks whether a QoS 1 or 2 message is followed by its copy for the session stores of other
 //! JetStreams.
 //!
-//! A subscription with a queue waits for that copy, and skips the message itself. Without further
-//! knowledge, it expects one from each session store of another site. Servers note in `Nmqtt-Copy`
-//! where that is wrong. Older servers ignore the header.
+//! A subscription with a queue skips the original message and waits for that copy. By default, it
+//! expects a copy from every session store at another site. Where that assumption is wrong, servers
+//! record it in the `Nmqtt-Copy` header, which older servers ignore.
 //!
-//! Invariant: a note is only replaced by one that is later in [`Copied`]. A copy that has stayed
-//! behind does not come back.
+//! Invariant: the header's value only advances in the order of [`Copied`], because a copy that was
+//! dropped on the way cannot reappear.
 
 use super::envelope::{Envelope, OF_REQUEST, QOS, STORED, site_of};
 use crate::protocol::headers;
@@ -15,40 +15,41 @@ use crate::protocol::route::delivery::is_ack;
 use trunkline_configuration::config::mqtt::{QUEUED_PREFIX, site_named};
 
 const NOTE: &str = "Nmqtt-Copy";
-/// The headers of a device's message of QoS 0 begin like this.
+/// The header prefix of a QoS 0 message from a device.
 const START_OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0";
 
-/// The fate of the copy of a message on the way so far.
+/// What has happened to a message's copy on its path so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Copied {
-    /// No server has made a note, so the sites decide.
+    /// No server has set the header, so the sites decide.
     Unsaid,
-    /// It passes the same leaf node links. This is noted only for clusters without a domain, which
-    /// all have the same site.
+    /// The copy crosses the same leaf node links. Only recorded for clusters without a domain,
+    /// which all have the same site.
     Along,
-    /// It cannot pass a link, but the session store that makes it may be behind that. The sites
-    /// decide.
+    /// The copy cannot cross a link, but the session store that creates it may be beyond that link.
+    /// The sites decide.
     Unclear,
-    /// An import or a permission has left it behind, or no session store has seen the message.
+    /// An import or a permission dropped the copy, or no session store has seen the message.
     Missing,
 }
 
 impl Copied {
-    /// Reads a header block. Lines before `Nmqtt-Stored` are from an earlier life of the message.
+    /// Reads the state from a header block. Lines before `Nmqtt-Stored` are left over from an
+    /// earlier publish of the message, and are ignored.
     pub fn of(block: &[u8]) -> Copied {
         let all = headers::iter(block).skip_while(|(name, _)| *name != STORED.as_bytes());
         let notes = all.map(|(name, value)| match (name == NOTE.as_bytes(), value) {
             (true, b"1") => Copied::Along,
             (true, b"0") => Copied::Missing,
             (true, _) => Copied::Unclear,
-            // It has crossed a service import.
+            // The message has crossed a service import.
             (false, _) if name == OF_REQUEST => Copied::Missing,
             (false, _) => Copied::Unsaid,
         });
         notes.max().unwrap_or(Copied::Unsaid)
     }
 
-    /// Whether any subscription needs this note in a message.
+    /// Whether any subscription needs this state recorded in `message`.
     pub fn is_needed_in(self, message: &Message<'_>) -> bool {
         let envelope = Envelope::read(message.headers());
         envelope.has_copy(message.subject)
@@ -57,13 +58,14 @@ impl Copied {
             && self > Copied::of(message.headers())
     }
 
-    /// The message with this note, if any subscription needs it. Writes into the empty `tail`.
+    /// Returns the message with this state recorded, if any subscription needs it. `tail` must be
+    /// empty.
     pub fn note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Option<Message<'a>> {
         self.is_needed_in(message)
             .then(|| self.write_note(message, tail))
     }
 
-    /// The message with this note. Writes into the empty `tail`.
+    /// Returns the message with this state recorded. `tail` must be empty.
     pub fn write_note<'a>(self, message: &Message<'a>, tail: &'a mut Vec<u8>) -> Message<'a> {
         let value = match self {
             Copied::Along => b"1",
@@ -81,7 +83,7 @@ impl Copied {
     }
 }
 
-/// Notes in the headers of a device's message that no session store makes a copy of it.
+/// Records in the headers of a device's message that no session store will copy it.
 #[inline]
 pub fn note_missing(block: &mut Vec<u8>) {
     debug_assert!(block.ends_with(b"\r\n\r\n"));
@@ -90,7 +92,7 @@ pub fn note_missing(block: &mut Vec<u8>) {
     block.extend_from_slice(b":0\r\n\r\n");
 }
 
-/// Whether any of these messages may be one of MQTT with QoS 1 or 2.
+/// Whether any message in the batch may be an MQTT message with QoS 1 or 2.
 #[inline]
 pub fn may_have_copies(uniform: &UniformBatch<'_>) -> bool {
     let has_qos = |one: UniformBatch<'_>| {
@@ -101,7 +103,7 @@ pub fn may_have_copies(uniform: &UniformBatch<'_>) -> bool {
     uniform.first.header_len.is_some() && uniform.singly().any(has_qos)
 }
 
-/// Calls `act` with the subject of the copy of a message. Only a long one takes memory of the heap.
+/// Calls `act` with the subject of a message's copy. Allocates only for long subjects.
 pub fn with_subject_of_copy<T>(subject: &[u8], act: impl FnOnce(&[u8]) -> T) -> T {
     let prefix = QUEUED_PREFIX.as_bytes();
     let mut room = [0; 256];

@@ -1,6 +1,7 @@
-//! Writes a NATS message as `PUBLISH`. *Hot path.*
+//! Encodes a NATS message as `PUBLISH`. *Hot path.*
 //!
-//! The router knows a subscription by its sid only, so the sid has what a delivery needs:
+//! The router identifies a subscription only by its sid, so the sid encodes everything that a
+//! delivery needs:
 //!
 //! ```text
 //! sid: '!' + options and kind | number of the filter | 'p' for the parent of `#` | '.' identifier
@@ -15,10 +16,10 @@ use trunkline_base::subject::is_imported_reply;
 /// The sid of the subscription for the responses of NATS services.
 pub const RESPONSES_SID: &[u8] = b"~";
 
-/// With it, the first byte of a sid is never white space.
+/// Added to the first byte of a sid, so that it is never whitespace.
 const FIRST: u8 = b'!';
 const SKIPS_DOLLAR: u8 = 16;
-/// The two bits above it are a [`Queued`].
+/// Position of the two bits that hold a [`Queued`].
 const QUEUED_SHIFT: u8 = 5;
 const LENGTH_MAX: usize = (1 << 28) - 1;
 const REPLY_BYTES_MAX: usize = 1024;
@@ -35,18 +36,17 @@ pub struct Delivery<'a> {
     pub id: u16,
     pub is_retained: bool,
     pub is_duplicate: bool,
-    /// How long it has been stored.
+    /// How long the message has been stored.
     pub age_seconds: u32,
     /// Properties that depend on the subscription.
     pub properties: &'a [u8],
 }
 
-/// Which messages of QoS 1 and 2 a subscription gets from its session store, and not from the
-/// router.
+/// Which QoS 1 and 2 messages a subscription receives from its session store instead of the router.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Queued {
     None = 0,
-    /// Those that were published at this session store.
+    /// Messages that were published at this session store.
     Own = 1,
     /// Also the copies from other JetStreams.
     All = 2,
@@ -62,7 +62,7 @@ pub(super) struct Sid {
     pub(super) identifier: u32,
 }
 
-/// Buffers for the parts of a packet whose length comes before them.
+/// Scratch buffers for the length-prefixed parts of a packet.
 #[derive(Debug, Default)]
 pub struct Scratch {
     topic: Vec<u8>,
@@ -107,8 +107,8 @@ impl Sid {
     }
 }
 
-/// The reply subject for a request with correlation data, which a NATS service would not send back.
-/// `inbox` has two tokens, and `response` is the subject of the response topic.
+/// Builds a reply subject that encodes a request's correlation data, which a NATS service would not
+/// echo. `inbox` has two tokens, and `response` is the subject of the response topic.
 pub fn reply_subject(inbox: &str, correlation: &[u8], response: &[u8]) -> Option<Vec<u8>> {
     let correlation = format!("{inbox}.c{}.", BASE64URL_NOPAD.encode(correlation));
     Some([correlation.as_bytes(), response].concat()).filter(|it| it.len() <= REPLY_BYTES_MAX)
@@ -122,8 +122,8 @@ pub(super) fn split_reply(subject: &[u8]) -> Option<(Vec<u8>, &[u8])> {
 }
 
 impl Delivery<'_> {
-    /// Appends the packet, and returns where its identifier is in it. `None`, with nothing
-    /// appended, if its subject is no topic or it has more than `bytes_max`.
+    /// Appends the packet, and returns the offset of its packet identifier. Returns `None` and
+    /// appends nothing if the subject is not a valid topic, or the packet exceeds `bytes_max`.
     #[inline]
     pub(super) fn write(
         &self,
@@ -163,7 +163,7 @@ impl Delivery<'_> {
         Some(head_bytes + 2 + topic.len())
     }
 
-    /// Where the value of the expiry is in a packet of version 5 that [`Delivery::write`] has made.
+    /// The offset of the expiry value in an MQTT 5 packet produced by [`Delivery::write`].
     pub(super) fn expiry_at(&self, packet: &[u8], id_at: usize) -> usize {
         let length_at = id_at + 2 * usize::from(self.qos > 0);
         let continued = packet[length_at..].iter().take_while(|byte| **byte > 127);
@@ -176,7 +176,7 @@ impl Delivery<'_> {
             let left = Value::Number(seconds.saturating_sub(self.age_seconds));
             properties::put(properties::MESSAGE_EXPIRY, left, into);
         }
-        // The response topic of another account leads nowhere here.
+        // A response topic from another account is meaningless in this one.
         let is_imported = is_imported_reply(self.reply);
         if !self.headers.is_empty() && self.headers != super::envelope::OF_QOS_0 {
             self.envelope

@@ -1,21 +1,22 @@
-//! What an MQTT message has beside its topic and payload, as NATS headers. *Hot path.*
+//! The metadata of an MQTT message, encoded as NATS headers. *Hot path.*
 //!
 //! | header | value |
 //! |---|---|
-//! | `Nmqtt-Pub` | the QoS of the publisher, as in nats-server |
-//! | `Nmqtt-Retain` | `1` if the publisher has set the flag |
-//! | `Nmqtt-Stored` | the store that has the message for persistent sessions; 0 for none |
-//! | `Nmqtt-For` | a hash of the subject under which that store has it |
+//! | `Nmqtt-Pub` | the publisher's QoS, as in nats-server |
+//! | `Nmqtt-Retain` | `1` if the publisher set the retain flag |
+//! | `Nmqtt-Stored` | the store that holds the message for persistent sessions; 0 for none |
+//! | `Nmqtt-For` | a hash of the subject under which that store holds it |
 //! | `Nmqtt-Copy` | whether other stores get a copy ([`super::copies`]) |
-//! | `Nmqtt-From` | a hash of the id of a persistent publisher, for "no local" |
+//! | `Nmqtt-From` | a hash of a persistent publisher's ID, for No Local |
 //! | `Nmqtt-Expiry` | seconds |
-//! | `Nmqtt-Properties` | all forwarded properties as they have come, in base64 |
+//! | `Nmqtt-Properties` | all forwarded properties as received, in base64 |
 //!
-//! For NATS subscribers, the content type is also in `Nmqtt-Content-Type`, and each user property
-//! that can be a header is one.
+//! For NATS subscribers, the content type is repeated in `Nmqtt-Content-Type`, and each user
+//! property that is a valid header also becomes one.
 //!
-//! Headers travel: a service passes them on, and a stream keeps them. So `Nmqtt-Stored` counts only
-//! under its own subject, and not at all from a NATS client ([`without_claims`]).
+//! Headers outlive the original publish: services forward them, and streams store them.
+//! `Nmqtt-Stored` is therefore only valid under its own subject, and never when it comes from a
+//! NATS client ([`without_claims`]).
 
 use super::properties::{self, FORWARDED, Properties, Value, as_text};
 use crate::protocol::headers;
@@ -24,9 +25,10 @@ use data_encoding::BASE64;
 use trunkline_base::bytes::write_decimal;
 use trunkline_base::fnv::fnv_1a_32;
 
-/// The headers of most messages.
+/// The header block of a plain QoS 0 message, the most common case.
 pub const OF_QOS_0: &[u8] = b"NATS/1.0\r\nNmqtt-Pub:0\r\n\r\n";
-/// The headers of QoS 1 and 2 from a device on nats-server, whose stream has the message.
+/// The header blocks of QoS 1 and 2 messages from a device on nats-server, whose stream holds the
+/// message.
 const OF_NATS_SERVER: [&[u8]; 2] = [
     b"NATS/1.0\r\nNmqtt-Pub:1\r\n\r\n",
     b"NATS/1.0\r\nNmqtt-Pub:2\r\n\r\n",
@@ -34,7 +36,7 @@ const OF_NATS_SERVER: [&[u8]; 2] = [
 pub const QOS: &str = "Nmqtt-Pub";
 pub const STORED: &str = "Nmqtt-Stored";
 const FOR: &str = "Nmqtt-For";
-/// The beginnings of the lines that keep a message from a session.
+/// Prefixes of the header lines that can withhold a message from a session.
 const CLAIMS: [&[u8]; 2] = [b"Nmqtt-Stored:", b"Nmqtt-From:"];
 const PREFIX: &[u8] = b"Nmqtt-";
 const CONTENT_TYPE: &[u8] = b"Nmqtt-Content-Type";
@@ -49,10 +51,10 @@ const RESERVED: [&[u8]; 4] = [PREFIX, OF_REPUBLISHED, b"Nats-Trace", OF_REQUEST]
 pub struct Envelope<'a> {
     pub qos: u8,
     pub is_retained: bool,
-    /// The id of the session store that has the message. This and the next two fields are 0 for
-    /// none.
+    /// The ID of the session store that holds the message. This and the next two fields are 0 if
+    /// absent.
     pub store_id: u64,
-    /// The [`hash_of`] the subject under which the session store has it.
+    /// The [`hash_of`] the subject under which the session store holds the message.
     pub subject: u32,
     pub from: u64,
     pub expiry: Option<u32>,
@@ -61,7 +63,8 @@ pub struct Envelope<'a> {
 }
 
 impl<'a> Envelope<'a> {
-    /// A header that cannot be read counts as missing: any NATS client can set these.
+    /// Parses a header block. Malformed headers count as missing, since any NATS client can set
+    /// them.
     #[inline]
     pub fn read(block: &'a [u8]) -> Envelope<'a> {
         if block.is_empty() || block == OF_QOS_0 {
@@ -92,25 +95,26 @@ impl<'a> Envelope<'a> {
         if OF_NATS_SERVER.contains(&block) {
             own.store_id = u64::MAX;
         } else if is_republished && own.subject == 0 {
-            // The session store has it under its first subject only.
+            // The session store holds the message only under its original subject.
             own.store_id = 0;
         }
         own
     }
 
-    /// Whether [`Envelope::store_id`] is about this subject. Older servers name no subject.
+    /// Whether [`Envelope::store_id`] applies to this subject. Older servers do not record a
+    /// subject.
     #[inline]
     pub fn is_for(&self, subject: &[u8]) -> bool {
         self.subject == 0 || self.subject == hash_of(subject)
     }
 
-    /// Whether a session store has taken it for the queues under this subject, and so makes a copy.
+    /// Whether a session store queued the message under this subject, and therefore creates a copy.
     #[inline]
     pub fn has_copy(&self, subject: &[u8]) -> bool {
         self.qos > 0 && self.store_id != 0 && self.is_for(subject)
     }
 
-    /// Appends the block of headers.
+    /// Appends the header block.
     #[inline]
     pub fn write(&self, properties: Properties<'_>, into: &mut Vec<u8>) {
         into.extend_from_slice(b"NATS/1.0\r\nNmqtt-Pub:");
@@ -122,7 +126,8 @@ impl<'a> Envelope<'a> {
         if self.is_retained {
             put(b"\r\nNmqtt-Retain:", 1);
         }
-        // A device's message without a session store has a 0, by which it is known if passed on.
+        // A device's message without a session store gets a 0, which identifies it if it is
+        // forwarded.
         if self.store_id != 0 || self.subject != 0 {
             put(b"\r\nNmqtt-Stored:", self.store_id);
         }
@@ -143,8 +148,8 @@ impl<'a> Envelope<'a> {
         into.extend_from_slice(b"\r\n\r\n");
     }
 
-    /// Appends the forwarded properties of a message. One from NATS has its headers as user
-    /// properties. Without `has_response_topic`, that one is left out.
+    /// Appends a message's forwarded properties. The headers of a NATS message become user
+    /// properties. The response topic is omitted unless `has_response_topic` is set.
     pub(super) fn put_properties(
         &self,
         block: &[u8],
@@ -153,7 +158,8 @@ impl<'a> Envelope<'a> {
     ) {
         let sent = self.properties.and_then(|it| BASE64.decode(it).ok());
         if let Some(Ok(sent)) = sent.as_ref().map(|it| Properties::new(it, FORWARDED)) {
-            // The server may have replaced the sender in the headers, and not in this copy.
+            // The server may have replaced the sender in the headers, but not in the encoded
+            // properties.
             let sender = headers::iter(block)
                 .filter(|(name, _)| is_sender(name))
                 .last();
@@ -187,27 +193,29 @@ impl<'a> Envelope<'a> {
     }
 }
 
-/// What `Nmqtt-For` has for a subject. It always has ten digits, so a mapping adds no bytes.
+/// The value of `Nmqtt-For` for a subject. It always has ten digits, so a subject mapping does not
+/// change the message's size.
 #[inline]
 pub fn hash_of(subject: &[u8]) -> u32 {
     fnv_1a_32(subject) | 1 << 31
 }
 
-/// The headers of a message that this session store has under this subject.
+/// Returns `block` with the headers that mark the message as held by this store under `subject`.
 pub fn stored_by(block: &[u8], store_id: u64, subject: &[u8]) -> Vec<u8> {
     let block = headers::with(block, STORED, store_id.to_string().as_bytes());
     headers::with(&block, FOR, hash_of(subject).to_string().as_bytes())
 }
 
-/// Whether the headers of a NATS client ask that its message be queued or retained. Those that it
-/// passes on from another message do not: the server has given them `Nmqtt-Stored`.
+/// Whether a NATS client's headers request that its message be queued or retained. Headers
+/// forwarded from another message do not, and are recognized by the `Nmqtt-Stored` that the server
+/// added.
 pub fn asks_for_store(block: &[u8]) -> bool {
     let envelope = Envelope::read(block);
     (envelope.qos > 0 || envelope.is_retained) && !headers::has(block, STORED)
 }
 
-/// The headers of a NATS client, if they name a session store or a publisher: with zeros in their
-/// place. The block keeps its length, and still shows that it was passed on.
+/// Zeroes the session store and publisher IDs in a NATS client's headers. Returns `None` if nothing
+/// changes. The block keeps its length, and still shows that it was forwarded.
 pub fn without_claims(block: &[u8]) -> Option<Vec<u8>> {
     let mut changed = block.to_vec();
     for line in changed.split_mut(|byte| *byte == b'\n') {
@@ -219,7 +227,7 @@ pub fn without_claims(block: &[u8]) -> Option<Vec<u8>> {
     (changed != block).then_some(changed)
 }
 
-/// The id of a session store with its site, which all session stores of one JetStream share.
+/// Combines a session store's ID with its site, which all session stores of one JetStream share.
 pub fn store_id_at(site: u32, id: u64) -> u64 {
     u64::from(site) << 32 | id & u64::from(u32::MAX)
 }

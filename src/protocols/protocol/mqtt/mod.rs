@@ -1,16 +1,16 @@
-//! MQTT 3.1.1 and 5.0 on the wire.
+//! The wire format of MQTT 3.1.1 and 5.0.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `packet` | reads the packets of a client |
-//! | `properties` | reads and writes the properties of version 5 |
-//! | `write` | writes the packets of the server, except `PUBLISH` |
-//! | `topic` | topics and filters as subjects, and back |
-//! | `envelope` | what a message has beside its topic and payload, as NATS headers |
+//! | `packet` | parses client packets |
+//! | `properties` | parses and encodes MQTT 5 properties |
+//! | `write` | encodes server packets, except `PUBLISH` |
+//! | `topic` | converts between topics or filters and subjects |
+//! | `envelope` | MQTT message metadata, encoded as NATS headers |
 //! | `copies` | whether the stores of other JetStreams get a copy of a message |
-//! | `delivery` | writes a NATS message as `PUBLISH` |
-//! | `window` | the deliveries of one connection that wait, or await their acknowledgement |
-//! | `sparkplug` | the births and deaths of Sparkplug B |
+//! | `delivery` | encodes a NATS message as `PUBLISH` |
+//! | `window` | a connection's queued and unacknowledged deliveries |
+//! | `sparkplug` | Sparkplug B birth and death messages |
 
 pub mod copies;
 pub mod delivery;
@@ -28,7 +28,7 @@ pub enum Version {
     V5,
 }
 
-/// A reason code of version 5. From 0x80 on, it tells of a failure.
+/// An MQTT 5 reason code. Codes from 0x80 up indicate failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reason(pub u8);
 
@@ -66,7 +66,7 @@ impl Reason {
     }
 }
 
-/// Why a connection must end: the code for the client, and the text for it and for the log.
+/// An error that closes the connection: a reason code, and a text for the client and the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault(pub Reason, pub &'static str);
 
@@ -79,15 +79,15 @@ pub enum Ack {
     Pubcomp = 0x70,
 }
 
-/// The options of a subscription, as the byte in `SUBSCRIBE` has them.
+/// The subscription options byte of `SUBSCRIBE`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SubscriptionOptions(pub u8);
 
 impl SubscriptionOptions {
-    /// What a bridge of Mosquitto gets without asking.
+    /// The options that a Mosquitto bridge gets implicitly: No Local and Retain As Published.
     pub const OF_BRIDGE: u8 = 0b1100;
-    /// The server's own bit, which the standard reserves. The session store queues the messages of
-    /// QoS 1 and 2 for the subscription, although its session is clean or its QoS is 0.
+    /// A bit that the standard reserves and the server uses internally. The session store queues
+    /// QoS 1 and 2 messages for the subscription, even if its session is clean or its QoS is 0.
     pub const QUEUED: u8 = 0x80;
 
     pub fn asks_for_queue(self) -> bool {
@@ -111,7 +111,7 @@ impl SubscriptionOptions {
         self.0 >> 4 == 0 || self.0 >> 4 == 1 && is_new
     }
 
-    /// The options that concern deliveries, with this QoS at most.
+    /// Keeps only the options that affect deliveries, and caps the QoS at `qos_max`.
     pub fn granted(self, qos_max: u8) -> SubscriptionOptions {
         SubscriptionOptions(self.0 & 0b1100 | self.qos().min(qos_max))
     }

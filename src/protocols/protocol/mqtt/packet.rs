@@ -1,7 +1,7 @@
-//! Reads the packets of a client. They borrow their bytes. *Hot path.*
+//! Parses client packets, which borrow from the input. *Hot path.*
 //!
-//! Invariant: [`head`] tells the kind and the length of a packet from five bytes at most, so its
-//! caller can refuse it before it keeps anything.
+//! Invariant: [`head`] determines a packet's type and length from at most five bytes, so the caller
+//! can reject the packet before buffering it.
 
 use super::properties::{self as kind, CUT_SHORT, FORWARDED, Fields, Kinds, Properties};
 use super::{Ack, Fault, Reason, SubscriptionOptions, Version};
@@ -31,7 +31,7 @@ const OF_AUTH: Kinds = OF_ACK.and(&[kind::AUTHENTICATION_METHOD, kind::AUTHENTIC
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub first: u8,
-    /// Where the rest begins, and where it ends.
+    /// The offsets at which the body starts and ends.
     pub body_at: usize,
     pub end: usize,
 }
@@ -51,7 +51,7 @@ pub enum Packet<'a> {
 /// A `PUBLISH`, or a will.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Publish<'a> {
-    /// The topic, which the module `topic` checks. It may be empty beside an alias.
+    /// The topic, validated by the `topic` module. May be empty if there is a topic alias.
     pub topic: &'a [u8],
     pub qos: u8,
     pub is_retained: bool,
@@ -74,7 +74,7 @@ pub struct Connect<'a> {
     pub password: &'a [u8],
 }
 
-/// The checked filters of a packet. Those of `UNSUBSCRIBE` have no options.
+/// The validated topic filters of a packet. In `UNSUBSCRIBE`, they have no options.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Filters<'a> {
     fields: Fields<'a>,
@@ -82,7 +82,7 @@ pub struct Filters<'a> {
 }
 
 impl std::fmt::Debug for Connect<'_> {
-    /// Shows the packet without its password.
+    /// Omits the password.
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Connect({:?})", self.client_id)
     }
@@ -92,10 +92,10 @@ const fn malformed<T>(text: &'static str) -> Result<T, Fault> {
     Err(Fault(Reason::MALFORMED, text))
 }
 
-/// The head of the packet that `bytes` begin with. `None` if more bytes are needed.
+/// Parses the fixed header at the start of `bytes`. Returns `None` if more bytes are needed.
 ///
 /// # Errors
-/// If no client sends such a packet.
+/// If the header is not valid for a client packet.
 #[inline]
 pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
     let Some((&first, rest)) = bytes.split_first() else {
@@ -104,7 +104,7 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
     match first {
         0x30..=0x35 | 0x3a..=0x3d => {}
         CONNECT | 0x40 | 0x50 | 0x62 | 0x70 | 0x82 | 0xa2 | 0xc0 | 0xe0 | 0xf0 => {}
-        // As in nats-server, DUP with QoS 0 passes.
+        // Like nats-server, accept DUP with QoS 0.
         0x38 | 0x39 => {}
         0x36 | 0x37 | 0x3e | 0x3f => return malformed("QoS 3 is invalid"),
         _ => return malformed("a packet has an invalid type or invalid flags"),
@@ -122,13 +122,13 @@ pub fn head(bytes: &[u8]) -> Result<Option<Head>, Fault> {
     }))
 }
 
-/// The version of the body of a `CONNECT`.
+/// Reads the protocol version from the body of a `CONNECT`.
 ///
 /// # Errors
 /// If it is neither 3.1.1 nor 5.
 pub fn version(body: &[u8]) -> Result<Version, Fault> {
     let mut fields = Fields(body);
-    // A bridge of Mosquitto sets the highest bit.
+    // A Mosquitto bridge sets the highest bit.
     match (fields.binary()?, fields.byte()? & 0x7f) {
         (b"MQTT", 4) => Ok(Version::V311),
         (b"MQTT", 5) => Ok(Version::V5),
@@ -140,8 +140,10 @@ pub fn version(body: &[u8]) -> Result<Version, Fault> {
     }
 }
 
+/// Parses the body of a `CONNECT`.
+///
 /// # Errors
-/// What is wrong with the body.
+/// If the body is invalid.
 pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
     let mut fields = Fields(body);
     fields.binary()?;
@@ -188,10 +190,10 @@ pub fn connect(body: &[u8], version: Version) -> Result<Connect<'_>, Fault> {
     })
 }
 
-/// Reads the body of a packet that follows `CONNECT`.
+/// Parses the body of any packet after `CONNECT`.
 ///
 /// # Errors
-/// What is wrong with it.
+/// If the body is invalid.
 #[inline]
 pub fn parse(first: u8, body: &[u8], version: Version) -> Result<Packet<'_>, Fault> {
     let mut fields = Fields(body);
@@ -271,7 +273,7 @@ fn properties<'a>(
     }
 }
 
-/// A reason and properties, each of which may be left out.
+/// Parses the optional reason code and properties at the end of a packet.
 fn end<'a>(
     fields: &mut Fields<'a>,
     version: Version,
@@ -292,7 +294,7 @@ fn finish(fields: Fields<'_>) -> Result<(), Fault> {
     }
 }
 
-/// `options_of` is the version, if the filters have options.
+/// Validates the topic filters. `options_of` is the protocol version if the filters carry options.
 fn filters<'a>(fields: &mut Fields<'a>, options_of: Option<Version>) -> Result<Filters<'a>, Fault> {
     let all = Filters {
         fields: *fields,

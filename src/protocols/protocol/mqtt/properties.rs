@@ -1,6 +1,6 @@
-//! The fields of packets, and the properties of version 5. *Hot path.*
+//! Packet fields and MQTT 5 properties. *Hot path.*
 //!
-//! Invariant: [`Properties`] are checked when they are made, so reading them cannot fail.
+//! Invariant: [`Properties`] are validated on construction, so reading them cannot fail.
 
 use super::{Fault, Reason};
 
@@ -26,7 +26,7 @@ pub const MAXIMUM_QOS: u8 = 0x24;
 pub const USER_PROPERTY: u8 = 0x26;
 pub const MAXIMUM_PACKET_SIZE: u8 = 0x27;
 
-/// The properties that go from a publisher to its subscribers unchanged.
+/// The properties that are forwarded unchanged from a publisher to its subscribers.
 pub const FORWARDED: Kinds = Kinds::of(&[
     PAYLOAD_FORMAT,
     CONTENT_TYPE,
@@ -35,12 +35,12 @@ pub const FORWARDED: Kinds = Kinds::of(&[
     USER_PROPERTY,
 ]);
 
-/// The limit for all properties of one packet. A header for them must fit into a message.
+/// Maximum total size of a packet's properties. The header that encodes them must fit in a message.
 const BYTES_MAX: usize = 256 << 10;
 
 pub(super) const CUT_SHORT: Fault = Fault(Reason::MALFORMED, "a field is longer than its packet");
 
-/// A set of kinds of properties.
+/// A set of property identifiers.
 #[derive(Clone, Copy, Debug)]
 pub struct Kinds(u64);
 
@@ -54,7 +54,7 @@ pub enum Value<'a> {
     Pair(&'a [u8], &'a [u8]),
 }
 
-/// The rest of a packet.
+/// A cursor over the unparsed remainder of a packet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Fields<'a>(pub(super) &'a [u8]);
 
@@ -157,15 +157,17 @@ impl<'a> Fields<'a> {
     }
 }
 
-/// The bytes as a text, if MQTT allows them as one.
+/// Returns the bytes as a string, if they are a valid MQTT string.
 pub(super) fn as_text(bytes: &[u8]) -> Option<&str> {
     let fits = bytes.len() <= usize::from(u16::MAX) && !bytes.contains(&0);
     std::str::from_utf8(bytes).ok().filter(|_| fits)
 }
 
 impl<'a> Properties<'a> {
+    /// Validates encoded properties.
+    ///
     /// # Errors
-    /// If one is malformed, is there twice, is not `allowed`, or has a forbidden value.
+    /// If a property is malformed, duplicated, not `allowed`, or has a forbidden value.
     pub fn new(bytes: &'a [u8], allowed: Kinds) -> Result<Properties<'a>, Fault> {
         if bytes.len() > BYTES_MAX {
             return Err(Fault(
@@ -206,7 +208,7 @@ impl<'a> Properties<'a> {
         self.0.is_empty()
     }
 
-    /// The properties, each with its kind, its value and all its bytes.
+    /// Iterates over the properties, yielding the identifier, value and encoded bytes of each.
     pub fn iter(self) -> impl Iterator<Item = (u8, Value<'a>, &'a [u8])> {
         let mut fields = Fields(self.0);
         std::iter::from_fn(move || {
@@ -255,7 +257,7 @@ pub(super) fn varint_bytes(number: usize) -> usize {
     number.max(1).ilog2() as usize / 7 + 1
 }
 
-/// Appends bytes behind their length. What is beyond 65,535 is cut.
+/// Appends length-prefixed bytes, truncated to 65,535.
 #[inline]
 pub(super) fn put_binary(bytes: &[u8], into: &mut Vec<u8>) {
     let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX);

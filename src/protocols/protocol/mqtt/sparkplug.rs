@@ -1,20 +1,21 @@
-//! What a broker that is "Sparkplug aware" does for Sparkplug B, as nats-server does: it retains a
-//! copy of each birth, and gives a death the time at which it is published.
+//! The behaviour of a "Sparkplug aware" broker for Sparkplug B, as in nats-server: retains a copy
+//! of each birth message, and stamps each death message with its time of publication.
 
 use super::properties::put_varint;
 use crate::protocol::headers;
 
-/// The header with the time of a death that is a will, in milliseconds since the Unix epoch.
+/// The header with the time at which a will's death message was published, in milliseconds since
+/// the Unix epoch.
 pub const TIME: &str = "Nmqtt-Death-Time";
 
-/// Begins the subjects under which births are retained.
+/// Prefix of the subjects under which birth messages are retained.
 pub const CERTIFICATES: &[u8] = b"$sparkplug.certificates.";
 
 const NAMESPACE: &[u8] = b"spBv1//0.";
-/// The tag of the first field of the payload, which is its time.
+/// The protobuf tag of the payload's first field, the timestamp.
 const TIME_TAG: u8 = 0x08;
 
-/// The third token of a subject of Sparkplug B.
+/// The message type, which is the third token of a Sparkplug B subject.
 #[inline]
 fn kind_of(subject: &[u8]) -> Option<&[u8]> {
     let mut tokens = subject.strip_prefix(NAMESPACE)?.split(|byte| *byte == b'.');
@@ -35,7 +36,7 @@ pub fn is_death(subject: &[u8]) -> bool {
     matches!(kind_of(subject), Some(b"NDEATH" | b"DDEATH"))
 }
 
-/// The payload of a death with its [`TIME`]. In protobuf, the last value of a field counts.
+/// Appends the [`TIME`] to the payload of a death message. In protobuf, a field's last value wins.
 #[inline]
 pub(super) fn stamped(subject: &[u8], block: &[u8], payload: &[u8]) -> Option<Vec<u8>> {
     if !is_death(subject) {

@@ -1,5 +1,5 @@
-//! Topics and properties come back unchanged, and malformed packets are refused. Each test draws
-//! its cases from a fixed seed.
+//! Tests that topics and properties round-trip, and that malformed packets are rejected. Each test
+//! generates its cases from a fixed seed.
 
 use super::delivery::{Delivery, Scratch};
 use super::envelope::Envelope;
@@ -13,7 +13,7 @@ use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use trunkline_base::subject::{Pattern, Subject, has_white_space};
 
-/// Mostly characters that mean something in a subject or behind a slash.
+/// Mostly characters that are special in a subject or after a slash.
 const TOPIC: &str = "([/. *>$_trnvfd\x0b]|[/.*>a]|[^\0+#\t\r\n\x0c\x7f]){1,24}";
 const TEXT: &str = "([a-z: \r\n]|[^\0]){0,12}";
 const NAME: &str = "[a-z: \r\n]{0,4}|(Nmqtt|nmqtt|Nats)-(Pub|Retain|Stored|Expiry|Properties)";
@@ -56,7 +56,7 @@ fn refusal(first: u8, body: &[u8], version: Version) -> Option<Reason> {
     read(&bytes, version).err().map(|fault| fault.0)
 }
 
-/// What a server forwards, in any order.
+/// Generates forwarded properties, in any order.
 fn forwarded() -> impl Strategy<Value = Vec<u8>> {
     let bytes = |kind| move |text: String| property(kind, Value::Bytes(text.as_bytes()));
     let single = (
@@ -79,7 +79,8 @@ fn forwarded() -> impl Strategy<Value = Vec<u8>> {
     all.prop_shuffle().prop_map(|all| all.concat())
 }
 
-/// Packets in which nothing may be left out or added: first byte, body and version.
+/// Generates packets that become invalid if bytes are removed or added: first byte, body and
+/// version.
 fn exact_packet() -> impl Strategy<Value = (u8, Vec<u8>, Version)> {
     (TOPIC, TEXT, forwarded(), 0..6).prop_map(|(topic, name, of_will, which)| {
         let topic = text(topic.as_bytes());
@@ -158,7 +159,7 @@ proptest! {
         let mut block = Vec::new();
         let mut bytes = Vec::new();
         envelope.write(Properties::new(&sent, FORWARDED).unwrap(), &mut block);
-        // No user property ends the block early, or passes for a header of the server.
+        // No user property may end the block early or impersonate a server header.
         let end = block.windows(4).position(|it| it == b"\r\n\r\n");
         prop_assert_eq!(end, Some(block.len() - 4));
         let heard = Envelope::read(&block);

@@ -1,22 +1,24 @@
-//! Topics and filters as subjects, and back. *Hot path.*
+//! Converts between MQTT topics or filters and NATS subjects. *Hot path.*
 //!
-//! A level is a token. As in nats-server, an empty level is `/`, and a dot is `//`. What
-//! nats-server refuses is a slash and a letter, such as `/_` for a space.
+//! Each topic level becomes a token. As in nats-server, an empty level is encoded as `/`, and a dot
+//! as `//`. Characters that nats-server rejects are escaped as a slash and a letter, such as `/_`
+//! for a space.
 //!
-//! Invariant: each topic comes back from its subject unchanged, and no subject has white space.
+//! Invariant: every topic round-trips through its subject, and no subject contains whitespace.
 
 use super::properties::as_text;
 use super::{Fault, Reason};
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_base::subject::{Pattern, SHARE_PREFIX};
 
-/// The longest subject. With its prefix and a reply subject, it must fit into a line between
-/// servers.
+/// Maximum subject length. With its prefix and a reply subject, a subject must fit in a control
+/// line between servers.
 const SUBJECT_BYTES_MAX: usize = 2048;
 const LEVELS_MAX: usize = 128;
 const GROUP_BYTES_MAX: usize = 256;
 
-/// Each byte that a subject cannot have, and what follows the slash in its place.
+/// The bytes that a subject cannot contain, each with the letter that follows the slash in its
+/// escape.
 const ESCAPES: [(u8, u8); 8] = [
     (b'.', b'/'),
     (b' ', b'_'),
@@ -28,7 +30,7 @@ const ESCAPES: [(u8, u8); 8] = [
     (0x7f, b'd'),
 ];
 
-/// A filter as NATS has it.
+/// A topic filter translated to NATS.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter<'a> {
     /// The name of a shared subscription, or empty.
@@ -36,21 +38,22 @@ pub struct Filter<'a> {
     pub pattern: Vec<u8>,
 }
 
-/// Whether topics and subjects have this byte in common.
+/// Whether this byte is the same in topics and subjects.
 #[inline]
 fn is_plain(byte: u8) -> bool {
     matches!(byte, b'0'..=b'=' | b'?'..=b'~' | b'-' | b'$')
 }
 
-/// nats-server refuses these bytes too. Stored subjects may still have their escapes.
+/// Whether `text` has control characters that nats-server rejects too. Stored subjects may still
+/// contain their escapes.
 fn has_control(text: &[u8]) -> bool {
     text.iter().any(|byte| b"\t\r\n\x0c\x7f".contains(byte))
 }
 
-/// Appends the subject of a topic.
+/// Appends the subject for a topic.
 ///
 /// # Errors
-/// If it is no topic, or too long.
+/// If the topic is invalid or too long.
 #[inline]
 pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
     if swap_separators(topic, [b'/', b'.'], into) {
@@ -80,8 +83,8 @@ pub fn to_subject(topic: &[u8], into: &mut Vec<u8>) -> Result<(), Fault> {
     }
 }
 
-/// The usual case: appends a short text of plain levels with another separator. Otherwise appends
-/// nothing, and returns `false`.
+/// Fast path: appends a short text of plain levels, replacing the separator. For any other text,
+/// appends nothing and returns `false`.
 #[inline]
 fn swap_separators(text: &[u8], [from, to]: [u8; 2], into: &mut Vec<u8>) -> bool {
     let start = into.len();
@@ -99,7 +102,7 @@ fn swap_separators(text: &[u8], [from, to]: [u8; 2], into: &mut Vec<u8>) -> bool
     is_usual
 }
 
-/// Returns whether the result is within the limits.
+/// Appends each level with `put`. Returns whether the result is within the limits.
 fn put_levels(topic: &[u8], into: &mut Vec<u8>, mut put: impl FnMut(&[u8], &mut Vec<u8>)) -> bool {
     let start = into.len();
     for (number, level) in topic.split(|byte| *byte == b'/').enumerate() {
@@ -122,7 +125,8 @@ fn put_level(level: &[u8], into: &mut Vec<u8>) {
     }
 }
 
-/// Appends the topic of a subject. Returns `false` if it has none; then a part may be appended.
+/// Appends the topic for a subject. Returns `false` if there is no valid topic, possibly after
+/// appending part of one.
 #[inline]
 pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
     if swap_separators(subject, [b'.', b'/'], into) {
@@ -145,8 +149,8 @@ pub fn to_topic(subject: &[u8], into: &mut Vec<u8>) -> bool {
     !topic.is_empty() && as_text(topic).is_some() && memchr::memchr2(b'+', b'#', topic).is_none()
 }
 
-/// Converts a topic filter. `None` if it is none, or too long. As in nats-server, `*` and `>` are
-/// wildcards too.
+/// Converts a topic filter. Returns `None` if it is invalid or too long. As in nats-server, `*` and
+/// `>` are also wildcards.
 pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
     let (group, filter) = match filter.strip_prefix(SHARE_PREFIX) {
         Some(rest) => {
@@ -177,9 +181,9 @@ pub fn to_filter(filter: &[u8]) -> Option<Filter<'_>> {
     (is_short && is_valid).then_some(Filter { group, pattern })
 }
 
-/// The queue group of a shared subscription, which is its name together with its filter. NATS joins
-/// the groups of one name that match a subject. Two filters without wildcards never match the same
-/// subject, so for these the name is enough.
+/// The queue group of a shared subscription, made of its name and its filter, because NATS merges
+/// all same-named groups that match a subject. Two different literal filters never match the same
+/// subject, so for those the name is enough.
 pub fn queue_group(name: &[u8], pattern: &[u8]) -> Vec<u8> {
     if name.is_empty() || Pattern::new(pattern).is_some_and(Pattern::is_literal) {
         return name.to_vec();
@@ -189,12 +193,14 @@ pub fn queue_group(name: &[u8], pattern: &[u8]) -> Vec<u8> {
     [SHARE_PREFIX, name, b"/", pattern].concat()
 }
 
-/// The pattern of a filter, and `a` beside `a.>`, because `a/#` matches `a`.
+/// The NATS patterns for a filter: the pattern itself, plus `a` for `a.>`, because `a/#` matches
+/// `a`.
 pub fn patterns(pattern: &[u8]) -> impl Iterator<Item = &[u8]> {
     std::iter::once(pattern).chain(pattern.strip_suffix(b".>"))
 }
 
-/// Whether a pattern begins with a wildcard. Then it does not match what begins with `$`.
+/// Whether a pattern starts with a wildcard. Such a filter does not match topics that start with
+/// `$`.
 pub fn begins_with_wildcard(pattern: &[u8]) -> bool {
     matches!(pattern, [b'>' | b'*'] | [b'*', b'.', ..])
 }

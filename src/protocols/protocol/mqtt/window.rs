@@ -1,14 +1,15 @@
-//! The deliveries of one connection that wait, or await their acknowledgement. *Hot path.*
+//! The send window of a connection: its queued and unacknowledged deliveries. *Hot path.*
 //!
-//! A *live* message comes from the router, and ends with the connection. A *kept* one comes from
-//! the session store, which chooses its identifier and can send it again.
+//! A *live* message comes from the router, and is lost with the connection. A *kept* message comes
+//! from the session store, which chooses its packet identifier and can resend it.
 //!
 //! Invariants
-//! - No more messages await their acknowledgement than the client allows.
-//! - The identifiers of the session store are at most [`KEPT_ID_MAX`], and those of live messages
-//!   above.
-//! - Live messages wait while retained ones are to come, so no old value follows a new one.
-//! - A message whose expiry passes while it waits is not sent.
+//! - No more messages are in flight than the client allows.
+//! - The session store's identifiers are at most [`KEPT_ID_MAX`], and those of live messages are
+//!   greater.
+//! - Live messages are queued while retained ones are pending, so an old value never follows a new
+//!   one.
+//! - A message that expires while queued is not sent.
 
 use super::copies::Copied;
 use super::delivery::{self, Delivery, Queued, RESPONSES_SID, Scratch, Sid};
@@ -24,39 +25,39 @@ use trunkline_base::clock::Now;
 
 pub const KEPT_ID_MAX: u16 = 0x7fff;
 
-/// What a waiting packet takes beside its bytes.
+/// Memory overhead charged for each queued packet.
 const WAITING_EXTRA_BYTES: usize = 48;
-/// An empty queue with more room is freed.
+/// Maximum capacity that an empty queue retains.
 const QUEUE_KEPT: usize = 8;
 
 #[derive(Debug)]
 pub struct Window {
     terms: WindowSettings,
-    /// How many lists of retained messages are to come.
+    /// Number of pending lists of retained messages. Live messages are queued while it is nonzero.
     pub holds: u32,
-    /// While it is not 0, kept messages wait too.
+    /// While nonzero, kept messages are queued too.
     pub kept_holds: u16,
-    /// The time of the present call.
+    /// The time of the current call.
     pub now: Now,
     next_id: u16,
     in_flight: VecDeque<u16>,
-    /// Kept messages for which `PUBREC` has come, and `PUBREL` has not left.
+    /// Kept messages for which `PUBREC` was received, but `PUBREL` has not been sent.
     received: VecDeque<u16>,
-    /// Kept packets, then live ones.
+    /// The queues of kept and of live packets, in that order.
     waiting: Option<Box<[VecDeque<Waiting>; 2]>>,
     waiting_bytes: usize,
-    /// Messages that have expired while they waited, since [`Window::take_expired`].
+    /// Number of messages that expired in the queue since the last [`Window::take_expired`].
     expired: u32,
 }
 
 #[derive(Clone, Copy, Debug)]
 pub struct WindowSettings {
     pub version: Version,
-    /// How many messages may await their acknowledgement. At most [`KEPT_ID_MAX`].
+    /// Maximum number of unacknowledged messages. At most [`KEPT_ID_MAX`].
     pub in_flight_max: u16,
     pub packet_bytes_max: u32,
     pub store_id: u64,
-    /// For a persistent session its [`Envelope::from`], otherwise 0.
+    /// The [`Envelope::from`] of a persistent session, otherwise 0.
     pub own: u64,
 }
 
@@ -65,19 +66,19 @@ struct Waiting {
     packet: Box<[u8]>,
     id_at: usize,
     expires_at: Now,
-    /// Where the packet has the value of its expiry, or 0.
+    /// The offset of the expiry value in the packet, or 0.
     expiry_at: usize,
 }
 
-/// What has become of a message.
+/// The outcome of offering a message to the window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Taken {
     Yes,
-    /// It is not for this subscription, or comes on another way.
+    /// The message is not for this subscription, or arrives by another path.
     Skipped,
-    /// Its subject is no topic, or it is larger than the client allows.
+    /// The subject is not a valid topic, or the packet exceeds the client's size limit.
     Unfit,
-    /// The session store has not heard that the client has received it.
+    /// The client has already sent `PUBREC`, but the session store does not know yet.
     Received,
 }
 
@@ -88,7 +89,7 @@ impl Waiting {
         has_id.then(|| u16::from_be_bytes([self.packet[self.id_at], self.packet[self.id_at + 1]]))
     }
 
-    /// Takes the whole seconds that it has waited off the expiry in the packet.
+    /// Reduces the expiry in the packet by the whole seconds that it spent in the queue.
     fn update_expiry(&mut self, now: Now) {
         if self.expiry_at > 0 {
             let left = self.expires_at.since(now);
@@ -127,13 +128,13 @@ impl Window {
         self.send_waiting(into);
     }
 
-    /// The stream of the session store may have been made anew.
+    /// Updates the store ID, which changes if the session store's stream is recreated.
     pub fn set_store_id(&mut self, store_id: u64) {
         self.terms.store_id = store_id;
     }
 
-    /// Takes a message of the router. `is_own`: this connection has published it. `lacks_copy`
-    /// tells whether it has come through a stream import that leaves its copy behind.
+    /// Accepts a message from the router. `is_own` is set if this connection published it.
+    /// `lacks_copy` reports whether it crossed a stream import that drops its copy.
     #[inline]
     pub fn take_live(
         &mut self,
@@ -168,7 +169,7 @@ impl Window {
             return Taken::Skipped;
         }
         if is_persistent {
-            // The client would remember an identifier that the next connection uses again.
+            // With QoS 2, the client would remember an identifier that the next connection reuses.
             delivery.qos = delivery.qos.min(1);
         }
         delivery.is_retained = envelope.is_retained && options.keeps_retain()
@@ -185,8 +186,8 @@ impl Window {
         self.take(&mut delivery, false, scratch, into)
     }
 
-    /// Whether its own session store sends a message too. That gets copies from other JetStreams,
-    /// unless they stay behind on the way, and nothing that a consumer delivers.
+    /// Whether the connection's session store also delivers this message. The store receives copies
+    /// from other JetStreams unless they are dropped on the way, but never consumer deliveries.
     #[inline]
     fn comes_from_store(
         &self,
@@ -233,7 +234,8 @@ impl Window {
         self.take(&mut delivery, false, scratch, into)
     }
 
-    /// Takes a message of the session store. `is_reminder`: it is sent although the client has it.
+    /// Accepts a message from the session store. With `is_reminder`, it is resent even if it is
+    /// already in flight.
     pub fn take_kept(
         &mut self,
         mut delivery: Delivery<'_>,
@@ -285,7 +287,7 @@ impl Window {
             let packet: Box<[u8]> = into[start..].into();
             into.truncate(start);
             self.waiting_bytes += packet.len() + WAITING_EXTRA_BYTES;
-            // The client may have a part of a repeated delivery, so that is completed.
+            // A redelivery never expires, because the client may be midway through its handshake.
             let expiry = delivery.envelope.expiry.filter(|_| !delivery.is_duplicate);
             let left = expiry.map(|seconds| seconds.saturating_sub(delivery.age_seconds));
             let after = |seconds: u32| self.now.after(Duration::from_secs(seconds.into()));
@@ -313,7 +315,7 @@ impl Window {
     fn new_id(&mut self) -> u16 {
         loop {
             self.next_id = self.next_id.checked_add(1).unwrap_or(KEPT_ID_MAX + 1);
-            // They are in the order of their use, so only the oldest one can be the next.
+            // Identifiers are in order of use, so only the oldest can collide with the next.
             let oldest = self.in_flight.iter().position(|id| *id > KEPT_ID_MAX);
             let Some(place) = oldest.filter(|at| self.in_flight[*at] == self.next_id) else {
                 return self.next_id;
@@ -323,7 +325,8 @@ impl Window {
         }
     }
 
-    /// Ends a message that the client has acknowledged. Returns how many were passed to find it.
+    /// Completes a message that the client has acknowledged. Returns the number of in-flight
+    /// entries scanned to find it.
     #[inline]
     pub fn finish(&mut self, id: u16, into: &mut Vec<u8>) -> usize {
         let place = self.in_flight.iter().position(|own| *own == id);
@@ -337,8 +340,8 @@ impl Window {
         passed
     }
 
-    /// Drops the next message of the session store if it has expired, and returns its identifier
-    /// for the session store. To be called after [`Window::finish`], until there is none.
+    /// Drops the next kept message if it has expired, and returns its identifier for the session
+    /// store. Call this after [`Window::finish`] until it returns `None`.
     #[inline]
     pub fn drop_expired(&mut self, into: &mut Vec<u8>) -> Option<u16> {
         let [kept, _] = self.waiting.as_deref_mut()?;
@@ -350,13 +353,13 @@ impl Window {
         Some(id)
     }
 
-    /// How many messages of either kind were dropped for their expiry since the last call.
+    /// Returns the number of messages, live or kept, that expired since the last call.
     #[inline]
     pub fn take_expired(&mut self) -> u32 {
         std::mem::take(&mut self.expired)
     }
 
-    /// Notes that `PUBREC` has come for a message of the session store.
+    /// Records the `PUBREC` for a kept message.
     pub fn note_received(&mut self, id: u16) {
         if self.received.len() < self.in_flight.len() {
             self.received.push_back(id);
@@ -370,7 +373,8 @@ impl Window {
         }
     }
 
-    /// Sends `PUBREL`. A copy of its message must not follow: the client would take it as new.
+    /// Sends `PUBREL`, and drops any queued duplicate of the message, which the client would treat
+    /// as new.
     pub fn release(&mut self, id: u16, into: &mut Vec<u8>) {
         self.forget_received(id);
         if let Some([kept, _]) = self.waiting.as_deref_mut()
@@ -383,7 +387,7 @@ impl Window {
         self.send_waiting(into);
     }
 
-    /// Sends what waits, as far as the client and the holds allow.
+    /// Sends queued packets, as far as the client's limit and the holds allow.
     #[inline]
     pub fn send_waiting(&mut self, into: &mut Vec<u8>) {
         let Some(mut all) = self.waiting.take_if(|_| self.kept_holds == 0) else {

@@ -1,4 +1,4 @@
-//! Writes the packets of the server, except `PUBLISH`.
+//! Encodes server packets, except `PUBLISH`.
 
 use super::properties::{put_varint, varint_bytes};
 use super::{Ack, Reason, Version};
@@ -41,7 +41,7 @@ pub fn connack(
         | Reason::USE_ANOTHER_SERVER => 3,
         Reason::BAD_CREDENTIALS => 4,
         Reason::NOT_AUTHORIZED => 5,
-        // The code of nats-server.
+        // nats-server's code.
         Reason::UNSUPPORTED_QOS => 0x10,
         _ => return,
     };
@@ -59,7 +59,7 @@ pub fn ack(version: Version, ack: Ack, id: u16, reason: Reason, into: &mut Vec<u
     }
 }
 
-/// Writes [`SUBACK`] or [`UNSUBACK`], as `first` says. `codes` are those of version 5.
+/// Writes [`SUBACK`] or [`UNSUBACK`], depending on `first`. `codes` are MQTT 5 reason codes.
 pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mut Vec<u8>) {
     let id = id.to_be_bytes();
     match (version, first) {
@@ -72,7 +72,7 @@ pub fn filters_ack(version: Version, first: u8, id: u16, codes: &[u8], into: &mu
     }
 }
 
-/// Writes [`DISCONNECT`] or [`AUTH`], as `first` says. Only version 5 has them.
+/// Writes [`DISCONNECT`] or [`AUTH`], depending on `first`. MQTT 5 only.
 pub fn with_reason(first: u8, reason: Reason, properties: &[u8], into: &mut Vec<u8>) {
     packet(first, &[reason.0], Some(properties), b"", into);
 }

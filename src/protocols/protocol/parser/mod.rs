@@ -1,29 +1,29 @@
 //! Parses bytes into operations. *Hot path.*
 //!
-//! The parser has no state. It gets the bytes from the start of an operation, and returns the
-//! operation, an error, or how many bytes it needs. The session keeps the bytes of an unfinished
-//! operation.
+//! The parser is stateless. Given the bytes from the start of an operation, it returns the
+//! operation, an error, or the number of bytes that it needs. The session buffers incomplete
+//! operations.
 //!
-//! `PUB` and `HPUB` in the usual form have a fast path, [`next_publish`]. For all other operations,
-//! [`parse`] splits the line at blanks and tabs, as nats-server does (`parser.go`).
+//! Canonical `PUB` and `HPUB` take a fast path, [`next_publish`]. For everything else, [`parse`]
+//! splits the line at spaces and tabs, as nats-server does (`parser.go`).
 //!
 //! Invariants
-//! - An error is final: no further bytes make the operation valid. An unknown verb or a line that
-//!   is too long is an error before the line is complete.
+//! - An error is final: no further input can make the operation valid. An unknown verb or an
+//!   overlong line is reported before the line is complete.
 //! - No input makes the parser panic.
-//! - The bytes of an unfinished operation that the session must keep ([`essential`]) are limited.
+//! - The part of an incomplete operation that the session must buffer ([`essential`]) is bounded.
 
 use super::message::{LooseMessage, Message, UniformBatch, narrow};
 use super::op::Op;
 use trunkline_base::bytes::same;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
-/// What a client may send.
+/// Limits on a client's input.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// The most bytes of arguments on a control line (`max_control_line`).
+    /// Maximum size of the arguments on a control line (`max_control_line`).
     pub control_line: usize,
-    /// The most bytes of headers and payload together (`max_payload`).
+    /// Maximum combined size of headers and payload (`max_payload`).
     pub payload: usize,
     /// Whether the client may send `HPUB`.
     pub headers: bool,
@@ -34,24 +34,24 @@ pub struct Limits {
 pub enum Step<'a> {
     /// An operation, and its length in bytes.
     Op(Op<'a>, usize),
-    /// The operation is unfinished. The parser needs at least this many bytes from its start.
+    /// The operation is incomplete, and needs at least this many bytes in total.
     More(usize),
 }
 
-/// What is wrong with the bytes of a client. Each of these errors closes the connection.
+/// An error in a client's input. Every one of them closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParseError {
     /// The bytes do not begin with a verb.
     UnknownOperation,
-    /// There is no CRLF after the payload. `at` is the offset of the first wrong byte in the
-    /// operation. `is_half` means that the carriage return is there, and the line feed is not.
+    /// The CRLF after the payload is missing. `at` is the offset of the first wrong byte in the
+    /// operation. `is_half` is set if only the line feed is missing.
     MissingLineEnd { at: usize, is_half: bool },
-    /// More bytes of arguments than [`Limits::control_line`].
+    /// The arguments exceed [`Limits::control_line`].
     ControlLineTooLong,
     /// The number of arguments is wrong, or a length is not a number. The text is nats-server's,
     /// for the log. The client gets no `-ERR`, as in nats-server.
     BadArguments(&'static str),
-    /// Headers and payload have more bytes than [`Limits::payload`].
+    /// Headers and payload exceed [`Limits::payload`].
     PayloadTooLarge { size: usize, max: usize },
     /// `HPUB` from a client that may not send it.
     HeadersNotSupported,
@@ -68,11 +68,12 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
     }
 }
 
-/// The message at the start of `bytes`, and its length in bytes. `None` if the operation is not a
-/// complete and valid message in the usual form. Then the caller asks [`parse`].
+/// Parses the message at the start of `bytes`, and returns it with its length in bytes. Returns
+/// `None` unless the operation is a complete, valid and canonical message; the caller then falls
+/// back to [`parse`].
 ///
-/// The function and all that it calls are always inlined. Otherwise the message would be returned
-/// through memory: stored field by field, then loaded at once in wider pieces. Each such load waits
+/// This function and its callees are always inlined. Otherwise the message would be returned
+/// through memory, stored field by field and then reloaded with wider loads. Each such load stalls
 /// until the stores have reached the cache.
 #[inline(always)]
 pub fn next_publish<'a>(
@@ -109,10 +110,9 @@ pub fn next_publish<'a>(
     Some((message, end + 2))
 }
 
-/// Like [`next_publish`], but returns a uniform batch. With `more`, the uniform batch includes the
-/// following messages that have exactly the same control line. A message with a reply subject is
-/// always a uniform batch of its own, and so is one that is large enough to be shared instead of
-/// copied.
+/// Like [`next_publish`], but returns a uniform batch. With `more`, the batch includes subsequent
+/// messages that have an identical control line. A message is never batched if it has a reply
+/// subject, or is large enough to be shared instead of copied.
 #[inline(always)]
 pub fn next_uniform<'a>(
     bytes: &'a [u8],
@@ -131,8 +131,8 @@ pub fn next_uniform<'a>(
     Some((UniformBatch::new(first, count, tails, len), end))
 }
 
-/// Counts the messages at the start of `bytes` that have `len` bytes, the control line `line`, and
-/// a CRLF at the end. The length of the line selects the comparison once for all of them.
+/// Counts the leading messages in `bytes` that are `len` bytes long, have the control line `line`,
+/// and end in CRLF. The comparison is chosen once, by the length of the line.
 #[inline(always)]
 pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     match line.len() {
@@ -146,9 +146,9 @@ pub(super) fn repetitions(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     }
 }
 
-/// Compares the first `N` and the last `N` bytes of the line. Together they cover the whole line.
+/// Compares the first `N` and the last `N` bytes of the line, which together cover all of it.
 ///
-/// Never inlined: among many other variables, the loop would keep some of its own on the stack.
+/// Never inlined, because register pressure in the caller would spill the loop's variables.
 #[inline(never)]
 fn repetitions_by<const N: usize>(bytes: &[u8], len: usize, line: &[u8]) -> usize {
     let (Some(first), Some(last)) = (line.first_chunk::<N>(), line.last_chunk::<N>()) else {
@@ -175,11 +175,11 @@ pub fn subjects<'a>(bytes: &'a [u8], limits: &Limits) -> impl Iterator<Item = &'
     })
 }
 
-/// The parsed control line of the last message. Most publishers send the same line again, and a
-/// comparison of bytes is cheaper than parsing.
+/// Caches the last message's parsed control line. Most publishers repeat the same line, and
+/// comparing bytes is cheaper than parsing.
 ///
-/// The line was checked against the limits of its time. When they change, the caller must start
-/// with a new memo.
+/// The line was checked against the limits in force at the time, so the caller must use a new memo
+/// when they change.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct LineMemo<'a> {
     text: &'a [u8],
@@ -194,7 +194,7 @@ impl LineMemo<'_> {
     }
 }
 
-/// The control line of a message in the usual form. Positions are offsets in the operation.
+/// The control line of a canonical message. Positions are offsets in the operation.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Line {
     pub(super) subject: usize,
@@ -214,7 +214,7 @@ impl Line {
             && self.header_len <= self.size
     }
 
-    /// `None` if the line is unfinished, invalid, or in another form.
+    /// Returns `None` if the line is incomplete, invalid or non-canonical.
     #[inline(always)]
     pub(super) fn find(bytes: &[u8], subject: usize, with_headers: bool) -> Option<Line> {
         let subject_end = blank_from(bytes, subject)?;
@@ -227,7 +227,7 @@ impl Line {
         }
         let (mut size, mut end) = number?;
         if with_headers {
-            // `HPUB` with 0 bytes of headers is a `PUB` in an unusual form.
+            // `HPUB` with 0 bytes of headers is a non-canonical `PUB`.
             header_len = Some(size).filter(|len| *len > 0)?;
             if bytes.get(end) != Some(&b' ') {
                 return None;
@@ -251,8 +251,8 @@ impl Line {
     }
 }
 
-/// Finds the end of an argument: the first byte from `start` on that is a blank or a control
-/// character. Looks at eight bytes at a time.
+/// Finds the end of an argument: the first space or control character at or after `start`. Scans
+/// eight bytes at a time.
 #[inline(always)]
 fn blank_from(bytes: &[u8], start: usize) -> Option<usize> {
     const ONES: u64 = u64::from_ne_bytes([1; 8]);
@@ -315,7 +315,7 @@ fn check_publish(
     Ok(())
 }
 
-/// The length of the whole operation. `None` if the body or the CRLF after it is unfinished. The
+/// Returns the length of the whole operation, or `None` if the body or its CRLF is incomplete. The
 /// body starts at `body` and has `size` bytes.
 #[inline]
 fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, ParseError> {
@@ -336,9 +336,9 @@ fn complete(bytes: &[u8], body: usize, size: usize) -> Result<Option<usize>, Par
     }
 }
 
-/// The bytes of an unfinished operation that the session must keep. `PING`, `PONG` and `+OK` may
-/// have any number of bytes before the line end, and arguments any number of blanks before them.
-/// nats-server ignores these bytes, so the session need not keep them.
+/// Returns the part of an incomplete operation that the session must buffer. `PING`, `PONG` and
+/// `+OK` may be followed by any number of bytes before the line end, and arguments may be preceded
+/// by any number of blanks. nats-server ignores those bytes, so they can be discarded.
 pub fn essential(unfinished: &[u8]) -> &[u8] {
     match verb(unfinished) {
         Ok(Some((Verb::Ping | Verb::Pong | Verb::Ok, len))) => &unfinished[..len],
@@ -397,8 +397,8 @@ impl Verb {
     }
 }
 
-/// Finds the first byte that fits no verb. Returns the state that nats-server's parser has there,
-/// and the offset of the byte.
+/// Finds the first byte that matches no verb. Returns the state of nats-server's parser at that
+/// byte, and the byte's offset.
 pub fn strays_at(bytes: &[u8]) -> (u8, usize) {
     let common = |name: &[u8]| {
         let pairs = name.iter().zip(bytes);
@@ -443,7 +443,7 @@ const VERBS: [(&[u8], Verb, bool); 10] = [
     (b"INFO", Verb::Info, true),
 ];
 
-/// Like [`parse`], for an operation that [`next_publish`] does not take.
+/// Like [`parse`], for an operation that [`next_publish`] does not handle.
 #[inline(never)]
 pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
     let Some((verb, verb_len)) = verb(bytes)? else {
@@ -481,8 +481,8 @@ pub fn parse_other<'a>(bytes: &'a [u8], limits: &Limits) -> Parsed<'a> {
     Ok(Step::Op(op, end))
 }
 
-/// The verb, and its length. The length includes the blank if one must follow. `None` while the
-/// verb is unfinished.
+/// Returns the verb and its length, including the blank if one is required. Returns `None` if the
+/// verb is incomplete.
 fn verb(bytes: &[u8]) -> Result<Option<(Verb, usize)>, ParseError> {
     for (name, verb, wants_blank) in VERBS {
         let common = name.len().min(bytes.len());
@@ -586,10 +586,10 @@ fn unsubscribe(args: &[u8]) -> Result<Op<'_>, ParseError> {
     }
 }
 
-/// The most arguments that an operation has.
+/// Maximum number of arguments of any operation.
 const ARGS_MAX: usize = 4;
 
-/// The first [`ARGS_MAX`] arguments of a line, and the number of all.
+/// Returns the first [`ARGS_MAX`] arguments of a line, and the total number of arguments.
 fn split(line: &[u8]) -> ([&[u8]; ARGS_MAX], usize) {
     let mut found = [&b""[..]; ARGS_MAX];
     let mut count = 0;

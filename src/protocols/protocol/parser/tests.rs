@@ -1,4 +1,4 @@
-//! Compares the parser with a naive one. The input is cut at random points.
+//! Compares the parser with a naive reference parser, on input that is split at random points.
 
 use super::*;
 use proptest::prelude::*;
@@ -37,7 +37,7 @@ fn own(op: Op<'_>) -> Owned {
     }
 }
 
-/// Parses a dialogue that arrives in pieces, as a session does.
+/// Parses input that arrives in chunks, as a session does.
 fn parse_pieces<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> Vec<Owned> {
     let mut found = Vec::new();
     let mut carry: Vec<u8> = Vec::new();
@@ -222,7 +222,7 @@ proptest! {
         prop_assert_eq!(parse_pieces(bytes.chunks(piece)), expected);
     }
 
-    /// The result does not depend on how the bytes are cut.
+    /// The result does not depend on how the input is split.
     #[test]
     fn the_result_does_not_depend_on_the_cuts(
         bytes in prop::collection::vec(prop_oneof![

@@ -1,19 +1,22 @@
-//! Deliveries of JetStream between servers.
+//! JetStream deliveries between servers.
 //!
-//! A delivery is routed by the subject of its receiver, who sees the subject under which it was
-//! stored. On a link that subject follows the reply subject: `$JS.ACK.….<pending>@<subject>`.
+//! A delivery is routed by its deliver subject, but the subscriber sees the subject under which the
+//! message was stored. On a link, the stored subject is appended to the reply subject:
+//! `$JS.ACK.….<pending>@<subject>`.
 
 use crate::protocol::headers;
 
 const ACK_PREFIX: &[u8] = b"$JS.ACK.";
-/// Names of streams and consumers may have an `@`. They end before so many dots have come.
+/// Stream and consumer names may contain `@`, so the separator is only searched for after this many
+/// dots.
 const DOTS_BEFORE_SUBJECT: usize = 8;
 
-/// A server answers a [`tracked`] delivery with this when the worker's connection ends.
+/// The response to a [`tracked`] delivery that the worker's server sends when the worker
+/// disconnects.
 pub const DISCONNECTED: &[u8] = b"-GONE";
 const TRACKED_END: &[u8] = b"Trunkline-Redeliver: on-disconnect\r\n\r\n";
 
-/// The headers of a delivery that the worker's server must remember until it is answered.
+/// Adds the header that makes the worker's server track the delivery until it is acknowledged.
 pub fn tracked(block: &[u8]) -> Vec<u8> {
     let block = headers::with(block, "Trunkline-Redeliver", b"on-disconnect");
     debug_assert!(block.ends_with(TRACKED_END));
@@ -36,7 +39,8 @@ pub fn is_ack(subject: &[u8]) -> bool {
     subject.starts_with(ACK_PREFIX)
 }
 
-/// The reply subject of a delivery, and the subject that it shows. `None` for any other message.
+/// Splits a delivery's reply subject into the ack subject and the stored subject. `None` for any
+/// other message.
 #[inline]
 pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     if !reply.starts_with(ACK_PREFIX) {
@@ -47,14 +51,15 @@ pub fn split_reply(reply: &[u8]) -> Option<(&[u8], &[u8])> {
     Some((&reply[..at], &reply[at + 1..])).filter(|(_, shown)| !shown.is_empty())
 }
 
-/// The reply subject on a link, for a message that shows a subject. `None` if it is no delivery.
+/// Appends the stored subject `shown` to a delivery's reply subject. `None` if the message is not a
+/// delivery.
 pub fn join_reply(reply: &[u8], shown: &[u8]) -> Option<Vec<u8>> {
     let is_delivery = reply.starts_with(ACK_PREFIX);
     is_delivery.then(|| [reply, b"@", shown].concat())
 }
 
-/// Whether these are the headers of a message that a direct get has asked for. The stream's own
-/// come last, and a message that it republishes ends otherwise.
+/// Whether these are the headers of a direct get response. The stream appends its own headers last,
+/// and those of a republished message end differently.
 pub fn is_direct_answer(block: &[u8]) -> bool {
     let mut last: [&[u8]; 2] = [b""; 2];
     for (name, _) in headers::iter(block) {

@@ -5,21 +5,21 @@
 use serde::{Deserialize, Serialize};
 use trunkline_configuration::model::SubjectRules;
 
-/// The level of the protocol between servers that Trunkline speaks: the one with message traces.
+/// The server-to-server protocol version that Trunkline implements, which added message traces.
 pub const ROUTE_PROTOCOL: i64 = 3;
-/// The lowest level on a route port: the one with accounts.
+/// The lowest protocol version accepted on a route port, which added accounts.
 pub const ROUTE_PROTOCOL_MIN: i64 = 2;
 
-/// The `INFO` is about another cluster, which its receiver should dial too.
+/// The `INFO` describes another cluster, which the receiver should dial too.
 pub const GATEWAY_GOSSIP: u8 = 1;
-/// Before and after the first list of an account's subscriptions.
+/// This command and the next bracket the initial list of an account's subscriptions.
 pub const GATEWAY_LIST_BEGINS: u8 = 2;
 pub const GATEWAY_LIST_ENDS: u8 = 3;
 
-/// Room for the headers that servers add to a message whose size has been checked.
+/// Allowance for the headers that servers add to a message after its size was checked.
 pub const GROWTH_BYTES: usize = 16 << 10;
 
-/// What a server says of itself, or of a server that it has met.
+/// A server's `INFO`, describing itself or gossiping about a peer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteInfo {
@@ -41,7 +41,8 @@ pub struct RouteInfo {
     #[serde(skip_serializing_if = "is_default")]
     pub tls_verify: bool,
     pub max_payload: i64,
-    /// The URL of its route port. A server that has met it fills this in, unless it advertises one.
+    /// The URL of the server's route port. Unless the server advertises one, a gossiping peer fills
+    /// it in.
     #[serde(skip_serializing_if = "is_default")]
     pub ip: String,
     #[serde(skip_serializing_if = "is_default")]
@@ -61,16 +62,16 @@ pub struct RouteInfo {
     pub import: Option<Rules>,
     #[serde(skip_serializing_if = "is_default")]
     pub export: Option<Rules>,
-    /// It takes `LS+` and `LMSG` with the origin of a leaf node.
+    /// The server accepts `LS+` and `LMSG` with a leaf node origin.
     #[serde(skip_serializing_if = "is_default")]
     pub lnoc: bool,
-    /// It takes `LS-` with that origin, too.
+    /// The server also accepts `LS-` with an origin.
     #[serde(skip_serializing_if = "is_default")]
     pub lnocu: bool,
-    /// 0 or less: it has one connection for all accounts.
+    /// 0 or less means a single connection for all accounts.
     #[serde(skip_serializing_if = "is_default")]
     pub route_pool_size: i64,
-    /// The place of this connection in the pool. The server that has dialled chooses it.
+    /// This connection's index in the pool, chosen by the dialling server.
     #[serde(skip_serializing_if = "is_default")]
     pub route_pool_idx: i64,
     /// The pinned account of this connection.
@@ -84,7 +85,7 @@ pub struct RouteInfo {
     /// The `INFO` is about this gateway.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
-    /// Where the servers of its cluster accept gateways, and where it does, as `host:port`.
+    /// The gateway addresses of the server's cluster, and of the server itself, as `host:port`.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_urls: Vec<String>,
     #[serde(skip_serializing_if = "is_default")]
@@ -95,27 +96,28 @@ pub struct RouteInfo {
     /// The account of a list, as Base64.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_cmd_payload: String,
-    /// It understands `_GR_` in reply subjects.
+    /// The server supports `_GR_` in reply subjects.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_nrp: bool,
-    /// It announces all its subscriptions to gateways, and wants no other messages.
+    /// Interest-only mode: the server announces all its subscriptions to gateways, and wants only
+    /// matching messages.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway_iom: bool,
-    /// The number of the connection. Only the ports for clients and leaf nodes say it.
+    /// The connection ID. Only sent on client and leaf node ports.
     #[serde(skip_serializing_if = "is_default")]
     pub client_id: u64,
     #[serde(skip_serializing_if = "is_default")]
     pub nonce: String,
     #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// A Trunkline says on its routes that it has no JetStream. Earlier versions do not.
+    /// Set on routes by a Trunkline server without JetStream. Earlier versions do not set it.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_plain: bool,
-    /// A Trunkline that takes replica links says on its routes how many shards it has.
+    /// The shard count, sent on routes by a Trunkline server that accepts replica links.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_shards: u8,
-    /// Asks for a replica link between a shard of the sender and one of the receiver. On a new
-    /// connection, that becomes the link. On a route, the receiver is to dial it.
+    /// Requests a replica link between a shard of the sender and a shard of the receiver. A new
+    /// connection becomes the link itself. On a route, this asks the receiver to dial the link.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_replica_link: Option<[u8; 2]>,
     #[serde(skip_serializing_if = "is_default")]
@@ -123,18 +125,18 @@ pub struct RouteInfo {
     /// Where leaf nodes are accepted, as `host:port`.
     #[serde(skip_serializing_if = "is_default")]
     pub leafnode_urls: Vec<String>,
-    /// It answers the `CONNECT` of a leaf node with an `INFO` that has `connect_info`.
+    /// The server answers a leaf node's `CONNECT` with an `INFO` that has `connect_info`.
     #[serde(skip_serializing_if = "is_default")]
     pub info_on_connect: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub connect_info: bool,
-    /// The account into which it has put the leaf node.
+    /// The account to which the server bound the leaf node.
     #[serde(skip_serializing_if = "is_default")]
     pub remote_account: String,
     #[serde(skip_serializing_if = "is_default")]
     pub acc_is_sys: bool,
-    /// The `max_payload` of this link to a leaf node or a hub. With it, a Trunkline also says that
-    /// it takes [`GROWTH_BYTES`] more, if these are headers.
+    /// The `max_payload` of this leaf node link. It also signals that this Trunkline server accepts
+    /// [`GROWTH_BYTES`] of additional headers.
     #[serde(skip_serializing_if = "is_default")]
     pub trunkline_max_payload: usize,
 }
@@ -149,18 +151,18 @@ pub struct Rules {
     pub deny: Vec<String>,
 }
 
-/// Whether a server that is met because of an `INFO` is gossiped about in turn.
+/// Whether a server that is discovered through an `INFO` is gossiped in turn.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(from = "u8", into = "u8")]
 pub enum GossipMode {
     #[default]
     Default,
     Disabled,
-    /// Even by the server that has learnt of it by gossip.
+    /// Gossip even if the server was itself discovered by gossip.
     Override,
 }
 
-/// The login of a server that has dialled.
+/// The `CONNECT` of a dialling server.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RouteConnect {
@@ -173,22 +175,22 @@ pub struct RouteConnect {
     pub pass: String,
     pub tls_required: bool,
     pub headers: bool,
-    /// The id of the server.
+    /// The server ID.
     pub name: String,
     pub cluster: String,
     #[serde(skip_serializing_if = "is_default")]
     pub cluster_dynamic: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub lnoc: bool,
-    /// Only clients have a language.
+    /// Only set by clients.
     #[serde(skip_serializing_if = "is_default")]
     pub lang: String,
-    /// Only gateways have one.
+    /// Only set by gateways.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
 }
 
-/// The login of a leaf node.
+/// The `CONNECT` of a leaf node.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeafConnect {
@@ -216,7 +218,7 @@ pub struct LeafConnect {
     /// The name of the server.
     #[serde(skip_serializing_if = "is_default")]
     pub name: String,
-    /// The server that has dialled is the hub.
+    /// The dialling server is the hub.
     #[serde(skip_serializing_if = "is_default")]
     pub is_hub: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -225,23 +227,23 @@ pub struct LeafConnect {
     pub headers: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub jetstream: bool,
-    /// Subjects that it does not want to get.
+    /// Subjects that the leaf node does not want to receive.
     #[serde(skip_serializing_if = "is_default")]
     pub deny_pub: Vec<String>,
-    /// It wants to hear nothing of other leaf nodes.
+    /// The leaf node wants to be isolated from other leaf nodes.
     #[serde(skip_serializing_if = "is_default")]
     pub isolate: bool,
     #[serde(skip_serializing_if = "is_default")]
     pub compress_mode: String,
-    /// Its own account for this connection.
+    /// The leaf node's local account for this connection.
     #[serde(skip_serializing_if = "is_default")]
     pub remote_account: String,
     #[serde(skip_serializing_if = "is_default")]
     pub protocol: i64,
-    /// Only clients have a language.
+    /// Only set by clients.
     #[serde(skip_serializing_if = "is_default")]
     pub lang: String,
-    /// Only gateways have one.
+    /// Only set by gateways.
     #[serde(skip_serializing_if = "is_default")]
     pub gateway: String,
     /// As [`RouteInfo::trunkline_max_payload`].
@@ -256,7 +258,7 @@ impl LeafConnect {
     }
 }
 
-/// Without the credentials.
+/// Omits the credentials.
 impl std::fmt::Debug for LeafConnect {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut fields = f.debug_struct("LeafConnect");
@@ -264,7 +266,7 @@ impl std::fmt::Debug for LeafConnect {
     }
 }
 
-/// For whom a port is.
+/// The kind of peer that a port serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PortKind {
     Client,
@@ -285,7 +287,7 @@ impl std::fmt::Display for PortKind {
 }
 
 impl RouteInfo {
-    /// The port that greets with this `INFO`.
+    /// Infers the kind of port that sent this `INFO`.
     pub fn port_kind(&self) -> PortKind {
         let is_for_leafs = self.info_on_connect || !self.leafnode_urls.is_empty();
         match self.client_id {
@@ -309,7 +311,7 @@ impl RouteConnect {
     }
 }
 
-/// Without the password.
+/// Omits the password.
 impl std::fmt::Debug for RouteConnect {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         let mut fields = f.debug_struct("RouteConnect");

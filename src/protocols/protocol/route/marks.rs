@@ -1,5 +1,5 @@
-//! The mark in front of a reply subject between clusters: `_GR_.<cluster>.<server>.`. It leads the
-//! reply to the server of the requester, even if no other server knows the subscription yet.
+//! The gateway reply prefix (the *mark*): `_GR_.<cluster>.<server>.`. It routes a reply to the
+//! requester's server, even if no other server knows of the subscription yet.
 
 use sha2::{Digest, Sha256};
 
@@ -7,7 +7,7 @@ const PREFIX: &[u8] = b"_GR_.";
 const HASH_BYTES: usize = 6;
 const MARK_BYTES: usize = PREFIX.len() + 2 * (HASH_BYTES + 1);
 
-/// Stands for the name of a gateway, or for the id of a server.
+/// The hash of a gateway name or a server ID.
 pub type NameHash = [u8; HASH_BYTES];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -16,7 +16,7 @@ pub struct Mark {
     server: NameHash,
 }
 
-/// Stands for the name of a server in subjects (nats-server `getHash`).
+/// The hash that represents a server's name in subjects (nats-server's `getHash`).
 pub fn server_hash(name: &str) -> String {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let digit = |byte: &u8| char::from(DIGITS[usize::from(*byte) % DIGITS.len()]);
@@ -28,7 +28,7 @@ pub fn hash_of(name: &str) -> NameHash {
     *hash.as_bytes().first_chunk().expect("it is longer")
 }
 
-/// Whether a subject or a pattern begins as a mark does, in this form or in that before 2.1.
+/// Whether a subject or pattern starts like a mark, in the current or the pre-2.1 format.
 #[inline]
 pub fn may_be_marked(subject: &[u8]) -> bool {
     subject.starts_with(PREFIX) || subject.starts_with(b"$GR.")
@@ -42,7 +42,7 @@ impl Mark {
         }
     }
 
-    /// The mark of a subject, and the rest.
+    /// Splits a subject into its mark and the rest.
     pub fn split(subject: &[u8]) -> Option<(Mark, &[u8])> {
         let (cluster, rest) = subject.strip_prefix(PREFIX)?.split_first_chunk()?;
         let (server, rest) = rest.strip_prefix(b".")?.split_first_chunk()?;
@@ -62,7 +62,7 @@ impl Mark {
         [self.cluster, self.server]
     }
 
-    /// The mark whose [`Mark::to_bytes`] these bytes begin with, and the rest.
+    /// Decodes a mark written by [`Mark::to_bytes`], and returns it with the remaining bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<(Mark, &[u8])> {
         let (cluster, rest) = bytes.split_first_chunk()?;
         let (server, rest) = rest.split_first_chunk()?;

@@ -1,4 +1,4 @@
-//! What servers of a cluster say to each other, as nats-server 2.15 does (`route.go`).
+//! The protocol between the servers of a cluster, as in nats-server 2.15 (`route.go`).
 //!
 //! ```text
 //! RS+  [account] pattern [queue weight]         LS+ origin [account] pattern [queue weight]
@@ -7,15 +7,15 @@
 //! HMSG … header_len size                        LMSG origin … header_len size
 //! ```
 //!
-//! The connection of a pinned account leaves the account out. `origin` is the cluster of a leaf
-//! node behind the other server. Gateways speak as routes do, without origins. Leaf nodes say
-//! `LS+`, `LS-`, `LMSG` and `HMSG` without origin and account, and `LMSG` has no `header_len`.
+//! A pinned account's connection omits the account. `origin` is the cluster of a leaf node behind
+//! the remote server. Gateways use the route protocol without origins. Leaf nodes send `LS+`,
+//! `LS-`, `LMSG` and `HMSG` without origin and account, and their `LMSG` has no `header_len`.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `parser` | bytes to operations |
-//! | `writer` | interest and messages to bytes |
-//! | `delivery` | the subject that a delivery of JetStream shows |
+//! | `parser` | parses bytes into operations |
+//! | `writer` | encodes interest and messages |
+//! | `delivery` | the stored subject of a JetStream delivery |
 //! | `marks` | reply subjects between clusters |
 //! | `greeting` | the JSON of `INFO` and `CONNECT` |
 
@@ -28,23 +28,24 @@ pub mod writer;
 use super::message::{LooseMessage, UniformBatch};
 use super::parser::is_blank;
 
-/// The longest control line that a server sends or takes, with its CRLF. Every argument of such a
-/// line has a length that fits 16 bits.
+/// Maximum length of a control line between servers, including its CRLF. The length of every
+/// argument therefore fits in 16 bits.
 pub const LINE_BYTES_MAX: usize = u16::MAX as usize;
-/// The largest number of members that a server announces for a queue group.
+/// Maximum member count that a server announces for a queue group.
 pub const WEIGHT_MAX: u32 = 999_999_999;
 
-/// A complete operation of another server.
+/// A complete operation from a remote server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteOp<'a> {
-    /// Messages for no queue group in the usual form. Their tails can be forwarded unchanged.
+    /// Canonical messages without queue groups, whose tails can be forwarded verbatim.
     Messages {
         account: &'a [u8],
         uniform: UniformBatch<'a>,
     },
-    /// Any other message. Its tail must be written again.
+    /// Any other message. Its tail must be rewritten.
     LooseMessage {
-        /// The cluster of the leaf node from which it has come to the other server, or empty.
+        /// The cluster of the leaf node from which the remote server received the message, or
+        /// empty.
         origin: &'a [u8],
         account: &'a [u8],
         groups: Groups<'a>,
@@ -60,7 +61,7 @@ pub enum RouteOp<'a> {
     Err(&'a [u8]),
 }
 
-/// How many subscriptions of one kind another server has from now on.
+/// An interest update: the remote server's new number of subscriptions of one kind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Announced<'a> {
     /// Empty for the server's own clients.
@@ -74,7 +75,7 @@ pub struct Announced<'a> {
     pub weight: u32,
 }
 
-/// The queue groups of which one member gets a message, with blanks between their names.
+/// The space-separated names of the queue groups that each get one copy of a message.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Groups<'a>(&'a [u8]);
 
@@ -83,9 +84,9 @@ impl<'a> Groups<'a> {
         self.0.is_empty()
     }
 
-    /// How often the first name is repeated. Between Trunklines that says how often servers have
-    /// handed the message on, and such a message is for the groups only. No client can cause a
-    /// repetition, and nats-server takes all of them as one name.
+    /// How often the first name is repeated. Between Trunkline servers, this counts how often the
+    /// message was handed on, and such a message goes to the groups only. Clients cannot cause a
+    /// repetition, and nats-server treats the repeats as one name.
     pub fn repetitions(self) -> usize {
         let mut names = self.names();
         let first = names.next();

@@ -1,6 +1,6 @@
-//! Writes interest and messages for another server. *Hot path.*
+//! Encodes interest updates and messages for a remote server. *Hot path.*
 //!
-//! A message for no queue group is a head and the tail of its publisher, as for a client.
+//! As for a client, a message without queue groups is a head followed by the publisher's tail.
 
 use super::WEIGHT_MAX;
 use super::greeting::{GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS};
@@ -10,8 +10,9 @@ use crate::protocol::tail::Tail;
 use data_encoding::BASE64;
 use std::io::Write as _;
 
-/// Whether each of these would stay one argument on a link. A client may put a CR into a subject,
-/// and nats-server would read two arguments: another subject, past the client's permissions.
+/// Whether each of `words` would be parsed as a single argument on a link. A client may put a CR
+/// into a subject, which nats-server would split into two arguments. That would yield a different
+/// subject and bypass the client's permissions.
 #[inline]
 pub fn are_words(words: [&[u8]; 3]) -> bool {
     !words.iter().any(|word| {
@@ -30,7 +31,7 @@ pub fn write_head(account: &[u8], message: &Message<'_>, keeps_headers: bool, in
     write_word(message.subject, into);
 }
 
-/// The same for a leaf node.
+/// Like [`write_head`], for a leaf node.
 #[inline]
 pub fn write_leaf_head(message: &Message<'_>, keeps_headers: bool, into: &mut Vec<u8>) {
     let has_headers = keeps_headers && message.header_len.is_some();
@@ -38,8 +39,8 @@ pub fn write_leaf_head(message: &Message<'_>, keeps_headers: bool, into: &mut Ve
     write_word(message.subject, into);
 }
 
-/// Writes a whole message for a route that takes headers. A delivery has the subject that it shows
-/// behind its reply subject ([`super::delivery`]).
+/// Writes a whole message for a route that supports headers. For a JetStream delivery, the stored
+/// subject `shown` is appended to the reply subject ([`super::delivery`]).
 #[inline]
 pub fn write_whole(
     account: &[u8],
@@ -62,14 +63,15 @@ pub fn write_whole(
     tail.write_behind_reply(into);
 }
 
-/// As [`write_head`], for a message of a leaf node on a route. [`write_origin_line_end`] follows.
+/// Like [`write_head`], for a leaf node's message on a route. Must be followed by
+/// [`write_origin_line_end`].
 pub fn write_origin_head(origin: &[u8], account: &[u8], message: &Message<'_>, into: &mut Vec<u8>) {
     for word in [b"LMSG", origin, account, message.subject] {
         write_word(word, into);
     }
 }
 
-/// As [`write_line_end`], with the length of the headers even if there are none.
+/// Like [`write_line_end`], but includes the header length even if there are no headers.
 pub fn write_origin_line_end<'g>(
     message: &Message<'_>,
     keeps_headers: bool,
@@ -83,7 +85,8 @@ pub fn write_origin_line_end<'g>(
     }
 }
 
-/// Tells an inbound gateway that an account has no subscriptions but those that follow.
+/// Sends an inbound gateway an empty subscription list for an account, so that only subsequent
+/// subscriptions count.
 pub fn write_empty_list(gateway: &str, account: &str, into: &mut Vec<u8>) {
     for command in [GATEWAY_LIST_BEGINS, GATEWAY_LIST_ENDS] {
         let info = serde_json::json!({
@@ -126,7 +129,7 @@ pub fn write_line_end<'g>(
         let lengths_at = reply.len() + usize::from(!reply.is_empty());
         into.extend_from_slice(&message.line()[lengths_at..]);
     } else {
-        // A vector takes all bytes.
+        // Writing to a `Vec` cannot fail.
         let _ = write!(into, "{}\r\n", message.payload().len());
     }
 }

@@ -1,19 +1,26 @@
-//! What happens on a connection before its session begins. *A few times per connection.*
+//! The connection handshake, which runs before the session starts. *A few times per connection.*
 //!
-//! The order is nats-server's (`server.go`):
+//! The order matches nats-server (`server.go`):
 //! 1. `INFO`, unless TLS comes first;
-//! 2. where connections with and without TLS are accepted, the first byte tells which one this is;
+//! 2. TLS detection from the first byte, if the listener accepts both TLS and plaintext;
 //! 3. the PROXY header;
 //! 4. the TLS handshake;
-//! 5. the request for a WebSocket;
+//! 5. the WebSocket upgrade request;
 //! 6. `INFO`, if it has not been sent yet.
 //!
-//! The driver passes bytes and the time, and does what each [`Step`] says.
+//! The phases, of which those that do not apply are skipped:
+//!
+//! ```text
+//! Start ─► AwaitTlsFirst ─► DetectTls ─► ProxyHeader ─► DetectTlsAgain
+//!       ─► BeginTls ─► Tls ─► Upgrade ─► Over
+//! ```
+//!
+//! The driver supplies received bytes and the time, and executes each [`Step`].
 //!
 //! Invariants
-//! - No received byte is lost: [`Handshake::take_rest`] gives those that belong to the session.
+//! - No received byte is lost: [`Handshake::take_rest`] returns those that belong to the session.
 //! - Every phase that waits has a deadline.
-//! - Where TLS is required, only a finished TLS handshake leads to [`Step::Open`].
+//! - If TLS is required, only a completed TLS handshake leads to [`Step::Open`].
 
 mod websocket;
 
@@ -32,30 +39,30 @@ use trunkline_base::failures::{self, Outcome, Reason};
 use trunkline_configuration::config::tls::HandshakeFirst;
 use websocket::Upgrade;
 
-/// How long a PROXY header may take (nats-server `proxyProtoReadTimeout`).
+/// Timeout for receiving a PROXY header (nats-server's `proxyProtoReadTimeout`).
 pub const PROXY_TIMEOUT: Duration = Duration::from_secs(5);
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// The first bytes of plain HTTP requests that nats-server recognises (Go's `net/http`).
 pub const PLAIN_REQUESTS: [&[u8; 5]; 5] = [b"GET /", b"HEAD ", b"POST ", b"PUT /", b"OPTIO"];
-/// The answer to those on a port with TLS.
+/// The response to a plain HTTP request on a TLS port.
 pub const PLAIN_REFUSAL: &[u8] =
     b"HTTP/1.0 400 Bad Request\r\n\r\nClient sent an HTTP request to an HTTPS server.\n";
 
-/// What the first `INFO` of a connection says beside the usual.
+/// The connection-specific settings of the first `INFO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Greeting {
     pub tls: TlsOffer,
-    /// `tls_required` is true even where the listener does not require TLS: this client has begun
-    /// with TLS, or is about to.
+    /// Set `tls_required` even if the listener does not require TLS, because this client has
+    /// started TLS or is about to.
     pub insists_on_tls: bool,
-    /// `client_ip` is there. The address behind a proxy is known only after the PROXY header.
+    /// Include `client_ip`. Behind a proxy, the address is only known after the PROXY header.
     pub names_client: bool,
-    /// The request for a WebSocket is that of a leaf node.
+    /// The WebSocket upgrade request came from a leaf node.
     pub is_leaf: bool,
-    /// That leaf node is offered no S2.
+    /// Do not offer S2 to that leaf node.
     pub keeps_frames: bool,
-    /// The request for a WebSocket is that of an MQTT client, which gets no `INFO`.
+    /// The WebSocket upgrade request came from an MQTT client, which gets no `INFO`.
     pub is_mqtt: bool,
 }
 
@@ -71,18 +78,18 @@ impl Greeting {
     };
 }
 
-/// What the driver has to do next.
+/// An action for the driver.
 #[derive(Debug)]
 pub enum Step {
     /// Send `INFO`.
     Greet(Greeting),
-    /// Replace the client's address, which was the proxy's, by this one.
+    /// Replace the peer address, which is the proxy's, with the client's real address.
     Source(SocketAddr),
     /// Log that the TLS handshake begins.
     TlsBegins,
-    /// Begin the session. This is the last step.
+    /// Start the session. This is the last step.
     Open(Established),
-    /// Send what is in `outgoing` and close. This is the last step.
+    /// Flush `outgoing` and close the connection. This is the last step.
     Refuse(Refusal),
 }
 
@@ -97,7 +104,7 @@ pub struct Established {
     pub greeting: Option<Greeting>,
 }
 
-/// What the handshake has told about the client.
+/// Information about the client that the handshake produced.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClientFacts {
     /// `None` for a connection without TLS.
@@ -106,16 +113,16 @@ pub struct ClientFacts {
     pub introduction: Option<Box<Introduction>>,
 }
 
-/// The result of a handshake that another thread has made. That thread keeps the client's socket
-/// and its TLS, and passes the bytes on.
+/// The result of a handshake performed by another thread, which keeps the client's socket and TLS
+/// state, and relays the bytes.
 #[derive(Debug)]
 pub struct Relayed {
     pub facts: ClientFacts,
-    /// For a WebSocket.
+    /// `None` for a connection without WebSocket.
     pub framing: Option<Box<Framing>>,
 }
 
-/// Why no session begins.
+/// The reason why a handshake was rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     ProxyHeader(String),
@@ -123,12 +130,13 @@ pub enum Refusal {
     Throttled,
     TlsTimeout,
     Tls(Failure),
-    /// The request for a WebSocket is refused, for this reason.
+    /// The WebSocket upgrade was rejected, for the given reason.
     Upgrade(String),
 }
 
 impl Refusal {
-    /// The refusal as the monitor counts it. The probes of load balancers cause the expected ones.
+    /// Converts the rejection to a monitoring failure. Those that load balancer probes cause are
+    /// marked as expected.
     pub fn failure(&self) -> failures::Failure {
         let refused = |name, text, is_probe| {
             let reason = Reason::new(Outcome::RefusedConnection, name);
@@ -163,15 +171,15 @@ impl Refusal {
     }
 }
 
-/// A connection whose session has not begun.
+/// The state of a connection whose session has not started.
 #[derive(Debug)]
 pub struct Handshake {
     listener_policy: Arc<ListenerPolicy>,
     phase: Phase,
-    /// Received bytes that no phase has used yet.
+    /// Received bytes that no phase has consumed yet.
     kept: Vec<u8>,
     deadline: Now,
-    /// When the request for a WebSocket must be there.
+    /// The deadline for the WebSocket upgrade request.
     upgrade_by: Now,
     /// `INFO` follows the TLS handshake.
     is_tls_first: bool,
@@ -181,10 +189,10 @@ pub struct Handshake {
 #[derive(Debug)]
 enum Phase {
     Start,
-    /// The client may begin with TLS. `INFO` follows if it has not done so at the deadline.
+    /// The client may start TLS first. If it has not by the deadline, `INFO` is sent.
     AwaitTlsFirst,
-    /// The first byte tells whether the client wants TLS. Without a byte until the deadline, it
-    /// does not.
+    /// The first byte shows whether the client wants TLS. If none arrives by the deadline, the
+    /// connection is plaintext.
     DetectTls,
     ProxyHeader {
         is_recognized: bool,
@@ -197,7 +205,7 @@ enum Phase {
     Over,
 }
 
-/// The outcome of one look at the phase.
+/// The outcome of polling the current phase once.
 #[derive(Debug)]
 enum Next {
     Again,
@@ -223,12 +231,12 @@ impl Handshake {
         self.kept.extend_from_slice(bytes);
     }
 
-    /// How many received bytes wait for [`Handshake::advance`].
+    /// Number of received bytes that [`Handshake::advance`] has not consumed yet.
     pub fn waiting_bytes(&self) -> usize {
         self.kept.len()
     }
 
-    /// When to call [`Handshake::advance`] even if no byte has come.
+    /// When to call [`Handshake::advance`] even if no bytes arrive.
     pub fn deadline(&self) -> Now {
         self.deadline
     }
@@ -238,8 +246,8 @@ impl Handshake {
         std::mem::take(&mut self.kept)
     }
 
-    /// Gives the next step, or `None` when more bytes or time are needed. Appends what has to be
-    /// sent to `outgoing`.
+    /// Returns the next step, or `None` if more bytes or time are needed. Appends any output to
+    /// `outgoing`.
     pub fn advance(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Option<Step> {
         loop {
             match self.next(now, outgoing) {
@@ -250,8 +258,8 @@ impl Handshake {
         }
     }
 
-    /// Why the handshake has failed, now that the peer is gone. `None`: for no reason worth a line
-    /// in the log. `error` says why the socket could not be read, unless the peer has closed it.
+    /// Returns why the handshake failed after the peer disconnected, or `None` if it is not worth
+    /// logging. `error` is the socket's read error, or `None` if the peer closed it.
     pub fn cut_off(&self, error: Option<&str>) -> Option<Refusal> {
         match &self.phase {
             Phase::ProxyHeader { .. } => {
@@ -372,7 +380,7 @@ impl Handshake {
         match proxy::parse(&self.kept) {
             Ok(Header::Partial { is_recognized }) => {
                 if is_recognized && !was_recognized {
-                    // nats-server's clock starts anew once it knows which version to read.
+                    // nats-server restarts the timeout once it has detected the version.
                     self.wait(now, PROXY_TIMEOUT);
                     self.phase = Phase::ProxyHeader { is_recognized };
                 }
@@ -398,7 +406,7 @@ impl Handshake {
             && self.listener_policy.allow_non_tls
             && !self.is_tls_first
         {
-            // The byte that was looked at belonged to the header.
+            // The byte used for TLS detection was part of the PROXY header, so detect again.
             let timeout = tls.timeout();
             self.wait(now, timeout);
             self.phase = Phase::DetectTlsAgain;
@@ -460,7 +468,7 @@ impl Handshake {
         }
     }
 
-    /// The session begins, or the request for a WebSocket comes first.
+    /// Opens the session, or first waits for the WebSocket upgrade request.
     fn after_tls(&mut self, secure: Option<(Box<Stream>, Box<Secured>)>) -> Next {
         if self.listener_policy.websocket.is_some() {
             self.deadline = self.upgrade_by;

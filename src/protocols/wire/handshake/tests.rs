@@ -30,7 +30,7 @@ fn listener_policy(
     })
 }
 
-/// All steps that are possible now, in short.
+/// Runs all steps that are possible now, and returns a summary of each.
 fn steps(handshake: &mut Handshake, now: Now) -> Vec<String> {
     let mut outgoing = Vec::new();
     let mut steps = Vec::new();
@@ -145,7 +145,7 @@ fn a_client_that_does_not_begin_with_tls_gets_info_after_the_delay() {
     assert!(steps(&mut slow, at(0)).is_empty());
     assert_eq!(steps(&mut slow, at(50)), ["info ip", "handshake"]);
 
-    // Where TLS is optional, it still is after the delay.
+    // Optional TLS stays optional after the delay.
     let mut plain = Handshake::new(listener_policy(&world, Some(tls), true, false));
     assert!(steps(&mut plain, at(0)).is_empty());
     assert_eq!(steps(&mut plain, at(50)), ["info ip"]);
@@ -279,7 +279,7 @@ fn proxy_and_tls_go_together_in_every_mode() {
             assert_eq!(verdict, format!("open Some(\"1.3\") {info}"));
         }
     }
-    // After the header, another byte is the first.
+    // TLS detection restarts after the PROXY header.
     let mut plain = Handshake::new(listener_policy(&world, Some(block()), true, true));
     steps(&mut plain, at(0));
     plain.receive(HEADER);

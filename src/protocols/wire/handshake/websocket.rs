@@ -1,4 +1,4 @@
-//! The request for a WebSocket, behind TLS if there is any.
+//! The handshake phase that reads the WebSocket upgrade request, over TLS if there is any.
 
 use super::{Established, Greeting, Handshake, Next, Phase, Refusal, Step};
 use crate::wire::tls::Secured;
@@ -8,7 +8,7 @@ use crate::wire::websocket::upgrade::{self, REQUEST_BYTES_MAX};
 use std::sync::Arc;
 use trunkline_base::clock::Now;
 
-/// The request, as far as it has come.
+/// A partially received upgrade request.
 #[derive(Debug)]
 pub(super) struct Upgrade {
     secure: Option<(Box<Stream>, Box<Secured>)>,
@@ -23,10 +23,10 @@ impl Upgrade {
         }
     }
 
-    /// Takes received bytes from `kept`, and decrypts them.
+    /// Consumes received bytes from `kept`, decrypting them if there is TLS.
     ///
     /// # Errors
-    /// When TLS has ended.
+    /// If the TLS stream has ended.
     fn receive(&mut self, kept: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<(), String> {
         let Some((stream, _)) = &mut self.secure else {
             self.request.append(kept);
@@ -55,7 +55,7 @@ impl Upgrade {
 }
 
 impl Handshake {
-    /// Answers the request for a WebSocket when it is whole.
+    /// Responds to the upgrade request once it is complete.
     pub(super) fn upgrade(&mut self, now: Now, outgoing: &mut Vec<u8>) -> Next {
         let Phase::Upgrade(mut upgrade) = std::mem::replace(&mut self.phase, Phase::Over) else {
             return Next::Wait;
@@ -83,7 +83,7 @@ impl Handshake {
                 return Next::Wait;
             }
             Err(refused) => {
-                // The connection ends in any case.
+                // The connection is closed whether or not this succeeds.
                 let _ = upgrade.respond(&refused.response, outgoing);
                 if let Some((stream, _)) = &mut upgrade.secure {
                     stream.close_notify(outgoing);

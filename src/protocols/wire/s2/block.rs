@@ -1,15 +1,15 @@
-//! Decodes one block of S2. *Hot path* of compressed routes.
+//! Decodes one S2 block. *Hot path* of compressed routes.
 //!
-//! A block is the length of its content, then elements: literal bytes, or a copy of earlier
-//! content. S2 adds one element to those of Snappy: a short copy with the offset 0 repeats the last
-//! offset, and may be long (the format's description in `klauspost/compress`).
+//! A block is its decoded length, followed by elements: literals, or copies of earlier content. S2
+//! adds one element to Snappy's: a short copy with offset 0 repeats the previous offset, and may be
+//! long (see the format description in `klauspost/compress`).
 
 pub(super) const CORRUPT: &str = "corrupt input";
 
-/// Writes the content of a block into the empty buffer `plain`.
+/// Decodes a block into the empty buffer `plain`.
 ///
 /// # Errors
-/// If the block is damaged, or its content is longer than `len_max`.
+/// If the block is corrupt, or its content is longer than `len_max`.
 pub(super) fn decode(
     block: &[u8],
     len_max: usize,
@@ -72,7 +72,7 @@ impl<'a> Input<'a> {
         self.0.split_off(..count)
     }
 
-    /// A number of at most four bytes, the lowest first.
+    /// Reads a little-endian integer of at most four bytes.
     fn number(&mut self, bytes: usize) -> Option<usize> {
         let digits = self.take(bytes)?.iter().rev();
         Some(digits.fold(0, |number, byte| number << 8 | usize::from(*byte)))

@@ -1,16 +1,17 @@
 //! The stage that compresses a connection between servers with S2. *Hot path* of such connections.
 //!
-//! S2 extends the framing format and the blocks of Snappy. This stage writes Snappy, which every
-//! reader of S2 takes, and reads both (`block`).
+//! S2 extends Snappy's framing and block formats. This stage writes Snappy, which every S2 reader
+//! accepts, and reads both (`block`).
 //!
 //! ```text
 //! chunk: kind (1 byte), length (3 bytes) | masked CRC-32C of the plain bytes (4 bytes), data
 //! ```
 //!
 //! Invariants
-//! - No block is larger than `BLOCK_BYTES_MAX`, compressed or plain. A chunk that says otherwise
-//!   is refused before its bytes are kept.
-//! - Each block is paid for, and the next one is not decoded before the session has taken it all.
+//! - No block is larger than `BLOCK_BYTES_MAX`, compressed or plain. A chunk that declares more is
+//!   rejected before it is buffered.
+//! - Each block is charged to the budget, and the next is not decoded until the session has
+//!   consumed the previous one.
 
 mod block;
 
@@ -26,18 +27,18 @@ const HEAD_BYTES: usize = 4;
 const CHECKSUM_BYTES: usize = 4;
 /// The largest block that S2 allows.
 const BLOCK_BYTES_MAX: usize = 4 << 20;
-/// The size of written blocks: that of a batch.
+/// The size of written blocks, which equals that of a batch.
 const WRITTEN_BLOCK_BYTES: usize = 64 << 10;
-/// A larger buffer is given back when its chunk is done.
+/// Maximum buffer capacity that is retained after a chunk.
 const BUFFER_BYTES_KEPT: usize = 2 * WRITTEN_BLOCK_BYTES;
 
-/// Both directions of one connection.
+/// The S2 state for both directions of a connection.
 #[derive(Debug)]
 pub struct S2 {
-    /// `None`: written blocks are stored.
+    /// `None` if blocks are written uncompressed.
     encoder: Option<Box<snap::raw::Encoder>>,
     has_begun: bool,
-    /// The beginning of a chunk that has not come as a whole.
+    /// A partially received chunk.
     carry: Vec<u8>,
     plain: Vec<u8>,
 }
@@ -55,7 +56,8 @@ impl S2 {
         stage
     }
 
-    /// Holds from the next block on. The reader needs no notice: each chunk names its kind.
+    /// Takes effect from the next block. The peer needs no notification, since each chunk declares
+    /// its kind.
     pub fn set_compression(&mut self, compresses: bool) {
         self.encoder = compresses.then(|| Box::new(snap::raw::Encoder::new()));
     }
@@ -90,8 +92,8 @@ impl S2 {
         into[head_at + 1..head_at + HEAD_BYTES].copy_from_slice(&len[..3]);
     }
 
-    /// Passes the content of whole chunks to the session, as far as the budget allows, and keeps
-    /// the beginning of a chunk that is not whole.
+    /// Decodes complete chunks and passes their content to the session, as far as the budget
+    /// allows. Buffers a trailing partial chunk.
     pub fn open(&mut self, bytes: &[u8], session: &mut impl Reader) -> Intake {
         let mut intake = Intake::default();
         while intake.taken < bytes.len() {
@@ -107,7 +109,7 @@ impl S2 {
         intake
     }
 
-    /// Takes bytes up to the end of the next chunk. Returns whether the budget allows more.
+    /// Consumes bytes up to the end of the next chunk. Returns whether the budget allows more.
     fn open_next(
         &mut self,
         bytes: &[u8],
@@ -136,15 +138,15 @@ impl S2 {
     }
 }
 
-/// Whether `bytes` begin as a stream of S2 does.
+/// Whether `bytes` start with the S2 stream identifier.
 pub fn begins_stream(bytes: &[u8]) -> bool {
     bytes.starts_with(IDENTIFIER)
 }
 
-/// The content of a whole stream, such as a file.
+/// Decodes a complete stream, such as a file.
 ///
 /// # Errors
-/// If the stream is damaged or cut, or its content is longer than `bytes_max`.
+/// If the stream is corrupt or truncated, or its content is longer than `bytes_max`.
 pub fn unpack(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static str> {
     let mut content = Vec::new();
     let mut plain = Vec::new();
@@ -160,7 +162,8 @@ pub fn unpack(mut stream: &[u8], bytes_max: usize) -> Result<Vec<u8>, &'static s
     Ok(content)
 }
 
-/// The length of the chunk that begins with `bytes`; that of a head until it is known.
+/// The length of the chunk at the start of `bytes`, or the header length if the header is
+/// incomplete.
 fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
     let Some(&[_, low, middle, high]) = bytes.first_chunk() else {
         return Ok(HEAD_BYTES);
@@ -173,7 +176,7 @@ fn chunk_len(bytes: &[u8]) -> Result<usize, &'static str> {
     Ok(HEAD_BYTES + len)
 }
 
-/// Writes the content of a whole chunk into the empty buffer `plain`.
+/// Decodes a complete chunk into the empty buffer `plain`.
 fn decode(chunk: &[u8], plain: &mut Vec<u8>) -> Result<(), &'static str> {
     let kind = chunk[0];
     let content = &chunk[HEAD_BYTES..];
@@ -205,7 +208,7 @@ mod tests {
     use proptest::prelude::*;
     use std::io::Read as _;
 
-    /// Takes at most so many bytes at a time.
+    /// A session that consumes a limited number of bytes per call.
     struct Session(Vec<u8>, usize);
 
     impl Reader for Session {

@@ -9,17 +9,16 @@
 //!                    (between servers, s2 stands between tls and websocket)
 //! ```
 //!
-//! A new stage gets a slot here:
-//! - `handshake::Established` brings it, and [`Stages::establish`] puts it into its slot;
-//! - in [`Stages::open`] it gets what the stage before it has opened;
-//! - in [`Stages::seal`] it works on the batch before the other stages do;
-//! - in [`Stages::say_goodbye`] it closes before the others do.
+//! To add a stage, give it a slot here:
+//! - `handshake::Established` carries it, and [`Stages::establish`] installs it;
+//! - in [`Stages::open`], it decodes the previous stage's output;
+//! - in [`Stages::seal`], it encodes the batch before the other stages do;
+//! - in [`Stages::say_goodbye`], it closes before the others do.
 //!
 //! Invariants
-//! - What a session sends during the handshake (`INFO`) leaves as it is. Later batches leave
-//!   sealed.
-//! - `outgoing` leaves before every batch that is sealed after it.
-//! - The value belongs to no shard: it can move to another one with its socket.
+//! - Session output during the handshake (`INFO`) is sent unchanged. Later batches are sealed.
+//! - `outgoing` is sent before any batch that is sealed after it.
+//! - The value is not tied to a shard, and can move to another with its socket.
 
 use super::handshake::{ClientFacts, Established, Handshake, Step};
 use super::listener::ListenerPolicy;
@@ -33,53 +32,53 @@ use trunkline_base::clock::Now;
 /// The stages of one connection.
 #[derive(Debug, Default)]
 pub struct Stages {
-    /// Until the session begins.
+    /// Present until the session starts.
     handshake: Option<Box<Handshake>>,
     tls: Option<Box<Stream>>,
     websocket: Option<Box<Framing>>,
     s2: Option<Box<S2>>,
-    /// Bytes that the stages send by themselves: handshakes, alerts, key updates.
+    /// Output that the stages generate themselves: handshakes, alerts, key updates.
     outgoing: Vec<u8>,
 }
 
-/// Where a stage puts the bytes that it has opened: the next stage, or the session.
+/// The consumer of a stage's decoded bytes: the next stage, or the session.
 pub trait Reader {
-    /// Takes bytes, which it may change. Gives how many: all of them, unless the budget is spent.
+    /// Consumes bytes, possibly modifying them in place. Returns the number consumed, which is all
+    /// of them unless the budget is exhausted.
     fn read(&mut self, bytes: &mut [u8]) -> usize;
 
-    /// Pays for the work of a stage. Gives whether the budget allows more.
+    /// Charges a stage's work to the budget. Returns whether the budget allows more.
     fn pay(&mut self, steps: usize) -> bool;
 
-    /// Whether the client has logged in. Stages keep little for one that has not.
+    /// Whether the client has authenticated. Until then, stages buffer very little.
     fn is_known(&self) -> bool;
 }
 
-/// How far received bytes have come.
+/// The result of passing received bytes through the stages.
 #[derive(Debug, Default)]
 pub struct Intake {
-    /// How many of them have passed the stages. The others have to come again, before any later
-    /// ones.
+    /// Number of bytes consumed. The remainder must be passed again, before any later input.
     pub taken: usize,
-    /// Opened bytes that the session has not taken. It has to get them before any others.
+    /// Decoded bytes that the session did not consume. It must receive them before any others.
     pub unread: Vec<u8>,
-    /// Decrypted bytes behind `unread`, for [`Stages::open_decrypted`].
+    /// Decrypted bytes that follow `unread`, to be passed to [`Stages::open_decrypted`].
     pub decrypted: Vec<u8>,
-    /// The stream has ended behind `unread`.
+    /// Set if the stream ended after `unread`.
     pub end: Option<StreamEnd>,
 }
 
-/// How the stream of a stage has ended. The texts are for the log.
+/// How a stage's stream ended. The texts are for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StreamEnd {
-    /// The peer has closed it in order.
+    /// The peer closed the stream cleanly.
     Closed,
     Tls(String),
-    /// The peer breaks the rules of WebSocket or S2.
+    /// The peer violated the WebSocket or S2 protocol.
     Malformed(String),
 }
 
 impl Stages {
-    /// For a new connection, with the policy of its listener.
+    /// Creates the stages of a new connection from its listener's policy.
     pub fn new(listener_policy: Arc<ListenerPolicy>) -> Stages {
         Stages {
             handshake: Some(Box::new(Handshake::new(listener_policy))),
@@ -87,7 +86,7 @@ impl Stages {
         }
     }
 
-    /// For a WebSocket whose handshake another thread has made.
+    /// Creates the stages of a WebSocket whose handshake another thread performed.
     pub fn relayed(framing: Box<Framing>) -> Stages {
         Stages {
             websocket: Some(framing),
@@ -95,7 +94,7 @@ impl Stages {
         }
     }
 
-    /// For a route whose TLS handshake another thread has made.
+    /// Creates the stages of a route whose TLS handshake another thread performed.
     pub fn encrypted(tls: Stream) -> Stages {
         Stages {
             tls: Some(Box::new(tls)),
@@ -103,34 +102,34 @@ impl Stages {
         }
     }
 
-    /// From now on, both directions of a dialled link pass this stage.
+    /// Enables WebSocket framing in both directions of a dialled link.
     pub fn frame(&mut self, framing: Framing) {
         self.websocket = Some(Box::new(framing));
     }
 
-    /// From now on, both directions of a link pass this stage. No opened byte may be waiting.
+    /// Enables S2 in both directions of a link. No decoded bytes may be pending.
     pub fn compress(&mut self, s2: S2) {
         self.s2 = Some(Box::new(s2));
     }
 
-    /// The stage of a route that has agreed on compression.
+    /// The S2 stage of a route that negotiated compression.
     pub fn s2(&mut self) -> Option<&mut S2> {
         self.s2.as_deref_mut()
     }
 
-    /// The handshake, until it is over.
+    /// The handshake, while it is in progress.
     pub fn handshake(&mut self) -> Option<&mut Handshake> {
         self.handshake.as_deref_mut()
     }
 
-    /// Gives the next step of the handshake, if more bytes or time are not needed for it.
+    /// Returns the next handshake step, or `None` if more bytes or time are needed.
     pub fn advance(&mut self, now: Now) -> Option<Step> {
         let handshake = self.handshake.as_mut()?;
         handshake.advance(now, &mut self.outgoing)
     }
 
-    /// Ends the handshake and fills the slots of the stages that it has agreed on. Gives what it
-    /// has told, and the bytes that have come after it. They have not passed those stages yet.
+    /// Ends the handshake and installs the negotiated stages. Returns the client information, and
+    /// the bytes received after the handshake, which have not passed through those stages yet.
     pub fn establish(&mut self, established: Established) -> (ClientFacts, Vec<u8>) {
         let (tls, secured) = established.secure.unzip();
         let (websocket, introduction) = established.websocket.unzip();
@@ -188,7 +187,7 @@ impl Stages {
         intake
     }
 
-    /// The same for bytes that TLS has decrypted, if there is TLS.
+    /// Like [`Stages::open`], for bytes that are past the TLS stage.
     pub fn open_decrypted(
         &mut self,
         bytes: &mut [u8],
@@ -198,15 +197,15 @@ impl Stages {
         open_decrypted(&mut self.websocket, &mut self.s2, bytes, codec, session)
     }
 
-    /// Whether [`Stages::seal`] would deflate the next batch, which takes long.
+    /// Whether [`Stages::seal`] would deflate the next batch, which is slow.
     #[inline]
     pub fn would_deflate(&self, codec: &Codec) -> bool {
         let websocket = self.websocket.as_ref();
         websocket.is_some_and(|websocket| websocket.deflates(codec))
     }
 
-    /// Whether a batch of `len` bytes can be sent unchanged, behind what this call appends to
-    /// `into`. If not, [`Stages::seal`] follows with the same `into`.
+    /// Returns `true` if a batch of `len` bytes can be sent unchanged after the prefix that this
+    /// call appends to `into`. Otherwise, call [`Stages::seal`] with the same `into`.
     pub fn write_head(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
         let (None, None, Some(websocket)) = (&self.tls, &self.s2, &mut self.websocket) else {
             return false;
@@ -215,11 +214,11 @@ impl Stages {
         websocket.begin_batch(len, codec, into)
     }
 
-    /// Appends to `into` what has to be sent for a batch of the session: its `slices`, which have
-    /// `len` bytes in all, as the stages change them, and before them what the stages owe.
+    /// Appends to `into` any pending output of the stages, followed by the encoded form of a
+    /// session's batch. `slices` have `len` bytes in total.
     ///
     /// # Errors
-    /// When the connection has to be closed. Then `into` is empty.
+    /// If the connection must be closed. `into` is then empty.
     pub fn seal<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
@@ -227,7 +226,7 @@ impl Stages {
         codec: &mut Codec,
         into: &mut Vec<u8>,
     ) -> Result<(), WornOut> {
-        // What the handshake sends belongs behind the `INFO` that begins it.
+        // Handshake output must follow the `INFO` that starts the handshake.
         if self.handshake.is_none() {
             into.append(&mut self.outgoing);
         }
@@ -292,14 +291,14 @@ impl Stages {
         sealed
     }
 
-    /// Says why the session has ended, for the stages that tell the peer.
+    /// Records why the session ended, for the stages that report it to the peer.
     pub fn part(&mut self, code: u16, text: &str) {
         if let Some(websocket) = &mut self.websocket {
             websocket.part(code, text);
         }
     }
 
-    /// Adds the stages' last words to what they owe. Only the first call does anything.
+    /// Queues the stages' close messages. Idempotent.
     pub fn say_goodbye(&mut self) {
         if let Some(websocket) = &mut self.websocket {
             let mut close = Vec::new();
@@ -324,19 +323,19 @@ impl Stages {
         match &mut self.tls {
             None => self.outgoing.extend_from_slice(frame),
             Some(tls) => {
-                // With worn keys, the connection is about to end.
+                // If the keys are exhausted, the connection is about to close anyway.
                 let _ = tls.seal(std::iter::once(frame), frame.len(), &mut self.outgoing);
             }
         }
     }
 
-    /// Whether the stages have something to send by themselves.
+    /// Whether the stages have pending output of their own.
     pub fn owe_bytes(&self) -> bool {
         let websocket = self.websocket.as_ref();
         !self.outgoing.is_empty() || websocket.is_some_and(|websocket| websocket.owes_pong())
     }
 
-    /// What the stages have to send by themselves.
+    /// Takes the stages' own pending output.
     pub fn take_outgoing(&mut self) -> Vec<u8> {
         if let Some(websocket) = &mut self.websocket {
             let mut pong = Vec::new();
@@ -369,7 +368,8 @@ fn open_decrypted(
     }
 }
 
-/// Opens frames that are inside of S2. nats-server compresses the frames, and not their payloads.
+/// Decodes WebSocket frames inside an S2 stream. nats-server compresses whole frames, not their
+/// payloads.
 fn open_both(
     websocket: &mut Framing,
     s2: &mut S2,
@@ -395,7 +395,7 @@ fn open_both(
     }
 }
 
-/// Opens all frames of a block of S2, so that nothing waits between the two stages.
+/// Decodes all frames of an S2 block, so that nothing is buffered between the two stages.
 struct Unframing<'a, R> {
     websocket: &'a mut Framing,
     codec: &'a mut Codec,
@@ -426,7 +426,7 @@ impl<R: Reader> Reader for Unframing<'_, R> {
     }
 }
 
-/// Keeps the bytes that the session has no budget for.
+/// Buffers the bytes that the session has no budget for.
 struct Keeping<'a, R> {
     session: &'a mut R,
     unread: Vec<u8>,

@@ -1,10 +1,10 @@
-//! Bytes through the stages of one connection, with rustls's client at the other end.
+//! Tests of a connection's stages, with rustls's client as the peer.
 
 use super::*;
 use crate::wire::tls::pair::{Peer, TestWorld, block};
 use rustls::crypto::aws_lc_rs;
 
-/// A session that takes so many bytes.
+/// A session that consumes at most `budget` bytes.
 #[derive(Default)]
 struct Session {
     read: Vec<u8>,
@@ -28,7 +28,7 @@ impl Reader for Session {
     }
 }
 
-/// What is sent for a batch.
+/// Returns the bytes on the wire for a batch.
 fn seal(stages: &mut Stages, batch: &[u8]) -> Vec<u8> {
     let mut sent = Vec::new();
     let sealed = stages.seal(

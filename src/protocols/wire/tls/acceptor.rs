@@ -1,15 +1,16 @@
-//! A `tls` block of the configuration file, ready for handshakes. All shards share it. *At start
+//! The server-side TLS configuration, built from a `tls` block and shared by all shards. *At start
 //! and on reload.*
 //!
 //! Invariants
-//! - It never changes. A reload makes a new one for new handshakes. Connections keep theirs.
-//! - It does everything that the block asks for. Otherwise there is an error that names the file or
-//!   the option.
+//! - An acceptor is immutable. A reload creates a new one for new handshakes, and existing
+//!   connections keep theirs.
+//! - It implements everything that the block requests, or fails with an error that names the file
+//!   or option.
 //! - A client can resume its session on any shard, because all shards encrypt tickets with the same
-//!   keys. rustls changes these keys every six hours behind a lock. A handshake takes the lock
-//!   once, a message never.
-//! - It resumes no session of another acceptor. So no session outlives the revocation lists that
-//!   its certificate was judged by.
+//!   keys. rustls rotates these keys every six hours under a lock, which is taken once per
+//!   handshake and never for a message.
+//! - It never resumes another acceptor's session, so no session outlives the revocation lists that
+//!   its certificate was checked against.
 
 use super::algorithms;
 use super::fault::Failure;
@@ -39,26 +40,26 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{HandshakeFirst, TlsVersion};
 
-/// Sessions that the server remembers for clients without tickets.
+/// Maximum number of sessions cached for clients without tickets.
 const SESSIONS_MAX: usize = 1024;
-/// Tickets that a client of TLS 1.3 gets, as in Go. Each one costs time and bytes.
+/// Number of tickets sent to a TLS 1.3 client, as in Go. Each one costs time and bandwidth.
 const TICKETS: usize = 1;
 
 static ALL_VERSIONS: &[&SupportedProtocolVersion] = &[&TLS13, &TLS12];
 static TLS_1_3_ONLY: &[&SupportedProtocolVersion] = &[&TLS13];
 
-/// Files, authorities and time, for making an [`Acceptor`].
+/// The environment needed to build an [`Acceptor`]: files, certificate authorities and a clock.
 pub trait World {
-    /// The contents of a file.
+    /// Reads a file.
     ///
     /// # Errors
-    /// Why it cannot be read, with the file's name.
+    /// If the file cannot be read. The message names the file.
     fn read(&self, path: &Path) -> Result<Vec<u8>, String>;
 
-    /// The same for a file that may be no text, whose bytes must stay as they are.
+    /// Reads a file that may be binary, and whose bytes must not be altered.
     ///
     /// # Errors
-    /// Why it cannot be read, with the file's name.
+    /// If the file cannot be read. The message names the file.
     fn read_binary(&self, path: &Path) -> Result<Vec<u8>, String> {
         self.read(path)
     }
@@ -72,11 +73,11 @@ pub trait World {
     fn clock(&self) -> Arc<dyn TimeProvider>;
 }
 
-/// Begins handshakes.
+/// Creates server-side TLS handshakes.
 #[derive(Debug)]
 pub struct Acceptor {
     pub(super) parts: Parts,
-    /// For all connections, if clients need no certificate.
+    /// The configuration shared by all connections, if client certificates are not required.
     shared: Option<Arc<ServerConfig>>,
     timeout: Duration,
     handshake_first: HandshakeFirst,
@@ -100,10 +101,10 @@ pub(super) struct Parts {
 }
 
 impl Acceptor {
-    /// Reads the files that `tls` names.
+    /// Builds an acceptor, reading the files that `tls` names.
     ///
     /// # Errors
-    /// The first fault, with the name of its file or option.
+    /// The first error, naming its file or option.
     pub fn new(tls: &Tls, world: &dyn World) -> Result<Acceptor, String> {
         let provider = Arc::new(algorithms::provider(&tls.cipher_suites, &tls.curves)?);
         let clock = world.clock();
@@ -113,7 +114,7 @@ impl Acceptor {
         let verifier = if verifies {
             Some(client_verifier(tls, world, &provider, &mut warnings)?)
         } else {
-            // The file is not needed now. As in nats-server, a faulty one is an error all the same.
+            // The file is unused here, but an invalid one is still an error, as in nats-server.
             if let Some(path) = &tls.ca_file {
                 own::certificates((path, &world.read(path)?))?;
             }
@@ -150,22 +151,22 @@ impl Acceptor {
         })
     }
 
-    /// What an operator should know about it.
+    /// Configuration warnings for the operator.
     pub fn warnings(&self) -> &[String] {
         &self.warnings
     }
 
-    /// When the first of its own certificates expires, in seconds since 1970.
+    /// The earliest expiry among the server's certificates, in Unix seconds.
     pub fn not_after(&self) -> Option<i64> {
         self.not_after
     }
 
-    /// Whether clients must show a certificate.
+    /// Whether clients must present a certificate.
     pub fn verifies(&self) -> bool {
         self.verifies
     }
 
-    /// How long a handshake may take.
+    /// The handshake timeout.
     pub fn timeout(&self) -> Duration {
         self.timeout
     }
@@ -178,23 +179,23 @@ impl Acceptor {
         self.pinned.as_ref()
     }
 
-    /// The lists of its `crl_file`.
+    /// The revocation lists from `crl_file`.
     pub fn revocations(&self) -> Option<&Arc<Revocations>> {
         self.revocations.as_ref()
     }
 
-    /// Counts a new handshake. Gives whether it may begin (`connection_rate_limit`).
+    /// Counts a new handshake, and returns whether `connection_rate_limit` allows it.
     pub fn allow(&self, now: Now) -> bool {
         self.rate.as_ref().is_none_or(|rate| rate.allow(now))
     }
 
-    /// How many handshakes were refused since the last call.
+    /// Returns the number of handshakes that the rate limit rejected since the last call.
     pub fn take_refused(&self) -> u64 {
         self.rate.as_ref().map_or(0, Rate::take_refused)
     }
 
-    /// The configuration for one handshake, and the verifier that knows afterwards why a
-    /// certificate was refused.
+    /// Returns the configuration for one handshake, and the verifier that records why it rejects a
+    /// certificate.
     pub(super) fn begin(&self) -> Result<(Arc<ServerConfig>, Option<Arc<Witness>>), Error> {
         if let Some(config) = &self.shared {
             return Ok((Arc::clone(config), None));
@@ -213,11 +214,11 @@ impl Acceptor {
         Ok((Arc::new(config), witness))
     }
 
-    /// The configuration for one handshake of a client that speaks HTTP, and a function that words
-    /// an error of this handshake as the other ports do.
+    /// Returns the configuration for one handshake with an HTTP client, and a function that formats
+    /// its errors like those on other ports.
     ///
     /// # Errors
-    /// When rustls refuses the configuration.
+    /// If rustls rejects the configuration.
     pub fn for_http(&self) -> Result<(ServerConfig, impl Fn(&Error) -> Failure + use<>), Error> {
         let (config, witness) = self.begin()?;
         let mut config = Arc::unwrap_or_clone(config);
@@ -226,11 +227,12 @@ impl Acceptor {
         Ok((config, explain))
     }
 
-    /// For a listener without client certificates, such as the monitor's. It shares no sessions
-    /// with the others: a session without a certificate must not be resumed where one is required.
+    /// Returns a configuration for a listener without client certificates, such as the monitoring
+    /// port. It shares no sessions with the others, because a session without a certificate must
+    /// not be resumed where one is required.
     ///
     /// # Errors
-    /// When rustls refuses the configuration.
+    /// If rustls rejects the configuration.
     pub fn without_client_certificates(&self) -> Result<ServerConfig, String> {
         let config = self.parts.config_without_sessions(None);
         config.map_err(|error| error.to_string())
@@ -322,7 +324,7 @@ fn client_verifier(
     Ok(Arc::new(verifier))
 }
 
-/// The authorities that a block trusts, and where they come from.
+/// Returns the authorities that a block trusts, and a description of their source.
 pub(super) fn authorities(
     tls: &Tls,
     world: &dyn World,
@@ -347,15 +349,15 @@ pub(super) fn authorities(
         }
         path.display().to_string()
     } else {
-        // As in Go, without a `ca_file` the authorities of the system count.
+        // As in Go, fall back to the system's authorities if there is no `ca_file`.
         roots = Authorities::of_readable(world.system_authorities()?);
         "the system".to_owned()
     };
     Ok((roots, from))
 }
 
-/// Verifies as its inner verifier does, and refuses certificates that cannot be read or are
-/// revoked. It remembers for the log why it has refused a chain.
+/// Wraps a client certificate verifier to also reject unreadable or revoked certificates. Records
+/// the reason for a rejection, for the log.
 #[derive(Debug)]
 pub(super) struct Witness {
     inner: Arc<dyn ClientCertVerifier>,
@@ -364,7 +366,8 @@ pub(super) struct Witness {
     refusal: OnceLock<Failure>,
 }
 
-/// Why a handshake has ended with `error`. Its witness knows more, if it has refused the chain.
+/// Explains why a handshake ended with `error`, preferring the witness's reason if it rejected the
+/// chain.
 pub(super) fn failure_of(error: &Error, witness: Option<&Witness>) -> Failure {
     let refusal = witness.and_then(|witness| witness.refusal.get().cloned());
     refusal.unwrap_or_else(|| Failure::of(error, &[]))

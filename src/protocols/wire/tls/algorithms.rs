@@ -1,8 +1,8 @@
-//! Cipher suites and curves, by their names in configuration files.
+//! Cipher suites and curves, looked up by their names in configuration files.
 //!
-//! As in nats-server, the order of the list is the server's preference. As in Go, the suites of TLS
-//! 1.3 are always on, and a list of suites is for TLS 1.2 only. rustls lacks some suites on purpose
-//! (CBC, RSA without forward secrecy, 3DES, RC4). To ask for one of them is an error.
+//! As in nats-server, list order is the server's preference. As in Go, the TLS 1.3 suites are
+//! always enabled, and a list of suites only applies to TLS 1.2. rustls deliberately omits some
+//! suites (CBC, RSA without forward secrecy, 3DES, RC4), and requesting one of them is an error.
 
 use super::curve_p521::SECP521R1;
 use rustls::SupportedCipherSuite;
@@ -28,7 +28,7 @@ const TLS_1_2: [SupportedCipherSuite; 6] = [
     suite::TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305_SHA256,
 ];
 
-/// Go's other names of suites in [`TLS_1_2`].
+/// Go's aliases for suites in [`TLS_1_2`].
 const OTHER_NAMES: [(&str, SupportedCipherSuite); 2] = [
     (
         "TLS_ECDHE_ECDSA_WITH_CHACHA20_POLY1305",
@@ -53,7 +53,7 @@ const CURVES: [(&str, &dyn SupportedKxGroup); 6] = [
 /// The IANA name of a suite. Go uses the same.
 pub(super) fn name(suite: SupportedCipherSuite) -> &'static str {
     let name = suite.suite().as_str().unwrap_or("unknown");
-    // rustls says `TLS13_`, the registry and Go say `TLS_`.
+    // rustls uses the prefix `TLS13_`, where IANA and Go use `TLS_`.
     match name {
         "TLS13_AES_128_GCM_SHA256" => "TLS_AES_128_GCM_SHA256",
         "TLS13_AES_256_GCM_SHA384" => "TLS_AES_256_GCM_SHA384",

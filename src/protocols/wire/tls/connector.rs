@@ -1,6 +1,7 @@
-//! TLS for the connections that this server opens to other servers. *At start and on reload.*
+//! The client-side TLS configuration, for connections that this server dials. *At start and on
+//! reload.*
 //!
-//! It shows the first certificate of its `tls` block, if there is one, and trusts the block's
+//! It presents the first certificate of its `tls` block, if any, and trusts the block's
 //! authorities.
 
 use super::acceptor::{World, authorities, own_certificates, versions};
@@ -16,25 +17,26 @@ use std::sync::Arc;
 use std::time::Duration;
 use trunkline_configuration::config::Tls;
 
-/// Begins handshakes as a client.
+/// Creates client-side TLS handshakes.
 #[derive(Debug)]
 pub struct Connector {
     pub config: Arc<ClientConfig>,
-    /// How long a handshake may take.
+    /// The handshake timeout.
     pub timeout: Duration,
-    /// The lists of its `crl_file`.
+    /// The revocation lists from `crl_file`.
     pub revocations: Option<Arc<Revocations>>,
-    /// What an operator should know about these lists.
+    /// Warnings about the revocation lists, for the operator.
     pub list_warnings: Vec<String>,
     pub(super) pinned: Option<BTreeSet<[u8; 32]>>,
 }
 
 impl Connector {
-    /// `hosts` are those of the configured URLs. Servers gossip about addresses, so a server that
-    /// is dialled by its address may have a certificate for one of these names, as in nats-server.
+    /// Builds a connector. `hosts` are the hosts of the configured URLs. Servers gossip IP
+    /// addresses, so a server that is dialled by address may present a certificate for any of these
+    /// names, as in nats-server.
     ///
     /// # Errors
-    /// The first fault, with the name of its file.
+    /// The first error, naming its file.
     pub fn new<'h>(
         tls: &Tls,
         hosts: impl Iterator<Item = &'h str>,

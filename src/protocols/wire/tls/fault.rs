@@ -1,5 +1,4 @@
-//! Why a TLS handshake has failed, in the words of nats-server and Go's `crypto/tls`. *Once per
-//! failure.*
+//! TLS handshake errors, worded as in nats-server and Go's `crypto/tls`. *Once per failure.*
 
 use super::peer::{PeerCertificate, hex};
 use jiff::Timestamp;
@@ -11,10 +10,10 @@ use std::fmt::Debug;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub text: String,
-    /// The peer does not speak TLS at all. This may be a health check, so the line is for debugging
-    /// only.
+    /// The peer is not using TLS at all. This may be a health check, so it is logged at debug
+    /// level.
     pub is_probe: bool,
-    /// A line for debugging that comes before it.
+    /// An additional debug line to log first.
     pub note: Option<String>,
 }
 
@@ -34,14 +33,15 @@ impl Failure {
         }
     }
 
-    /// For a client's chain with a certificate that cannot be read.
+    /// The failure for a client's chain with an unreadable certificate.
     pub(super) fn unreadable(why: String) -> Failure {
         Failure::new(format!(
             "tls: failed to parse client certificate: x509: {why}"
         ))
     }
 
-    /// For an error of rustls. If it is about certificates, the text lists those in `shown`.
+    /// Converts a rustls error. For a certificate error, the text lists the certificates in
+    /// `shown`.
     pub(super) fn of(error: &Error, shown: &[PeerCertificate]) -> Failure {
         let mut text = text(error);
         if matches!(error, Error::InvalidCertificate(_)) && !shown.is_empty() {
@@ -100,7 +100,7 @@ fn incompatible_text(why: &PeerIncompatible) -> String {
     }
 }
 
-/// The name of a variant for which rustls has no text: `UnknownIssuer` gives "unknown issuer".
+/// Spells out a variant for which rustls has no text: `UnknownIssuer` becomes "unknown issuer".
 fn in_words(reason: &impl Debug) -> String {
     let mut words = String::new();
     for letter in format!("{reason:?}")
@@ -115,7 +115,7 @@ fn in_words(reason: &impl Debug) -> String {
     words
 }
 
-/// rustls gives the names of a certificate as `DnsName("a")` and `IpAddress(127.0.0.1)`.
+/// Extracts a name from rustls's formatting, `DnsName("a")` or `IpAddress(127.0.0.1)`.
 fn bare_name(presented: &str) -> &str {
     let inner = presented
         .split_once('(')
@@ -126,7 +126,7 @@ fn bare_name(presented: &str) -> &str {
 fn certificate_text(error: &CertificateError) -> String {
     const INVALID_NOW: &str = "certificate has expired or is not yet valid";
     match error {
-        // An authority with the same name and another key is another authority.
+        // An authority with the same name but a different key is a different authority.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             "certificate signed by unknown authority".to_owned()
         }

@@ -1,8 +1,9 @@
-//! One TLS handshake, from the ClientHello to the keys. *Once per connection, and expensive.*
+//! One TLS handshake, from the ClientHello to the traffic keys. *Once per connection, and
+//! expensive.*
 //!
-//! rustls gets one record at a time. So it never decrypts what comes after the handshake: those
-//! bytes are for the [`Stream`]. A handshake takes 0.3 ms with an RSA key of 2048 bits, and 0.1 ms
-//! with a P-256 key (docs/decisions/0007). The driver decides when there is time for it.
+//! rustls is fed one record at a time, so it never decrypts data that follows the handshake: those
+//! bytes belong to the [`Stream`]. A handshake takes 0.3 ms with a 2048-bit RSA key, and 0.1 ms
+//! with a P-256 key (docs/decisions/0007). The driver decides when to schedule it.
 
 use super::acceptor::{Witness, failure_of};
 use super::fault::Failure;
@@ -18,26 +19,26 @@ use rustls::{AlertDescription, CommonState, ProtocolVersion};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Received bytes that may wait before the handshake is finished. A long chain of certificates is
-/// shorter.
+/// Maximum number of bytes buffered during a handshake. Even a long certificate chain is smaller.
 pub const WAITING_BYTES_MAX: usize = 128 * 1024;
 
-/// Types and versions of a first record. With others, the peer does not speak TLS.
+/// The valid content types and versions of a first record. Anything else means that the peer is not
+/// using TLS.
 const ALERT: u8 = 21;
 const HANDSHAKE: u8 = 22;
 const MAJOR_VERSION_MAX: u8 = 0x10;
 /// The first byte of SSL 2.
 const SSL2: u8 = 0x80;
 
-/// A handshake under way.
+/// A TLS handshake in progress.
 pub struct TlsHandshake {
     block: Block,
     connection: Side,
     witness: Option<Arc<Witness>>,
     has_begun: bool,
-    /// Something was sent, perhaps encrypted already.
+    /// Whether anything was sent, possibly already encrypted.
     has_answered: bool,
-    /// How many of the waiting bytes rustls has seen.
+    /// Number of buffered bytes that have been exposed to rustls.
     shown: usize,
 }
 
@@ -47,19 +48,21 @@ enum Block {
     Dials(Arc<Connector>),
 }
 
-/// How far it has come.
+/// The state of a handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Progress {
     /// More bytes are needed.
     Waiting,
-    /// There are keys: [`TlsHandshake::into_stream`] follows. The remaining bytes are for the
+    /// The keys are ready, so call [`TlsHandshake::into_stream`]. Any remaining bytes belong to the
     /// stream.
     Finished,
 }
 
 impl TlsHandshake {
+    /// Starts a server-side handshake.
+    ///
     /// # Errors
-    /// When rustls refuses the configuration.
+    /// If rustls rejects the configuration.
     pub fn new(acceptor: &Arc<Acceptor>) -> Result<TlsHandshake, Failure> {
         let broken = |error: rustls::Error| Failure::of(&error, &[]);
         let (config, witness) = acceptor.begin().map_err(broken)?;
@@ -104,11 +107,11 @@ impl TlsHandshake {
         }
     }
 
-    /// Takes whole records from the front of `incoming`, and appends what has to be sent to
-    /// `outgoing`: an alert, perhaps, after an error.
+    /// Consumes complete records from the front of `incoming`, and appends any output to
+    /// `outgoing`. After an error, the output may be an alert.
     ///
     /// # Errors
-    /// Why there will be no connection.
+    /// If the handshake fails.
     pub fn advance(
         &mut self,
         incoming: &mut Vec<u8>,
@@ -126,7 +129,7 @@ impl TlsHandshake {
         Ok(Progress::Waiting)
     }
 
-    /// Refuses a peer that does not speak TLS at all. As in Go, it gets no alert.
+    /// Rejects a peer that is not using TLS at all. As in Go, it gets no alert.
     fn look_at_first(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<(), Failure> {
         let Some([kind, major, ..]) = incoming.first_chunk::<HEADER_BYTES>() else {
             return Ok(());
@@ -145,7 +148,7 @@ impl TlsHandshake {
         Ok(())
     }
 
-    /// Lets rustls see the next record, once it is whole.
+    /// Exposes the next record to rustls if it is complete, and returns whether it was.
     fn show_more(&mut self, incoming: &[u8], outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
         let rest = &incoming[self.shown..];
         let Some(len) = whole_len(rest) else {
@@ -166,7 +169,7 @@ impl TlsHandshake {
         Ok(is_whole)
     }
 
-    /// Lets rustls work on the records that it has seen. Gives whether the handshake is finished.
+    /// Lets rustls process the exposed records. Returns whether the handshake is finished.
     fn step(&mut self, incoming: &mut Vec<u8>, outgoing: &mut Vec<u8>) -> Result<bool, Failure> {
         loop {
             let stepped = self.connection.step(&mut incoming[..self.shown], outgoing);
@@ -185,8 +188,8 @@ impl TlsHandshake {
         }
     }
 
-    /// Appends the alert for an error. rustls gives all that it has to send before it looks at
-    /// received bytes again.
+    /// Appends the alert for an error. rustls yields all pending output before it reads input
+    /// again.
     fn take_alert(&mut self, outgoing: &mut Vec<u8>) {
         while self.connection.state().wants_write() {
             let Ok((Outcome::Wrote, _)) = self.connection.step(&mut [], outgoing) else {
@@ -200,10 +203,11 @@ impl TlsHandshake {
         }
     }
 
-    /// Turns a finished handshake into a stream. After an error, `outgoing` may have an alert.
+    /// Converts a finished handshake into a stream. After an error, `outgoing` may contain an
+    /// alert.
     ///
     /// # Errors
-    /// When the server does not accept the client's certificate.
+    /// If the peer's certificate is not accepted.
     pub fn into_stream(self, outgoing: &mut Vec<u8>) -> Result<(Stream, Secured), Failure> {
         let secured = secured(self.connection.state())?;
         let (secrets, keys) = self
@@ -224,10 +228,10 @@ impl TlsHandshake {
     }
 }
 
-/// Judges a handshake that was made elsewhere, with [`Acceptor::for_http`].
+/// Validates a handshake that was performed elsewhere, with [`Acceptor::for_http`].
 ///
 /// # Errors
-/// When the server does not accept the client's certificate.
+/// If the server does not accept the client's certificate.
 pub fn accepted(acceptor: &Acceptor, connection: &CommonState) -> Result<Secured, Failure> {
     let secured = secured(connection)?;
     examine(acceptor, &secured.peer)?;
@@ -245,8 +249,8 @@ fn secured(connection: &CommonState) -> Result<Secured, Failure> {
         cipher_suite: suite.map_or("unknown", algorithms::name),
         is_first: false,
         leaf: chain.first().map(|leaf| leaf.as_ref().into()),
-        // The verifier has read the chain of a full handshake. That of a resumed session comes from
-        // a ticket.
+        // The verifier has already parsed the chain of a full handshake, but a resumed session's
+        // chain comes from a ticket.
         peer: PeerCertificate::read_all(chain).map_err(Failure::unreadable)?,
     })
 }
@@ -283,7 +287,7 @@ fn check_pins(
     })
 }
 
-/// A fatal alert before there are keys.
+/// Encodes a fatal plaintext alert, for use before keys exist.
 fn alert(description: AlertDescription) -> [u8; HEADER_BYTES + 2] {
     [ALERT, 3, 1, 0, 2, 2, u8::from(description)]
 }

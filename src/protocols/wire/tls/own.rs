@@ -1,8 +1,8 @@
-//! The server's certificates, and which of them a client gets. *At start, on reload, once per
+//! The server's certificates, and their selection for a client. *At start, on reload, once per
 //! handshake.*
 //!
-//! A client that names the server gets the first certificate that has this name and that it can
-//! use. As in Go, other clients get the first one of all.
+//! A client that sends a server name (SNI) gets the first certificate that matches the name and
+//! that it supports. As in Go, other clients get the first certificate.
 
 use super::{peer, pem_file};
 use rustls::client::verify_server_name;
@@ -38,7 +38,7 @@ impl Own {
         self.certificates.first().cloned()
     }
 
-    /// When the first of them expires, in seconds since 1970.
+    /// The earliest expiry among the certificates, in Unix seconds.
     pub(super) fn not_after(&self) -> Option<i64> {
         let ends = self.certificates.iter().filter_map(|own| {
             let leaf = own.cert.first()?;
@@ -68,10 +68,10 @@ fn is_for(own: &CertifiedKey, name: &ServerName<'_>) -> bool {
         .is_some_and(|leaf| verify_server_name(&leaf, name).is_ok())
 }
 
-/// Reads a certificate with its key.
+/// Parses a certificate and its key.
 ///
 /// # Errors
-/// What is wrong, and in which file.
+/// If either is unusable. The message names the file.
 pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<CertifiedKey, String> {
     let certificate = files.certificate.0.display();
     let key = files.key.0.display();
@@ -98,12 +98,12 @@ pub(super) fn read(files: Files<'_>, provider: &CryptoProvider) -> Result<Certif
     }
 }
 
-/// How many bits a certificate's RSA key has, if these are too few.
+/// The size in bits of a certificate's RSA key, if the key is too small.
 pub(super) fn weak_rsa_bits(der: &[u8]) -> Option<usize> {
     peer::rsa_bits(der).filter(|bits| *bits < RSA_BITS_MIN)
 }
 
-/// rustls does not sign with less, and webpki does not accept signatures by less.
+/// rustls does not sign with smaller keys, and webpki does not accept their signatures.
 pub(super) const RSA_BITS_MIN: usize = 2048;
 
 /// All certificates in a PEM file.
@@ -147,7 +147,7 @@ fn is_encrypted(text: &[u8]) -> bool {
     text.contains("BEGIN ENCRYPTED PRIVATE KEY") || text.contains("Proc-Type: 4,ENCRYPTED")
 }
 
-/// A warning if a certificate has expired at `now`: no client will accept it.
+/// Returns a warning if a certificate has expired at `now`, since no client will accept it.
 pub(super) fn warning(path: &Path, own: &CertifiedKey, now: UnixTime) -> Option<String> {
     let not_after = peer::not_after(own.cert.first()?).ok()?;
     let now = i64::try_from(now.as_secs()).ok()?;

@@ -1,4 +1,4 @@
-//! For tests: certificates, and rustls's client at the other end of a connection in memory.
+//! Test support: certificates, and an in-memory rustls client as the peer.
 
 use super::acceptor::World;
 use super::{Acceptor, Secured};
@@ -81,7 +81,7 @@ impl TestWorld {
         world
     }
 
-    /// Sets the clock for everything that was made from this.
+    /// Sets the clock for everything created from this world.
     pub(crate) fn set_today(&self, today: u64) {
         self.today.store(today, Relaxed);
     }
@@ -114,7 +114,8 @@ impl TestWorld {
         Arc::new(Acceptor::new(tls, self).unwrap())
     }
 
-    /// A client that trusts the authority. It shows the certificate `shown`, if the server asks.
+    /// A client that trusts the authority, and presents the certificate `shown` if the server
+    /// requests one.
     pub(crate) fn client(&self, provider: CryptoProvider, shown: Option<&str>) -> ClientConfig {
         let mut roots = RootCertStore::empty();
         roots
@@ -196,7 +197,7 @@ impl Peer {
         }
     }
 
-    /// What it has to send now.
+    /// Returns the client's pending output.
     pub(crate) fn sends(&mut self) -> Vec<u8> {
         let mut sent = Vec::new();
         while self.connection.wants_write() {

@@ -1,13 +1,14 @@
-//! What a client's certificate says: names, fingerprints. The verifier decides whether it is valid.
+//! The contents of a client's certificate: names and fingerprints. Validity is checked by the
+//! verifier.
 //!
-//! Names are written as Go writes them (`crypto/x509/pkix`), because configuration files name users
+//! Names are formatted as in Go (`crypto/x509/pkix`), because configuration files identify users
 //! that way.
 //!
 //! Invariants
-//! - A certificate is read as a whole or refused. webpki does not look at most names. If this code
-//!   skipped one, the certificate would say something else than its authority has signed.
-//! - So is a chain. Its first certificate is the peer's own, and the only one whose key the
-//!   handshake proves. If this code left one out, another could become the first.
+//! - A certificate is either parsed completely or rejected. webpki ignores most names, and skipping
+//!   one here would yield an identity that the authority did not sign.
+//! - The same holds for a chain. Its first certificate is the peer's own, and the only one whose
+//!   key the handshake proves. Skipping a certificate could promote another to first.
 
 use rustls::pki_types::CertificateDer;
 use sha2::{Digest, Sha256};
@@ -26,23 +27,23 @@ pub struct PeerCertificate {
     pub emails: Vec<String>,
     pub dns_names: Vec<String>,
     pub uris: Vec<String>,
-    /// The subject as it stands in the certificate: a sequence of sets.
+    /// The subject as encoded in the certificate: a sequence of sets.
     pub subject: Vec<Vec<Attribute>>,
-    /// Of the whole certificate.
+    /// The fingerprint of the whole certificate.
     pub sha256: [u8; 32],
-    /// Of its public key (DER, `SubjectPublicKeyInfo`): what `pinned_certs` lists.
+    /// The fingerprint of the public key (DER `SubjectPublicKeyInfo`), as listed in `pinned_certs`.
     pub key_sha256: [u8; 32],
-    /// Seconds since 1970 after which it is no longer valid.
+    /// The expiry time, in Unix seconds.
     pub not_after: i64,
-    /// Its own serial number and bytes. The first certificate of a chain also has those of the
-    /// others, because it is revoked with each of them.
+    /// The certificate's serial number and bytes. A leaf also lists those of the rest of its chain,
+    /// because revoking any of them revokes the leaf.
     pub chain: Vec<(Serial, Arc<[u8]>)>,
 }
 
-/// Names a certificate as a revocation list does.
+/// Identifies a certificate by issuer and serial number, as a revocation list does.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Serial {
-    /// SHA-256 of the name of its authority.
+    /// SHA-256 of the issuer's name.
     pub(super) issuer: [u8; 32],
     /// Without leading zeros.
     number: Box<[u8]>,
@@ -69,17 +70,16 @@ pub(super) fn name_sha256(name: &X509Name<'_>) -> [u8; 32] {
 /// One part of a distinguished name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attribute {
-    /// Numbers with dots, as in `2.5.4.3` for the common name.
+    /// A dotted OID, such as `2.5.4.3` for the common name.
     pub oid: String,
     pub value: String,
 }
 
 impl PeerCertificate {
-    /// Reads a certificate. It refuses the same subjects and alternative names as Go's
-    /// `crypto/x509`.
+    /// Parses a certificate. Rejects the same subjects and alternative names as Go's `crypto/x509`.
     ///
     /// # Errors
-    /// When the certificate or one of its names cannot be read.
+    /// If the certificate or one of its names cannot be parsed.
     pub fn read(der: &[u8]) -> Result<PeerCertificate, String> {
         let certificate = parsed(der)?;
         let mut read = PeerCertificate {
@@ -109,7 +109,7 @@ impl PeerCertificate {
         Ok(all)
     }
 
-    /// The memory that it takes.
+    /// Memory usage in bytes.
     pub(super) fn bytes(&self) -> usize {
         let names = [&self.emails, &self.dns_names, &self.uris];
         let names = names.into_iter().flatten();
@@ -144,7 +144,7 @@ impl PeerCertificate {
                 GeneralName::URI(uri) => (&mut self.uris, *uri),
                 // An e-mail address, a DNS name or a URI that is not text.
                 GeneralName::Invalid(Tag(1 | 2 | 6), _) => return Err(malformed()),
-                // As in nats-server, no user has a name of another kind.
+                // As in nats-server, other kinds of name never identify a user.
                 _ => continue,
             };
             if !text.is_ascii() {
@@ -163,7 +163,7 @@ impl PeerCertificate {
         join(others.chain(self.known()).collect())
     }
 
-    /// The attributes that Go knows, in its order. Several of one kind are one set.
+    /// The attributes that Go knows, in Go's order. Attributes of the same type form one set.
     fn known(&self) -> impl Iterator<Item = Vec<&Attribute>> {
         let all = || self.subject.iter().flatten();
         KNOWN_ATTRIBUTES.iter().filter_map(move |(oid, name)| {
@@ -202,16 +202,17 @@ pub(super) fn parsed(der: &[u8]) -> Result<X509Certificate<'_>, String> {
     Ok(certificate)
 }
 
-/// When a certificate expires, in seconds since 1970. Its names may be unreadable: those of an
-/// authority name no user.
+/// Returns a certificate's expiry time in Unix seconds. Its names are not parsed, since an
+/// authority's names do not identify a user.
 ///
 /// # Errors
-/// When it cannot be read.
+/// If the certificate cannot be parsed.
 pub(super) fn not_after(der: &[u8]) -> Result<i64, String> {
     Ok(parsed(der)?.validity().not_after.timestamp())
 }
 
-/// How many bits a certificate's RSA key has. `None` for other keys, and if it cannot be read.
+/// The size in bits of a certificate's RSA key. `None` for other key types, or if it cannot be
+/// parsed.
 pub(super) fn rsa_bits(der: &[u8]) -> Option<usize> {
     match parsed(der).ok()?.public_key().parsed().ok()? {
         PublicKey::RSA(key) => Some(key.key_size()),
@@ -236,7 +237,7 @@ fn attributes(name: &X509Name<'_>) -> Result<Vec<Vec<Attribute>>, String> {
     Ok(sets)
 }
 
-/// The value of an attribute as Go reads it. `None` for what Go refuses.
+/// Decodes an attribute value as Go does. `None` if Go would reject it.
 fn attribute_text(tag: Tag, bytes: &[u8]) -> Option<String> {
     let only = |is_allowed: fn(&u8) -> bool| {
         let is_clean = bytes.iter().all(is_allowed);
@@ -254,7 +255,7 @@ fn attribute_text(tag: Tag, bytes: &[u8]) -> Option<String> {
     }
 }
 
-/// Characters of 16 bits each. A zero at the end is not part of the text.
+/// Decodes a `BMPString` of 16-bit characters, dropping a trailing zero.
 fn bmp_text(bytes: &[u8]) -> Option<String> {
     let (pairs, []) = bytes.as_chunks::<2>() else {
         return None;
@@ -273,7 +274,7 @@ fn is_printable(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b" '()+,-./:=?*&".contains(&byte)
 }
 
-/// Sets in reverse order (RFC 2253).
+/// Formats the sets in reverse order (RFC 2253).
 fn join(sets: Vec<Vec<&Attribute>>) -> String {
     let set = |set: &Vec<&Attribute>| {
         let parts: Vec<String> = set.iter().map(|part| part.text()).collect();
@@ -398,7 +399,7 @@ mod tests {
         for names in [
             // An indefinite length.
             &[0x30, 0x06, 0xa4, 0x80, 0x30, 0x00, 0x00, 0x00][..],
-            // Not a sequence; a sequence with something behind it; one that is cut off.
+            // Not a sequence; a sequence with trailing data; a truncated sequence.
             &[0x04, 0x00],
             &[0x30, 0x03, 0x82, 0x01, b'a', 0x00],
             &[0x30, 0x03, 0x82, 0x02, b'a'],

@@ -1,21 +1,21 @@
-//! PEM files as people join and save them. *At start and on reload.*
+//! Normalizes PEM files that were concatenated or edited by hand. *At start and on reload.*
 //!
-//! A reader of PEM skips all that it does not know. So a section whose first line is not quite
-//! right would be left out in silence.
+//! A PEM parser skips everything that it does not recognize, so it would silently drop a section
+//! whose first line is slightly wrong.
 
 use rustls::pki_types::pem;
 
-/// A text in which each section begins a line, also if `cat` has joined files that begin with a
-/// byte order mark or end without a line feed.
+/// Ensures that each section starts on its own line, even if `cat` joined files that start with a
+/// byte order mark or lack a final line feed.
 pub(super) fn separated(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(text).replace('\u{feff}', "");
     text.replace("----------BEGIN", "-----\n-----BEGIN")
 }
 
-/// The same without indentation, for a file in which no section may be missed.
+/// Like `separated`, but also strips indentation. For files in which no section may be missed.
 ///
 /// # Errors
-/// If something that would be skipped may be a section.
+/// If something that the parser would skip might be a section.
 pub(super) fn complete(text: &[u8]) -> Result<String, &'static str> {
     let mut whole = String::new();
     for line in separated(text).lines().map(str::trim) {
@@ -31,7 +31,7 @@ pub(super) fn complete(text: &[u8]) -> Result<String, &'static str> {
     Ok(whole)
 }
 
-/// The library's own texts have lists of bytes.
+/// A readable reason for a PEM error. The library's own messages contain raw byte lists.
 pub(super) fn reason(error: &pem::Error) -> &'static str {
     match error {
         pem::Error::MissingSectionEnd { .. } => "a section has no END line",

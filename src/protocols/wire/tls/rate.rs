@@ -1,8 +1,8 @@
-//! How many handshakes may begin in a second, in the whole server. *Once per connection.*
+//! The server-wide limit on TLS handshakes per second. *Once per connection.*
 //!
-//! All shards share one atomic counter. A handshake costs ten thousand times as much as an access
-//! to it. As in nats-server (`rate_counter.go`), a second begins with the first handshake after the
-//! end of the last one, and the limit itself is still allowed.
+//! All shards share one atomic counter, since a handshake costs ten thousand times as much as
+//! accessing it. As in nats-server (`rate_counter.go`), a window starts with the first handshake
+//! after the previous window ended, and the limit is inclusive.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -30,7 +30,7 @@ impl Rate {
         }
     }
 
-    /// Counts a new handshake. Gives whether it may begin.
+    /// Counts a new handshake, and returns whether it is allowed.
     pub(super) fn allow(&self, now: Now) -> bool {
         let now_ms = millis(now);
         let next = |state: u64| {
@@ -54,7 +54,7 @@ impl Rate {
         is_allowed
     }
 
-    /// How many were refused since the last call.
+    /// Returns the number of rejections since the last call.
     pub(super) fn take_refused(&self) -> u64 {
         self.refused.swap(0, Ordering::Relaxed)
     }

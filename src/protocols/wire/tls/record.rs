@@ -1,38 +1,40 @@
 //! Encrypts and decrypts the TLS records of an established connection. *Hot path.*
 //!
-//! rustls does the handshake, aws-lc the cipher. This file adds the few bytes around the ciphertext
-//! (RFC 8446 §5.2, RFC 5246 §6.2.3 with RFC 5288 and RFC 7905). rustls would make a new buffer for
-//! every record and copy it once or twice more: three quarters of the whole cost of a batch of 64
-//! KiB (docs/decisions/0007).
+//! rustls performs the handshake, and aws-lc provides the cipher. This file adds the few bytes of
+//! framing around the ciphertext (RFC 8446 §5.2, RFC 5246 §6.2.3 with RFC 5288 and RFC 7905).
+//! rustls would allocate a buffer for every record and copy it once or twice more, which accounts
+//! for three quarters of the total cost of a 64 KiB batch (docs/decisions/0007).
 //!
 //! Invariants
-//! - Each record has its own sequence number. [`Sealer::is_worn`] says when a key has no more.
-//! - No byte of a record that fails authentication gets out of here.
+//! - Each record has a unique sequence number. [`Sealer::is_worn`] reports when a key has none
+//!   left.
+//! - No byte of a record that fails authentication is returned.
 
 use aws_lc_rs::aead::{self, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
 use rustls::{ConnectionTrafficSecrets, ProtocolVersion};
 
-/// Bytes of plaintext in one record at most.
+/// Maximum plaintext size of a record.
 pub(super) const PLAIN_BYTES_MAX: usize = 1 << 14;
 /// Type, version and length.
 pub(super) const HEADER_BYTES: usize = 5;
-/// Bytes after the header at most, in TLS 1.2.
+/// Maximum size of a record after its header, in TLS 1.2.
 pub(super) const SEALED_BYTES_MAX: usize = PLAIN_BYTES_MAX + 2048;
-/// The same in TLS 1.3.
+/// Maximum size of a record after its header, in TLS 1.3.
 const SEALED_BYTES_MAX_1_3: usize = PLAIN_BYTES_MAX + 256;
-/// Header, nonce, tag and type of one record at most.
+/// Maximum overhead of a record: header, nonce, tag and content type.
 const OVERHEAD_MAX: usize = HEADER_BYTES + EXPLICIT_NONCE + TAG + 1;
 const TAG: usize = 16;
 const EXPLICIT_NONCE: usize = 8;
 const LEGACY_VERSION: [u8; 2] = [3, 3];
 
-/// Records under one AES-GCM key of TLS 1.3 (RFC 8446 §5.5 allows 2^24.5 full ones); then the key
-/// is updated.
+/// Number of records after which a TLS 1.3 key is updated. For AES-GCM, RFC 8446 §5.5 allows 2^24.5
+/// full-size records.
 const UPDATE_AFTER: u64 = 1 << 24;
-/// TLS 1.2 has no key updates. OpenSSL and Go have no limit. This one is 64 TiB of full records.
+/// Number of records after which a TLS 1.2 connection is closed, since it cannot update keys. This
+/// is 64 TiB of full-size records. OpenSSL and Go have no limit.
 const CLOSE_AFTER: u64 = 1 << 32;
 
-/// What a record carries.
+/// The content type of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Content {
     ChangeCipherSpec,
@@ -63,18 +65,18 @@ impl Content {
     }
 }
 
-/// What is wrong with a record.
+/// The reason why a record was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RecordError {
-    /// It fails authentication.
+    /// Authentication failed.
     BadMac,
     TooLong(usize),
-    /// Its type is not allowed here.
+    /// The content type is not allowed here.
     Unexpected,
 }
 
-/// The length of the record at the beginning of `bytes`, with its header. `None` until the header
-/// is there.
+/// The length of the record at the start of `bytes`, including its header. `None` if the header is
+/// incomplete.
 pub(super) fn whole_len(bytes: &[u8]) -> Option<usize> {
     let &[_, _, _, high, low] = bytes.first_chunk::<HEADER_BYTES>()?;
     Some(HEADER_BYTES + usize::from(u16::from_be_bytes([high, low])))
@@ -133,7 +135,7 @@ impl Key {
         nonce
     }
 
-    /// What TLS 1.2 authenticates beside the content of a record.
+    /// The additional authenticated data of a TLS 1.2 record.
     fn associated12(&self, content: u8, plain_len: usize) -> [u8; 13] {
         let mut associated = [0; 13];
         associated[..8].copy_from_slice(&self.seq.to_be_bytes());
@@ -150,7 +152,7 @@ fn length(len: usize) -> [u8; 2] {
         .to_be_bytes()
 }
 
-/// Encrypts what is sent.
+/// Encrypts outgoing records.
 #[derive(Debug)]
 pub(super) struct Sealer {
     key: Key,
@@ -165,8 +167,8 @@ impl Sealer {
         Key::new(version, seq, secrets).map(|key| Sealer { key })
     }
 
-    /// Whether the key may not encrypt so many more records. Then it has to be updated, or the
-    /// connection closed.
+    /// Whether encrypting `records` more records would exceed the key's limit. If so, the key must
+    /// be updated or the connection closed.
     pub(super) fn is_worn(&self, records: usize) -> bool {
         self.key.seq + records as u64 > self.limit()
     }
@@ -178,18 +180,18 @@ impl Sealer {
         }
     }
 
-    /// Leaves only `left` records until the key is worn.
+    /// Advances the sequence number so that only `left` records remain under this key.
     #[cfg(test)]
     pub(super) fn wear_out(&mut self, left: u64) {
         self.key.seq = self.limit() - left;
     }
 
-    /// How many records [`Sealer::seal_all`] makes of this many bytes.
+    /// Number of records that [`Sealer::seal_all`] produces for this many bytes.
     pub(super) fn records(bytes: usize) -> usize {
         bytes.div_ceil(PLAIN_BYTES_MAX)
     }
 
-    /// Appends the bytes of `slices`, which are `len` in all, in as few records as possible.
+    /// Encrypts `slices`, which have `len` bytes in total, into as few records as possible.
     pub(super) fn seal_all<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
@@ -230,7 +232,7 @@ impl Sealer {
         }
     }
 
-    /// Appends what comes before the content. Gives where the record begins.
+    /// Appends the record's header and any explicit nonce. Returns the offset of the record.
     fn begin(&self, content: Content, into: &mut Vec<u8>) -> usize {
         let start = into.len();
         let shown = match self.key.form {
@@ -278,7 +280,7 @@ impl Sealer {
     }
 }
 
-/// Decrypts what is received.
+/// Decrypts incoming records.
 #[derive(Debug)]
 pub(super) struct Opener {
     key: Key,
@@ -293,7 +295,7 @@ impl Opener {
         Key::new(version, seq, secrets).map(|key| Opener { key })
     }
 
-    /// Checks the length that a record announces, with its header.
+    /// Checks a record's declared length, including its header.
     pub(super) fn check_len(&self, whole_len: usize) -> Result<(), RecordError> {
         let max = match self.key.form {
             Form::Tls13 => SEALED_BYTES_MAX_1_3,
@@ -410,7 +412,7 @@ mod tests {
         (opener, key)
     }
 
-    /// A record of any length, as a peer may send it that ignores the limits.
+    /// Builds a record of any length, like a peer that ignores the limits.
     fn sealed(key: &Key, plain: &[u8], padding: usize) -> Vec<u8> {
         let mut body = plain.to_vec();
         let explicit = match key.form {

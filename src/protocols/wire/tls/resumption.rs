@@ -1,9 +1,9 @@
-//! Sessions that clients may resume. *Once per handshake.*
+//! TLS session resumption. *Once per handshake.*
 //!
-//! A client that resumes a session shows no certificate: the one of the session counts. rustls
-//! would resume a session for hours after its certificate has expired. Go makes a full handshake
-//! instead, and tells the client why it is refused. So here the stored session begins with the time
-//! at which its certificates expire.
+//! A resuming client presents no certificate: the one from the original session applies. rustls
+//! would keep resuming a session for hours after that certificate expired, whereas Go falls back to
+//! a full handshake and reports why the client is rejected. To match Go, each stored session is
+//! prefixed with the expiry time of its certificates.
 
 use super::peer::PeerCertificate;
 use rustls::server::{ProducesTickets, StoresServerSessions};
@@ -11,19 +11,19 @@ use rustls::time_provider::TimeProvider;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering::Relaxed};
 
-/// Where sessions are stored: with the client (tickets), or here.
+/// Session storage: tickets held by the client, and a server-side cache.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     pub(super) tickets: Arc<dyn ProducesTickets>,
     pub(super) sessions: Arc<dyn StoresServerSessions>,
 }
 
-/// The memory for one handshake with client certificates.
+/// Session storage for one handshake with client certificates, which enforces their expiry.
 #[derive(Debug)]
 pub(super) struct Resumption {
     memory: Memory,
     clock: Arc<dyn TimeProvider>,
-    /// When the client's certificates expire, in seconds since 1970.
+    /// The earliest expiry in the client's chain, in Unix seconds.
     not_after: AtomicI64,
 }
 
@@ -36,7 +36,7 @@ impl Resumption {
         }
     }
 
-    /// Notes the client's chain.
+    /// Records the expiry of the client's chain.
     pub(super) fn show(&self, chain: &[PeerCertificate]) {
         let first = chain.iter().map(|one| one.not_after).min();
         self.not_after.store(first.unwrap_or(i64::MIN), Relaxed);
@@ -47,7 +47,7 @@ impl Resumption {
         [&date, session].concat()
     }
 
-    /// The session without its date. `None` once the date has passed.
+    /// Strips the expiry prefix from a stored session. Returns `None` if it has expired.
     fn current(&self, dated: &[u8]) -> Option<Vec<u8>> {
         let (date, session) = dated.split_first_chunk()?;
         let not_after = i64::from_be_bytes(*date);

@@ -1,14 +1,14 @@
-//! The revocation lists of a `crl_file`. *Read at start and on reload; one look-up per certificate
-//! in a handshake.*
+//! The certificate revocation lists (CRLs) of a `crl_file`. *Read at start and on reload; one
+//! lookup per certificate in a handshake.*
 //!
-//! webpki would verify the signature of a list in every handshake, use only the first list of an
-//! authority, and need the whole chain again to judge a connection that exists. So here each
-//! signature is verified once, with the algorithms of rustls, and only serial numbers are kept.
+//! webpki would verify a CRL's signature in every handshake, use only an authority's first CRL, and
+//! need the whole chain again to recheck an existing connection. So this module verifies each
+//! signature once, with rustls's algorithms, and keeps only the serial numbers.
 //!
 //! Invariants
-//! - Every list is signed by an authority in `ca_file`, or the whole file is an error.
-//! - A certificate is revoked if any list names it or an authority above it. An authority without a
-//!   list has revoked nothing, and an expired list still counts.
+//! - Every CRL is signed by an authority in `ca_file`, or the whole file is rejected.
+//! - A certificate is revoked if any CRL lists it or an authority above it. An authority without a
+//!   CRL has revoked nothing, and an expired CRL still applies.
 
 use super::acceptor::World;
 use super::peer::{self, PeerCertificate, Serial, name_sha256};
@@ -26,18 +26,19 @@ use x509_parser::oid_registry::OID_X509_EXT_ISSUER_DISTRIBUTION_POINT;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate};
 use x509_parser::x509::SubjectPublicKeyInfo;
 
-/// The log says this of a connection that is closed because of a new list.
+/// The log message for a connection that is closed because of a new CRL.
 pub const DISCONNECTED: &str = "Disconnected because its certificate has been revoked";
 
-/// The first byte of a list in DER.
+/// The first byte of a DER-encoded CRL.
 const SEQUENCE: u8 = 0x30;
 
 /// The certificates that the authorities of a `tls` block have revoked.
 #[derive(Debug)]
 pub struct Revocations {
     serials: BTreeSet<Serial>,
-    /// The names and the keys of revoked authorities in `ca_file`. A peer need not show their
-    /// certificates. A successor may have the same name, so only a signature tells them apart.
+    /// The names and keys of revoked authorities in `ca_file`. A peer need not present their
+    /// certificates, and a successor may have the same name, so only a signature check tells them
+    /// apart.
     authorities: BTreeSet<([u8; 32], Vec<u8>)>,
     algorithms: Algorithms,
 }
@@ -56,7 +57,7 @@ impl Revocations {
     /// Reads the `crl_file` of a block, if it has one.
     ///
     /// # Errors
-    /// The first fault, with the name of its file.
+    /// The first error, naming its file.
     pub(super) fn read(
         tls: &Tls,
         world: &dyn World,
@@ -134,7 +135,7 @@ impl Revocations {
         Ok(Some(Arc::new(revocations)))
     }
 
-    /// Whether a peer's own certificate is revoked, or another one of its chain.
+    /// Whether a peer's certificate, or any other in its chain, is revoked.
     pub fn revokes(&self, own: &PeerCertificate) -> bool {
         own.chain.iter().any(|(serial, der)| self.has(serial, der))
     }
@@ -155,8 +156,8 @@ impl Revocations {
                 .any(|(name, key)| *name == serial.issuer && has_signed(key))
     }
 
-    /// A revoked authority that is not noted as one yet. Its key stays valid if `ca_file` has
-    /// another certificate for it that is not revoked.
+    /// Finds a revoked authority that is not recorded yet. Its key stays valid if `ca_file` has
+    /// another, unrevoked certificate for that key.
     fn next_revoked<'a, 'b>(
         &self,
         authorities: &'a [X509Certificate<'b>],
@@ -179,7 +180,7 @@ fn name_and_key(authority: &X509Certificate<'_>) -> ([u8; 32], Vec<u8>) {
     )
 }
 
-/// The lists of a file: one in DER, or at least one in PEM.
+/// Extracts the CRLs of a file: one in DER, or at least one in PEM.
 fn lists(
     path: &Path,
     bytes: Vec<u8>,
@@ -191,7 +192,7 @@ fn lists(
     let text = as_utf8(bytes).map_err(|why| format!("{path}: {why}"))?;
     let damaged = |why: &str| format!("{path} is not in PEM format: {why}");
     let text = pem_file::complete(&text).map_err(damaged)?;
-    // The reader skips sections of other kinds, in which a list would be lost.
+    // The parser skips sections with other labels, which would silently drop a CRL.
     let mut labels = text
         .split("-----BEGIN ")
         .skip(1)
@@ -212,7 +213,7 @@ fn lists(
     Ok(all)
 }
 
-/// Parses a list. No bytes may follow it: they could be another list.
+/// Parses a CRL. Trailing bytes are an error, since they could be another CRL.
 fn parsed(der: &[u8]) -> Result<CertificateRevocationList<'_>, String> {
     let (rest, list) =
         CertificateRevocationList::from_der(der).map_err(|error| error.to_string())?;
@@ -222,8 +223,8 @@ fn parsed(der: &[u8]) -> Result<CertificateRevocationList<'_>, String> {
     Ok(list)
 }
 
-/// Such an extension changes what the entries mean (RFC 5280 §5.2). A distribution point only says
-/// that the list is one of several.
+/// Finds an unsupported critical extension, which changes the meaning of the entries (RFC 5280
+/// §5.2). A distribution point is allowed, since it only says that the CRL is one of several.
 fn unknown_critical_extension(list: &CertificateRevocationList<'_>) -> Option<String> {
     for extension in list.extensions() {
         if extension.critical && extension.oid != OID_X509_EXT_ISSUER_DISTRIBUTION_POINT {
@@ -236,7 +237,7 @@ fn unknown_critical_extension(list: &CertificateRevocationList<'_>) -> Option<St
     Some(critical.oid.to_id_string())
 }
 
-/// Whether this authority has signed the list, and may sign lists.
+/// Whether this authority signed the CRL, and is allowed to sign CRLs.
 fn has_signed(
     authority: &X509Certificate<'_>,
     list: &CertificateRevocationList<'_>,
@@ -255,7 +256,8 @@ fn has_signed(
     is_signed_by(authority.public_key(), parts, algorithms)
 }
 
-/// Verifies a certificate or a list, given as a whole, its signed part, and its signature.
+/// Verifies the signature of a certificate or CRL, given its full encoding, signed part and
+/// signature.
 fn is_signed_by(
     key: &SubjectPublicKeyInfo<'_>,
     [whole, signed, signature]: [&[u8]; 3],
@@ -272,7 +274,8 @@ fn is_signed_by(
     })
 }
 
-/// The contents of an element of a sequence. rustls names algorithms by these bytes.
+/// Returns the contents of element `index` of a DER sequence. rustls identifies algorithms by these
+/// bytes.
 fn element(sequence: &[u8], index: usize) -> Option<&[u8]> {
     let (mut rest, _) = split_first(sequence)?;
     for _ in 0..index {
@@ -281,7 +284,7 @@ fn element(sequence: &[u8], index: usize) -> Option<&[u8]> {
     Some(split_first(rest)?.0)
 }
 
-/// The contents of the first value, and the bytes behind that value.
+/// Returns the contents of the first DER value, and the bytes after that value.
 fn split_first(der: &[u8]) -> Option<(&[u8], &[u8])> {
     let read: ParseResult<'_, Any<'_>> = Any::from_der(der);
     let (rest, value) = read.ok()?;

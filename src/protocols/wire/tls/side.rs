@@ -1,5 +1,5 @@
-//! The two sides of a TLS connection, which have different types in rustls. The server is a client
-//! on the routes that it dials.
+//! Unifies rustls's separate types for server and client connections. The broker is the TLS client
+//! on routes that it dials.
 
 use rustls::client::{ClientConnectionData, UnbufferedClientConnection};
 use rustls::kernel::KernelConnection;
@@ -13,24 +13,24 @@ pub(super) enum Side {
     Client(Box<UnbufferedClientConnection>),
 }
 
-/// What rustls has done in one step.
+/// The outcome of one rustls step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// It has written a message.
+    /// rustls wrote a message.
     Wrote,
     GoesOn,
-    /// It needs more bytes, or the handshake is finished.
+    /// rustls needs more input, or the handshake is finished.
     Blocked,
     Closed,
 }
 
-/// Makes the next keys of an established connection.
+/// Derives the next keys of an established connection.
 pub(super) enum Keys {
     Server(KernelConnection<ServerConnectionData>),
     Client(KernelConnection<ClientConnectionData>),
 }
 
-/// The number of the next record, and its key.
+/// The sequence number and key for the next record.
 type Renewed = Result<(u64, ConnectionTrafficSecrets), Error>;
 
 impl Side {
@@ -41,7 +41,7 @@ impl Side {
         }
     }
 
-    /// Lets rustls make one step. Also returns how many of the `seen` bytes it has used up.
+    /// Runs one rustls step. Also returns how many bytes of `seen` were consumed.
     pub(super) fn step(
         &mut self,
         seen: &mut [u8],

@@ -1,13 +1,13 @@
-//! An established TLS connection. It decrypts received bytes in place, and encrypts a batch at a
+//! An established TLS connection. Decrypts received bytes in place, and encrypts one batch at a
 //! time. *Hot path.*
 //!
 //! Invariants
 //! - An idle stream owns two keys and no buffer.
-//! - Records that it sends by itself (alerts, key updates) go into `outgoing`. They must leave
-//!   before everything that is sealed later.
-//! - After its end, it opens and seals nothing any more.
-//! - The driver may stop after each record: tiny records and new keys cost far more than their
-//!   bytes.
+//! - Records that the stream generates itself (alerts, key updates) go into `outgoing`, and must be
+//!   sent before anything that is sealed later.
+//! - Once the stream has ended, it neither opens nor seals anything.
+//! - The driver may stop after any record, because tiny records and key updates cost far more than
+//!   their size suggests.
 
 use super::fault::alert_text;
 use super::record::{Content, HEADER_BYTES, Opener, RecordError, Sealer, whole_len};
@@ -15,7 +15,8 @@ use super::side::Keys;
 use rustls::{AlertDescription, ExtractedSecrets, ProtocolVersion};
 use trunkline_base::budget::price;
 
-/// Records without data that may come in a row. A peer that sends more only costs time.
+/// Maximum number of consecutive records without data. A peer that sends more is only wasting CPU
+/// time.
 const USELESS_MAX: u8 = 32;
 const NEW_SESSION_TICKET: u8 = 4;
 const KEY_UPDATE: u8 = 24;
@@ -29,7 +30,7 @@ pub struct Stream {
     sealer: Sealer,
     keys: Keys,
     is_1_3: bool,
-    /// The beginning of a record that has not come as a whole.
+    /// A partially received record.
     carry: Vec<u8>,
     useless: u8,
     has_ended: bool,
@@ -38,16 +39,16 @@ pub struct Stream {
 /// The content of a record.
 #[derive(Debug)]
 pub enum Opened<'a> {
-    /// The bytes may be changed where they lie.
+    /// Application data, which may be modified in place.
     Data(&'a mut [u8]),
-    /// The peer uses new keys from now on.
+    /// The peer updated its keys.
     Keys,
     /// Nothing for the next stage.
     Nothing,
 }
 
 impl Opened<'_> {
-    /// The price of opening it, in steps of a budget.
+    /// The cost of opening this record, in budget steps.
     pub fn price(&self) -> usize {
         match self {
             Opened::Data(plain) => price::RECORD + plain.len() / price::RECORD_BYTES,
@@ -60,12 +61,12 @@ impl Opened<'_> {
 /// How a stream has ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ending {
-    /// The peer has closed it in order.
+    /// The peer closed the stream cleanly.
     Closed,
     Broken(String),
 }
 
-/// The key has encrypted as much as it may, and TLS 1.2 has no new ones.
+/// The key has reached its usage limit, and TLS 1.2 cannot update it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WornOut;
 
@@ -85,12 +86,12 @@ impl Stream {
         })
     }
 
-    /// Opens the whole records in `bytes`, one after another while `take` asks for more, and keeps
-    /// the beginning of a record that is not whole. Gives how many bytes it has used. The others
-    /// have to come again, before any later ones.
+    /// Decrypts the complete records in `bytes` for as long as `take` returns `true`, and buffers a
+    /// trailing partial record. Returns the number of bytes consumed. The remainder must be passed
+    /// again, before any later input.
     ///
     /// # Errors
-    /// When the stream has ended.
+    /// If the stream has ended.
     pub fn open(
         &mut self,
         bytes: &mut [u8],
@@ -119,10 +120,10 @@ impl Stream {
         })
     }
 
-    /// Seals the bytes of `slices`, which are `len` in all, and appends them to `into`.
+    /// Encrypts `slices`, which have `len` bytes in total, and appends the records to `into`.
     ///
     /// # Errors
-    /// When the connection has to be closed. Then nothing was appended.
+    /// If the connection must be closed. Nothing is appended in that case.
     pub fn seal<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
@@ -139,7 +140,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Closes the stream in order. Only the first call does anything.
+    /// Closes the stream cleanly. Idempotent.
     pub fn close_notify(&mut self, outgoing: &mut Vec<u8>) {
         self.say_alert(WARNING, AlertDescription::CloseNotify, outgoing);
     }
@@ -158,8 +159,8 @@ impl Stream {
         self.has_ended
     }
 
-    /// Completes the record that was carried over. Gives the remaining bytes, and whether `take`
-    /// asks for more.
+    /// Completes the buffered partial record. Returns the remaining bytes, and whether `take` wants
+    /// more.
     fn complete_carried<'b>(
         &mut self,
         bytes: &'b mut [u8],
@@ -199,7 +200,7 @@ impl Stream {
         }
     }
 
-    /// The length of the record at the beginning of `bytes`, if it is whole.
+    /// The length of the record at the start of `bytes`, if it is complete.
     fn next_len(&mut self, bytes: &[u8], outgoing: &mut Vec<u8>) -> Result<Option<usize>, Ending> {
         let len = self.next_announced(bytes, outgoing)?;
         Ok(len.filter(|len| bytes.len() >= *len))
@@ -261,7 +262,7 @@ impl Stream {
                 self.update_opener(request == UPDATE_REQUESTED, outgoing)?;
                 Ok(Opened::Keys)
             }
-            // A server offers to resume the session. Routes resume none.
+            // The server offers a session ticket. Routes never resume sessions.
             (Content::Handshake, &[NEW_SESSION_TICKET, ..])
                 if self.is_1_3 && matches!(self.keys, Keys::Client(_)) =>
             {
@@ -294,14 +295,14 @@ impl Stream {
             return Err(Ending::Broken("tls: internal error".to_owned()));
         };
         self.opener = opener;
-        // While one answer waits to be sent, it counts for all requests (RFC 8446 §4.6.3).
+        // One pending response satisfies all requests (RFC 8446 §4.6.3).
         if answer && outgoing.is_empty() && self.update_sealer(outgoing).is_err() {
             return Err(Ending::Broken("tls: internal error".to_owned()));
         }
         Ok(())
     }
 
-    /// Announces new keys, and changes to them.
+    /// Sends a key update, and switches to the new key.
     fn update_sealer(&mut self, into: &mut Vec<u8>) -> Result<(), WornOut> {
         if !self.is_1_3 {
             return Err(WornOut);

@@ -1,10 +1,11 @@
-//! Which certificates of peers are trusted, in both roles of a handshake.
+//! Verification of peer certificates, for both sides of a handshake.
 //!
-//! webpki verifies a chain up to an authority. As in Go, a certificate that is itself among the
-//! authorities needs no chain: `openssl req -x509` makes one that is both, and webpki refuses that.
+//! webpki verifies a chain up to an authority. As in Go, a certificate that is itself a trusted
+//! authority needs no chain: `openssl req -x509` creates a certificate that is both leaf and
+//! authority, which webpki rejects.
 //!
-//! Invariant: such a certificate must still be valid now, be meant for its role, and name the
-//! server. The handshake still proves its key.
+//! Invariant: such a certificate must still be currently valid, be intended for its role, and name
+//! the server. The handshake still proves possession of its key.
 
 use super::peer::PeerCertificate;
 use super::revocation::Revocations;
@@ -23,7 +24,7 @@ use std::time::Duration;
 use x509_parser::extensions::ExtendedKeyUsage;
 use x509_parser::prelude::{FromDer, X509Certificate};
 
-/// Certificates that are trusted, with all that they have signed.
+/// A set of trusted certificate authorities.
 #[derive(Debug)]
 pub struct Authorities {
     roots: RootCertStore,
@@ -33,13 +34,13 @@ pub struct Authorities {
 /// Verifies the certificates of servers.
 #[derive(Debug)]
 pub struct ServerVerifier {
-    /// `None`: no certificate is looked at. The server must still own its key.
+    /// `None` disables chain verification. The server must still prove possession of its key.
     chains: Option<Arc<WebPkiServerVerifier>>,
     listed: Vec<CertificateDer<'static>>,
     provider: Arc<CryptoProvider>,
-    /// A server that is dialled by its address may have one of these names instead.
+    /// Alternative names that are accepted for a server that is dialled by IP address.
     pub(super) other_names: Vec<ServerName<'static>>,
-    /// These count even without `chains`.
+    /// Enforced even if `chains` is `None`.
     pub(super) revocations: Option<Arc<Revocations>>,
 }
 
@@ -234,7 +235,7 @@ fn check_listed<'a>(
     time: UnixTime,
     has_role: impl Fn(&ExtendedKeyUsage<'_>) -> bool,
 ) -> Result<ParsedCertificate<'a>, Error> {
-    // This refuses critical extensions that are not understood.
+    // This rejects unknown critical extensions.
     let parsed = ParsedCertificate::try_from(leaf)?;
     let (_, read) = X509Certificate::from_der(leaf).map_err(|_| CertificateError::BadEncoding)?;
     let validity = read.validity();

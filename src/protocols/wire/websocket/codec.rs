@@ -1,33 +1,34 @@
-//! Compression of messages (RFC 7692), without anything that one message leaves for the next.
+//! Per-message compression (RFC 7692), without context takeover.
 //!
-//! So one codec serves all connections of a shard. A connection holds an inflater only while it is
-//! in the middle of a message. The codec takes no memory before the first compressed message.
+//! Since no state carries over between messages, one codec serves all connections of a shard. A
+//! connection holds an inflater only while it is in the middle of a message. The codec allocates
+//! nothing before the first compressed message.
 //!
-//! To deflate a byte costs as much as to deliver a small message, and each subscriber needs its own
-//! compressed copy. So the codec has a budget for each turn of the shard.
+//! Deflating one byte costs as much as delivering a small message, and each subscriber needs its
+//! own compressed copy. The codec therefore has a budget for each turn of the shard.
 
 use flate2::{Compress, Compression, Decompress, FlushCompress, FlushDecompress, Status};
 use trunkline_base::budget::{Budget, price};
 
-/// What every compressed message ends with. It is left out on the wire.
+/// The trailer of every compressed message, which is omitted on the wire.
 const TAIL: &[u8] = &[0, 0, 0xff, 0xff];
-/// Inflated bytes come in pieces of this size.
+/// The chunk size of inflated output.
 const PIECE_BYTES: usize = 32 * 1024;
-/// The budget of a turn for deflating: 128 KiB, or some 200 small messages.
+/// The deflate budget per turn: 128 KiB, or about 200 small messages.
 const DEFLATE_STEPS: u32 = 256 * 1024;
 
 #[derive(Debug, Default)]
 pub struct Codec {
     deflater: Option<Compress>,
-    /// For deflating. A session pays for inflating.
+    /// The deflate budget. Inflating is charged to the session instead.
     budget: Budget,
     inflater: Option<Box<Decompress>>,
     piece: Vec<u8>,
-    /// An empty buffer for frames that are put together.
+    /// A reusable empty buffer for assembling frames.
     spare: Vec<u8>,
 }
 
-/// A larger buffer is not kept.
+/// Maximum capacity of a buffer that is kept for reuse.
 const SPARE_BYTES_MAX: usize = 256 * 1024;
 
 /// Why a message cannot be inflated.
@@ -37,11 +38,12 @@ pub enum Unreadable {
     TooLong,
 }
 
-/// A compressed message that has arrived in part. It takes some 45 KiB at any length.
+/// The state of a partially received compressed message. Takes about 45 KiB, whatever the message's
+/// length.
 #[derive(Debug)]
 pub struct Inflation {
     inflater: Box<Decompress>,
-    /// A sender may end its stream with the message. The bytes after that mean nothing.
+    /// A sender may end the deflate stream within a message. Any bytes after that are ignored.
     has_ended: bool,
 }
 
@@ -57,7 +59,7 @@ impl Codec {
         !self.budget.is_spent()
     }
 
-    /// An empty buffer. [`Codec::give_back`] follows.
+    /// Returns an empty buffer, to be returned with [`Codec::give_back`].
     pub fn take_buffer(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.spare)
     }
@@ -97,10 +99,11 @@ impl Codec {
         }
     }
 
-    /// Inflates the next `part` of a message, and gives the result to `take` in pieces.
+    /// Inflates the next `part` of a message, and passes the output to `take` in chunks.
     ///
     /// # Errors
-    /// If the message is damaged, or inflates to more than `max` bytes. Pieces may come first.
+    /// If the message is corrupt, or inflates to more than `max` bytes. Some chunks may already
+    /// have been passed.
     pub fn inflate_part(
         &mut self,
         message: &mut Inflation,
@@ -148,7 +151,7 @@ impl Codec {
         inflated
     }
 
-    /// Inflates a whole message at once, as a client may. A shard must not: it can take long.
+    /// Inflates a whole message at once. Only for clients: it can take too long for a shard.
     ///
     /// # Errors
     /// As for [`Codec::inflate_part`].

@@ -1,4 +1,4 @@
-//! The HTTP requests of a leaf node that dials: for a tunnel through a proxy, and for a WebSocket.
+//! The HTTP requests of a dialling leaf node: for a proxy tunnel, and for the WebSocket upgrade.
 //!
 //! *Once per connection.*
 
@@ -8,7 +8,7 @@ use httparse::{EMPTY_HEADER, Header, Response};
 use trunkline_configuration::config::cluster::Login;
 use trunkline_configuration::config::leafnodes::LeafUrl;
 
-/// The request for a WebSocket.
+/// A WebSocket upgrade request.
 #[derive(Debug)]
 pub struct UpgradeRequest {
     key: String,
@@ -38,10 +38,10 @@ impl UpgradeRequest {
         )
     }
 
-    /// Judges the head of the response. Returns whether frames need masks.
+    /// Validates the response head. Returns whether frames must be masked.
     ///
     /// # Errors
-    /// Why the connection is no WebSocket.
+    /// If the upgrade failed.
     pub fn check(&self, head: &[u8]) -> Result<bool, String> {
         let headers = headers_if(101, head);
         let headers = headers.map_err(|why| format!("invalid websocket connection: {why}"))?;
@@ -66,23 +66,24 @@ pub fn tunnel_request(url: &LeafUrl, login: Option<&Login>) -> String {
     format!("CONNECT {url} HTTP/1.1\r\nHost: {url}\r\n{login}\r\n")
 }
 
-/// Judges the head of the proxy's response.
+/// Validates the head of the proxy's response.
 ///
 /// # Errors
-/// Why there is no tunnel.
+/// If the proxy did not open the tunnel.
 pub fn check_tunnel(head: &[u8]) -> Result<(), String> {
     let headers = headers_if(200, head).map(drop);
     headers.map_err(|why| format!("proxy CONNECT failed: {why}"))
 }
 
-/// The length of the head of a response, once it is whole. Bytes that are no HTTP end it at once.
+/// The length of a response head, once it is complete. Input that is not HTTP counts as complete
+/// immediately.
 pub fn head_len(bytes: &[u8]) -> Option<usize> {
     let is_http = b"HTTP/".iter().zip(bytes).all(|(one, other)| one == other);
     let end = memchr::memmem::find(bytes, b"\r\n\r\n").map(|at| at + 4);
     end.or_else(|| (!is_http).then_some(bytes.len()))
 }
 
-/// The headers of a response with this status.
+/// Returns the headers of a response, if it has the expected status.
 fn headers_if(status: u16, head: &[u8]) -> Result<Vec<Header<'_>>, String> {
     let mut headers = vec![EMPTY_HEADER; HEADERS_MAX];
     let mut response = Response::new(&mut headers);

@@ -1,11 +1,11 @@
-//! The head of a frame: what kind it is, how long, and how its payload is masked.
+//! The frame header: opcode, payload length and mask.
 //!
 //! *Hot path.*
 
-/// What a frame is for.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opcode {
-    /// More of the message that the frame before has begun.
+    /// Continues the message of the previous frame.
     Continuation,
     Text,
     Binary,
@@ -17,23 +17,23 @@ pub enum Opcode {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Head {
     pub opcode: Opcode,
-    /// It is the last frame of its message.
+    /// Whether this is the last frame of its message.
     pub is_final: bool,
     /// The message is compressed (RSV1 of its first frame).
     pub is_compressed: bool,
     pub mask: Option<[u8; 4]>,
-    /// Bytes of the payload.
+    /// The payload length.
     pub len: u64,
 }
 
-/// The bytes of a head that have come so far.
+/// A partially received frame header.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PartialHead {
     bytes: [u8; HEAD_BYTES_MAX],
     len: u8,
 }
 
-/// A head cannot be read, in nats-server's words.
+/// A protocol violation, in nats-server's wording.
 pub type Violation = String;
 
 const HEAD_BYTES_MAX: usize = 14;
@@ -42,7 +42,7 @@ const COMPRESSED: u8 = 0x40;
 const RESERVED: u8 = 0x30;
 const MASKED: u8 = 0x80;
 const CONTROL: u8 = 0x08;
-/// Control frames cannot be longer.
+/// Maximum payload size of a control frame.
 pub const CONTROL_BYTES_MAX: usize = 125;
 
 impl Opcode {
@@ -75,11 +75,11 @@ impl Opcode {
 }
 
 impl PartialHead {
-    /// Reads on from `bytes`. Gives how many of them belong to the head, and the head when it is
-    /// whole.
+    /// Continues reading the header from `bytes`. Returns the number of bytes consumed, and the
+    /// header once it is complete.
     ///
     /// # Errors
-    /// When the head is none.
+    /// If the header is invalid.
     pub fn read(&mut self, bytes: &[u8]) -> Result<(usize, Option<Head>), Violation> {
         let mut taken = 0;
         loop {
@@ -100,7 +100,7 @@ impl PartialHead {
         }
     }
 
-    /// How long the head is, as far as its first bytes tell.
+    /// The header length, as far as the bytes received so far determine it.
     fn wanted(&self) -> usize {
         if self.len < 2 {
             return 2;
@@ -164,7 +164,7 @@ impl PartialHead {
 }
 
 impl Head {
-    /// The head of a frame that the server sends: without a mask.
+    /// The header of an unmasked frame, as a server sends it.
     pub fn of(opcode: Opcode, len: usize) -> Head {
         Head {
             opcode,
@@ -199,7 +199,7 @@ impl Head {
     }
 }
 
-/// Masks or unmasks bytes. The first of them stands at `offset` in its payload.
+/// Masks or unmasks `bytes`, which start at `offset` in their payload.
 pub fn unmask(bytes: &mut [u8], mask: [u8; 4], offset: u64) {
     let turn = usize::try_from(offset % 4).unwrap_or(0);
     let at = |place: usize| mask[(place + turn) % 4];

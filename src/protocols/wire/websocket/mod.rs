@@ -1,16 +1,16 @@
-//! WebSocket between TLS and the session (RFC 6455). Sans-IO.
+//! The WebSocket stage between TLS and the session (RFC 6455). Sans-IO.
 //!
-//! Of the NATS protocol, WebSocket knows nothing: messages are cut into frames anywhere.
+//! This stage is unaware of the NATS protocol: frame boundaries may fall anywhere in a message.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | [`upgrade`] | the HTTP request that a connection begins with, and the answer |
-//! | [`dial`] | the requests of a leaf node that dials |
-//! | [`head`] | the head of a frame, to be read and written |
-//! | [`framing`] | the stage: frames of one connection |
-//! | [`codec`] | compression, one for all connections of a shard |
+//! | [`upgrade`] | the HTTP upgrade request and its response |
+//! | [`dial`] | the requests of a dialling leaf node |
+//! | [`head`] | parses and encodes frame headers |
+//! | [`framing`] | the stage itself: the frames of one connection |
+//! | [`codec`] | compression, shared by all connections of a shard |
 //!
-//! The order of the checks and their texts are nats-server's (`websocket.go`).
+//! The order of the checks and their error texts match nats-server (`websocket.go`).
 
 pub mod codec;
 pub mod dial;
@@ -21,11 +21,11 @@ pub mod upgrade;
 use std::time::Duration;
 use trunkline_configuration::config::Websocket;
 
-/// What a listener for WebSocket asks of its clients.
+/// The settings of a WebSocket listener.
 #[derive(Clone, Debug)]
 pub struct Policy {
     pub options: Websocket,
-    /// Bytes that a compressed message may have when it is inflated.
+    /// Maximum inflated size of a compressed message.
     pub payload_max: usize,
     /// A path that ends with `/leafnode` is for leaf nodes.
     pub takes_leafs: bool,
@@ -34,7 +34,7 @@ pub struct Policy {
 }
 
 impl Policy {
-    /// How long TLS and the request may take together.
+    /// The combined timeout for the TLS handshake and the upgrade request.
     pub fn timeout(&self) -> Duration {
         self.options.handshake_time()
     }

@@ -1,6 +1,7 @@
-//! The HTTP request by which a connection becomes a WebSocket, and the answer to it.
+//! The HTTP request that upgrades a connection to WebSocket, and its response.
 //!
-//! *Once per connection.* Checks, their order and their texts are nats-server's (`websocket.go`).
+//! *Once per connection.* The checks, their order and their error texts match nats-server
+//! (`websocket.go`).
 
 use super::Policy;
 use super::framing::{Agreement, Browser};
@@ -12,27 +13,27 @@ use std::net::IpAddr;
 use trunkline_configuration::config::websocket::{CookieCredentials, CookieNames, Origin};
 use trunkline_configuration::model::Secret;
 
-/// Longest head of a request, on every port that speaks HTTP. A browser sends all cookies of the
-/// host, whichever application has set them, and each may have 4 KiB.
+/// Maximum size of a request head, on every HTTP port. A browser sends all of a host's cookies,
+/// whichever application set them, and each may be 4 KiB.
 pub const REQUEST_BYTES_MAX: usize = 64 * 1024;
-/// Most headers of a request, on every port too. With HTTP/2, each cookie is a header.
+/// Maximum number of request headers, on every HTTP port. With HTTP/2, each cookie is a header.
 pub const HEADERS_MAX: usize = 1000;
-/// A request up to this length is parsed whenever a piece of it arrives.
+/// Requests up to this length are reparsed whenever more bytes arrive.
 const SHORT_BYTES_MAX: usize = 2048;
 /// RFC 6455.
 const KEY_SUFFIX: &str = "258EAFA5-E914-47DA-95CA-C5AB0DC85B11";
 const COMPRESSION: &str = "permessage-deflate";
 
-/// What the request says about the client.
+/// Information about the client from its upgrade request.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Introduction {
-    /// The address behind a proxy. It is for the log only, because any client can write it.
+    /// The client's address behind a proxy. Only used for logging, because any client can forge it.
     pub forwarded_for: Option<IpAddr>,
     pub cookies: CookieCredentials,
     /// The request has the path for leaf nodes.
     pub is_leaf: bool,
-    /// That leaf node would get no S2 from nats-server, because it asks for compressed frames. S2
-    /// hides the frames from proxies that read them, so it gets none here either.
+    /// The leaf node requested compressed frames, so nats-server would not offer it S2. We do not
+    /// either, because S2 hides the frames from proxies that inspect them.
     pub keeps_frames: bool,
     /// The request is for MQTT.
     pub is_mqtt: bool,
@@ -46,7 +47,7 @@ pub struct Accepted {
     pub introduction: Introduction,
 }
 
-/// A request that was refused.
+/// A request that was rejected.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Refused {
     pub status: u16,
@@ -64,7 +65,7 @@ impl<'a> Headers<'a> {
         self.all(name).next().unwrap_or_default()
     }
 
-    /// A value that is not UTF-8 is there, but equals no word that a check knows.
+    /// All values of a header. A value that is not UTF-8 counts as present, but matches nothing.
     fn all(&self, name: &str) -> impl Iterator<Item = &'a str> {
         self.bytes(name)
             .map(|value| str::from_utf8(value).unwrap_or("\u{fffd}"))
@@ -76,15 +77,15 @@ impl<'a> Headers<'a> {
         found.map(|header| header.value)
     }
 
-    /// Whether a header has this word in its list.
+    /// Whether a header's comma-separated list contains `word`.
     fn lists(&self, name: &str, word: &str) -> bool {
         let mut words = self.all(name).flat_map(|value| value.split(','));
         words.any(|one| one.trim().eq_ignore_ascii_case(word))
     }
 }
 
-/// Whether [`answer`] may have an answer, now that the request has grown from `before` bytes. A
-/// long request that arrives in many pieces is parsed only at its end.
+/// Whether it is worth calling [`answer`], now that the request has grown from `before` bytes. A
+/// long request that arrives in many chunks is only parsed at its end.
 pub fn may_be_answered(bytes: &[u8], before: usize) -> bool {
     let fresh = &bytes[before.saturating_sub(2)..];
     !(SHORT_BYTES_MAX..REQUEST_BYTES_MAX).contains(&bytes.len())
@@ -92,10 +93,10 @@ pub fn may_be_answered(bytes: &[u8], before: usize) -> bool {
         || memmem::find(fresh, b"\n\n").is_some()
 }
 
-/// Answers the request in `bytes`. `None` if it is not whole yet.
+/// Builds the response to the request in `bytes`. Returns `None` if the request is incomplete.
 ///
 /// # Errors
-/// With the response that refuses it.
+/// If the request is rejected. The error contains the response.
 pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<Accepted>, Refused> {
     let lines = memchr::memchr_iter(b'\n', bytes).count();
     let mut headers = vec![EMPTY_HEADER; lines.min(HEADERS_MAX)];
@@ -113,7 +114,7 @@ pub fn answer(bytes: &[u8], is_secure: bool, policy: &Policy) -> Result<Option<A
     let path = path.split('?').next().unwrap_or_default().to_owned();
     let headers = Headers(request.headers);
     let is_leaf = policy.takes_leafs && path.ends_with("/leafnode");
-    // Many clients of MQTT have another path, but all name the subprotocol.
+    // Many MQTT clients use a different path, but all of them name the subprotocol.
     let names_mqtt = headers.lists("Sec-WebSocket-Protocol", "mqtt");
     let is_mqtt = policy.takes_mqtt && !is_leaf && (names_mqtt || path.ends_with("/mqtt"));
     check(
@@ -187,7 +188,7 @@ fn check(is_get: bool, path: &str, headers: &Headers<'_>) -> Result<(), Refused>
     Err(refused(status, reason))
 }
 
-/// Programs other than browsers send no origin. They may come from anywhere.
+/// Checks the origin. Non-browser clients send none, and are always allowed.
 fn check_origin(headers: &Headers<'_>, is_secure: bool, policy: &Policy) -> Result<(), Refused> {
     let options = &policy.options;
     let given = match headers.first("Origin") {
@@ -221,8 +222,8 @@ fn browser(agent: &[u8]) -> Option<Browser> {
     })
 }
 
-/// What the cookies with these names say. Of several with one name the last counts, as in
-/// nats-server.
+/// Extracts credentials from the named cookies. As in nats-server, the last of several with the
+/// same name wins.
 fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials {
     let find = |name: &str| {
         if name.is_empty() {
@@ -241,8 +242,8 @@ fn credentials(headers: &Headers<'_>, names: &CookieNames) -> CookieCredentials 
     }
 }
 
-/// The value of a cookie, if it has this name. A cookie with bytes that no value may have does not
-/// count, and does not affect the others.
+/// The value of a cookie, if it has this name. A cookie with invalid bytes is ignored, without
+/// affecting the others.
 fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
     let cookie = str::from_utf8(cookie).ok()?.trim_ascii();
     let (own, value) = cookie.split_once('=').unwrap_or((cookie, ""));
@@ -254,7 +255,7 @@ fn value_of<'a>(cookie: &'a [u8], name: &str) -> Option<&'a str> {
     (own.trim_ascii() == name && value.bytes().all(is_allowed)).then_some(value)
 }
 
-/// What a server answers to the key of a request.
+/// Computes `Sec-WebSocket-Accept` for a request's key.
 pub fn proof_of(key: &str) -> String {
     let hash = digest(
         &SHA1_FOR_LEGACY_USE_ONLY,
@@ -335,7 +336,7 @@ mod tests {
         }
     }
 
-    /// The answer to the request with these lines behind it, or the reason why it is refused.
+    /// The response to the request with these lines appended, or the reason for its rejection.
     fn ask(options: Websocket, more: &str) -> Result<Accepted, String> {
         answer_to(options, &format!("{REQUEST}{more}\r\n"))
     }

@@ -1,10 +1,10 @@
-//! Parses the bytes of another server into operations. *Hot path.*
+//! Parses a remote server's input into operations. *Hot path.*
 //!
-//! The parser has no state, like that for clients. Verbs may have any case.
+//! Like the client parser, it is stateless. Verbs are case-insensitive.
 //!
 //! Invariants
 //! - An error is final, and no input makes the parser panic.
-//! - It asks for at most [`LINE_BYTES_MAX`] bytes before it knows the size of a message.
+//! - The parser requests at most [`LINE_BYTES_MAX`] bytes before it knows a message's size.
 
 use super::{Announced, Groups, LINE_BYTES_MAX, RouteOp, WEIGHT_MAX};
 use crate::protocol::message::{LooseMessage, Message, UniformBatch, narrow};
@@ -12,14 +12,14 @@ use crate::protocol::parser::{is_blank, parse_number, repetitions};
 use std::fmt;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 
-/// What a connection may carry.
+/// Parser settings for one connection.
 #[derive(Clone, Copy, Debug)]
 pub struct RouteLimits {
-    /// Lines name an account. They do not on the connection of a pinned account.
+    /// Whether control lines include an account. They do not on a pinned account's connection.
     pub names_accounts: bool,
-    /// The most bytes of headers and payload together.
+    /// Maximum combined size of headers and payload.
     pub payload: usize,
-    /// Whether equal messages are returned as one uniform batch.
+    /// Whether messages with identical control lines are returned as one uniform batch.
     pub takes_uniform_batches: bool,
 }
 
@@ -28,11 +28,11 @@ pub struct RouteLimits {
 pub enum RouteStep<'a> {
     /// An operation, and its length in bytes.
     Op(RouteOp<'a>, usize),
-    /// The operation is unfinished. The parser needs at least this many bytes from its start.
+    /// The operation is incomplete, and needs at least this many bytes in total.
     More(usize),
 }
 
-/// What is wrong with the bytes of another server. Each of these errors closes the connection.
+/// An error in a remote server's input. Every one of them closes the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RouteError {
     UnknownOperation,
@@ -65,10 +65,10 @@ pub fn parse<'a>(bytes: &'a [u8], limits: &RouteLimits) -> Parsed<'a> {
     parse_as(bytes, limits, false)
 }
 
-/// The same for a route or a gateway, or with `is_leaf` for a leaf node.
+/// Like [`parse`], for a route or gateway, or for a leaf node if `is_leaf` is set.
 ///
 /// # Errors
-/// As [`parse`].
+/// See [`parse`].
 #[inline]
 pub fn parse_as<'a>(bytes: &'a [u8], limits: &RouteLimits, is_leaf: bool) -> Parsed<'a> {
     let searched = &bytes[..bytes.len().min(LINE_BYTES_MAX)];
@@ -119,7 +119,7 @@ fn interest<'a>(
     let pattern = words.first()?;
     let queue = words.first().unwrap_or_default();
     let weight = if is_wanted {
-        // A weight that is missing or no number counts as 1, as in nats-server 2.15.2.
+        // A missing or non-numeric weight counts as 1, as in nats-server 2.15.2.
         words
             .first()
             .ok()
@@ -141,7 +141,7 @@ fn interest<'a>(
     }))
 }
 
-/// A message whose `line` has `words` behind its verb.
+/// Parses a message. `words` are the arguments of its control line `line`.
 #[inline]
 fn message<'a>(
     bytes: &'a [u8],
@@ -174,7 +174,7 @@ fn message<'a>(
         Some(_) => return Err(RouteError::MissingLineEnd),
     }
     let header_len = (header_len > 0).then_some(narrow(header_len));
-    // Where the tail begins, if the line ends with CRLF right behind the size.
+    // The offset of the tail, assuming that CRLF directly follows the size.
     let tail_at = line.len().saturating_sub(written_len + 2);
     let mut usual = &line[tail_at..];
     let is_usual = groups.is_empty()
@@ -217,7 +217,8 @@ fn message<'a>(
     ))
 }
 
-/// Takes a word and one blank off `text`, unless the word is empty. Returns whether they are there.
+/// Strips `word` and one space from the front of `text`, and returns whether they were present. An
+/// empty word always matches.
 #[inline]
 fn skip_word(text: &mut &[u8], word: &[u8]) -> bool {
     if word.is_empty() {
@@ -228,8 +229,8 @@ fn skip_word(text: &mut &[u8], word: &[u8]) -> bool {
     rest.inspect(|rest| *text = rest).is_some()
 }
 
-/// The arguments between the subject and the lengths. A single one is the reply, even if it is `+`
-/// or `|`.
+/// Parses the arguments between the subject and the lengths. A lone argument is the reply subject,
+/// even if it is `+` or `|`.
 #[inline]
 fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], Groups<'_>), RouteError> {
     let first = words.first().unwrap_or_default();
@@ -241,15 +242,16 @@ fn reply_and_groups(mut words: Words<'_>) -> Result<(&[u8], Groups<'_>), RouteEr
     }
 }
 
-/// The rest of a line. It has no blank at either end once the verb is taken.
+/// The unparsed words of a line. Once the verb is consumed, neither end has a blank.
 ///
-/// Only blanks separate them. nats-server also splits at a CR. But its clients can put one into a
-/// subject, and so could choose the arguments of a line.
+/// Only blanks separate words. nats-server also splits at CR, but its clients can put a CR into a
+/// subject, and could then control the arguments of a line.
 #[derive(Clone, Copy)]
 struct Words<'a>(&'a [u8]);
 
 impl<'a> Words<'a> {
-    /// The verb in upper case, filled up with zeros. JSON and texts need no blank before them.
+    /// Consumes the verb, and returns it in upper case, padded with zeros. JSON and quoted texts
+    /// may follow it without a blank.
     #[inline]
     fn verb(&mut self) -> [u8; 8] {
         let mut verb = [0; 8];

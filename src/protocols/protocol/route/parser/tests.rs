@@ -1,4 +1,4 @@
-//! The parser for routes: each form of each line, and what the writer writes.
+//! Tests of the route parser: every form of every line, and the writer's output.
 
 use super::*;
 use crate::protocol::route::greeting::RouteInfo;

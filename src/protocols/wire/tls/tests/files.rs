@@ -1,4 +1,4 @@
-//! The start names what is wrong with the server's certificates and keys.
+//! Tests that startup errors explain what is wrong with the server's certificates and keys.
 
 use super::super::Acceptor;
 use super::super::pair::{Purpose, TODAY, TestWorld, block};

@@ -1,4 +1,4 @@
-//! The server against rustls's client, which has a record layer of its own.
+//! Tests the server against rustls's client, which has an independent record layer.
 
 mod files;
 
@@ -22,7 +22,7 @@ use trunkline_base::rng::Rng;
 use trunkline_configuration::config::Tls;
 use trunkline_configuration::config::tls::{CURVES, CertificateFiles, TlsVersion, available};
 
-/// The length of the next piece of `bytes`.
+/// Picks a random length for the next chunk of `bytes`.
 fn cut(chance: &mut Rng, bytes: &[u8]) -> usize {
     let max = [1, 7, 100, 5000, 70_000][chance.below(5) as usize];
     (1 + chance.below(max) as usize).min(bytes.len())
@@ -31,11 +31,12 @@ fn cut(chance: &mut Rng, bytes: &[u8]) -> usize {
 struct Joined {
     stream: Stream,
     secured: Secured,
-    /// What came after the handshake.
+    /// The bytes received after the handshake.
     rest: Vec<u8>,
 }
 
-/// Makes a handshake with bytes that come in pieces. The peer gets the alert of a failed one.
+/// Performs a handshake with input that arrives in chunks. If it fails, the peer receives the
+/// alert.
 fn join(
     acceptor: &Arc<Acceptor>,
     peer: &mut Peer,
@@ -94,7 +95,7 @@ fn any_client(world: &TestWorld, shown: Option<&str>) -> ClientConfig {
     world.client(aws_lc_rs::default_provider(), shown)
 }
 
-/// Opens `sealed` in pieces, and a few records of each at a time.
+/// Decrypts `sealed` in random chunks, a few records at a time.
 fn open(
     stream: &mut Stream,
     sealed: &[u8],
@@ -391,7 +392,7 @@ fn a_client_gets_the_certificate_with_the_name_it_asks_for() {
     for name in ["localhost", "other.acme.de", "a.wild.de"] {
         assert!(works(name), "{name}");
     }
-    // It gets the first one, and refuses it.
+    // This client gets the first certificate, and rejects it.
     assert!(!works("nobody.acme.de"));
 }
 
@@ -719,7 +720,7 @@ fn many_key_update_requests_get_one_answer() {
 }
 
 proptest! {
-    /// Any bytes instead of a handshake get an answer, and cause no panic.
+    /// Arbitrary bytes never complete a handshake, and never cause a panic.
     #[test]
     fn a_handshake_takes_any_bytes(bytes in prop::collection::vec(any::<u8>(), 0..2000), looks_right: bool) {
         let world = TestWorld::new();

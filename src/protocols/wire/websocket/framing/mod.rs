@@ -1,16 +1,16 @@
-//! The frames of one connection. *Hot path.*
+//! The WebSocket framing of one connection. *Hot path.*
 //!
-//! Inwards, frames become the byte stream of the session; plain ones are unmasked where they stand.
-//! Outwards, each batch becomes one message.
+//! Incoming frames become the session's byte stream; uncompressed ones are unmasked in place. Each
+//! outgoing batch becomes one message.
 //!
 //! Invariants
-//! - A frame is charged for, also an empty one.
-//! - Compressed bytes are inflated and charged for as they come, in small parts.
-//! - A batch is deflated only while the codec has budget. Otherwise it leaves uncompressed, which
-//!   RFC 7692 allows for each message.
-//! - What a client can make the stage keep is limited: one inflater, the payload of one control
-//!   frame, and one answer to a ping. Only the newest ping is answered.
-//! - After the close frame, no other one is sent.
+//! - Every frame is charged to the budget, even an empty one.
+//! - Compressed bytes are inflated and charged incrementally, in small parts.
+//! - A batch is deflated only while the codec has budget. Otherwise it is sent uncompressed, which
+//!   RFC 7692 allows per message.
+//! - A client can make the stage retain at most one inflater, one control frame payload and one
+//!   pong. Only the latest ping is answered.
+//! - No frame is sent after the close frame.
 
 use super::Policy;
 use super::codec::{Codec, Inflation, Unreadable};
@@ -21,16 +21,16 @@ use trunkline_base::budget::price;
 use trunkline_base::secrets::Secrets;
 use trunkline_configuration::config::Websocket;
 
-/// Batches up to this size are not worth the compression (nats-server).
+/// Batches up to this size are not compressed, as in nats-server.
 const COMPRESSED_MIN: usize = 64;
-/// Browsers get nothing longer in one frame (nats-server).
+/// Maximum frame size for browsers, as in nats-server.
 const BROWSER_FRAME_MAX: usize = 4096;
-/// The budget is checked after so many compressed bytes. They give at most 258 KiB.
+/// Number of compressed bytes between budget checks. They inflate to at most 258 KiB.
 const COMPRESSED_PART_MAX: usize = 256;
-/// The longest inflated message of a client that has not logged in.
+/// Maximum inflated message size for an unauthenticated client.
 const UNKNOWN_BYTES_MAX: usize = 16 * 1024;
 
-/// What the request of a connection has settled.
+/// The options negotiated by the upgrade request.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Agreement {
     pub compresses: bool,
@@ -43,7 +43,7 @@ pub struct Agreement {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Browser {
-    /// It cannot read a compressed message in several frames.
+    /// Cannot read a compressed message that spans several frames.
     Safari,
     Other,
 }
@@ -54,23 +54,23 @@ pub struct Framing {
     policy: Arc<Policy>,
     agreement: Agreement,
     head: PartialHead,
-    /// The frame whose payload is coming.
+    /// The frame whose payload is being received.
     frame: Option<Frame>,
-    /// The message whose last frame has not come.
+    /// The message whose final frame is still outstanding.
     message: Option<Message>,
-    /// The payload of the control frame that is coming.
+    /// The payload of the control frame being received.
     control: Vec<u8>,
     /// The payload of a ping that has not been answered.
     ping: Option<Vec<u8>>,
     close_payload: ClosePayload,
-    /// Makes the masks of a connection that this server has dialled.
+    /// Generates the masks on a connection that this server dialled.
     masks: Option<Box<Secrets>>,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Frame {
     head: Head,
-    /// Bytes of the payload that have come.
+    /// Number of payload bytes received so far.
     taken: u64,
 }
 
@@ -125,7 +125,8 @@ impl Framing {
         }
     }
 
-    /// For a connection that this server has dialled. Without `masks`, its frames have none.
+    /// Creates the framing for a connection that this server dialled. Without `masks`, frames are
+    /// sent unmasked.
     pub fn dialled(masks: Option<Secrets>) -> Framing {
         let policy = Policy {
             options: Websocket::default(),
@@ -167,7 +168,7 @@ impl Framing {
         intake
     }
 
-    /// Reads a head or a part of a payload. Gives how many bytes that were.
+    /// Reads a frame header or part of a payload. Returns the number of bytes consumed.
     fn open_some(
         &mut self,
         bytes: &mut [u8],
@@ -209,7 +210,7 @@ impl Framing {
         Ok(taken)
     }
 
-    /// Checks whether a frame may come now.
+    /// Checks that this frame is valid in the current state, and starts a message if it opens one.
     fn begin(&mut self, head: Head, codec: &mut Codec) -> Result<(), Violation> {
         let fault = if head.mask.is_none() && !self.agreement.without_masks {
             "mask bit missing"
@@ -238,7 +239,7 @@ impl Framing {
         Err(fault.to_owned())
     }
 
-    /// Waits for the rest of a frame, or does what the whole frame asks for.
+    /// Waits for the rest of a frame, or handles the frame if it is complete.
     fn go_on(
         &mut self,
         frame: Frame,
@@ -266,7 +267,7 @@ impl Framing {
         Ok(())
     }
 
-    /// The peer closes the connection. It gets its own words back.
+    /// Handles the peer's close frame, whose payload is echoed back.
     fn hear_close(&mut self) -> End {
         let payload = std::mem::take(&mut self.control);
         let Some((code, text)) = payload.split_first_chunk::<2>() else {
@@ -298,7 +299,7 @@ impl Framing {
         }
     }
 
-    /// Says what the close frame will have. The first call counts.
+    /// Sets the code and text of the close frame. The first call wins.
     pub fn part(&mut self, code: u16, text: &str) {
         self.settle(close_payload(code, text));
     }
@@ -309,7 +310,7 @@ impl Framing {
         }
     }
 
-    /// Appends the close frame to `into`. Only the first call does anything.
+    /// Appends the close frame to `into`. Idempotent.
     pub fn say_goodbye(&mut self, into: &mut Vec<u8>) {
         let payload = match std::mem::replace(&mut self.close_payload, ClosePayload::Said) {
             ClosePayload::Unknown => Vec::new(),
@@ -319,12 +320,12 @@ impl Framing {
         self.write_frame(Opcode::Close, &payload, into);
     }
 
-    /// Whether a ping waits for its answer.
+    /// Whether a pong is pending.
     pub fn owes_pong(&self) -> bool {
         self.ping.is_some()
     }
 
-    /// Appends the answer to a ping to `into`, if one is owed.
+    /// Appends the pending pong to `into`, if any.
     pub fn answer_ping(&mut self, into: &mut Vec<u8>) {
         if let Some(payload) = self.ping.take() {
             self.write_frame(Opcode::Pong, &payload, into);
@@ -337,8 +338,8 @@ impl Framing {
         self.agreement.compresses && codec.may_deflate()
     }
 
-    /// Appends what comes before a batch of this length: an owed pong, and the head of the frame if
-    /// the batch leaves as it is. Returns whether it does. If not, [`Framing::wrap`] follows.
+    /// Appends the prefix for a batch of `len` bytes: any pending pong, and the frame header if the
+    /// batch can be sent unchanged. Returns whether it can. If not, call [`Framing::wrap`].
     #[inline]
     pub fn begin_batch(&mut self, len: usize, codec: &Codec, into: &mut Vec<u8>) -> bool {
         self.answer_ping(into);
@@ -351,7 +352,7 @@ impl Framing {
         is_plain
     }
 
-    /// Appends a batch that does not leave as it is.
+    /// Appends a batch that must be compressed, split or masked.
     pub fn wrap<'a>(
         &mut self,
         slices: impl Iterator<Item = &'a [u8]>,
@@ -408,7 +409,7 @@ impl Framing {
     }
 }
 
-/// The most bytes that a compressed message may inflate to.
+/// Maximum inflated size of a compressed message.
 fn longest(policy: &Policy, is_known: bool) -> usize {
     if is_known {
         policy.payload_max.max(UNKNOWN_BYTES_MAX)
@@ -417,7 +418,7 @@ fn longest(policy: &Policy, is_known: bool) -> usize {
     }
 }
 
-/// Gives inflated bytes to the session, and keeps what it has no budget for.
+/// Passes inflated bytes to the session, and buffers those that exceed its budget.
 fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
     let has_room = session.pay(piece.len() / price::INFLATED_BYTES);
     let taken = if !piece.is_empty() && unread.is_empty() && has_room {
@@ -428,7 +429,7 @@ fn pass_on(piece: &mut [u8], session: &mut impl Reader, unread: &mut Vec<u8>) {
     unread.extend_from_slice(&piece[taken..]);
 }
 
-/// The payload of a close frame. A long text is cut.
+/// Builds the payload of a close frame, truncating a long text.
 fn close_payload(code: u16, text: &str) -> Vec<u8> {
     let mut payload = code.to_be_bytes().to_vec();
     let mut end = text.len().min(CONTROL_BYTES_MAX - payload.len());

@@ -1,4 +1,4 @@
-//! Frames in and out, cut anywhere.
+//! Tests of incoming and outgoing frames, split at arbitrary points.
 
 use super::*;
 use proptest::prelude::*;
@@ -6,13 +6,13 @@ use trunkline_configuration::config::Websocket;
 
 const MASK: [u8; 4] = [1, 20, 133, 240];
 
-/// A session that takes so many bytes before its budget is spent.
+/// A session that consumes at most `budget` bytes.
 #[derive(Default)]
 struct Session {
     read: Vec<u8>,
     budget: usize,
     is_known: bool,
-    /// The steps that the stage has paid, and how many it may pay.
+    /// The steps charged by the stage, and their limit.
     paid: usize,
     steps_max: Option<usize>,
 }
@@ -104,8 +104,8 @@ fn end_of(framing: &mut Framing, bytes: Vec<u8>) -> (Option<StreamEnd>, Vec<u8>)
 }
 
 proptest! {
-    /// Bytes arrive in order, however they are cut into frames and reads, and however little the
-    /// session takes at a time.
+    /// Bytes arrive in order, however they are split into frames and reads, and however little the
+    /// session consumes at a time.
     #[test]
     fn the_stream_survives_every_cut(
         parts in prop::collection::vec((prop::collection::vec(any::<u8>(), 0..300), 0..3_u8), 1..12),
