@@ -1,12 +1,12 @@
-//! When a leader tells its followers of a commit. *Hot path.*
+//! Decides when a leader sends its commit index to its followers. *Hot path.*
 //!
-//! Each append names the commit index. Under load the next append follows soon, so an append
-//! without entries, and its response, would only double the frames. A leader whose last proposal
-//! has closely followed a commit therefore waits a moment for the next one.
+//! Every append carries the commit index. Under load the next append follows soon, so an empty
+//! append and its response would only double the number of frames. A leader whose last proposal
+//! closely followed a commit therefore waits briefly for the next proposal.
 //!
-//! Gain: `stream-publish-1 --replicas 3` takes 15 % more processor time without it.
+//! Gain: without this, `stream-publish-1 --replicas 3` uses 15 % more CPU time.
 //!
-//! Invariant: a commit index leaves at most [`DELAY`] after the leader knows it.
+//! Invariant: a commit index is sent at most [`DELAY`] after the leader learns it.
 
 use super::{Body, Group};
 use raft::eraftpb::MessageType;
@@ -15,22 +15,24 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct CommitNotice {
-    /// The last entry and the commit index at the last look.
+    /// The last log index and the commit index at the previous call.
     last: u64,
     committed: u64,
     committed_at: Option<Now>,
-    /// The commit index that has left for all followers.
+    /// The commit index that has been sent to all followers.
     told: u64,
     is_busy: bool,
     due_at: Option<Now>,
 }
 
-/// A direct get at a follower waits for the commit index, so this is short.
+/// Maximum delay of a commit notice. It is short because a direct get on a follower waits for the
+/// commit index.
 const DELAY: Duration = Duration::from_millis(1);
 
 impl Group {
-    /// Tells the followers of the commit index, unless an entry will soon do so. Returns when to
-    /// call it again. An owner that uses it calls it each time before it empties the outbox.
+    /// Sends the commit index to the followers, unless an append is likely to carry it soon.
+    /// Returns the time of the next call. An owner that uses this must call it before every drain
+    /// of the outbox.
     pub fn announce_commit(&mut self, now: Now) -> Now {
         self.node.skip_bcast_commit(true);
         if !self.is_leader() {
@@ -74,7 +76,8 @@ mod tests {
     use super::*;
     use crate::{Identity, Member, Members, Peer};
 
-    /// Lets two members talk until they are silent. Returns how many appends the first has sent.
+    /// Exchanges frames between two members until both are idle. Returns the number of appends that
+    /// the first one sent.
     fn talk(pair: &mut [Group; 2], now: Now) -> usize {
         let mut appends = 0;
         for side in [0, 1].repeat(8) {

@@ -1,4 +1,4 @@
-//! The members that have sent frames, and those of them that ask to join. *Hot path.*
+//! Tracks the members from which frames were received, and pending join requests. *Hot path.*
 
 use super::{Members, Peer};
 use std::time::Duration;
@@ -7,7 +7,7 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub(super) struct Contacts {
     heard: Vec<Contact>,
-    /// Only a leader has these. Each server has one at most.
+    /// Pending join requests, at most one per server. Only a leader has any.
     joining: Vec<(Peer, u64)>,
 }
 
@@ -16,13 +16,13 @@ struct Contact {
     member: u64,
     server: Peer,
     heard_at: Now,
-    /// The server has asked to join, and has said that it replaces no files.
+    /// The server asked to join, and reported that it is not replacing existing files.
     has_joined_empty: bool,
 }
 
-/// Senders that are remembered beside the members.
+/// Maximum number of non-member senders that are remembered.
 const STRANGERS_MAX: usize = 8;
-/// The further limit for servers that ask to join.
+/// Maximum number of pending join requests, in addition to one per member.
 const FURTHER_JOINING_MAX: usize = 64;
 
 impl Contacts {
@@ -44,7 +44,7 @@ impl Contacts {
         });
     }
 
-    /// The last frame of this member has said that it replaces no files.
+    /// Records that the member's last frame reported that it is not replacing existing files.
     pub(super) fn note_empty(&mut self, member: u64) {
         let mut known = self.heard.iter_mut();
         if let Some(contact) = known.find(|it| it.member == member) {
@@ -60,7 +60,7 @@ impl Contacts {
         self.get(member).map(|it| it.server)
     }
 
-    /// How long ago the last frame of a member came.
+    /// Time since the last frame from `member`.
     pub(super) fn silence_of(&self, member: u64, now: Now) -> Option<Duration> {
         self.get(member).map(|it| now.since(it.heard_at))
     }

@@ -1,7 +1,8 @@
-//! The lines that say why a member votes, campaigns or gives up its lead. *Control path.*
+//! Collects debug log lines that explain why a member votes, campaigns or steps down. *Control
+//! path.*
 //!
-//! Most are those of the `raft` crate. It logs to an `slog` drain, which has no way back to its
-//! group, so the two share a buffer. The owner of the group takes the lines to the server's log.
+//! Most lines come from the `raft` crate. It logs to an `slog` drain, which has no reference to its
+//! group, so the two share a buffer. The group's owner moves the lines to the server's log.
 #![expect(
     clippy::disallowed_types,
     reason = "slog needs a drain that is Sync. Only the thread of the group takes this lock"
@@ -13,12 +14,12 @@ use std::fmt::{self, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// Further lines are dropped until the owner has taken these.
+/// Maximum number of buffered lines. Further lines are dropped until the owner drains the buffer.
 const LINES_MAX: usize = 64;
 
 #[derive(Debug, Default)]
 pub(super) struct DebugLog {
-    /// Spares the owner the lock in each turn.
+    /// Lets the owner skip the lock in turns without new lines.
     has_lines: AtomicBool,
     lines: Mutex<Vec<Line>>,
 }
@@ -64,12 +65,12 @@ impl slog::Drain for DebugLog {
     type Err = slog::Never;
 
     fn log(&self, record: &slog::Record<'_>, _: &slog::OwnedKVList) -> Result<(), slog::Never> {
-        // The levels below have a line for each message.
+        // Lower levels log a line for every Raft message.
         if record.level().is_at_least(slog::Level::Info) {
             let text = record.msg().to_string();
             let member = None;
             let mut line = Line { text, member };
-            // To write to a string cannot fail.
+            // Writing to a string cannot fail.
             let _ = record.kv().serialize(record, &mut line);
             self.push(line);
         }
@@ -84,7 +85,7 @@ impl slog::Serializer for Line {
             "approvals" | "rejections" | "type" | "msg type" => {
                 write!(self.text, ", {key}: {value}")?
             }
-            // The text has most of the others.
+            // Most other keys already appear in the text.
             _ => {}
         }
         Ok(())
@@ -97,7 +98,8 @@ impl Group {
         self.debug_log.add(member, text);
     }
 
-    /// Gives out the lines for the debug log. Each names the server of the member that it is about.
+    /// Drains the buffered lines into `take`. A line about a member gets the name of that member's
+    /// server appended.
     #[inline]
     pub fn take_debug_lines(&self, known_peers: &Peers, mut take: impl FnMut(String)) {
         if !self.debug_log.has_lines.load(Ordering::Relaxed) {

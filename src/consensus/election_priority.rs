@@ -1,11 +1,12 @@
-//! Keeps the members of a group from spoiling each other's elections. *Control path.*
+//! Prevents the members of a group from disrupting each other's elections. *Control path.*
 //!
-//! - The last leader goes first, and the others follow in the order of their ids.
-//! - A member that gives its pre-vote to an earlier one in that order stands back for a while.
-//! - An election that can still be won is waited for, however slow its disks and threads are. Its
-//!   candidate repeats the request in the same term, and its voters begin and help no other one.
+//! - The previous leader campaigns first, and the others follow in order of id.
+//! - A member that grants a pre-vote to one of higher priority delays its own campaign.
+//! - Members wait for an election that can still be won, even if disks and threads are slow. The
+//!   candidate repeats its request in the same term, and its voters neither start nor support
+//!   another election.
 //!
-//! Invariant: no member waits for one election beyond what `timeouts` allows.
+//! Invariant: no member waits for one election longer than `timeouts` allows.
 
 use super::timeouts::WaitTime;
 use super::{Group, Member, Peers, majority};
@@ -14,22 +15,22 @@ use raft::eraftpb::{Message, MessageType};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The election in which a member has voted since its start, for itself or for another one.
+/// The election in which this member has voted since it started, for itself or for another member.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Election {
     term: u64,
     waited: WaitTime,
-    /// It could still be won when the timers last ran.
+    /// Whether the election could still be won when the timers last ran.
     is_open: bool,
 }
 
 impl Group {
-    /// Members with a lower place campaign earlier.
+    /// The election priority of a member. Lower values campaign earlier.
     pub(super) fn place_of(&self, id: u64) -> (bool, u64) {
         (id != self.node.raft.vote, id)
     }
 
-    /// The library has had a request for a vote, or has made one.
+    /// Starts tracking an election after raft-rs has received or sent a vote request.
     pub(super) fn note_vote(&mut self, candidate: u64) {
         let raft = &self.node.raft;
         if raft.vote == candidate && self.election.term != raft.term {
@@ -41,12 +42,12 @@ impl Group {
         }
     }
 
-    /// A leader is known, so its election is over.
+    /// Ends the election, because a leader is known.
     pub(super) fn close_election(&mut self) {
         (self.election, self.ballot) = Default::default();
     }
 
-    /// Finds out whether the election in which the member has voted can still be won.
+    /// Re-evaluates and returns whether the election in which this member voted can still be won.
     pub(super) fn review_election(&mut self, known_peers: &Peers) -> bool {
         let own = self.identity().member;
         let is_candidate = self.node.raft.state == StateRole::Candidate;
@@ -74,8 +75,8 @@ impl Group {
         is_open
     }
 
-    /// Waits for the open election, in place of an attempt. `waited` is the time since the last
-    /// one.
+    /// Keeps waiting for the open election instead of campaigning again. `waited` is the time since
+    /// the previous attempt.
     pub(super) fn await_election(&mut self, waited: Duration, known_peers: &Peers, now: Now) {
         let is_writing = self.unwritten_since().is_some();
         let is_slow = is_writing
@@ -87,7 +88,8 @@ impl Group {
         if self.node.raft.state != StateRole::Candidate || is_writing || waited.is_zero() {
             return;
         }
-        // A request or its answer may be lost. A voter answers the same way again.
+        // A request or its response may have been lost. Resending is safe: a voter repeats its
+        // answer.
         let own = self.identity().member;
         let term = self.term();
         let (index, log_term) = self.last();
@@ -108,7 +110,7 @@ impl Group {
         self.node.raft.msgs.extend(requests);
     }
 
-    /// Looks at a request for a pre-vote. Returns whether the library gets it.
+    /// Filters a pre-vote request. Returns whether to pass it on to raft-rs.
     pub(super) fn admit_pre_vote(&mut self, request: &Message, now: Now) -> bool {
         let raft = &self.node.raft;
         let election = self.election;

@@ -1,6 +1,7 @@
-//! The newest entries of a group, in memory. They are the library's storage. *Hot path.*
+//! In-memory cache of a group's newest entries. It implements the `Storage` trait of raft-rs. *Hot
+//! path.*
 //!
-//! The first byte of an entry says what it is. An entry without bytes begins a term.
+//! The first byte of an entry is its kind. An empty entry marks the start of a term.
 
 use super::{Members, Next, Proposal};
 use bytes::Bytes;
@@ -10,61 +11,65 @@ use std::cell::RefCell;
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_base::codec::{Put, Take};
 
-/// The only or the last part of what the owner has proposed.
+/// Entry kind: the only or last part of a proposal.
 pub(super) const LAST_PART: u8 = 1;
-/// Further parts follow. If a new term comes first, all parts are void.
+/// Entry kind: a part that further parts follow. If a new term starts first, all parts are
+/// discarded.
 pub(super) const PART: u8 = 2;
 pub(super) const MEMBERS: u8 = 3;
 
-/// No group lives long enough to count so far.
+/// Upper bound for terms and indexes. No group lives long enough to reach it.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
-/// So many elections may pass while a member is away, and its last term can still be checked.
+/// Number of term starts that are remembered for dropped entries. A member can miss this many
+/// elections and still have its last term checked.
 const TERM_STARTS_MAX: usize = 8;
-/// The memory of an entry beside its bytes.
+/// Memory overhead of an entry, excluding its data.
 const ENTRY_BYTES: usize = size_of::<Entry>();
 
-/// Stands for the entries up to some index: the sum of the checksums of those behind `since`.
+/// A running digest of the log up to some index: the sum of the checksums of the entries after
+/// `since`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Digest {
     pub(super) since: u64,
-    /// It wraps around at [`NUMBER_MAX`].
+    /// Wraps around at [`NUMBER_MAX`].
     pub(super) sum: u64,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct EntryCache {
     pub(super) hard: HardState,
-    /// See `suspects`. It is stored with the vote.
+    /// See `suspects`. Persisted together with the vote.
     pub(super) suspicion: trunkline_wal::Suspicion,
-    /// The index and the term of the entry before the first one, and the members then.
+    /// The index and term of the entry before the first cached one, and the membership at that
+    /// index.
     pub(super) base: (u64, u64),
     pub(super) members: Members,
     entries: VecDeque<Entry>,
     bytes: usize,
-    /// For each entry, the bytes of all that have come before it. The sum wraps around.
+    /// For each entry, the cumulative size of all earlier entries. The sum wraps around.
     starts: VecDeque<usize>,
-    /// That at the base, and its sum at each entry.
+    /// The digest at the base, and the digest's sum at each entry.
     digest: Digest,
     sums: VecDeque<u64>,
-    /// The index and the term of the first entry of the last terms that it has dropped.
+    /// The index and term of the first entry of each recent term, among the dropped entries.
     term_starts: Vec<(u64, u64)>,
     /// The members that need entries from before the base.
     pub(super) behind: RefCell<BTreeSet<u64>>,
 }
 
-/// The index is part of it, so that the order of entries counts.
+/// Includes the index, so that the digest depends on the order of the entries.
 fn checksum(entry: &Entry) -> u64 {
     let content = entry.term << 32 | u64::from(crc32c::crc32c(&entry.data));
     content.wrapping_mul(entry.index << 1 | 1)
 }
 
-/// The members that an entry sets.
+/// Returns the new membership, if `entry` is a membership change.
 pub(super) fn members_in(entry: &Entry) -> Option<Members> {
     Members::read(&mut entry.data.strip_prefix(&[MEMBERS])?).filter(|new| !new.0.is_empty())
 }
 
-/// Appends entries that follow each other, without their indexes.
+/// Encodes consecutive entries, without their indexes.
 pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &mut Vec<u8>) {
     for entry in entries {
         out.number(entry.term);
@@ -72,12 +77,12 @@ pub(super) fn write_entries<'a>(entries: impl Iterator<Item = &'a Entry>, out: &
     }
 }
 
-/// The reverse. The entries follow the one with this index and term.
+/// Decodes the output of `write_entries`. `before` is the index and term of the preceding entry.
 pub(super) fn read_entries(rest: &[u8], before: (u64, u64)) -> Option<Vec<Entry>> {
     read_entries_with(rest, before, Bytes::copy_from_slice)
 }
 
-/// As [`read_entries`]. `keep` copies or shares the bytes of an entry.
+/// Like [`read_entries`], but `keep` decides whether an entry's data is copied or shared.
 pub(super) fn read_entries_with(
     mut rest: &[u8],
     (mut index, mut term): (u64, u64),
@@ -107,7 +112,7 @@ pub(super) fn read_entries_with(
     Some(entries)
 }
 
-/// Whether damage to the write-ahead log has destroyed this entry.
+/// Whether this entry was lost to corruption in the write-ahead log.
 #[inline]
 pub(super) fn is_hole(entry: &Entry) -> bool {
     entry.data == trunkline_wal::Entry::HOLE
@@ -124,7 +129,7 @@ impl EntryCache {
         self.bytes
     }
 
-    /// The bytes of the entries behind `index`.
+    /// Total size of the entries after `index`.
     pub(super) fn bytes_after(&self, index: u64) -> usize {
         let place = usize::try_from(index.saturating_sub(self.base.0)).unwrap_or(usize::MAX);
         let before = self.starts.get(place).zip(self.starts.front());
@@ -136,13 +141,13 @@ impl EntryCache {
         self.entries.get(usize::try_from(place).ok()?)
     }
 
-    /// The entries behind `index`, which is not before the base.
+    /// The entries after `index`, which must not be before the base.
     pub(super) fn after(&self, index: u64) -> impl Iterator<Item = &Entry> {
         let place = usize::try_from(index - self.base.0).unwrap_or(usize::MAX);
         self.entries.range(place.min(self.entries.len())..)
     }
 
-    /// What follows `index` among the entries up to `end`.
+    /// Returns the next complete proposal after `index`, considering entries up to `end`.
     pub(super) fn next_after(&self, index: u64, end: u64) -> Next {
         assert!(index >= self.base.0, "entries stay until they are stored");
         let mut term = None;
@@ -169,13 +174,13 @@ impl EntryCache {
         Next::None
     }
 
-    /// The index of the first hole behind `index`, which is not before the base.
+    /// The index of the first hole after `index`, which must not be before the base.
     pub(super) fn hole_after(&self, index: u64) -> Option<u64> {
         self.after(index).find(|it| is_hole(it)).map(|it| it.index)
     }
 
-    /// The term and the index of the last entry before the first hole behind `applied`. If a log is
-    /// ahead of all entries, that is the last term with its own index.
+    /// The term and index of the last entry before the first hole after `applied`. If `applied` is
+    /// beyond all entries, returns the last term and `applied`.
     pub(super) fn reach(&self, applied: u64) -> (u64, u64) {
         let last = self.last().0;
         let index = self
@@ -184,7 +189,7 @@ impl EntryCache {
         (self.at(index).0, index.max(applied))
     }
 
-    /// The term and the members at an index that is not before the base.
+    /// The term and the membership at `index`, which must not be before the base.
     pub(super) fn at(&self, index: u64) -> (u64, Members) {
         let before = self
             .entries
@@ -196,7 +201,7 @@ impl EntryCache {
         (term, members.unwrap_or_else(|| self.members.clone()))
     }
 
-    /// `None` if the index is before the base, or behind the last entry.
+    /// Returns `None` if `index` is before the base or after the last entry.
     pub(super) fn digest_at(&self, index: u64) -> Option<Digest> {
         let sum = match usize::try_from(index.checked_sub(self.base.0)?).ok()? {
             0 => self.digest.sum,
@@ -205,12 +210,13 @@ impl EntryCache {
         Some(Digest { sum, ..self.digest })
     }
 
-    /// The last of the dropped entries up to `index` that is known to begin a term.
+    /// The last dropped entry at or before `index` that is known to start a term.
     pub(super) fn term_start(&self, index: u64) -> Option<(u64, u64)> {
         self.term_starts.iter().copied().rfind(|it| it.0 <= index)
     }
 
-    /// Makes this the digest at an index that has one. All others change alike.
+    /// Sets the digest at `index`, which must have one, and shifts all other digests by the same
+    /// amount.
     pub(super) fn set_digest(&mut self, index: u64, new: Digest) {
         let old = self.digest_at(index).expect("the index is in the window");
         for sum in self.sums.iter_mut().chain([&mut self.digest.sum]) {
@@ -219,7 +225,7 @@ impl EntryCache {
         self.digest.since = new.since;
     }
 
-    /// Adds entries, in the place of those with the same or later indexes.
+    /// Appends entries, first truncating any with the same or a higher index.
     pub(super) fn append(&mut self, entries: Vec<Entry>) {
         for entry in entries {
             assert!(entry.index > self.base.0, "committed entries stay");
@@ -240,7 +246,8 @@ impl EntryCache {
         }
     }
 
-    /// Drops entries up to `index`, while it has more than `bytes`. It ends behind a last part.
+    /// Drops entries up to `index` while the cache is larger than `bytes`. Continues to the last
+    /// part of a proposal once it has dropped the first.
     pub(super) fn trim(&mut self, index: u64, bytes: usize) {
         let mut is_amid = false;
         while self.base.0 < index
@@ -267,14 +274,14 @@ impl EntryCache {
         }
     }
 
-    /// Gives back the memory that its entries do not need.
+    /// Releases unused capacity.
     pub(super) fn shrink(&mut self) {
         self.entries.shrink_to_fit();
         self.starts.shrink_to_fit();
         self.sums.shrink_to_fit();
     }
 
-    /// Begins anew behind an entry.
+    /// Clears the cache and restarts it after the entry `base`.
     pub(super) fn reset(&mut self, base: (u64, u64), members: Members) {
         self.base = base;
         self.members = members;
@@ -293,7 +300,7 @@ impl EntryCache {
             bytes: own_bytes,
             starts,
             sums,
-            // These have no rule here.
+            // No invariants to check.
             suspicion: _,
             members: _,
             digest: _,
@@ -359,7 +366,8 @@ impl Storage for EntryCache {
         Ok(self.last().0)
     }
 
-    /// The owner sends the snapshot itself, and the member then tells its own library of it.
+    /// Only records that the member needs a snapshot. The owner sends the snapshot itself, and the
+    /// receiver then informs its own raft-rs node.
     fn snapshot(&self, _: u64, to: u64) -> raft::Result<Snapshot> {
         self.behind.borrow_mut().insert(to);
         Err(Error::Store(StorageError::SnapshotTemporarilyUnavailable))

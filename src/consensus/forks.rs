@@ -1,29 +1,32 @@
-//! Notices that a member's committed entries are not those of its leader. *Hot path.*
+//! Detects that a member's committed entries differ from its leader's. *Hot path.*
 //!
-//! Raft rules that out only while no member forgets anything. A server that returns from an older
-//! copy of its store does, and can elect a leader that lacks committed entries:
+//! Raft rules this out only if no member loses persisted state. A server that is restored from an
+//! older copy of its store does lose state, and can help elect a leader that lacks committed
+//! entries:
 //!
 //! ```text
 //! n1      1 2 3 4 5        has committed 4 and 5 with n2
 //! n2, n3  1 2 3 4' 5' 6'   n2 has forgotten them
 //! ```
 //!
-//! The library never looks at committed entries again, so three checks stand beside it:
-//! - A member compares its entries with all that its leader names or sends.
-//! - Appends and heartbeats have a running [`Digest`], as both sides may have had the same term.
+//! raft-rs never re-examines committed entries, so three checks are added:
+//! - A member compares its entries with every entry that its leader refers to or sends.
+//! - Appends and heartbeats carry a running [`Digest`], because both sides may have used the same
+//!   term.
 //! - A snapshot is checked against the member's log, in `replica/fork_check`.
 //!
-//! Either side may lead. So a member first only *rejects* a leader with another history: it ignores
-//! its frames, and gives it no vote. If a majority does so, it elects one of its own. The member
-//! gives up when the leader goes on without it.
+//! Either side of the fork may be leading. So at first a member only *rejects* a leader with a
+//! different history: it ignores that leader's frames and does not vote for it. If a majority does
+//! so, it elects a leader from its own side. The member gives up if the leader makes progress
+//! without it.
 //!
-//! All this travels in fields that the library leaves at zero, and that earlier releases ignore:
+//! The extra data travels in fields that raft-rs leaves at zero and that earlier releases ignore:
 //!
 //! | field | in an append | in a heartbeat |
 //! |---|---|---|
-//! | `commit_term`, `reject_hint` | the digest before its entries | that at its commit index |
-//! | `log_term` | the library's | the term at its commit index |
-//! | `index` | the library's | 1 if the leader has committed an entry of its term |
+//! | `commit_term`, `reject_hint` | the digest before its entries | the digest at `commit` |
+//! | `log_term` | set by raft-rs | the term at `commit` |
+//! | `index` | set by raft-rs | 1 if the leader has committed an entry of its term |
 
 use super::entry_cache::Digest;
 use super::{Body, Frame, Group, SnapshotStep};
@@ -35,10 +38,10 @@ use raft::eraftpb::{Entry, Message};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// Whether a member may go on under its id, and which leaders it does not follow.
+/// Tracks whether a member may continue under its id, and which leaders it rejects.
 #[derive(Debug, Default)]
 pub(super) struct Integrity {
-    /// The member has lost entries that it had acknowledged, or has got some that make no sense.
+    /// The member has lost entries that it had acknowledged, or has received invalid ones.
     is_broken: bool,
     /// The member has committed entries that its leader does not have.
     has_forked: bool,
@@ -63,23 +66,24 @@ impl Integrity {
         self.has_forked = true;
     }
 
-    /// Whether the leader of this term has another history.
+    /// Whether the leader of `term` was rejected for having a different history.
     pub(super) fn rejects_leader_of(&self, term: u64) -> bool {
         self.rejected.iter().any(|it| it.leader.1 == term)
     }
 }
 
-/// A leader with another history, and its term.
+/// The id and term of a leader with a different history.
 #[derive(Clone, Copy, Debug)]
 struct Rejected {
     leader: (u64, u64),
     since: Now,
 }
 
-/// A leader that was paused believes in its majority until the others have elected a new one.
+/// How long a member rejects a leader before it gives up. A leader that was paused assumes that it
+/// has a majority until the others have elected a new one.
 const GIVE_UP_AFTER: Duration = Duration::from_secs(3);
 
-/// The index of the entry whose term and digest a leader's message has.
+/// The index of the entry whose term and digest a leader's message carries.
 fn named_index(message: &Message) -> Option<u64> {
     match message.msg_type {
         MsgAppend => Some(message.index),
@@ -89,7 +93,7 @@ fn named_index(message: &Message) -> Option<u64> {
 }
 
 impl Group {
-    /// Fills in the fields above.
+    /// Fills in the fields listed in the module documentation.
     pub(super) fn add_digest(&self, message: &mut Message) {
         if message.msg_type == MsgHeartbeat {
             message.log_term = self.node.store().term(message.commit).unwrap_or(0);
@@ -101,7 +105,7 @@ impl Group {
         }
     }
 
-    /// The member's digest at the entry that a message names, if it has that entry.
+    /// This member's digest at the entry that `message` refers to, if it has that entry.
     fn digest_for(&self, message: &Message) -> Option<Digest> {
         let cache = self.node.store();
         let index = named_index(message)?;
@@ -109,7 +113,7 @@ impl Group {
         cache.digest_at(index).filter(|_| has_it)
     }
 
-    /// Whether a frame comes from the other side of a fork. It must be dropped then.
+    /// Whether `frame` comes from the other side of a fork. If so, the caller must drop it.
     pub(super) fn is_across_fork(&mut self, frame: &Frame, now: Now) -> bool {
         let rejected = self
             .integrity
@@ -154,7 +158,8 @@ impl Group {
         true
     }
 
-    /// Whether the present term has had another leader. Only a new term tells the two apart.
+    /// Whether `message` shows a second leader in the current term. Only a new term can separate
+    /// the two.
     fn has_second_leader(&self, message: &Message) -> bool {
         let known = self.node.raft.leader_id;
         message.term == self.term()
@@ -167,7 +172,7 @@ impl Group {
             }
     }
 
-    /// The leader with this id and term has another history.
+    /// Rejects the leader with this id and term, because its history differs.
     pub(super) fn reject(&mut self, leader: (u64, u64), now: Now) {
         let members = self.members().clone();
         self.integrity
@@ -200,7 +205,7 @@ impl Group {
         let sum = message.reject_hint;
         match self.digest_for(message).filter(|_| since > 0) {
             Some(own) if own.since == since => return own.sum != sum,
-            // After a snapshot or an upgrade, the member goes on from its leader's digest.
+            // After a snapshot or an upgrade, the member adopts its leader's digest.
             Some(_) => {
                 let identity = self.identity();
                 let cache = self.node.mut_store();
@@ -214,11 +219,12 @@ impl Group {
         false
     }
 
-    /// Whether no log can have both this entry and the member's committed ones. Terms ascend.
+    /// Whether this entry cannot be in the same log as the member's committed entries, given that
+    /// terms never decrease.
     pub(super) fn contradicts(&self, (index, term): (u64, u64)) -> bool {
         let log = &self.node.raft.raft_log;
         let base = self.node.store().base;
-        // The library gives 0 for an entry that it does not have.
+        // raft-rs returns term 0 for an entry that it does not have.
         match log.term(index.min(log.committed)).unwrap_or(0) {
             0 => index < base.0 && term > base.1,
             own if index <= log.committed => term != own,

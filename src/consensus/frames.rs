@@ -1,7 +1,7 @@
-//! What the members of a group say to each other. *Hot path.*
+//! The frames that the members of a group exchange, and their wire format. *Hot path.*
 //!
 //! ```text
-//! version | kind | group, the sender's server, the sender, the receiver | the rest, by its kind
+//! version | kind | group | sender's server | sender | receiver | body (depends on kind)
 //! ```
 
 use super::entry_cache::{NUMBER_MAX, read_entries_with};
@@ -18,7 +18,7 @@ pub struct Frame {
     pub group: u64,
     pub peer: Peer,
     pub from: u64,
-    /// 0: whichever member is on the server.
+    /// The receiving member, or 0 for whichever member is on the server.
     pub to: u64,
     pub body: Body,
 }
@@ -26,30 +26,31 @@ pub struct Frame {
 #[derive(Debug)]
 pub enum Body {
     Raft(Message),
-    /// A heartbeat after which no further ones come.
+    /// The last heartbeat before the group quiesces.
     Quiesce(Message),
-    /// The sender knows no leader, and may be no member.
+    /// A join request. The sender knows no leader, and may not be a member.
     Join {
-        /// Its server has nothing of the log. Releases before 0.6 do not say so.
+        /// The sender's server has none of the log. Releases before 0.6 do not send this.
         is_empty: bool,
     },
-    /// The sender has just begun to lead, and lacks members.
+    /// The sender has just become leader, and its group is short of members.
     Invite,
-    /// A step of the snapshot with this number.
+    /// A step of the snapshot transfer with this number.
     Snapshot(u64, SnapshotStep),
-    /// A step in the repair of the message with this sequence. Releases before 0.6 drop it.
+    /// A step in the repair of the message with this sequence. Releases before 0.6 drop the frame.
     Repair(u64, RepairStep),
-    /// The sender is in this term, and asks its leader for the read index.
+    /// Requests the read index from the leader. `term` is the sender's current term.
     ReadQuestion {
         round: u64,
         term: u64,
     },
-    /// The sender's kernel has the entries of this term's leader up to the index.
+    /// The sender has written, but not necessarily synced, the entries of this term's leader up to
+    /// `index`.
     Written {
         term: u64,
         index: u64,
     },
-    /// The answer of the leader of this term.
+    /// The response to `ReadQuestion`, from the leader of `term`.
     ReadAnswer {
         answer: ReadIndex,
         term: u64,
@@ -58,54 +59,58 @@ pub enum Body {
 
 #[derive(Clone, Debug)]
 pub enum SnapshotStep {
-    /// The leader of this term has a snapshot for the member.
+    /// The leader of `term` offers the member a snapshot.
     Offer {
         term: u64,
-        /// The first and the last sequence of each gap that a loss has left in the leader's log.
+        /// The first and last sequence of each gap that data loss has left in the leader's log.
         /// Releases before 0.6 do not send this.
         gaps: Vec<(u64, u64)>,
     },
-    /// The member wants the messages from this one on. It has the entries up to `applied`.
+    /// The member requests the messages from sequence `next` on. It has the entries up to
+    /// `applied`.
     Accept {
         next: u64,
         applied: u64,
-        /// Releases before 0.5 end a snapshot at a check, and do not send this.
+        /// Whether the member supports checks. Releases before 0.5 abort a snapshot at a check, and
+        /// do not send this.
         takes_checks: bool,
     },
-    /// A piece of a slice. Pieces are numbered from 1, and 0 calls the snapshot off.
+    /// A chunk of a slice. Chunks are numbered from 1, and number 0 cancels the snapshot.
     Piece {
         number: u64,
         is_last: bool,
         bytes: Bytes,
     },
-    /// The member has applied so many pieces.
+    /// The number of chunks that the member has applied.
     Taken(u64),
 }
 
 #[derive(Clone, Debug)]
 pub enum RepairStep {
-    /// The sender's files are of this group, and lack the message. It has `offset` bytes of it.
+    /// Requests a message that is missing from the sender's files, which belong to `group`. The
+    /// sender has already received `offset` bytes of it.
     Ask {
         group: u64,
         offset: u64,
-        /// It has waited for long, and wants an answer also from a replica that is behind.
+        /// The sender has waited a long time, and wants a response even from a lagging replica.
         is_urgent: bool,
     },
-    /// A piece of the change that stores the message, which has `length` bytes.
+    /// A chunk of the change that stores the message. The whole change is `length` bytes long.
     Piece {
         offset: u64,
         length: u64,
         bytes: Bytes,
     },
-    /// The message and the following ones before `end` are removed.
+    /// The messages from this one up to `end` (exclusive) were removed.
     Removed { end: u64 },
-    /// The sender cannot tell of the message and the following ones before `end`.
+    /// The sender has no information on the messages from this one up to `end` (exclusive).
     Lacks { end: u64 },
-    /// The sender's history has forked from its leader's. It ends with this message, of this time.
+    /// The sender's history has forked from its leader's. It ends with this message, whose
+    /// timestamp is `time`.
     Fork { time: u64 },
-    /// The leader has listed what that fork has cost.
+    /// The leader has recorded the loss caused by that fork.
     ForkNoted,
-    /// A [`crate::Testimony`]. The frame has its index in the place of a sequence.
+    /// A [`crate::Testimony`]. The frame's sequence field carries the testimony's index.
     Testimony {
         member: u64,
         last_term: u64,
@@ -113,7 +118,7 @@ pub enum RepairStep {
     },
 }
 
-/// The library's messages that may cross the network, by the kind of their frames.
+/// The raft-rs message types that may be sent over the network, indexed by frame kind.
 const MESSAGES: [MessageType; 9] = [
     MessageType::MsgAppend,
     MessageType::MsgAppendResponse,
@@ -137,22 +142,23 @@ const READ_ANSWER: u8 = 24;
 const WRITTEN: u8 = 25;
 const REPAIR: u8 = 26;
 
-/// Bytes of the context of a message: the number of a read, or the library's word for a transfer.
+/// Maximum size of a message's context, which is a read's number or the marker that raft-rs uses
+/// for a leadership transfer.
 const CONTEXT_BYTES_MAX: usize = 32;
 
-/// No frame is longer than this without its entries or the bytes of its piece.
+/// Maximum size of a frame, excluding its entries or chunk data.
 const HEAD_BYTES_MAX: usize = 2 + 11 * 10 + 1 + CONTEXT_BYTES_MAX;
 
 impl Frame {
-    /// `None` for a message of the library that stays on its server.
+    /// Encodes the frame. Returns `None` for a raft-rs message that is local to its server.
     pub fn write(&self) -> Option<Vec<u8>> {
         let mut out = Vec::with_capacity(self.size_max());
         self.write_around(&mut out, |out, payload| out.extend_from_slice(payload))?;
         Some(out)
     }
 
-    /// Appends the frame, or nothing if it stays on its server. `put` sees to the bytes of each
-    /// entry, or to those of a piece.
+    /// Appends the encoded frame to `out`, or nothing for a local message. `put` is called to emit
+    /// the data of each entry or chunk.
     pub(super) fn write_around(
         &self,
         out: &mut Vec<u8>,
@@ -231,7 +237,7 @@ impl Frame {
         Some(())
     }
 
-    /// The written frame has no more bytes than this.
+    /// An upper bound on the encoded size.
     pub fn size_max(&self) -> usize {
         let payload = match &self.body {
             Body::Raft(it) => it.entries.iter().map(|entry| entry.data.len() + 20).sum(),
@@ -243,12 +249,12 @@ impl Frame {
         HEAD_BYTES_MAX + payload
     }
 
-    /// `None` if the bytes are no frame of this version.
+    /// Decodes a frame. Returns `None` if `bytes` is not a valid frame of this version.
     pub fn read(bytes: &[u8]) -> Option<Frame> {
         Frame::read_with(bytes, Bytes::copy_from_slice)
     }
 
-    /// As [`Frame::read`], but the entries are not copied.
+    /// Like [`Frame::read`], but does not copy the entries.
     pub fn read_shared(bytes: &Bytes) -> Option<Frame> {
         Frame::read_with(bytes, |part| bytes.slice_ref(part))
     }
@@ -313,7 +319,7 @@ impl Frame {
             }
             READ_ANSWER => {
                 let [round, index, term] = rest.numbers()?;
-                // The library takes the term 0 for that of each entry that it does not have.
+                // raft-rs uses term 0 for any entry that it does not have.
                 (term > 0).then_some(())?;
                 let answer = ReadIndex { round, index };
                 Body::ReadAnswer { answer, term }
@@ -336,7 +342,7 @@ impl Frame {
 }
 
 impl RepairStep {
-    /// Its kind and its fields.
+    /// The step's kind, followed by its fields.
     fn numbers(&self) -> [u64; 4] {
         match *self {
             RepairStep::Ask {
@@ -406,7 +412,7 @@ fn message(
     }
     let entries = read_entries_with(rest, (index, log_term), keep)?;
     let is_valid = match msg_type {
-        // The library takes the term 0 for that of each entry that it does not have.
+        // raft-rs uses term 0 for any entry that it does not have.
         MessageType::MsgAppend => {
             (1..=term).contains(&log_term) && entries.last().is_none_or(|last| last.term <= term)
         }

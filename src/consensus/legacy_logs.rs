@@ -1,14 +1,14 @@
-//! The Raft logs of stores from before the write-ahead log. *At the start, and in the store's
-//! commands.*
+//! The Raft log format of stores that predate the write-ahead log. *Used at startup and by the
+//! store commands.*
 //!
-//! Each is a [`Log`] without messages, in a directory of its own, with one state.
+//! Each Raft log is a [`Log`] in its own directory, with no messages and a single state.
 //!
 //! ```text
 //! value:  cluster, group, member, base index, base term, members, then as a change
 //! change: term, vote, commit, the index before the entries, then each entry: term, bytes
 //! ```
 //!
-//! The entries of a change take the place of those with the same or later indexes.
+//! The entries of a change replace any entries with the same or a higher index.
 
 use super::entry_cache::{EntryCache, NUMBER_MAX, read_entries, write_entries};
 use super::{Identity, Members, Saved};
@@ -29,7 +29,7 @@ pub fn directory_for(stream: &str, number: u64) -> Arc<StreamDirectory> {
     })
 }
 
-/// The member in a Raft log. `None` if the log is damaged or says nothing.
+/// Reads the member from a Raft log. Returns `None` if the log is corrupt or holds no member.
 pub fn read(opened: &Opened) -> Option<Member> {
     let state = opened.states.get(STATE);
     let state = state.filter(|_| opened.report.is_sound())?;
@@ -58,8 +58,8 @@ fn read_state(mut rest: &[u8], changes: &[Vec<u8>]) -> Option<Member> {
     (member != 0).then(|| Saved { identity, cache }.to_member())
 }
 
-/// Puts a member into a new log, whose directory is from [`directory_for`]. The caller flushes the
-/// log. Returns `false` if the member makes no sense.
+/// Writes `member` to a new log, whose directory comes from [`directory_for`]. The caller must
+/// flush the log. Returns `false` if the member is invalid.
 pub fn write(member: &Member, log: &mut Log) -> bool {
     let value = value_of(member);
     value.map(|value| log.put_state(STATE, &value)).is_some()
@@ -90,7 +90,7 @@ mod tests {
 
     #[test]
     fn a_member_is_written_as_it_was_read() {
-        // The members 7 and 9 vote. The base is entry 4, and the change replaces entry 6.
+        // Members 7 and 9 are voters. The base is entry 4, and the change replaces entry 6.
         let value = [
             1, 2, 7, 4, 1, 2, 7, 1, 1, 9, 2, 1, 2, 7, 4, 4, 2, 0, 2, 2, 1, 88,
         ];

@@ -1,41 +1,41 @@
-//! Agreement among the replicas of one log, on TiKV's `raft` crate. No other crate uses that
-//! one. A group does not look into its entries.
+//! Consensus among the replicas of a log, built on TiKV's `raft` crate (raft-rs). No other crate
+//! depends on raft-rs. Entries are opaque to a group.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `replica` | joins a log and a group, and keeps the log in step with those on other servers |
-//! | `raft_node` | one member of a group: frames in and out, proposals, writes |
-//! | `pending_writes` | the frames that wait for the Raft log |
-//! | `contacts` | the members that have sent frames, or ask to join |
+//! | `replica` | connects a log to a group, and keeps it in sync with the other replicas |
+//! | `raft_node` | one member of a group: incoming and outgoing frames, proposals, writes |
+//! | `pending_writes` | frames that are held back until the Raft log is durable |
+//! | `contacts` | members that have sent frames, and join requests |
 //! | `timers` | when a member ticks, campaigns and quiesces |
-//! | `timeouts` | how long members bear with silence, and with a leader's slow disk |
-//! | `stall_detection` | whether a leader's entries still move on narrow links |
-//! | `election_priority` | keeps members from spoiling each other's elections |
+//! | `timeouts` | how long members tolerate silence, and a leader's slow disk |
+//! | `stall_detection` | whether replication still makes progress on slow links |
+//! | `election_priority` | prevents members from disrupting each other's elections |
 //! | `debug_log` | the reasons for elections, for the server's debug log |
-//! | `forks` | notices a member whose committed entries are not its leader's |
-//! | `commit_notice` | when a leader tells its followers of a commit |
-//! | `written_index` | the entries that a majority has written, and may not have flushed |
-//! | `suspects` | elections among members whose logs may lack their ends |
-//! | `witnesses` | how voters that return can prove that nothing was lost |
+//! | `forks` | detects a member whose committed entries differ from its leader's |
+//! | `commit_notice` | when a leader sends its commit index to its followers |
+//! | `written_index` | the entries that a majority has written, but not necessarily synced |
+//! | `suspects` | elections among members that may have lost the tail of their logs |
+//! | `witnesses` | how returning voters can prove that nothing was lost |
 //! | `restart_vote` | when a group that has lost its majority may be replaced |
-//! | `read_index` | how far a member must have applied before it answers a read |
-//! | `membership_change` | the leader's steps towards other members |
-//! | `memory_budget` | the memory of all groups of a server, and when a follower takes no entries |
-//! | `members` | who is in a group; `peers` knows the servers |
-//! | `proposal_parts` | cuts a proposal into entries, and reads it from them |
-//! | `liveness` | the signs of life of other servers, which all shards share |
-//! | `entry_cache` | the entries in memory, which are the library's storage |
+//! | `read_index` | the index that a member must have applied before it serves a read |
+//! | `membership_change` | how a leader moves the group to a new membership |
+//! | `memory_budget` | the memory limit for all groups of a server, and follower backpressure |
+//! | `members` | a group's membership; `peers` tracks the servers |
+//! | `proposal_parts` | splits a proposal into entries, and reassembles it |
+//! | `liveness` | liveness data on other servers, shared by all shards |
+//! | `entry_cache` | the in-memory entries, which are the storage of raft-rs |
 //! | `raft_log` | a member's part of the write-ahead log |
-//! | `legacy_logs` | the Raft logs of earlier stores |
-//! | `frames` | what members say to each other |
-//! | `link` | carries the frames of many groups on one connection |
+//! | `legacy_logs` | the Raft log format of older stores |
+//! | `frames` | the frames that members exchange |
+//! | `link` | multiplexes the frames of many groups over one connection |
 //!
 //! Invariants
-//! - A member that may have lost a vote or a flushed entry never uses its id again.
-//! - The library sees no frame that was not checked, and its protobuf parser sees no bytes of
-//!   another server.
+//! - A member that may have lost a vote or a synced entry never uses its id again.
+//! - raft-rs only receives validated frames, and its protobuf parser never sees bytes from another
+//!   server.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod commit_notice;
@@ -81,11 +81,11 @@ pub use suspects::ABSENT_WAIT;
 pub use trunkline_wal::Suspicion;
 pub use witnesses::{Testimony, Witnesses};
 
-// Another path to the module, for code outside this repository.
+// An alternative path to the module, for code outside this repository.
 #[doc(hidden)]
 pub use legacy_logs as old_logs;
 
-/// The smallest number of `count` members that is more than half.
+/// The size of a majority of `count` members.
 pub fn majority(count: usize) -> usize {
     count / 2 + 1
 }

@@ -1,10 +1,11 @@
-//! The signs of life of other servers. *Hot path: `PeerLiveness::note_bytes`.*
+//! Liveness data on other servers. *Hot path: `PeerLiveness::note_bytes`.*
 //!
-//! The links to a server may live on any shard, so they note what they see in numbers that all
-//! threads share. The failure detector reads these, and adds what the beats say. Groups read that
-//! in turn: a server that is slow for a moment changes no list of peers, and wakes no group.
+//! The links to a server can be on any shard, so they record activity in atomics that all threads
+//! share. The failure detector reads these, and adds information from heartbeats. Groups read the
+//! result directly, so a server that is briefly slow neither changes the peer list nor wakes any
+//! group.
 //!
-//! Invariant: each time only grows, and no promise rests on any of them.
+//! Invariant: timestamps only increase, and no promise depends on any of them.
 #![allow(
     clippy::disallowed_types,
     reason = "a shard takes the lock once per link, and finds it free or held for some microseconds"
@@ -17,11 +18,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The signs of life of all servers that a link or the detector knows.
+/// Liveness data for every server known to a link or to the failure detector.
 #[derive(Debug, Default)]
 pub struct Liveness(Mutex<BTreeMap<Peer, Arc<LastSeen>>>);
 
-/// The signs of life of one server. The default takes no notes, and stands for a server that is
+/// Liveness data for one server. The default value records nothing, and represents a server that is
 /// never slow.
 #[derive(Clone, Debug, Default)]
 pub struct PeerLiveness(Option<Arc<LastSeen>>);
@@ -31,21 +32,21 @@ pub struct PeerLiveness(Option<Arc<LastSeen>>);
 struct LastSeen {
     bytes_at: AtomicU64,
     beat_at: AtomicU64,
-    /// The last time at which it has acknowledged bytes of a backlog on a replica link.
+    /// When the server last acknowledged part of a backlog on a replica link.
     carried_at: AtomicU64,
-    /// The last packet of its kernel.
+    /// When the last packet arrived from the server's kernel.
     packet_at: AtomicU64,
-    /// The last time at which the kernel here was found to wait for it in vain.
+    /// When the local kernel was last seen waiting for the server without a response.
     missed_at: AtomicU64,
     is_disk_stalled: AtomicBool,
     is_watched: AtomicBool,
 }
 
-/// Bytes are noted no more often, so that shards seldom write to the memory that they share.
+/// Minimum interval between updates for traffic, so that shards rarely write to shared memory.
 const NOTE_EVERY: Duration = Duration::from_millis(20);
 
 impl Liveness {
-    /// The signs of life of the server with this name. A link asks once, and keeps them.
+    /// Returns the handle for the named server. A link calls this once and keeps the handle.
     pub fn of(&self, server_name: &str) -> PeerLiveness {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let peer = Peer::named(server_name);
@@ -57,10 +58,10 @@ impl Liveness {
 }
 
 impl PeerLiveness {
-    /// A server whose last beat is older has missed two.
+    /// A server whose last heartbeat is older than this has missed two.
     pub const LATE_AFTER: Duration = Duration::from_millis(750);
 
-    /// Bytes of the server have come, on any link.
+    /// Records that bytes arrived from the server, on any link.
     #[inline]
     pub fn note_bytes(&self, now: Now) {
         if let Some(seen) = &self.0
@@ -70,7 +71,7 @@ impl PeerLiveness {
         }
     }
 
-    /// A replica link has carried a part of its backlog to the server.
+    /// Records that a replica link delivered part of its backlog to the server.
     #[inline]
     pub fn note_carried(&self, at: Now) {
         if let Some(seen) = &self.0
@@ -84,8 +85,8 @@ impl PeerLiveness {
         self.0.as_ref().map_or(Now::ZERO, |it| time(&it.carried_at))
     }
 
-    /// Takes what the kernel says of one link: how long no packet has come, and whether it has
-    /// repeated one of its own in vain.
+    /// Records the kernel's view of one link: the time since the last incoming packet, and whether
+    /// a retransmission went unanswered.
     pub fn note_kernel(&self, silence: Duration, is_unanswered: bool, now: Now) {
         let Some(seen) = &self.0 else { return };
         let packet_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(silence));
@@ -101,7 +102,8 @@ impl PeerLiveness {
         seen.is_disk_stalled.store(is_disk_stalled, Relaxed);
     }
 
-    /// Says whether the detector wants to know what the kernel says when the server is silent.
+    /// Sets whether the failure detector wants the kernel's view of the links when the server is
+    /// silent.
     pub fn set_watched(&self, is_watched: bool) {
         if let Some(seen) = &self.0 {
             seen.is_watched.store(is_watched, Relaxed);
@@ -114,13 +116,14 @@ impl PeerLiveness {
             .is_some_and(|it| it.is_watched.load(Relaxed))
     }
 
-    /// When its process was last heard.
+    /// When data was last received from the server's process.
     pub fn heard_at(&self) -> Now {
         let last = |seen: &Arc<LastSeen>| time(&seen.bytes_at).max(time(&seen.beat_at));
         self.0.as_ref().map_or(Now::ZERO, last)
     }
 
-    /// How long its machine is known to have answered nothing on any link, from `since` on.
+    /// How long the server's machine is known to have been unresponsive on all links, counting from
+    /// `since` at the earliest.
     pub fn unreachable_for(&self, since: Now) -> Duration {
         self.0.as_ref().map_or(Duration::ZERO, |seen| {
             let last = self.heard_at().max(time(&seen.packet_at)).max(since);
@@ -128,20 +131,23 @@ impl PeerLiveness {
         })
     }
 
-    /// Whether its beats are late: it is paused or starved, or they wait on a full link.
+    /// Whether the server's heartbeats are late, because it is paused or starved of CPU, or because
+    /// a link is congested.
     pub fn is_late(&self, now: Now) -> bool {
         let is_late =
             |seen: &Arc<LastSeen>| time(&seen.beat_at).after(PeerLiveness::LATE_AFTER) <= now;
         self.0.as_ref().is_some_and(is_late)
     }
 
-    /// Whether its beats are late or its disk stands still. Either holds up its answers.
+    /// Whether the server's heartbeats are late or its disk is stalled. Either delays its
+    /// responses.
     pub fn is_slow(&self, now: Now) -> bool {
         let is_stalled = |seen: &Arc<LastSeen>| seen.is_disk_stalled.load(Relaxed);
         self.is_late(now) || self.0.as_ref().is_some_and(is_stalled)
     }
 
-    /// Whether its process or its disk stands still. One that is only busy still sends bytes.
+    /// Whether the server's process or disk is stalled. A server that is merely busy still sends
+    /// bytes.
     pub fn is_halted(&self, now: Now) -> bool {
         self.0.as_ref().is_some_and(|seen| {
             seen.is_disk_stalled.load(Relaxed)
@@ -150,7 +156,7 @@ impl PeerLiveness {
     }
 }
 
-/// Two are equal if they are those of one server, whatever has been noted.
+/// Two handles are equal if they refer to the same server, regardless of the recorded values.
 impl PartialEq for PeerLiveness {
     fn eq(&self, other: &PeerLiveness) -> bool {
         self.0.as_ref().map(Arc::as_ptr) == other.0.as_ref().map(Arc::as_ptr)

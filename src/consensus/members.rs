@@ -1,4 +1,4 @@
-//! Who is in a group. An entry that changes the members has the whole new list.
+//! The membership of a group. A membership change entry contains the complete new list.
 
 use super::Peer;
 use raft::eraftpb::{ConfChangeSingle, ConfChangeType, ConfChangeV2, ConfState};
@@ -7,15 +7,17 @@ use trunkline_base::codec::{Put, Take};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// A random number, which is odd for a replica of a stream. It ends with the replica's data.
+    /// A random id, which is odd for a replica of a stream. It lives only as long as the replica's
+    /// data.
     pub id: u64,
     pub peer: Peer,
-    /// Otherwise it is a learner.
+    /// `false` for a learner.
     pub is_voter: bool,
 }
 
 impl Member {
-    /// A voter for an absent server. It never answers. Its id is even, and not 0.
+    /// Creates a placeholder voter for an absent server. It never responds. Its id is even and
+    /// nonzero.
     pub fn stand_in(peer: Peer, random: u64) -> Member {
         Member {
             id: (random & !1).max(2),
@@ -24,17 +26,18 @@ impl Member {
         }
     }
 
-    /// Whether this member of a stream's group counts for majorities, but never had a replica.
+    /// Whether this member of a stream's group is a placeholder: it counts towards the majority
+    /// size, but never had a replica.
     pub fn is_stand_in(self) -> bool {
         self.id & 1 == 0
     }
 }
 
-/// In the order in which they have joined. A member without a copy knows none.
+/// The members, in the order in which they joined. Empty on a member that has no snapshot yet.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members(pub Vec<Member>);
 
-/// The catalog has a member on each server.
+/// Maximum size of a group. The meta group has a member on every server.
 const MEMBERS_MAX: usize = 2048;
 
 impl Members {
@@ -46,7 +49,7 @@ impl Members {
         self.0.iter().copied().filter(|member| member.is_voter)
     }
 
-    /// The servers of the voters of a stream's group, without those of stand-ins.
+    /// The servers of the voters of a stream's group, excluding placeholders.
     pub fn voting_replicas(&self) -> impl Iterator<Item = Peer> {
         let real = self.voters().filter(|voter| !voter.is_stand_in());
         real.map(|voter| voter.peer)
@@ -63,7 +66,7 @@ impl Members {
         }
     }
 
-    /// `None` unless the library can take the list.
+    /// Decodes a list. Returns `None` unless it is valid for raft-rs.
     pub fn read(rest: &mut &[u8]) -> Option<Members> {
         let count = usize::try_from(rest.number()?)
             .ok()
@@ -95,7 +98,8 @@ impl Members {
         }
     }
 
-    /// The library's change from these members to `new`. `None` unless exactly one differs.
+    /// The raft-rs configuration change from `self` to `new`. Returns `None` unless exactly one
+    /// member differs.
     pub(super) fn change_to(&self, new: &Members) -> Option<ConfChangeV2> {
         let gone = self.0.iter().filter(|old| new.get(old.id).is_none());
         let gone = gone.map(|old| (old.id, ConfChangeType::RemoveNode));

@@ -1,12 +1,14 @@
-//! The steps by which a leader makes the wanted servers the members of its group. *Control path.*
+//! The steps by which a leader moves its group to the desired set of servers. *Control path.*
 //!
-//! A new member joins as a learner, and votes when it has caught up. Creation, scaling, moves and
-//! the repair of a replica are all made of these steps.
+//! A new member joins as a learner, and is promoted to voter once it has caught up. Creating,
+//! scaling, moving and repairing replicas all consist of these steps.
 //!
 //! Invariants
-//! - One member changes at a time, and only when the change before is committed.
-//! - No step leaves fewer voters than [`voters_needed`], or no majority that is up.
-//! - No commit comes to need a member without room while a server with room waits for its vote.
+//! - Only one member changes at a time, and only after the previous change is committed.
+//! - No step leaves fewer voters than [`voters_needed`], or leaves the group without a live
+//!   majority.
+//! - A member whose store is full is not made necessary for commits while a server with free space
+//!   is waiting to become a voter.
 
 use super::entry_cache::MEMBERS;
 use super::{Body, Group, Member, Members, Peer, Peers, majority};
@@ -14,20 +16,20 @@ use raft::eraftpb::{Entry, EntryType};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// How far a leader is.
+/// The progress of a leader's membership change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MembershipChange {
-    /// Each wanted server has a voter, and there is no other member.
+    /// Every desired server has a voter, and there are no other members.
     Done,
-    /// Only the leader itself is left to go.
+    /// Only the leader itself remains to be removed.
     MustHandOver,
     UnderWay,
 }
 
-/// The commit index that learners are to reach, and when it was set.
+/// The commit index that learners must reach, and when it was set.
 ///
-/// Under load, a distant learner always lacks the entries of one round trip. So it becomes a voter
-/// when it reaches the goal of a round before that round ends (Raft thesis, section 4.2.1).
+/// Under load, a distant learner always lags by one round trip's worth of entries. It is therefore
+/// promoted if it reaches a round's goal before that round ends (Raft thesis, section 4.2.1).
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CatchUpRound(Option<(u64, Now)>);
 
@@ -40,18 +42,19 @@ impl CatchUpRound {
 }
 
 const ROUND_MAX: Duration = Duration::from_secs(1);
-/// A learner that lacks so few committed entries need not wait for a round.
+/// A learner that lacks at most this many committed entries is promoted without waiting for a
+/// round.
 const LAG_MAX: u64 = 16;
-/// A member that was heard so recently may take the lead.
+/// A member that has sent a frame within this time is eligible for a leadership transfer.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
-/// The fewest voters whose majority is also a majority of so many wanted servers.
+/// The smallest number of voters whose majority is also a majority of `wanted` servers.
 pub fn voters_needed(wanted: usize) -> usize {
     (2 * (majority(wanted) - 1)).max(1)
 }
 
 impl Group {
-    /// Takes the next step, if one is possible.
+    /// Proposes the next step towards `wanted`, if one is possible.
     pub fn change_membership(
         &mut self,
         wanted: &[Peer],
@@ -76,17 +79,17 @@ impl Group {
         }
     }
 
-    /// Whether a majority knows that the last change of members is committed. Until then, the next
-    /// election may need the vote of a member that has been removed.
+    /// Whether a majority knows that the last membership change is committed. Until then, the next
+    /// election may need the vote of a removed member.
     pub fn are_members_known(&self) -> bool {
         let raft = &self.node.raft;
         let committed = |id| raft.prs().get(id).map_or(0, |it| it.committed_index);
         self.is_majority(|it| it.id == raft.id || committed(it.id) >= raft.pending_conf_index)
     }
 
-    /// Gives an absent server a voter that never answers, if only that makes each commit need a
-    /// majority of the wanted servers. When that server comes, it replaces the voter as it would
-    /// after the loss of its disk.
+    /// Adds a placeholder voter for an absent server, if that is the only way to make every commit
+    /// require a majority of the desired servers. The placeholder never responds. When the server
+    /// arrives, it replaces the placeholder as it would replace its own voter after a disk loss.
     pub fn add_stand_in(&mut self, wanted: &[Peer], known_peers: &Peers, random: u64, now: Now) {
         let members = self.members();
         let up = members.voters().filter(|it| known_peers.is_up(it.peer));
@@ -118,7 +121,7 @@ impl Group {
         self.node.raft.pending_conf_index = self.append(vec![entry], now);
     }
 
-    /// Asks the servers without a member whether they have one that wants to join.
+    /// Invites each desired server that has no member to send a join request.
     pub fn invite(&mut self, wanted: &[Peer]) {
         for peer in wanted {
             if !self.members().0.iter().any(|member| member.peer == *peer) {
@@ -132,7 +135,8 @@ impl Group {
         servers.iter().all(has_voter)
     }
 
-    /// Whether the learner on this server has no room, and lets one that has some vote first.
+    /// Whether the learner on `peer` is out of space, and must let a server with free space become
+    /// a voter first.
     fn must_yield(&self, peer: Peer, wanted: &[Peer], known_peers: &Peers) -> bool {
         let has_room = |peer: Peer| known_peers.is_up(peer) && self.share.keeps_for(peer);
         let voters = || self.members().voters();
@@ -161,7 +165,7 @@ impl Group {
             *peer != me && wanted.contains(peer) && members.get(*id).is_none()
         });
         if let Some((peer, id)) = self.contacts.joining().first().copied() {
-            // A server has one replica, so its earlier member is gone for good.
+            // A server has only one replica, so its previous member is permanently gone.
             if let Some(old) = members.0.iter().find(|it| it.peer == peer && may_go(it)) {
                 return Some(without(old.id));
             }
@@ -172,7 +176,8 @@ impl Group {
             };
             return Some(Members([&members.0[..], &[new]].concat()));
         }
-        // Of two members on one server, one is gone. As a voter it would count as a further loss.
+        // If two members are on one server, one of them is gone. As a voter, it would count as an
+        // additional failure.
         let silence = |it: &Member| self.progress(it.id, now).silence.unwrap_or(Duration::MAX);
         let is_replaced = |member: &&Member| {
             let mut others = members.0.iter().filter(|it| it.peer == member.peer);
@@ -186,14 +191,15 @@ impl Group {
             let matched = self.progress(member.id, now).matched;
             matched > 0 && (matched >= goal || matched + LAG_MAX >= committed)
         };
-        // A server that is down may come back with its copy, so its voter stays while the group
-        // would have too few without it.
+        // A server that is down may return with its data, so its voter stays as long as the group
+        // would have too few voters without it.
         let has_spare = members.voters().count() > wanted.len();
         let has_successor = (members.0.iter())
             .any(|it| !it.is_voter && wanted.contains(&it.peer) && has_caught_up(it));
         for (place, member) in members.0.iter().enumerate() {
             let is_wanted = wanted.contains(&member.peer);
-            // Its predecessor goes first, unless the group needs all its voters.
+            // The previous member on its server is removed first, unless the group needs all of its
+            // voters.
             let has_predecessor = members.voters().any(|it| it.peer == member.peer)
                 && members.voters().count() > voters_needed(wanted.len());
             if is_wanted
@@ -216,7 +222,8 @@ impl Group {
         None
     }
 
-    /// The voter that could take the lead soonest, among those on servers that `suits`.
+    /// The voter that could take over leadership soonest, among those on servers that `suits`
+    /// accepts.
     pub fn successor(
         &self,
         known_peers: &Peers,
@@ -236,7 +243,7 @@ impl Group {
             .voters()
             .filter(|voter| voter.peer != self.me);
         let able = others.filter(|voter| known_peers.can_lead(voter.peer) && suits(voter.peer));
-        // Among equals the choice changes with the term.
+        // The tie-break varies with the term.
         let order = |voter: &Member| voter.id.wrapping_mul(2 * self.term() + 1).rotate_left(32);
         able.filter(is_alive).max_by_key(|voter| {
             let is_prompt = !known_peers.is_slow(voter.peer, now);
@@ -254,7 +261,7 @@ mod tests {
     use super::*;
     use crate::Identity;
 
-    /// Passes the frames of one member on to those that are there.
+    /// Delivers one member's outgoing frames to those members that are in `all`.
     fn speak(all: &mut [Group], place: usize) {
         all[place].advance(Now::ZERO);
         for (peer, frame) in std::mem::take(&mut all[place].outbox) {

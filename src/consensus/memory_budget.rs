@@ -1,29 +1,32 @@
-//! The memory of all groups of a server: one part of `memory_limit`. *Hot path.*
+//! The memory budget for all groups of a server, which is a part of `memory_limit`. *Hot path.*
 //!
-//! Each member tells the [`Budget`] what it holds, in steps of some kilobytes. The bytes that wait
-//! for the files of streams count too. As the budget fills, members give way in this order:
+//! Each member reports its usage to the [`Budget`] in steps of a few kilobytes. Bytes that are
+//! waiting to be written to stream files also count. As the budget fills up, members react in this
+//! order:
 //!
-//! | use | what happens |
+//! | usage | reaction |
 //! |---|---|
-//! | 1/2 | Stored entries go, unless a member lacks them. |
-//! | 3/4 | Those go too, unless they are awaited. That member gets a snapshot. |
-//! | 1/2 without stored entries | Streams write their files at once. |
-//! | 1/2 without stored entries that are not awaited | Publishers are held. |
-//! | all, without stored entries | Followers take no more entries. |
-//! | all, by awaited entries alone | These go too. |
+//! | 1/2 | Stored entries are evicted, unless a member lacks them. |
+//! | 3/4 | Those are evicted too, unless awaited. The member gets a snapshot. |
+//! | 1/2, excluding stored entries | Streams flush their files immediately. |
+//! | 1/2, excluding stored entries that are not awaited | Publishers are paused. |
+//! | all, excluding stored entries | Followers accept no more entries. |
+//! | all, by awaited entries alone | Awaited entries are evicted too. |
 //!
-//! Stored entries are *awaited* while a follower that lacks them goes on taking entries. A snapshot
-//! for it would cost more memory and work than they do.
+//! Stored entries are *awaited* while a follower that lacks them is still making progress. A
+//! snapshot for that follower would cost more memory and work than keeping the entries.
 //!
-//! On a disk with little room, entries that wait for segments are bounded by that room too. Streams
-//! write their files at once, and a follower stores its entries before it takes more.
+//! On a nearly full disk, the entries that are not yet in segments are also limited by the free
+//! space. Streams then flush immediately, and a follower stores its entries before it accepts more.
 //!
 //! Invariants
-//! - A follower refuses entries only while followers hold much that this server's disk alone will
-//!   free. So two servers that lead for each other never wait for each other.
-//! - A follower takes the rest of a proposal that it has begun, as it can store only whole ones.
-//! - A refusal drops only the entries of a frame. Votes, heartbeats and commits go on.
-//! - The group's own entries, which begin a term or change the members, are never refused.
+//! - A follower rejects entries only while followers hold a lot of memory that the local disk alone
+//!   will free. So two servers that each lead groups of the other cannot deadlock.
+//! - A follower always accepts the rest of a partly received proposal, because it can only store
+//!   whole proposals.
+//! - A rejection drops only the entries of a frame. Votes, heartbeats and commits are still
+//!   processed.
+//! - The group's own entries, which start a term or change the membership, are never rejected.
 
 use super::entry_cache::{MEMBERS, PART};
 use super::{Body, Group, Member, Peer};
@@ -34,72 +37,76 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::DiskSpace;
 
-/// Shared by the members of all streams of a server.
+/// The memory budget shared by the members of all streams on a server.
 #[derive(Debug)]
 pub struct Budget {
     disk: Arc<DiskSpace>,
     limit: AtomicU64,
-    /// By [`Use`].
+    /// Indexed by [`Use`].
     counts: [AtomicU64; USES],
-    /// When a leader on this server has last committed with other servers, in nanoseconds.
+    /// When a leader on this server last committed together with other servers, in nanoseconds.
     committed_at: AtomicU64,
 }
 
-/// The reasons for which a member holds memory.
+/// The categories of a member's memory usage.
 #[derive(Clone, Copy, Debug)]
 enum Use {
-    /// Entries of a leader, and those that a follower has written and does not know as committed.
+    /// A leader's entries, and entries that a follower has written but does not know to be
+    /// committed.
     Shared,
-    /// A follower's entries and slices of a snapshot that wait for its own disk.
+    /// A follower's entries and snapshot slices that are waiting for its own disk.
     Unstored,
-    /// Stored entries, which stay for other members.
+    /// Stored entries that are retained for other members.
     Kept,
-    /// Stored entries that a follower is about to take.
+    /// Stored entries that a follower is about to receive.
     Awaited,
-    /// Slices of snapshots that a leader has read, until their members have applied them.
+    /// Snapshot slices that a leader has read, and that their receivers have not applied yet.
     Snapshots,
 }
 
 const USES: usize = Use::Snapshots as usize + 1;
 
-/// The part of one member. Without a budget it counts by itself, as the catalog's member does.
+/// One member's share of the budget. A member without a budget, such as the meta group's, is
+/// accounted on its own.
 #[derive(Debug)]
 pub(super) struct BudgetShare {
     budget: Option<Arc<Budget>>,
-    /// By [`Use`]: its bytes, and those that the budget knows.
+    /// Indexed by [`Use`]: the actual bytes, and the bytes reported to the budget.
     held: [u64; USES],
     told: [u64; USES],
-    /// The entries behind this index are awaited.
+    /// The entries after this index are awaited.
     pub(super) awaited_after: Option<u64>,
-    /// The bytes of entries that its store still takes.
+    /// Bytes of entries that the member's store can still accept.
     room: u64,
-    /// Its stream is not open, or cannot be written.
+    /// The member's stream is not open, or is not writable.
     has_fault: bool,
     has_refused: bool,
-    /// The servers of other members that have no room for entries.
+    /// The servers of other members that have no space for entries.
     full_peers: Vec<Peer>,
-    /// The members whose servers have asked to join with another one.
+    /// Members whose server has since asked to join under a different member id.
     lost: Vec<u64>,
 }
 
-/// The budget hears of a member's bytes in such steps.
+/// The granularity in which a member reports its usage to the budget.
 const STEP: u64 = 4 << 10;
-/// A follower may hold so much whatever others hold: a flood does not stop a quiet stream.
+/// Bytes that a follower may hold regardless of other members, so that a flood does not block a
+/// quiet stream.
 const QUIET_BYTES: u64 = 32 << 10;
-/// In a crowded budget, a stream writes its files when so much waits for them.
+/// When the budget is under pressure, a stream flushes once this many bytes are pending.
 const CROWDED_FLUSH_BYTES: u64 = 16 << 10;
 /// The limit of a member without a budget.
 const OWN_LIMIT: u64 = 128 << 20;
-/// Stored entries are of no use beyond these: for a member that lacks them, and for a next leader.
+/// Limits on retained stored entries, beyond which they are of no use: for a lagging member, and
+/// for the next leader.
 const LACKED_BYTES_MAX: u64 = 256 << 20;
 const SPARE_BYTES_MAX: u64 = 1 << 20;
-/// A member whose store takes less is full. This is about the size of a frame.
+/// A member whose store has less free space counts as full. This is roughly the size of a frame.
 const ROOM_MIN: u64 = 256 << 10;
-/// Commits are noted no more often, so that shards seldom write to the memory that they share.
+/// Minimum interval between recording commits, so that shards rarely write to shared memory.
 const NOTE_COMMIT_EVERY: Duration = Duration::from_millis(100);
 
 impl Budget {
-    /// One without a limit. It includes the bytes that wait for `disk`.
+    /// Creates an unlimited budget. Its usage includes the bytes waiting to be written to `disk`.
     pub fn new(disk: Arc<DiskSpace>) -> Budget {
         Budget {
             disk,
@@ -123,7 +130,7 @@ impl Budget {
         self.needed() + self.of(Use::Kept) + self.of(Use::Awaited)
     }
 
-    /// Whether so much waits that publishers are held.
+    /// Whether usage is high enough to pause publishers.
     #[inline]
     pub fn is_crowded(&self) -> bool {
         self.needed() + self.of(Use::Awaited) > self.limit() / 2
@@ -134,7 +141,7 @@ impl Budget {
         Now::from_duration(Duration::from_nanos(self.committed_at.load(Relaxed)))
     }
 
-    /// The bytes that cannot be dropped.
+    /// The bytes that cannot be evicted.
     #[inline]
     fn needed(&self) -> u64 {
         self.disk.waiting()
@@ -170,7 +177,8 @@ impl BudgetShare {
         let place = which as usize;
         let told = bytes.next_multiple_of(STEP);
         self.held[place] = bytes;
-        // A busy member that goes back and forth within one step writes nothing that is shared.
+        // Hysteresis: a busy member whose usage oscillates within one step does not write to shared
+        // memory.
         let is_near = (told..=told + STEP).contains(&self.told[place]);
         if !is_near {
             self.tell(place, told);
@@ -180,12 +188,12 @@ impl BudgetShare {
     fn tell(&mut self, place: usize, bytes: u64) {
         let before = std::mem::replace(&mut self.told[place], bytes);
         if let Some(budget) = self.budget.as_ref().filter(|_| before != bytes) {
-            // The sum wraps around, so that adding can subtract.
+            // Wrapping arithmetic lets `fetch_add` also subtract.
             budget.counts[place].fetch_add(bytes.wrapping_sub(before), Relaxed);
         }
     }
 
-    /// Gives back the steps that it does not use.
+    /// Returns unused steps to the budget.
     fn settle(&mut self) {
         for place in 0..self.held.len() {
             self.tell(place, self.held[place].next_multiple_of(STEP));
@@ -196,7 +204,7 @@ impl BudgetShare {
         self.budget.as_deref().map_or(OWN_LIMIT, Budget::limit)
     }
 
-    /// The bytes of all members for one use.
+    /// The total usage of all members in one category.
     fn of_all(&self, which: Use) -> u64 {
         let own = self.told[which as usize];
         self.budget.as_ref().map_or(own, |all| all.of(which))
@@ -214,20 +222,20 @@ impl BudgetShare {
         self.of_all(Use::Unstored) > limit / 4 && self.needed() > limit
     }
 
-    /// Whether the write-ahead logs are about to take the space that segments need.
+    /// Whether the write-ahead logs are about to consume the disk space that segments need.
     fn is_disk_tight(&self) -> bool {
         self.budget.as_deref().is_some_and(|all| {
             all.of(Use::Shared) + all.of(Use::Unstored) > all.disk.room_for_entries()
         })
     }
 
-    /// Whether a follower must store its entries before it takes more. It must need no other server
-    /// for that, so those that are written and not committed do not count.
+    /// Whether a follower must store its entries before it accepts more. This must not depend on
+    /// another server, so written but uncommitted entries do not count.
     fn must_store_first(&self) -> bool {
         self.held[Use::Unstored as usize] > QUIET_BYTES && self.is_disk_tight()
     }
 
-    /// The bytes that the entry cache may have with its stored entries.
+    /// Maximum size of the entry cache, including stored entries.
     pub(super) fn cache_max(&self, is_lacked: bool, is_quiescent: bool) -> usize {
         let limit = self.limit();
         let (wanted, mark) = match (is_lacked, is_quiescent) {
@@ -241,8 +249,8 @@ impl BudgetShare {
         usize::try_from(wanted.min(mark.saturating_sub(others))).unwrap_or(usize::MAX)
     }
 
-    /// The bytes that the entry cache may have with its awaited entries. Not all publishers can be
-    /// held.
+    /// Maximum size of the entry cache, including awaited entries. A limit is needed because not
+    /// all publishers can be paused.
     pub(super) fn awaited_max(&self) -> usize {
         let limit = self.limit();
         if self.of_all(Use::Awaited) <= limit {
@@ -252,18 +260,18 @@ impl BudgetShare {
         }
     }
 
-    /// Whether a follower applies more while so many bytes wait for its files.
+    /// Whether a follower may apply more entries while `waiting` bytes are pending for its files.
     pub(super) fn may_apply(&self, waiting: u64) -> bool {
         waiting < CROWDED_FLUSH_BYTES || waiting <= self.limit() / 8 && !self.is_used_up()
     }
 
-    /// Whether a leader reads a further slice for a snapshot that holds so many bytes.
+    /// Whether a leader may read another slice for a snapshot that already holds `held` bytes.
     pub(super) fn may_send_snapshot(&self, held: u64) -> bool {
         let part = if held == 0 { 4 } else { 8 };
         self.of_all(Use::Snapshots) <= self.limit() / part
     }
 
-    /// Whether entries are kept for the member on this server.
+    /// Whether entries are retained for the member on `peer`.
     pub(super) fn keeps_for(&self, peer: Peer) -> bool {
         !self.full_peers.contains(&peer)
     }
@@ -276,18 +284,18 @@ impl Drop for BudgetShare {
     }
 }
 
-/// The memory of a replica beside the entry cache of its group.
+/// The memory that a replica uses outside its group's entry cache.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct BytesOutsideCache {
-    /// The changes of a leader that no entry has yet.
+    /// A leader's changes that have not been proposed yet.
     pub(super) open: u64,
-    /// Slices of snapshots that it sends, and of one that it gets.
+    /// The slices of outgoing snapshots, and of an incoming snapshot.
     pub(super) sent: u64,
     pub(super) received: u64,
 }
 
 impl Group {
-    /// Lets the member count against a budget from now on.
+    /// Starts accounting this member against `budget`.
     #[inline]
     pub fn join_budget(&mut self, budget: &Arc<Budget>) {
         if self.share.budget.is_none() {
@@ -297,21 +305,23 @@ impl Group {
         }
     }
 
-    /// Says how many bytes the store takes beyond the entries up to `applied`. With `None`, the
-    /// member takes all that its leader sends.
+    /// Sets how many bytes the store can accept beyond the entries up to `applied`. With `None`,
+    /// the member accepts everything that its leader sends.
     pub fn set_room(&mut self, room: Option<u64>, applied: u64) {
         let unapplied = || self.node.store().bytes_after(applied) as u64;
         self.share.room = room.map_or(u64::MAX, |room| room.saturating_sub(unapplied()));
     }
 
-    /// Says which servers have no room. Their members get a snapshot when they have some again:
-    /// entries would bring them all that was removed meanwhile.
+    /// Sets the servers that are out of space. Their members get a snapshot once they have space
+    /// again, because replaying entries would also transfer everything that was removed in the
+    /// meantime.
     pub fn set_full_peers(&mut self, peers: impl Iterator<Item = Peer>) {
         self.share.full_peers.clear();
         self.share.full_peers.extend(peers);
     }
 
-    /// The replica on this server is the member `id`, so any other member there is gone for good.
+    /// Records that the replica on `peer` is member `id`, so any other member there is permanently
+    /// gone.
     pub(super) fn note_replica(&mut self, peer: Peer, id: u64) {
         let is_lost = |it: &&Member| {
             if it.peer == peer {
@@ -324,23 +334,24 @@ impl Group {
         self.share.lost = lost.map(|it| it.id).collect();
     }
 
-    /// Whether this server has lost the replica of a voter, and no other one votes there.
+    /// Whether `peer` has lost the replica of a voter, and has no other voter.
     pub fn has_lost_voter(&self, peer: Peer) -> bool {
         let mut there = self.members().voters().filter(|it| it.peer == peer);
         !self.share.lost.is_empty() && there.all(|it| self.share.lost.contains(&it.id))
     }
 
-    /// Whether it takes no messages and no snapshot, because its store is at its limit.
+    /// Whether the member accepts neither messages nor a snapshot, because its store is at its
+    /// limit.
     pub fn is_full(&self) -> bool {
         self.share.room < ROOM_MIN
     }
 
-    /// Whether the stream should write its files now, for which `waiting` bytes wait.
+    /// Whether the stream should flush its files now, given `waiting` pending bytes.
     pub fn wants_flush(&self, waiting: u64) -> bool {
         let share = &self.share;
         let limit = self.share.limit();
         let entries = share.held[Use::Shared as usize] + share.held[Use::Unstored as usize];
-        // A member that quiesces does not look again when the budget fills.
+        // A quiescent member does not check again when the budget fills up.
         let crowded = limit / if self.is_quiescent() { 8 } else { 2 };
         let mark = match share.needed() {
             needed if needed > limit => 1,
@@ -350,7 +361,7 @@ impl Group {
         waiting.max(entries) >= mark.min(limit / 32).max(1)
     }
 
-    /// The bytes of stored entries for which the stream's publishers wait.
+    /// The bytes of stored entries that apply backpressure to the stream's publishers.
     #[inline]
     pub fn awaited_bytes(&self) -> u64 {
         let bytes = self.share.held[Use::Awaited as usize];
@@ -361,7 +372,7 @@ impl Group {
         }
     }
 
-    /// It leads, and has committed something.
+    /// Records that this member, as leader, has advanced its commit index.
     #[inline]
     pub(super) fn note_commit(&self, now: Now) {
         if let Some(budget) = &self.share.budget
@@ -372,8 +383,8 @@ impl Group {
         }
     }
 
-    /// When a leader on this server has last committed with other servers. While that goes on, a
-    /// group that commits nothing probably waits for its turn.
+    /// When a leader on this server last committed together with other servers. While that keeps
+    /// happening, a group that commits nothing is probably just waiting for its turn.
     pub fn server_committed_at(&self) -> Now {
         (self.share.budget.as_deref()).map_or(Now::ZERO, Budget::committed_at)
     }
@@ -388,7 +399,8 @@ impl Group {
         let unstored = share.held[Use::Unstored as usize] + bytes;
         let has_memory = || {
             if share.has_fault {
-                // Its bytes may stay for long, and must leave room for the other streams.
+                // This member's bytes may stay for a long time, and must leave memory for other
+                // streams.
                 share.of_all(Use::Unstored) <= share.limit() / 8
             } else {
                 self.raft_log.is_none() || !(share.is_used_up() || share.must_store_first())
@@ -402,7 +414,7 @@ impl Group {
         !self.is_full() && (unstored <= QUIET_BYTES || has_memory()) || is_amid_proposal()
     }
 
-    /// Counts the entries of a leader's message, or takes them out of it.
+    /// Accounts for the entries in a leader's message, or strips them if they cannot be accepted.
     pub(super) fn admit(&mut self, message: &mut Message) {
         if message.entries.is_empty() {
             return;
@@ -420,7 +432,7 @@ impl Group {
         }
     }
 
-    /// Counts what the member holds. Its files have the entries up to `stored`.
+    /// Recomputes the member's memory usage. Its files contain the entries up to `stored`.
     pub(super) fn count(&mut self, stored: u64, beside: BytesOutsideCache, has_fault: bool) {
         let cache = self.node.store();
         let log = &self.node.raft.raft_log;
@@ -451,7 +463,8 @@ impl Group {
         }
     }
 
-    /// A leader answers the response to a heartbeat with the entries that the member lacks.
+    /// Sends an unsolicited heartbeat response, to which the leader replies with the missing
+    /// entries.
     fn ask_for_entries(&mut self) {
         let raft = &self.node.raft;
         if self.leader().is_some() && !self.is_leader() {

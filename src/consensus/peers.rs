@@ -1,4 +1,4 @@
-//! The servers of a cluster, as one of them hears them. *Read-only:* each change makes a new value.
+//! One server's view of the servers in its cluster. *Read-only:* each change creates a new value.
 
 use super::PeerLiveness;
 use serde::{Deserialize, Serialize};
@@ -8,52 +8,53 @@ use std::time::Duration;
 use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::fnv::fnv_1a_64;
 
-/// Stands for the name of a server. A new machine under an old name is the same peer.
+/// A hash of a server's name. A new machine with an old name is the same peer.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Peer(pub u64);
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peers {
-    /// The random id that the cluster has got when it was founded.
+    /// The random id assigned to the cluster when it was founded.
     pub cluster: u64,
-    /// That of this server. In a super-cluster, others have other ones.
+    /// This server's cluster name. In a super-cluster, other servers may have different ones.
     pub cluster_name: String,
     pub system_account: String,
     pub me: Peer,
-    /// This server too.
+    /// Includes this server.
     pub servers: BTreeMap<Peer, Presence>,
-    /// A server that says nothing for so long is down.
+    /// A server that is silent for this long is considered down.
     pub peer_timeout: Duration,
-    /// `on_lost_majority: continue`: a stream goes on from the best copy that is left.
+    /// `on_lost_majority: continue`: a stream continues from the best surviving copy.
     pub continues_without_majority: bool,
-    /// The time of day that most servers agree on. `None` until the clocks have been compared.
+    /// The wall-clock time that most servers agree on. `None` until the clocks have been compared.
     pub clock: Option<WallClock>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Presence {
     pub name: String,
-    /// Its cluster in a super-cluster. Empty if that is not known.
+    /// The server's cluster within a super-cluster. Empty if unknown.
     pub cluster_name: String,
     pub tags: Vec<String>,
-    /// Another number after each start.
+    /// Changes on every restart.
     pub boot: u64,
-    /// It and this server hear each other.
+    /// Whether it and this server can reach each other in both directions.
     pub is_up: bool,
-    /// It has been down for [`crate::ABSENT_WAIT`], during which no other server has come up. So
-    /// no group waits for it any more.
+    /// The server has been down for [`crate::ABSENT_WAIT`], and no other server came up in that
+    /// time. Groups therefore no longer wait for it.
     pub is_overdue: bool,
-    /// It is in lame duck mode, its disk is full, or its store is far fuller than most.
+    /// The server is in lame duck mode, its disk is full, or its store is much fuller than most.
     pub is_leaving: bool,
-    /// Its last beat was that of a release without order by key and consistent reads.
+    /// Its last heartbeat came from a release without per-key ordering and consistent reads.
     pub is_earlier_release: bool,
-    /// Its last beat was that of a release before 0.6, which repairs no single messages, and lists
-    /// no losses.
+    /// Its last heartbeat came from a release before 0.6, which neither repairs individual messages
+    /// nor records losses.
     pub lacks_repairs: bool,
     pub signs: PeerLiveness,
 }
 
-/// A follower must be able to miss some heartbeats, however soon servers count as down.
+/// Lower bound for `Peers::patience`. A follower must be able to miss a few heartbeats, however
+/// short the peer timeout is.
 const PATIENCE_MIN: Duration = Duration::from_millis(1500);
 
 impl Peer {
@@ -62,7 +63,7 @@ impl Peer {
     }
 }
 
-/// Eight characters, as nats-server's peer ids have.
+/// Formats as eight characters, like nats-server's peer ids.
 impl fmt::Display for Peer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&data_encoding::BASE32_NOPAD.encode(&self.0.to_le_bytes()[..5]))
@@ -78,7 +79,7 @@ impl Peers {
         self.servers.get(&peer).is_some_and(|it| it.is_overdue)
     }
 
-    /// Whether a server is up, and stays.
+    /// Whether a server is up and not leaving.
     pub fn can_lead(&self, peer: Peer) -> bool {
         self.is_up(peer)
             && !self
@@ -87,7 +88,7 @@ impl Peers {
                 .is_some_and(|server| server.is_leaving)
     }
 
-    /// How long a member on a server that is up may be silent, or a disk may stand still.
+    /// How long a member on a live server may be silent, or a disk may be stalled.
     pub fn patience(&self) -> Duration {
         self.peer_timeout.max(PATIENCE_MIN)
     }
@@ -104,7 +105,7 @@ impl Peers {
         server.is_some_and(|server| server.signs.is_slow(now))
     }
 
-    /// Whether another server is up, stays, and is not [halted](PeerLiveness::is_halted).
+    /// Whether another server is up, not leaving, and not [halted](PeerLiveness::is_halted).
     pub fn is_working(&self, peer: Peer, now: Now) -> bool {
         let server = self.servers.get(&peer);
         server.is_some_and(|it| it.is_up && !it.is_leaving && !it.signs.is_halted(now))
@@ -115,7 +116,7 @@ impl Peers {
         known.map_or_else(|| peer.to_string(), |server| server.name.clone())
     }
 
-    /// Names servers in a sentence, as in `the servers "n1" and "n2"`.
+    /// Formats server names for use in a sentence, as in `the servers "n1" and "n2"`.
     pub fn names(&self, peers: &[Peer]) -> String {
         let names: Vec<String> = peers
             .iter()
@@ -128,7 +129,7 @@ impl Peers {
         }
     }
 
-    /// The name of the cluster in which these servers are. Those that are up know best.
+    /// The name of the cluster that `peers` are in. Prefers what live servers report.
     pub fn cluster_of(&self, peers: &[Peer]) -> &str {
         let servers = peers.iter().filter_map(|peer| self.servers.get(peer));
         let known = servers.filter(|server| !server.cluster_name.is_empty());
@@ -136,7 +137,7 @@ impl Peers {
         best.map_or(&self.cluster_name, |server| &server.cluster_name)
     }
 
-    /// The names of all clusters, each once. That of `peers` is the first.
+    /// The distinct names of all clusters, starting with the cluster of `peers`.
     pub fn clusters_from(&self, peers: &[Peer]) -> Vec<&str> {
         let first = self.cluster_of(peers);
         let all = self.servers.values().map(|it| it.cluster_name.as_str());
@@ -153,7 +154,7 @@ impl Peers {
 }
 
 impl Presence {
-    /// Case does not count.
+    /// Compares case-insensitively.
     pub fn has_tag(&self, tag: &str) -> bool {
         self.tags.iter().any(|own| own.eq_ignore_ascii_case(tag))
     }

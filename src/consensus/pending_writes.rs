@@ -1,6 +1,6 @@
-//! The messages of a member that wait for its Raft log. *Hot path.*
+//! Holds back a member's outgoing messages until its Raft log is durable. *Hot path.*
 //!
-//! Invariant: they leave in the order in which the library has made them.
+//! Invariant: messages are released in the order in which raft-rs produced them.
 
 use super::raft_log::RaftLog;
 use raft::eraftpb::{Message, MessageType};
@@ -10,36 +10,37 @@ use trunkline_base::clock::Now;
 #[derive(Default)]
 pub(super) struct PendingWrites {
     queue: VecDeque<PendingWrite>,
-    /// The write of a snapshot. The library takes nothing as applied before that is durable.
+    /// The number of the pending write of a snapshot. Nothing is reported to raft-rs as applied
+    /// until that write is durable.
     snapshot: Option<u64>,
-    /// The last write that the kernel is known to have.
+    /// The last write that is known to have reached the kernel.
     reported: u64,
 }
 
-/// One `Ready` of the library.
+/// One `Ready` of raft-rs.
 pub(super) struct PendingWrite {
     pub(super) number: u64,
-    /// The update of the Raft log that it waits for. `None` if it needs no write of its own.
+    /// The Raft log update that this waits for. `None` if it needs no write of its own.
     pub(super) position: Option<u64>,
-    /// The index and the term of the last entry then.
+    /// The index and term of the last entry at that time.
     pub(super) last: (u64, u64),
     pub(super) since: Now,
     pub(super) messages: Vec<Message>,
     pub(super) has_snapshot: bool,
 }
 
-/// The entries that the kernel has got, and may not have flushed.
+/// Entries that have been written, but not necessarily synced.
 pub(super) struct WrittenEntries {
-    /// The index and the term of the last one.
+    /// The index and term of the last such entry.
     pub(super) last: (u64, u64),
-    /// The leader, the term and the index that the library's response will name after the flush.
+    /// The leader, term and index of the append response that will be sent after the fsync.
     pub(super) response: Option<(u64, u64, u64)>,
 }
 
 impl PendingWrites {
     #[inline]
     pub(super) fn push(&mut self, mut write: PendingWrite) {
-        // An update without a write of its own waits only for the writes before it.
+        // An update without its own write waits only for earlier writes.
         write.position = write.position.or_else(|| self.queue.back()?.position);
         if write.has_snapshot {
             self.snapshot = Some(write.number);
@@ -47,7 +48,8 @@ impl PendingWrites {
         self.queue.push_back(write);
     }
 
-    /// Takes out the oldest write if it is durable. It `has_snapshot` only if no later one has.
+    /// Pops the oldest write if it is durable. Its `has_snapshot` is set only if no later write has
+    /// a snapshot.
     #[inline]
     pub(super) fn pop_durable(&mut self, log: Option<&RaftLog>) -> Option<PendingWrite> {
         let position = self.queue.front()?.position;
@@ -59,7 +61,8 @@ impl PendingWrites {
         Some(write)
     }
 
-    /// The entries that have reached the kernel since the last call, up to the update `written`.
+    /// Returns the entries that have reached the kernel since the last call, up to the update
+    /// `written`.
     #[inline]
     pub(super) fn take_written(&mut self, written: u64) -> Option<WrittenEntries> {
         let end = self
@@ -97,7 +100,7 @@ impl PendingWrites {
         let PendingWrites {
             queue,
             snapshot,
-            // It may be that of a write which is long done.
+            // May refer to a write that completed long ago.
             reported: _,
         } = self;
         assert!(queue.iter().is_sorted_by_key(|it| (it.number, it.position)));

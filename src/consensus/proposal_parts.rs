@@ -1,7 +1,8 @@
-//! One proposal, as the entries of a group have it: in parts. *Hot path.*
+//! A proposal that is split across several entries. *Hot path.*
 //!
-//! A leader cuts between two changes where it can, so parts are read where they lie. Only a change
-//! that is longer than a part, or a leader of an earlier version, makes the reader join them.
+//! A leader splits at change boundaries where possible, so that parts can be read in place. The
+//! reader only has to join parts for a change that is larger than a part, or for a leader of an
+//! earlier version.
 
 use super::entry_cache::{LAST_PART, PART};
 use bytes::Bytes;
@@ -10,19 +11,19 @@ use trunkline_log::EntryParts;
 
 #[derive(Debug, Default)]
 pub struct Proposal {
-    /// The bytes that are read next.
+    /// The part to read next.
     pub(super) part: Bytes,
-    /// The parts behind them, the last one first.
+    /// The remaining parts, in reverse order.
     pub(super) later: Vec<Bytes>,
 }
 
 impl Proposal {
-    /// Goes on to the next part, if there is one.
+    /// Moves to the next part. Returns `false` if there is none.
     pub(super) fn advance(&mut self) -> bool {
         self.later.pop().map(|next| self.part = next).is_some()
     }
 
-    /// Makes one part of all that is left. Returns whether there were several.
+    /// Concatenates all remaining parts. Returns whether there was more than one.
     pub(super) fn join(&mut self) -> bool {
         if self.later.is_empty() {
             return false;
@@ -39,7 +40,7 @@ impl Proposal {
     }
 }
 
-/// The entries for some buffers, each of which begins with a spare byte.
+/// Converts buffers to entries. Each buffer starts with a spare byte for the entry's kind.
 pub(super) fn entries_of(parts: impl Iterator<Item = Vec<u8>>) -> Vec<Entry> {
     let mut entries = Vec::with_capacity(1);
     let mut parts = parts.peekable();

@@ -1,17 +1,17 @@
-//! A member's part of the write-ahead log (WAL) of its shard: its id, its vote, and the entries
-//! that the files of its stream may lack. *Hot path.*
+//! A member's part of its shard's write-ahead log (WAL): its id, its vote, and the entries that may
+//! not be in its stream's files yet. *Hot path.*
 //!
-//! A [`RaftLog`] has no bytes of entries. It notes what the WAL lacks, and makes one update of that
-//! from the member's entry cache at the end of a turn.
+//! A [`RaftLog`] holds no entry data. It tracks what has not been submitted to the WAL, and at the
+//! end of a turn builds one update from the member's entry cache.
 //!
 //! ```text
 //! head: cluster, group, the members and the digest at the base
 //! ```
 //!
 //! Invariants
-//! - The entry cache has all entries behind the base.
-//! - The first update for the WAL of another shard has everything. So a log that is idle can go to
-//!   any shard.
+//! - The entry cache contains all entries after the base.
+//! - The first update for another shard's WAL contains the complete state. An idle log can
+//!   therefore move to any shard.
 
 use super::entry_cache::{Digest, EntryCache, LAST_PART, NUMBER_MAX, PART, is_hole, members_in};
 use super::{Identity, Members, Next};
@@ -23,34 +23,35 @@ use trunkline_wal::{self as wal, Change, News, Receipt, State, Update};
 
 #[derive(Debug)]
 pub struct RaftLog {
-    /// The number of its stream.
+    /// The stream's number.
     stream: u64,
-    /// The shard of the WAL that has got its last update, and the WAL that has it durably.
+    /// The shard whose WAL received the last update, and the WAL in which the log is durable.
     shard: Option<ShardId>,
     receipt: Option<Receipt>,
-    /// The updates that it has given out, and those of them that are durable.
+    /// The number of updates submitted, and how many of them are durable.
     given: u64,
     durable: u64,
-    /// The last one that was reported as written before its flush.
+    /// The last update that was reported as written before its fsync.
     written: u64,
     unwritten: Unwritten,
-    /// The index and the term of the entry before the first one that is needed.
+    /// The index and term of the entry before the first one that is still needed.
     base: (u64, u64),
     head: Bytes,
-    /// The WAL has not heard of this base.
+    /// The current base has not been submitted to the WAL.
     has_new_base: bool,
-    /// The last erasure that is behind the base, and whether the WAL has not heard of that.
+    /// The index of the last erasure that the base has passed, and whether it still has to be
+    /// submitted to the WAL.
     erased_at: u64,
     has_new_erasure: bool,
     has_fault: bool,
     is_deleted: bool,
 }
 
-/// The next update.
+/// What the next update must contain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Unwritten {
     Nothing,
-    /// The vote, and the entries behind this index.
+    /// The vote, and the entries after `index`.
     After {
         index: u64,
         is_early: bool,
@@ -59,7 +60,7 @@ enum Unwritten {
     End,
 }
 
-/// A member as a start has found it.
+/// A member's state as recovered at startup.
 #[derive(Debug)]
 pub struct Saved {
     pub identity: Identity,
@@ -67,7 +68,7 @@ pub struct Saved {
 }
 
 impl Saved {
-    /// `None` if the member makes no sense.
+    /// Returns `None` if `member` is invalid.
     pub fn of(member: &wal::Member) -> Option<Saved> {
         let state = &member.state;
         let mut rest = &member.state.head[..];
@@ -75,7 +76,7 @@ impl Saved {
         let base = state.base;
         let mut cache = EntryCache::default();
         cache.reset(base, Members::read(&mut rest)?);
-        // Without one, as from releases before 0.5, the digest begins at the base.
+        // If no digest is stored, as in releases before 0.5, the digest starts at the base.
         if let Some([since @ ..NUMBER_MAX, sum]) = rest.numbers() {
             cache.set_digest(base.0, Digest { since, sum });
         }
@@ -110,52 +111,53 @@ impl Saved {
         Some(Saved { identity, cache })
     }
 
-    /// The reverse of [`Saved::of`].
+    /// The inverse of [`Saved::of`].
     pub(super) fn to_member(&self) -> wal::Member {
         let mut log = RaftLog::new(0);
         log.rewrite(self.identity, &self.cache);
         log.member(self.identity, &self.cache)
     }
 
-    /// Why its log may lack its end, although it can go on under its id.
+    /// Why the member may have lost the tail of its log, even though it can continue under its id.
     pub fn suspicion(&self) -> wal::Suspicion {
         self.cache.suspicion
     }
 
-    /// Whether damage has destroyed some of its entries, or may have.
+    /// Whether any entries were, or may have been, lost to corruption.
     pub fn has_holes(&self) -> bool {
         self.cache.hole_after(self.base()).is_some()
     }
 
-    /// The term and the index of the last entry that a log with the entries up to `applied` can get
-    /// from it. `applied` is not before the base.
+    /// The term and index of the last entry that a log with the entries up to `applied` can reach
+    /// by replaying this member's entries. `applied` must not be before the base.
     pub fn reach(&self, applied: u64) -> (u64, u64) {
         self.cache.reach(applied)
     }
 
-    /// The index before its first entry.
+    /// The index before the first entry.
     pub fn base(&self) -> u64 {
         self.cache.base.0
     }
 
-    /// The index and the term of its last entry.
+    /// The index and term of the last entry.
     pub fn last(&self) -> (u64, u64) {
         self.cache.last()
     }
 
-    /// The proposal behind an index that is not before the base, committed or not.
+    /// The next proposal after `index`, whether committed or not. `index` must not be before the
+    /// base.
     pub fn next_after(&self, index: u64) -> Next {
         self.cache.next_after(index, self.last().0)
     }
 
-    /// The members after its last entry.
+    /// The membership as of the last entry.
     pub fn members(&self) -> Members {
         self.cache.at(self.last().0).1
     }
 }
 
 impl RaftLog {
-    /// The log for a member of this stream, of which no WAL knows.
+    /// Creates the log for a member of `stream` that no WAL contains yet.
     pub fn new(stream: u64) -> RaftLog {
         RaftLog {
             stream,
@@ -175,21 +177,21 @@ impl RaftLog {
         }
     }
 
-    /// The log of a member that a start has found, and what it says.
+    /// Creates the log for a member recovered at startup, and returns it with the saved state.
     pub fn found(stream: u64, member: &wal::Member) -> (RaftLog, Option<Saved>) {
         let log = RaftLog {
             shard: Some(Receipt::FOUND.shard()),
             receipt: Some(Receipt::FOUND),
             base: member.state.base,
             head: member.state.head.clone(),
-            // The start has the files with earlier entries removed.
+            // Startup removes the files that contain earlier entries.
             erased_at: member.state.base.0,
             ..RaftLog::new(stream)
         };
         (log, Saved::of(member))
     }
 
-    /// Replaces all that it says by the entry cache.
+    /// Replaces the whole log with the contents of the entry cache.
     pub(super) fn rewrite(&mut self, identity: Identity, cache: &EntryCache) {
         assert!(!self.is_deleted, "a deleted log takes no member");
         self.set_base(identity, cache, cache.base.0);
@@ -197,8 +199,8 @@ impl RaftLog {
         self.unwritten = Unwritten::Everything;
     }
 
-    /// Adds the vote, and the entries behind `index`. `is_early`: it wants to know when the kernel
-    /// has them.
+    /// Marks the vote and the entries after `index` for writing. `is_early` requests a notification
+    /// when they reach the kernel.
     pub(super) fn append(&mut self, index: u64, is_early: bool) {
         self.unwritten = match self.unwritten {
             Unwritten::Nothing => Unwritten::After { index, is_early },
@@ -213,8 +215,8 @@ impl RaftLog {
         };
     }
 
-    /// The stream's files have the entries up to `stored`, which are durable here, too. The last
-    /// erasure in those files is that of the entry `erased_at`.
+    /// Advances the base to `stored`. The stream's files contain the entries up to `stored`, which
+    /// are also durable in this log. `erased_at` is the entry of the last erasure in those files.
     #[inline]
     pub(super) fn release(
         &mut self,
@@ -232,7 +234,7 @@ impl RaftLog {
         }
     }
 
-    /// The entry cache has another digest.
+    /// Rebuilds the head after the entry cache's digest has changed.
     pub(super) fn renew_head(&mut self, identity: Identity, cache: &EntryCache) {
         self.set_base(identity, cache, self.base.0);
     }
@@ -253,7 +255,7 @@ impl RaftLog {
         self.has_new_base = true;
     }
 
-    /// The number of the update that has all changes so far.
+    /// The number of the update that covers all changes so far.
     pub(super) fn end(&self) -> u64 {
         self.given + u64::from(self.unwritten != Unwritten::Nothing)
     }
@@ -266,30 +268,30 @@ impl RaftLog {
         self.durable
     }
 
-    /// Whether its updates wait because the WAL cannot write.
+    /// Whether updates are blocked because the WAL cannot write.
     pub fn has_fault(&self) -> bool {
         self.has_fault
     }
 
-    /// Ends the member. [`RaftLog::take_end`] has the update, and [`RaftLog::is_idle`] says when no
-    /// restart brings the member back.
+    /// Deletes the member. [`RaftLog::take_end`] returns the update, and [`RaftLog::is_idle`]
+    /// reports when a restart can no longer bring the member back.
     pub fn delete(&mut self) {
         if !std::mem::replace(&mut self.is_deleted, true) {
             self.unwritten = Unwritten::End;
         }
     }
 
-    /// Whether all that it says is durable.
+    /// Whether all changes are durable.
     pub fn is_idle(&self) -> bool {
         self.durable == self.end()
     }
 
-    /// Whether the WAL has yet to answer an update. Without one, the log can go to any shard.
+    /// Whether an update is in flight in the WAL. If none is, the log can move to any shard.
     pub fn has_update_out(&self) -> bool {
         self.durable < self.given
     }
 
-    /// Takes what the WAL says about its member.
+    /// Handles an event from the WAL about this member.
     pub fn hear(&mut self, news: News) {
         match news {
             News::Durable { number, receipt } => {
@@ -304,13 +306,13 @@ impl RaftLog {
         }
     }
 
-    /// The update of a log that is deleted. It comes once.
+    /// Returns the final update of a deleted log, exactly once.
     pub fn take_end(&mut self) -> Option<Update> {
         let earlier = self.receipt;
         (self.unwritten == Unwritten::End).then(|| self.number(Change::End { earlier }))
     }
 
-    /// Gives out the updates for the WAL of `shard`.
+    /// Passes the pending updates for the WAL of `shard` to `give`.
     #[inline]
     pub(super) fn take_updates(
         &mut self,
@@ -399,7 +401,7 @@ impl RaftLog {
             base,
             erased_at,
             is_deleted,
-            // These have no rule here.
+            // No invariants to check.
             stream: _,
             shard: _,
             receipt: _,
@@ -418,7 +420,7 @@ impl RaftLog {
     }
 }
 
-/// They share their bytes with the entry cache.
+/// The returned entries share their data with the entry cache.
 fn entries_after(cache: &EntryCache, index: u64) -> Vec<wal::Entry> {
     let shared = |entry: &Entry| wal::Entry {
         term: entry.term,

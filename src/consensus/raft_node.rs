@@ -1,10 +1,11 @@
 //! One member of a Raft group. *Hot path.*
 //!
-//! Frames and proposals go in. [`Group::advance`] then writes what must be written, and leaves
-//! frames in [`Group::outbox`]. The owner reads committed entries with [`Group::next_after`].
+//! The inputs are frames and proposals. [`Group::advance`] then schedules the required writes, and
+//! puts outgoing frames in [`Group::outbox`]. The owner reads committed entries with
+//! [`Group::next_after`].
 //!
-//! Invariant: a vote, or the acknowledgement of an entry, leaves when the Raft log is durable up
-//! to it. Only a leader sends entries while it writes them.
+//! Invariant: a vote or an acknowledgement of an entry is sent only once the Raft log is durable up
+//! to that point. Only a leader sends entries while it is still writing them.
 
 use super::commit_notice::CommitNotice;
 use super::contacts::Contacts;
@@ -34,7 +35,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_log::EntryParts;
 use trunkline_wal::Update;
 
-/// Which member of which group a replica is.
+/// Identifies a replica as a member of a group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Identity {
     pub cluster: u64,
@@ -46,9 +47,9 @@ pub struct Group {
     identity: Identity,
     pub(super) me: Peer,
     pub(super) node: RawNode<EntryCache>,
-    /// As of the last committed entry that is written here.
+    /// The membership as of the last committed entry that is written locally.
     members: Members,
-    /// `None` for a stream in memory.
+    /// `None` for a memory stream.
     pub raft_log: Option<RaftLog>,
     pub(super) writes: PendingWrites,
     pub(super) written: WrittenIndex,
@@ -57,58 +58,59 @@ pub struct Group {
     pub(super) evidence: Evidence,
     pub(super) contacts: Contacts,
     pub(super) catch_up: CatchUpRound,
-    /// The members of the snapshot that the library has just got.
+    /// The membership of the snapshot that was just passed to raft-rs.
     restored: Members,
 
-    /// The last read that was asked for, and the last one that a majority has confirmed.
+    /// The last read that was requested, and the last read that a majority has confirmed.
     reads: (u64, u64),
-    /// `None` until a member has asked for a read index.
+    /// `None` until a member requests a read index.
     pub(super) rounds: Option<Box<Rounds>>,
     pub(super) timers: Timers,
     pub(super) election: Election,
     pub(super) patience: Patience,
     pub(super) share: BudgetShare,
     pub(super) integrity: Integrity,
-    /// The highest commit index that a leader has named since the start.
+    /// The highest commit index received from any leader since startup.
     leaders_commit: Option<u64>,
-    /// It asks to join in place of a member whose files are still here.
+    /// This member is joining as a replacement for a member whose files are still on this server.
     pub has_earlier_files: bool,
-    /// The last term whose leader has asked this member to take over.
+    /// The last term whose leader asked this member to take over.
     pub handover_term: u64,
-    /// Frames to send, each with the server of its receiver.
+    /// Outgoing frames, each with its destination server.
     pub outbox: Vec<(Peer, Frame)>,
     pub(super) commit_notice: CommitNotice,
     pub(super) debug_log: Arc<DebugLog>,
 }
 
-/// What follows an index in the committed entries.
+/// The next item after a given index in the committed entries.
 #[derive(Debug)]
 pub enum Next {
-    /// What was proposed, which ends at this index. It is empty for the group's own entries.
+    /// A proposal that ends at this index. It is empty for the group's own entries.
     Entry(u64, Proposal),
     None,
 }
 
-/// What a leader knows of a member.
+/// A leader's view of a member's replication progress.
 #[derive(Clone, Copy, Debug)]
 pub struct Progress {
     pub matched: u64,
-    /// Entries flow to it. Otherwise the leader looks for the end of its log.
+    /// Whether entries are streaming to the member. Otherwise the leader is probing for the end of
+    /// its log.
     pub is_replicating: bool,
-    /// How long ago its last frame came.
+    /// Time since the member's last frame.
     pub silence: Option<Duration>,
 }
 
-/// Bytes of the entries in one frame.
+/// Maximum bytes of entries in one frame.
 const PART_BYTES: usize = EntryParts::PART_BYTES;
-/// Frames with entries that a member has not acknowledged.
+/// Maximum number of unacknowledged frames with entries, per member.
 pub(super) const IN_FLIGHT_MAX: usize = 32;
 
 pub(super) const ELECTION_TICKS: usize = 15;
 
 impl Group {
-    /// A founder of a group, whose log has what all `members` have as entry 1. Without members,
-    /// one that asks to join.
+    /// Creates a founding member, whose log starts with the state that all `members` share
+    /// as entry 1. If `members` is empty, creates a member that asks to join.
     pub fn new(
         identity: Identity,
         me: Peer,
@@ -127,7 +129,7 @@ impl Group {
         Group::restored(Saved { identity, cache }, me, raft_log, seed)
     }
 
-    /// A member as its Raft log has it.
+    /// Restores a member from its Raft log.
     pub fn restored(saved: Saved, me: Peer, raft_log: Option<RaftLog>, seed: u64) -> Group {
         let Saved { identity, cache } = saved;
         let config = Config {
@@ -145,7 +147,7 @@ impl Group {
         let debug_log = Arc::<DebugLog>::default();
         let node =
             RawNode::new(&config, cache, &debug_log.logger()).expect("its members were checked");
-        // The crate's lines about a new node say nothing about an election.
+        // The lines that raft-rs logs for a new node are not about an election.
         debug_log.clear();
         Group {
             identity,
@@ -205,13 +207,14 @@ impl Group {
         )
     }
 
-    /// Whether it leads, has committed an entry of its term, and does not hand over.
+    /// Whether this member is the leader, has committed an entry of its term, and is not
+    /// transferring leadership.
     pub fn can_propose(&self) -> bool {
         let raft = &self.node.raft;
         self.is_leader() && raft.commit_to_current_term() && raft.lead_transferee.is_none()
     }
 
-    /// The server of the leader.
+    /// The leader's server.
     pub fn leader(&self) -> Option<Peer> {
         self.peer_of(self.node.raft.leader_id)
     }
@@ -224,18 +227,18 @@ impl Group {
         self.node.raft.raft_log.committed
     }
 
-    /// The index and the term of its last entry.
+    /// The index and term of the last entry.
     pub fn last(&self) -> (u64, u64) {
         let log = &self.node.raft.raft_log;
         (log.last_index(), log.last_term())
     }
 
-    /// The index before the entries in memory, and their bytes.
+    /// The index before the first cached entry, and the cache's size in bytes.
     pub fn cache(&self) -> (u64, usize) {
         (self.node.store().base.0, self.node.store().bytes())
     }
 
-    /// The term and the members at an index. `None` if that is not in memory.
+    /// The term and membership at `index`. Returns `None` if that entry is not cached.
     pub fn at(&self, index: u64) -> Option<(u64, Members)> {
         let cache = self.node.store();
         (cache.base.0..=cache.last().0)
@@ -243,7 +246,7 @@ impl Group {
             .then(|| cache.at(index))
     }
 
-    /// Whether it has nearly all that its leader has committed.
+    /// Whether this member has nearly all entries that its leader has committed.
     pub fn has_caught_up(&self) -> bool {
         let has_all = |commit| {
             self.last().0 + IN_FLIGHT_MAX as u64 >= commit
@@ -252,12 +255,12 @@ impl Group {
         self.is_leader() || self.leaders_commit.is_some_and(has_all)
     }
 
-    /// The last entry that it knows to be committed. It may not have that entry yet.
+    /// The highest index known to be committed. This member may not have that entry yet.
     pub fn known_commit(&self) -> u64 {
         self.committed().max(self.leaders_commit.unwrap_or(0))
     }
 
-    /// Whether a new member on this server asks to join.
+    /// Whether a new member on `peer` has a pending join request.
     pub fn is_joining(&self, peer: Peer) -> bool {
         self.contacts
             .joining()
@@ -273,7 +276,7 @@ impl Group {
         self.reads.1 < self.reads.0 && self.node.raft.pending_read_count() > 0
     }
 
-    /// Whether it must not go on under its id.
+    /// Whether this member must not continue under its id.
     pub fn is_broken(&self) -> bool {
         self.integrity.is_broken()
     }
@@ -282,17 +285,18 @@ impl Group {
         self.integrity.set_broken();
     }
 
-    /// As [`Saved::reach`].
+    /// See [`Saved::reach`].
     pub fn reach(&self, applied: u64) -> (u64, u64) {
         self.node.store().reach(applied)
     }
 
-    /// The index of the first hole behind an index that is not before the entries in memory.
+    /// The index of the first hole after `index`, which must not be before the cached entries.
     pub fn hole_after(&self, index: u64) -> Option<u64> {
         self.node.store().hole_after(index)
     }
 
-    /// Whether its log may be the only one with some acknowledged changes.
+    /// Whether this member has forked, so that its log may be the only one with certain
+    /// acknowledged changes.
     pub fn has_forked(&self) -> bool {
         self.integrity.has_forked()
     }
@@ -307,12 +311,12 @@ impl Group {
         }
     }
 
-    /// Since when a write of the Raft log is not done.
+    /// The start time of the oldest incomplete Raft log write.
     pub fn unwritten_since(&self) -> Option<Now> {
         self.writes.oldest_since()
     }
 
-    /// The members that need a snapshot, as far as that is news.
+    /// Takes the members that were found to need a snapshot since the last call.
     pub fn take_behind(&mut self) -> impl Iterator<Item = u64> + use<> {
         self.node.store().behind.take().into_iter()
     }
@@ -329,7 +333,8 @@ impl Group {
         }
     }
 
-    /// The same for a member that it may not know. With 0, any member on that server takes it.
+    /// Sends a frame to a possibly unknown member on `server`. If `to` is 0, any member on that
+    /// server accepts it.
     pub fn send_to(&mut self, server: Peer, to: u64, body: Body) {
         let Identity {
             group,
@@ -360,8 +365,8 @@ impl Group {
         }
     }
 
-    /// Takes a frame. Returns it if it is a step of a snapshot, which is for the owner. So are the
-    /// steps of a repair, which the group never sees.
+    /// Handles an incoming frame. A snapshot step is returned, because the owner handles it. The
+    /// owner also handles repair steps, which never reach the group.
     pub fn take(&mut self, frame: Frame, now: Now) -> Option<Frame> {
         let own = self.identity;
         let is_for_any = frame.to == 0 && matches!(frame.body, Body::Join { .. } | Body::Invite);
@@ -409,14 +414,14 @@ impl Group {
         self.send_to(server, 0, Body::Join { is_empty });
     }
 
-    /// Gives a message to the library, unless that would panic on it.
+    /// Passes a message to raft-rs, unless raft-rs would panic on it.
     fn step(&mut self, mut message: Message, now: Now) {
         self.admit(&mut message);
         let raft = &self.node.raft;
         let last = raft.raft_log.last_index();
         let is_current = message.term >= raft.term;
         let is_taken = match message.msg_type {
-            // A leader names no index beyond what this member has acknowledged.
+            // A leader never sends a commit index beyond what this member has acknowledged.
             MessageType::MsgHeartbeat if is_current && message.commit > last => {
                 self.integrity.set_broken();
                 false
@@ -448,7 +453,7 @@ impl Group {
             self.handover_term = message.term;
         }
         let is_vote = message.msg_type == MessageType::MsgRequestVote && is_current;
-        // Only a member that does not lead any more asks for votes.
+        // A member that requests votes is no longer the leader.
         if message.msg_type == MessageType::MsgRequestPreVote && message.term > raft.term {
             self.forget_leader(message.from, "it asks for votes");
         }
@@ -457,11 +462,12 @@ impl Group {
         if message.msg_type == MessageType::MsgAppend && is_current {
             self.hear_wish_for_reports(message.term, message.reject);
         } else if message.msg_type == MessageType::MsgHeartbeat && !message.context.is_empty() {
-            // It confirms a read, and the response waits behind the entries.
+            // This heartbeat confirms a read, and its response is queued behind the pending
+            // entries.
             self.hurry_flush();
         }
         if is_taken && (!is_pre_vote || self.admit_pre_vote(&message, now)) {
-            // The library refuses responses of strangers.
+            // raft-rs rejects responses from non-members.
             let _ = self.node.step(message);
         }
         if is_vote {
@@ -470,19 +476,20 @@ impl Group {
         }
     }
 
-    /// Whether the Raft log has all entries, as a member needs to become a leader.
+    /// Whether all entries are in the Raft log, which is required to become leader.
     pub(super) fn has_written_all(&self) -> bool {
         let log = &self.node.raft.raft_log;
         log.persisted == log.last_index() && log.unstable_entries().is_empty()
     }
 
-    /// Proposes bytes, and returns the index at which they end. [`Group::can_propose`] must hold.
+    /// Proposes `bytes`, and returns the index of the proposal's last entry. [`Group::can_propose`]
+    /// must be true.
     pub fn propose(&mut self, bytes: &[u8], now: Now) -> u64 {
         let parts = bytes.chunks(PART_BYTES).map(|part| [&[0], part].concat());
         self.append(entries_of(parts), now)
     }
 
-    /// As [`Group::propose`], without a copy.
+    /// Like [`Group::propose`], but without copying.
     pub(super) fn propose_parts(&mut self, parts: EntryParts, now: Now) -> u64 {
         self.append(entries_of(parts.into_parts()), now)
     }
@@ -496,7 +503,8 @@ impl Group {
         self.last().0
     }
 
-    /// Asks a majority whether this member still leads. Returns the number of that read.
+    /// Asks a majority to confirm that this member is still the leader. Returns the number of that
+    /// read.
     pub fn read(&mut self, now: Now) -> u64 {
         self.wake(now);
         self.hurry_flush();
@@ -505,8 +513,9 @@ impl Group {
         self.reads.0
     }
 
-    /// The files of the stream have the entries up to `index`, so these are committed. After a
-    /// crash the Raft log may not say that. Only a leader's entries are sure to be the same ones.
+    /// Marks the entries up to `index` as committed, because the stream's files contain them. After
+    /// a crash, the Raft log may have a lower commit index. This applies only to a leader, whose
+    /// entries are certain to be the same ones.
     pub fn note_committed(&mut self, index: u64) {
         if self.is_leader() {
             let log = &mut self.node.raft.raft_log;
@@ -514,13 +523,14 @@ impl Group {
         }
     }
 
-    /// The only voter of a new group becomes its leader.
+    /// Makes the sole voter of a new group its leader.
     pub fn begin_alone(&mut self, now: Now) {
         let _ = self.node.campaign();
         self.advance(now);
     }
 
-    /// Begins to hand the lead to a member. It stays here if that does not answer in time.
+    /// Starts a leadership transfer to member `to`. This member remains leader if the target does
+    /// not respond in time.
     pub fn transfer(&mut self, to: u64, why: &str, now: Now) {
         if self.node.raft.lead_transferee != Some(to) {
             self.debug_log
@@ -530,7 +540,8 @@ impl Group {
         self.node.transfer_leader(to);
     }
 
-    /// The log has got a snapshot from the leader of `term`, with all entries up to `at`.
+    /// Informs raft-rs that the log has installed a snapshot from the leader of `term`, covering
+    /// all entries up to `at`.
     pub fn restore(
         &mut self,
         (leader, term): (u64, u64),
@@ -559,7 +570,8 @@ impl Group {
         self.advance(now);
     }
 
-    /// Writes and sends what the library has ready, and lets go what has waited for the disk.
+    /// Processes the `Ready`s of raft-rs, and releases the messages whose writes have become
+    /// durable.
     pub fn advance(&mut self, now: Now) {
         loop {
             while let Some(write) = self.writes.pop_durable(self.raft_log.as_ref()) {
@@ -594,7 +606,8 @@ impl Group {
         if let Some(hard) = ready.hs() {
             cache.hard = hard.clone();
         }
-        // After a crash, only the noted commit tells a member that it votes, and who else does.
+        // After a crash, a member only knows the voters, including itself, from the persisted
+        // commit index.
         let has_members = ready
             .committed_entries()
             .iter()
@@ -628,7 +641,8 @@ impl Group {
                 _ => self.integrity.set_broken(),
             }
         }
-        // It was elected before it knew of its removal. The library would panic on its writes.
+        // This member was elected before it learned of its removal. raft-rs would panic on its
+        // writes.
         if self.is_leader() && !self.is_voter() {
             self.node
                 .raft
@@ -639,8 +653,8 @@ impl Group {
         }
     }
 
-    /// Gives out what the write-ahead log of `shard` lacks, once at the end of a turn. Its news are
-    /// for [`RaftLog::hear`].
+    /// Passes the pending updates for the WAL of `shard` to `give`. Call this once at the end of a
+    /// turn, and pass the WAL's events to [`RaftLog::hear`].
     #[inline]
     pub fn take_updates(&mut self, shard: ShardId, give: impl FnMut(Update)) {
         if let Some(log) = &mut self.raft_log {
@@ -648,13 +662,14 @@ impl Group {
         }
     }
 
-    /// What follows the entry `index`, among those up to `end`.
+    /// Returns the next proposal after `index`, considering entries up to `end`.
     pub fn next_after(&self, index: u64, end: u64) -> Next {
         self.node.store().next_after(index, end)
     }
 
-    /// The files of the stream have the entries up to `stored`, the last erasure among them in
-    /// `erased_at`. `is_lacked`: a member that is up needs some of them.
+    /// Releases entries that are no longer needed. The stream's files contain the entries up to
+    /// `stored`, and the last erasure among them is in entry `erased_at`. `is_lacked` means that a
+    /// live member still needs some of them.
     pub fn release(&mut self, stored: u64, erased_at: u64, is_lacked: bool) {
         let applied = self.node.raft.raft_log.applied;
         let is_quiescent = self.is_quiescent();
@@ -687,7 +702,7 @@ impl Group {
         }
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the member's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Group {
             identity,
@@ -700,7 +715,7 @@ impl Group {
             rounds,
             ballot,
             outbox,
-            // Any value of these is safe: they only decide when the member tries something.
+            // Any value is safe for these fields: they only affect timing.
             timers: _,
             election: _,
             patience: _,
@@ -708,7 +723,7 @@ impl Group {
             handover_term: _,
             catch_up: _,
             share: _,
-            // These repeat what others have said, which may be out of date.
+            // These fields hold reports from other members, which may be stale.
             written: _,
             recovery: _,
             evidence: _,

@@ -1,43 +1,44 @@
-//! The read index: how far a member must have applied before it answers a read. *Hot path* of
+//! The read index: the index that a member must have applied before it serves a read. *Hot path* of
 //! consistent reads.
 //!
-//! A member asks its leader in numbered *rounds*. The leader answers with its commit index, once it
-//! knows that a majority was still in its term after the round began. A question proves that for
-//! its sender. So where the sender and the leader are a majority, as in a group of three, the
-//! answer leaves at once, and a round takes one round trip. All other questions wait for a
-//! [read](Group::read), also the leader's own. One read serves all questions that came before it.
+//! A member queries its leader in numbered *rounds*. The leader responds with its commit index,
+//! once it knows that a majority was still in its term after the round started. A request proves
+//! this for its sender. So if the sender and the leader form a majority, as in a group of three,
+//! the response is immediate and a round takes one round trip. All other requests, including the
+//! leader's own, wait for a [read](Group::read). One read serves all requests that arrived before
+//! it.
 //!
-//! Invariant: the index of a round covers every entry that was committed before the round began.
-//! No clock has a part in that. If entries are answered before their commit, the leader waits until
-//! all that it had at the question are committed.
+//! Invariant: a round's index covers every entry that was committed before the round started. This
+//! does not depend on clocks. If entries are acknowledged before they are committed, the leader
+//! waits until all entries that it had at the time of the request are committed.
 //!
-//! A leader of an earlier release drops the questions.
+//! A leader of an earlier release drops the requests.
 
 use super::{Body, Group, Peers};
 use raft::INVALID_ID;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The rounds of a member, and at a leader the questions of all members.
+/// A member's read index rounds and, on a leader, the pending requests of all members.
 #[derive(Debug, Default)]
 pub(super) struct Rounds {
-    /// The number of the last round. The first one is random, so that a late answer from before a
-    /// restart fits none.
+    /// The number of the last round. The first number is random, so that a late response from
+    /// before a restart matches no round.
     begun: u64,
-    /// The term and the leader of that round, and when another one begins if it has no answer.
+    /// The term and leader of that round, and when to start another round if there is no response.
     asked: (u64, u64),
     repeat_at: Now,
     answered: ReadIndex,
-    /// The questions that wait for the read under way, and the number and the term of that read.
+    /// The requests waiting for the read in flight, and the number and term of that read.
     confirming: Vec<ReadIndexRequest>,
     read: (u64, u64),
-    /// They also wait for the commit of this entry.
+    /// The requests in `confirming` also wait for this entry to be committed.
     awaited: u64,
-    /// The questions that have come since. Each member has one at most.
+    /// Requests that arrived after that read started, at most one per member.
     queued: Vec<ReadIndexRequest>,
 }
 
-/// The answer to a round. It also holds for all earlier rounds.
+/// The response to a round. It is also valid for all earlier rounds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReadIndex {
     pub round: u64,
@@ -50,7 +51,8 @@ struct ReadIndexRequest {
     round: u64,
 }
 
-/// A question or its answer may be lost. A late answer still counts.
+/// Retry interval, because a request or its response may be lost. A late response is still
+/// accepted.
 const REPEAT_AFTER: Duration = Duration::from_millis(200);
 
 impl Rounds {
@@ -59,7 +61,7 @@ impl Rounds {
             begun,
             answered,
             queued,
-            // A change of the term makes these void.
+            // A term change invalidates these fields.
             asked: _,
             repeat_at: _,
             confirming: _,
@@ -78,8 +80,8 @@ impl Rounds {
 }
 
 impl Group {
-    /// Begins a round and returns its number, unless a round is under way or no leader is known.
-    /// [`Group::answer_questions`] must follow.
+    /// Starts a round and returns its number. Returns `None` if a round is in flight or no leader
+    /// is known. Call [`Group::answer_questions`] afterwards.
     pub fn ask_for_read_index(&mut self, now: Now) -> Option<u64> {
         if self.next_round_at() > now {
             return None;
@@ -100,7 +102,8 @@ impl Group {
         Some(round)
     }
 
-    /// When [`Group::ask_for_read_index`] begins a round, if no frame comes first.
+    /// The earliest time at which [`Group::ask_for_read_index`] can start a round, unless a frame
+    /// arrives first.
     pub fn next_round_at(&self) -> Now {
         let asked = (self.term(), self.node.raft.leader_id);
         match &self.rounds {
@@ -110,20 +113,21 @@ impl Group {
         }
     }
 
-    /// The last answer that this member has got.
+    /// The last response that this member received.
     pub fn read_index(&self) -> ReadIndex {
         let own = self.rounds.as_ref();
         own.map(|own| own.answered).unwrap_or_default()
     }
 
-    /// Whether no round can end for now: too few voters are up, and no other member leads.
+    /// Whether no round can currently complete, because too few voters are up and no other member
+    /// is leader.
     pub fn lacks_majority(&self, known_peers: &Peers) -> bool {
         (self.is_leader() || self.leader().is_none())
             && !self.is_majority(|voter| known_peers.is_up(voter.peer))
     }
 
-    /// Answers the questions whose read is confirmed, and begins the read for the next ones. The
-    /// owner calls it each time before it empties the outbox.
+    /// Responds to the requests whose read is confirmed, and starts a read for the queued ones. The
+    /// owner must call this before every drain of the outbox.
     #[inline]
     pub fn answer_questions(&mut self, now: Now) {
         let own = self.rounds.as_ref();
@@ -136,7 +140,7 @@ impl Group {
         let term = self.term();
         let is_leader = self.is_leader();
         let own = self.rounds();
-        // The library forgets its reads with the lead. Their members ask again.
+        // raft-rs drops its pending reads when it loses leadership. The requesting members retry.
         if !is_leader || own.read.1 != term {
             own.confirming.clear();
         }
@@ -152,7 +156,7 @@ impl Group {
             self.rounds().read = (read, term);
             self.rounds().awaited = self.last_early_entry();
             self.advance(now);
-            // A group of one has confirmed the read at once.
+            // A single-member group confirms the read immediately.
             self.answer_confirmed();
         }
     }
@@ -167,7 +171,7 @@ impl Group {
         }
     }
 
-    /// Takes the question of a member that was in `term` when its round began.
+    /// Handles a request from a member that was in `term` when its round started.
     pub(super) fn take_question(&mut self, member: u64, term: u64, round: u64) {
         if !self.is_leader() || self.members().get(member).is_none() {
             return;
@@ -197,11 +201,11 @@ impl Group {
         }
     }
 
-    /// Takes the answer of a leader. The entry at its index has this term.
+    /// Handles a leader's response. The entry at its index has term `term`.
     pub(super) fn take_answer(&mut self, from: u64, answer: ReadIndex, term: u64) {
         let raft = &mut self.node.raft;
         if raft.leader_id == from && raft.term == term {
-            // A busy leader would name the commit only with its next entry.
+            // A busy leader would only send the commit index with its next entry.
             raft.raft_log.maybe_commit(answer.index, term);
         }
         self.note_answer(answer);
@@ -249,7 +253,7 @@ mod tests {
         Group::new(identity, Peer(id), members, None, seed)
     }
 
-    /// A group whose first member leads.
+    /// Creates a group whose first member is the leader.
     fn group_of(count: u64) -> Vec<Group> {
         let mut all: Vec<Group> = (1..=count).map(|id| member(id, count, id)).collect();
         all[0].begin_alone(NOW);
@@ -264,7 +268,8 @@ mod tests {
         group.outbox.drain(..).map(|(_, frame)| frame).collect()
     }
 
-    /// Lets the members with these ids talk until they are silent. Returns how many frames pass.
+    /// Exchanges frames among the members `ids` until all are idle. Returns the number of frames
+    /// delivered.
     fn talk(all: &mut [Group], ids: &[u64]) -> usize {
         let mut count = 0;
         loop {

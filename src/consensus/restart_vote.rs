@@ -1,16 +1,16 @@
-//! When the servers of a Raft group may replace it by a new one. Pure.
+//! The rule for when the servers of a Raft group may replace it with a new group. Pure.
 //!
 //! A group that has lost its majority cannot decide anything, so its servers vote outside Raft. A
-//! server votes with a durable *promise*: it takes no further part in the old group, and backs no
-//! other successor. Streams and the meta group count promises by the same rule. Decision 0065 has
-//! the safety argument.
+//! server votes with a durable *promise* to take no further part in the old group, and to support
+//! no other successor. Streams and the meta group count promises by the same rule. See decision
+//! 0065 for the safety argument.
 
 use super::{Peer, majority};
 
 /// Whether enough of `servers` have promised.
 ///
-/// `servers` is one list, which has every server that may still vote in the old group. That group
-/// has `fewest_voters` at least, whatever its members have become.
+/// `servers` must be a single list that includes every server that may still vote in the old group.
+/// That group has at least `fewest_voters` voters, however its membership has changed.
 pub fn is_vote_won(
     servers: &[Peer],
     fewest_voters: usize,

@@ -1,18 +1,20 @@
-//! Tells a group whose entries wait on narrow links from one that stands still. *Control path.*
+//! Distinguishes a group whose entries are queued on slow links from a stalled group. *Control
+//! path.*
 //!
-//! The streams of a link take turns. So while a link carries entries, it also carries those of each
-//! group that has sent some, however long one of them takes.
+//! A link serves its streams round-robin. So as long as it delivers any entries, it makes progress
+//! for every group that has sent some, however long an individual entry takes.
 
 use super::{Group, Member, Peers};
 use trunkline_base::clock::Now;
 
 impl Group {
-    /// Whether it leads, and its entries have moved towards a majority after `since`.
+    /// Whether this member is leader, and its entries have made progress towards a majority after
+    /// `since`.
     pub fn has_moved_since(&self, since: Now, known_peers: &Peers, now: Now) -> bool {
         let has_all = |voter: &Member| {
             voter.peer == known_peers.me || self.progress(voter.id, now).matched >= self.last().0
         };
-        // The leader ceases to replicate to a member that refuses its entries.
+        // The leader stops replicating to a member that rejects its entries.
         let gets_more = |voter: &Member| {
             let server = known_peers.servers.get(&voter.peer);
             self.progress(voter.id, now).is_replicating

@@ -1,26 +1,29 @@
-//! Elections among members whose logs may lack their ends. *Control path.*
+//! Elections among members that may have lost the tail of their logs. *Control path.*
 //!
-//! A *suspect* member could not prove at its start that its log is whole. It keeps its id, but its
-//! vote does not prove that a candidate has what was acknowledged. So a candidate counts such
-//! votes, its own among them, only in these cases:
+//! A *suspect* member could not prove at startup that its log is complete. It keeps its id, but its
+//! vote does not prove that a candidate has all acknowledged entries. A candidate therefore counts
+//! suspect votes, including its own, only in these cases:
 //!
-//! | who has voted for it | what follows |
+//! | votes received | conclusion |
 //! |---|---|
-//! | enough others to meet each majority | it has all that was acknowledged |
-//! | all voters, but for those whose servers have come back empty | no log is longer than its own |
-//! | after [`ABSENT_WAIT`], all that answer | the same, of the logs that are there |
+//! | enough non-suspects to intersect every majority | it has all acknowledged entries |
+//! | all voters, except those whose servers came back empty | no log is longer than its own |
+//! | after [`ABSENT_WAIT`], all responsive voters | no reachable log is longer than its own |
 //!
-//! In the last two cases the end may be lost. But if no voter is absent, a [torn](Suspicion::Torn)
-//! write counts as one that was never acknowledged. Nothing tells it from damage to the same write
-//! on a majority, and each power cut under load would otherwise be reported as a loss.
+//! In the last two cases, the tail may be lost. But if no voter is absent, a
+//! [torn](Suspicion::Torn) write is treated as never acknowledged. It cannot be distinguished from
+//! corruption of the same write on a majority, and every power loss under load would otherwise be
+//! reported as data loss.
 //!
-//! A member is suspect until it has flushed all up to a read index from after its start.
+//! A member remains suspect until it has synced all entries up to a read index obtained after its
+//! restart.
 //!
-//! This travels in the field `reject_hint`, which the library leaves at zero in elections. In a
-//! request it says that the candidate knows these rules, and in a vote it has the suspicion.
+//! Suspicion travels in the field `reject_hint`, which raft-rs leaves at zero in elections. In a
+//! request, the field signals that the candidate knows these rules. In a vote, it carries the
+//! voter's suspicion.
 //!
-//! Invariant: if acknowledged entries may be lost, the first entry of the term says so. No log has
-//! an entry of that term without it, so the news outlives this leader.
+//! Invariant: if acknowledged entries may be lost, the first entry of the term records that. Any
+//! log with an entry of that term also has the first one, so the record outlives this leader.
 
 use super::entry_cache::LAST_PART;
 use super::{Group, Member, Members, Peer, Peers, Witnesses, majority};
@@ -36,34 +39,35 @@ use trunkline_log::{Change, LOSS_STATE, LossCause};
 use trunkline_wal::Suspicion;
 
 /// How long a majority waits for the other voters, one of which may have the longest log. After
-/// twice that time, any majority elects: a voter that answers may be unable to campaign.
+/// twice this time, any majority can elect a leader, because a responsive voter may be unable to
+/// campaign.
 pub const ABSENT_WAIT: Duration = Duration::from_secs(60);
-/// A voter that has said nothing for so long does not answer.
+/// A voter that is silent for this long is considered unresponsive.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
-/// No group has more members.
+/// Equals the maximum size of a group.
 const EMPTY_SERVERS_MAX: usize = 2048;
 
-/// The votes of a candidate.
+/// The votes that a candidate has received.
 #[derive(Debug, Default)]
 pub(super) struct Ballot {
     votes: Vec<Message>,
-    /// Since when a majority is up, and has no leader.
+    /// Since when a majority has been up without a leader.
     since: Option<Now>,
-    /// The servers that have been awaited long enough, perhaps by another group.
+    /// The servers that have been waited for long enough, possibly by another group.
     overdue: Vec<Peer>,
-    /// The servers that ask to join without any data, each with its new member.
+    /// The servers that asked to join without any data, each with its new member id.
     empty_servers: Vec<(Peer, u64)>,
 }
 
-/// The way of a suspect member back to a full vote.
+/// A suspect member's progress towards regaining a full vote.
 #[derive(Debug, Default)]
 pub(super) struct Recovery {
-    /// It is whole when it has flushed this entry. 0 while that is not known.
+    /// The member is no longer suspect once it has synced this entry. 0 if not known yet.
     whole_at: u64,
 }
 
-/// Release 0.5 knows only the value 1, and counts any other vote in full.
+/// Release 0.5 knows only the value 1, and counts a vote with any other value as a full vote.
 fn hint_of(suspicion: Suspicion) -> u64 {
     match suspicion {
         Suspicion::None => 0,
@@ -80,7 +84,7 @@ fn suspicion_of(vote: &Message) -> Suspicion {
     }
 }
 
-/// The content of the first entry of a term that may lack acknowledged entries.
+/// The data of the first entry of a term that may lack acknowledged entries.
 fn loss_entry(cause: LossCause) -> Vec<u8> {
     let mut data = vec![LAST_PART];
     Change::PutState(LOSS_STATE, cause.as_state()).write(&mut data);
@@ -112,7 +116,7 @@ impl Ballot {
             .filter(move |it| !has_voted(it.id) && !self.is_without_log(*it))
     }
 
-    /// The suspicions of all that have voted for the candidate, and its `own`.
+    /// The suspicions of all members that voted for the candidate, and the candidate's `own`.
     fn suspicions(&self, own: Suspicion) -> impl Iterator<Item = Suspicion> {
         self.votes.iter().map(suspicion_of).chain([own])
     }
@@ -134,7 +138,7 @@ impl Ballot {
         }
     }
 
-    /// Whether a voter has no log anywhere, so that nothing is gained by waiting for it.
+    /// Whether a voter has no log anywhere, so that waiting for it is pointless.
     fn is_without_log(&self, voter: Member) -> bool {
         let is_successor = |(server, id): &(Peer, u64)| *server == voter.peer && *id != voter.id;
         voter.is_stand_in() || self.empty_servers.iter().any(is_successor)
@@ -148,7 +152,7 @@ impl Ballot {
 }
 
 impl Group {
-    /// Whether a member may give up files when it accepts a snapshot.
+    /// Whether `member` may discard existing files when it accepts a snapshot.
     pub(crate) fn may_replace_files(&self, member: u64) -> bool {
         !self.members().is_voter(member) && !self.contacts.has_joined_empty(member)
     }
@@ -171,7 +175,7 @@ impl Group {
         }
     }
 
-    /// A candidate of a release before 0.5 would count the vote of a suspect member in full.
+    /// A candidate of a release before 0.5 would count a suspect member's vote as a full vote.
     pub(super) fn may_vote_on(&self, request: &Message) -> bool {
         !self.is_suspect() || request.reject_hint == 1
     }
@@ -179,20 +183,21 @@ impl Group {
     pub(super) fn campaign(&mut self) {
         self.ballot.votes.clear();
         let _ = self.node.campaign();
-        // The only voter has won already.
+        // A sole voter has already won.
         if self.is_leader() && self.suspicion() == Suspicion::Unflushed {
             self.record_loss(LossCause::PowerCut);
         }
     }
 
-    /// Whether its election rests on a suspect member. One refusal then ends it.
+    /// Whether this candidate's election depends on a suspect member. If so, a single rejection
+    /// ends it.
     pub(super) fn has_suspect_votes(&self) -> bool {
         self.ballot
             .suspicions(self.suspicion())
             .any(|it| it != Suspicion::None)
     }
 
-    /// Takes a vote or a pre-vote for this member, and gives the library those that count.
+    /// Handles a vote or pre-vote for this member, and passes the votes to raft-rs once they count.
     pub(super) fn count_vote(&mut self, vote: Message, now: Now) {
         let round = match self.node.raft.state {
             StateRole::PreCandidate => (MsgRequestPreVoteResponse, self.term() + 1),
@@ -216,7 +221,7 @@ impl Group {
                 .next()
                 .is_none()
                 && self.has_all_acknowledged(Suspicion::Torn, 0);
-        // Only what a power cut takes from early logs has a known bound.
+        // The loss has a known bound only when a power loss truncates logs that acknowledge early.
         let cause = if self
             .ballot
             .suspicions(self.suspicion())
@@ -236,13 +241,13 @@ impl Group {
         }
     }
 
-    /// The absent voters, if their votes would have made this election one without a loss.
+    /// The absent voters, if their votes would have proved that this election loses nothing.
     fn witnesses(&self) -> Option<Witnesses> {
         let absent = self
             .ballot
             .absent_voters(self.members(), self.identity().member);
         let members: Vec<u64> = absent.map(|it| it.id).collect();
-        // The stream would list an earlier loss together with this one.
+        // The stream would merge an earlier loss with this one in its list.
         let cache = self.node.store();
         let has_earlier_loss = cache.after(cache.base.0).any(|it| is_loss_entry(&it.data));
         let would_prove = self.has_all_acknowledged(Suspicion::Torn, members.len());
@@ -254,8 +259,8 @@ impl Group {
         })
     }
 
-    /// Whether each majority has a member that has voted for this one, and has no graver suspicion.
-    /// So many `further` voters are taken to be such members.
+    /// Whether every majority contains a member that voted for this one with a suspicion of at most
+    /// `tolerated`. `further` additional voters are assumed to be such members.
     fn has_all_acknowledged(&self, tolerated: Suspicion, further: usize) -> bool {
         let whole = further
             + self
@@ -264,7 +269,7 @@ impl Group {
                 .filter(|it| *it <= tolerated)
                 .count();
         let voters = self.members().voters().count();
-        // A change of the voters may be committed without its knowledge.
+        // A change of voters may have been committed without this member's knowledge.
         let are_settled = self
             .at(self.last().0)
             .is_some_and(|(_, last)| last == *self.members());
@@ -285,8 +290,8 @@ impl Group {
             .all(|it| self.ballot.overdue.contains(&it.peer) || is_given_up(it.id))
     }
 
-    /// Whether a leader has gone on after a loss, from a shorter log than this member's. Raft would
-    /// overwrite the rest, which may be the only copy of acknowledged messages.
+    /// Whether a leader has continued after a loss from a shorter log than this member's. Raft
+    /// would overwrite the remainder, which may be the only copy of acknowledged messages.
     pub(super) fn has_more_than_survivor(&self, message: &Message) -> bool {
         let (index, term) = self.last();
         if message.msg_type != MsgAppend || term >= message.term {
@@ -299,7 +304,8 @@ impl Group {
         })
     }
 
-    /// Fills the empty entry with which the library has just begun the term. It has not left yet.
+    /// Puts a loss record into the empty entry with which raft-rs has just started the term. That
+    /// entry has not been sent yet.
     fn record_loss(&mut self, cause: LossCause) {
         let data = Bytes::from(loss_entry(cause));
         let last = self.last();
@@ -321,7 +327,7 @@ impl Group {
         }
     }
 
-    /// Takes the next step of a suspect member that knows a leader.
+    /// Advances the recovery of a suspect member that knows a leader.
     #[cold]
     pub(super) fn catch_up_as_suspect(&mut self, now: Now) {
         self.wake(now);

@@ -1,8 +1,8 @@
-//! When a member ticks, campaigns and quiesces. *Control path.*
+//! Decides when a member ticks, campaigns and quiesces. *Control path.*
 //!
-//! A group in which all members that are up have all entries *quiesces*: it has no timer. The list
-//! of peers tells its members when the server of their leader is gone, and they campaign one after
-//! the other. `timeouts` deals with members that are silent although their servers are up.
+//! A group *quiesces* when all of its live members have all entries: it then runs no timer. Its
+//! members learn from the peer list when the leader's server goes down, and then campaign one after
+//! another. `timeouts` handles members that are silent although their servers are up.
 //!
 //! ```text
 //!                 finds a leader            all have all entries
@@ -12,7 +12,7 @@
 //!        └──────────────── the leader's server is down ────────────────┘
 //! ```
 //!
-//! Invariant: no promise rests on a clock. Timers only decide when a member tries something.
+//! Invariant: no promise depends on a clock. Timers only decide when a member attempts something.
 
 use super::{Group, Peer, Peers};
 use std::time::Duration;
@@ -25,23 +25,23 @@ pub(super) struct Timers {
     is_quiescent: bool,
     woken_at: Now,
     tick_at: Now,
-    /// Ticks of a leader since something has happened.
+    /// Number of leader ticks since the last activity.
     quiet_ticks: u32,
-    /// While it knows no leader: its next attempt, and how many it has made.
+    /// While no leader is known: the time of the next attempt, and the number of attempts so far.
     attempt: Option<(Now, u32)>,
     ever_had_leader: bool,
-    /// The last term in which it has stood back for another member, or 0.
+    /// The last term in which this member deferred to another candidate, or 0.
     stood_back_in: u64,
 }
 
 pub(super) const TICK: Duration = Duration::from_millis(100);
 const QUIET_TICKS: u32 = 3;
-/// Between the campaigns of two members.
+/// Delay between the campaigns of consecutive members.
 const STAGGER: Duration = Duration::from_millis(40);
-/// After the first attempt. It doubles with each further one.
+/// Backoff after the first attempt. It doubles with each further attempt.
 const ATTEMPT_WAIT_MIN: Duration = Duration::from_millis(120);
 const ATTEMPT_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long a member that has voted lets the candidate try.
+/// How long a member delays its own campaign after it has voted.
 const VOTE_WAIT: Duration = Duration::from_millis(400);
 
 impl Timers {
@@ -67,8 +67,8 @@ impl Timers {
         self.put_off_by(VOTE_WAIT, now);
     }
 
-    /// Lets another member try first. Only the first wait of a term is long, so that one which asks
-    /// again and again, and cannot win, leaves gaps for the others.
+    /// Delays this member's campaign in favor of another member. Only the first delay in a term is
+    /// long, so that a member that keeps asking but cannot win leaves gaps for the others.
     pub(super) fn stand_back(&mut self, term: u64, now: Now) {
         if std::mem::replace(&mut self.stood_back_in, term) == term {
             self.put_off_by(VOTE_WAIT, now)
@@ -92,12 +92,12 @@ impl Group {
         self.timers.ever_had_leader
     }
 
-    /// The time since it has last quiesced.
+    /// Time since the member was last quiescent.
     pub fn awake_for(&self, now: Now) -> Duration {
         now.since(self.timers.woken_at)
     }
 
-    /// Something has happened, so the timers run.
+    /// Records activity, and restarts the timers if the member is quiescent.
     pub fn wake(&mut self, now: Now) {
         self.timers.quiet_ticks = 0;
         if std::mem::take(&mut self.timers.is_quiescent) {
@@ -106,7 +106,7 @@ impl Group {
         }
     }
 
-    /// A server has come or gone, or the wanted ones are others.
+    /// Handles a change in the set of live servers or of desired servers.
     pub fn look_around(&mut self, now: Now) {
         self.wake(now);
         self.timers.attempt = None;
@@ -122,7 +122,8 @@ impl Group {
         }
     }
 
-    /// If this member follows `leader`, it does so no more, and may vote for another one.
+    /// Stops following `leader`, if this member follows it. The member may then vote for another
+    /// one.
     pub(super) fn forget_leader(&mut self, leader: u64, why: &str) {
         let raft = &mut self.node.raft;
         if raft.leader_id == leader && leader != raft.id {
@@ -136,7 +137,7 @@ impl Group {
 
     pub(super) fn hear_join(&mut self, peer: Peer, id: u64, now: Now) {
         self.note_replica(peer, id);
-        // The server of the leader has lost its replica, or the leader its lead.
+        // The leader's server has lost its replica, or the leader has lost leadership.
         if self.leader() == Some(peer) {
             self.forget_leader(self.node.raft.leader_id, "its server asks to join");
             self.wake(now);
@@ -153,8 +154,9 @@ impl Group {
         }
     }
 
-    /// Does what is due. `others`: the servers that may have members. `is_fit`: this member could
-    /// serve as a leader. `is_busy`: the owner has work for which the group must not quiesce.
+    /// Runs the timers that are due. `others` are the servers that may have members. `is_fit` means
+    /// that this member could serve as leader. `is_busy` means that the owner has work that must
+    /// keep the group from quiescing.
     pub fn run_timers(
         &mut self,
         known_peers: &Peers,
@@ -221,7 +223,8 @@ impl Group {
         if at > now {
             return;
         }
-        // A leader that it rejects must not quiesce, or the member would not learn that it goes on.
+        // Keep a rejected leader from quiescing. Otherwise this member would not learn that the
+        // leader is making progress.
         let wait = attempt_wait(if self.integrity.rejects_leader_of(self.term()) {
             count.min(2)
         } else {
@@ -229,7 +232,7 @@ impl Group {
         });
         let wait = wait + wait / 200 * self.timers.rng.below(100);
         self.timers.attempt = Some((now.after(wait), count.saturating_add(1)));
-        // One that is not fit lets the others try first. But it may be the only one that can win.
+        // An unfit member lets the others try first, but it may be the only one that can win.
         let is_ready = self.has_written_all() && self.unwritten_since().is_none();
         if awaits_election {
             let waited = count.checked_sub(1).map_or(Duration::ZERO, attempt_wait);
@@ -264,7 +267,7 @@ impl Group {
             && self.is_majority(|voter| known_peers.is_up(voter.peer))
     }
 
-    /// When [`Group::run_timers`] has something to do.
+    /// The next time at which [`Group::run_timers`] has work.
     pub fn next_time(&self) -> Now {
         match (self.leader(), self.timers.attempt) {
             (None, Some((at, _))) => at,
@@ -275,7 +278,7 @@ impl Group {
     }
 }
 
-/// The least time from the attempt with this number to the next one.
+/// The minimum delay between attempt `number` and the next attempt.
 fn attempt_wait(number: u32) -> Duration {
     (ATTEMPT_WAIT_MIN * (1 << number.min(5))).min(ATTEMPT_WAIT_MAX)
 }

@@ -1,8 +1,9 @@
-//! How voters that return can prove that a possible loss was none. *Control path.*
+//! Lets returning voters prove that a possible loss did not happen. *Control path.*
 //!
-//! A group that goes on without some voters reports a possible loss, and names those voters as its
-//! [`Witnesses`]. Each gives a [`Testimony`] when it returns. If all had intact logs, and none had
-//! more than the survivor, the group would have gone on without a loss had they been there.
+//! A group that continues without some voters reports a possible loss, and lists those voters as
+//! its [`Witnesses`]. Each witness sends a [`Testimony`] when it returns. If all of them had intact
+//! logs, and none had more entries than the survivor, the group would have continued without a loss
+//! had they been present.
 
 use super::{Body, Group, RepairStep};
 use raft::eraftpb::{Message, MessageType};
@@ -12,25 +13,25 @@ use trunkline_wal::Suspicion;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Witnesses {
-    /// The term and the index of the last entry from which the group went on.
+    /// The term and index of the last entry of the log from which the group continued.
     pub survivor: (u64, u64),
-    /// The term that followed. `u64::MAX` if a new group did.
+    /// The following term, or `u64::MAX` if a new group followed.
     pub term: u64,
     /// The ids of the members that have yet to testify.
     pub members: Vec<u64>,
 }
 
-/// Where the intact log of a member ended.
+/// A member's statement of where its intact log ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Testimony {
     pub member: u64,
-    /// The term and the index of its last entry.
+    /// The term and index of its last entry.
     pub last: (u64, u64),
-    /// The term that it then learned of. `u64::MAX` if its group had ended.
+    /// The later term that it then learned of, or `u64::MAX` if its group had ended.
     pub term: u64,
 }
 
-/// What a member keeps until its stream can use it.
+/// Witnesses and testimony that a member holds until its stream takes them.
 #[derive(Debug, Default)]
 pub(super) struct Evidence {
     witnesses: Option<Box<Witnesses>>,
@@ -38,9 +39,10 @@ pub(super) struct Evidence {
 }
 
 impl Witnesses {
-    /// Strikes a witness off if it had no more than the survivor. Returns whether it did.
+    /// Removes a witness from the list if it had no more entries than the survivor. Returns whether
+    /// it was removed.
     pub fn accept(&mut self, testimony: &Testimony) -> bool {
-        // Before that term, the member may have got further entries.
+        // Before that term, the member may still have received more entries.
         let is_final = testimony.term >= self.term;
         let place = self.members.iter().position(|it| *it == testimony.member);
         let place = place.filter(|_| is_final && testimony.last <= self.survivor);
@@ -49,7 +51,8 @@ impl Witnesses {
 }
 
 impl Testimony {
-    /// That of a member as it is now. `None` if its log may lack acknowledged entries.
+    /// The member's testimony about its current log. Returns `None` if the log may lack
+    /// acknowledged entries.
     pub fn of(group: &Group, term: u64) -> Option<Testimony> {
         let (index, last_term) = group.last();
         let is_intact = !group.is_broken() && group.suspicion() <= Suspicion::Torn;
@@ -78,8 +81,8 @@ impl Evidence {
 }
 
 impl Group {
-    /// Keeps the end of its log when it learns of a later term. Pre-votes name a term that has not
-    /// begun.
+    /// Records the end of the log when the member learns of a later term. Pre-votes are ignored,
+    /// because they carry a term that has not started.
     #[inline]
     pub(super) fn note_later_term(&mut self, message: &Message) {
         use MessageType::{MsgRequestPreVote, MsgRequestPreVoteResponse};
@@ -91,19 +94,19 @@ impl Group {
         }
     }
 
-    /// Returns its testimony about the last change of terms, once.
+    /// Takes the testimony about the last term change.
     #[inline]
     pub fn take_testimony(&mut self) -> Option<Testimony> {
         self.evidence.testimony.take().map(|it| *it)
     }
 
-    /// Returns the witnesses of the loss with which this leader's term began, once.
+    /// Takes the witnesses of the loss with which this leader's term started.
     pub fn take_witnesses(&mut self) -> Option<Witnesses> {
         let witnesses = *self.evidence.witnesses.take()?;
         (witnesses.term == self.term()).then_some(witnesses)
     }
 
-    /// Sends a frame to its leader, if it knows one.
+    /// Sends a frame to the leader, if another member is known to be leader.
     pub fn send_to_leader(&mut self, body: Body) {
         if self.leader().is_some() && !self.is_leader() {
             self.send(self.node.raft.leader_id, body);

@@ -1,13 +1,13 @@
-//! The written index: the last entry that the kernels of a majority have. *Hot path* of
-//! `durability: written`.
+//! The written index: the last entry that a majority has written, but not necessarily synced. *Hot
+//! path* of `durability: written`.
 //!
-//! Raft does not know of it, and commits an entry when a majority has flushed it. Only the answers
-//! of the leader's owner leave earlier. The leader asks for reports with the field `reject` of its
-//! appends, which the library and releases before 0.5 ignore. A member that sends no report counts
-//! when it has flushed.
+//! Raft is unaware of this index, and still commits an entry when a majority has synced it. Only
+//! the responses of the leader's owner are released earlier. The leader requests write reports
+//! through the `reject` field of its appends, which raft-rs and releases before 0.5 ignore. A
+//! member that sends no report counts once it has synced.
 //!
-//! Invariant: each later leader has the entries up to the written index, unless
-//! `suspects` reports a loss.
+//! Invariant: every later leader has the entries up to the written index, unless `suspects` reports
+//! a loss.
 
 use super::raft_node::IN_FLIGHT_MAX;
 use super::{Body, Group, RaftLog, majority};
@@ -15,19 +15,20 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct WrittenIndex {
-    /// The term in which the leader asks for reports, or 0.
+    /// The term in which the leader requests reports, or 0.
     asked_in: u64,
-    /// The last entry for which this member has asked.
+    /// The last entry for which this member requested reports.
     asked_up_to: u64,
-    /// For each member, the term and the index of its last report.
+    /// For each member, the term and index of its last report.
     reports: Vec<(u64, (u64, u64))>,
 
-    /// The index and the term of the last entry whose flush it has hurried.
+    /// The index and term of the last entry for which an immediate fsync was requested.
     hurried: (u64, u64),
 }
 
-/// For Raft, appends stay in flight until their flush. So a member that reports early may have more
-/// of them, up to the bytes of a burst that its early log can hold.
+/// In-flight limits for a member that reports early. Raft counts appends as in flight until they
+/// are synced, so such a member may have more of them, up to the size of a burst that its early log
+/// can hold.
 const EARLY_IN_FLIGHT_MAX: usize = 256;
 const EARLY_IN_FLIGHT_BYTES: usize = 16 << 20;
 
@@ -36,7 +37,7 @@ impl Group {
         self.written.asked_in == self.term()
     }
 
-    /// Sets whether the members report the leader's next entries before they flush them.
+    /// Sets whether members report the leader's next entries before they sync them.
     #[inline]
     pub(super) fn ask_for_reports(&mut self, is_wanted: bool) {
         if !is_wanted && !self.wants_written() {
@@ -57,12 +58,12 @@ impl Group {
         }
     }
 
-    /// Follows the wish in an append of the leader of `term`.
+    /// Records whether an append from the leader of `term` requests reports.
     pub(super) fn hear_wish_for_reports(&mut self, term: u64, is_wanted: bool) {
         self.written.asked_in = if is_wanted { term } else { 0 };
     }
 
-    /// Has its entries flushed at once, because a read waits for that.
+    /// Requests an immediate fsync of this member's entries, because a read is waiting for it.
     pub(super) fn hurry_flush(&mut self) {
         let last = self.last();
         if self.wants_written()
@@ -75,15 +76,15 @@ impl Group {
         }
     }
 
-    /// A get at this follower waits for the commit of its entries. A question for the read index
-    /// makes all members flush, and its answer tells of the commit.
+    /// Speeds up the commit of this follower's entries, for which a get is waiting. A read index
+    /// request makes all members sync, and its response carries the commit index.
     pub fn hurry_commit(&mut self, now: Now) {
         if self.wants_written() && self.committed() < self.last().0 {
             self.ask_for_read_index(now);
         }
     }
 
-    /// Reports the entries that the kernel has got since the last call.
+    /// Reports the entries that have reached the kernel since the last call.
     #[inline]
     pub(super) fn report_written(&mut self) {
         let written = self.raft_log.as_ref().map_or(0, RaftLog::written);
@@ -113,8 +114,8 @@ impl Group {
         }
     }
 
-    /// Raft sends one append for each proposal, and the rest when the member has flushed. A report
-    /// must have the same effect, or the end of a burst would wait for that flush.
+    /// Raft sends one append per proposal, and the remaining entries when the member has synced. A
+    /// report must trigger the same, or the tail of a burst would wait for that fsync.
     fn send_more(&mut self, id: u64) {
         let progress = self.node.raft.prs().get(id);
         if progress.is_some_and(|it| it.next_idx <= self.last().0) {
@@ -126,10 +127,10 @@ impl Group {
         self.node.raft.prs().get(id).map_or(0, |it| it.matched)
     }
 
-    /// It is the commit index, unless the member leads and has asked for reports.
+    /// Equals the commit index, unless this member is leader and has requested reports.
     #[inline]
     pub(super) fn written_index(&self) -> u64 {
-        // While the voters change, it is not clear whose majority counts.
+        // During a change of voters, it is unclear which majority counts.
         if !self.wants_written() || !self.can_propose() || self.node.raft.has_pending_conf() {
             return self.committed();
         }
@@ -150,7 +151,8 @@ impl Group {
             .fold(self.committed(), u64::max)
     }
 
-    /// The last entry that a leader may answer, or have answered, before its commit.
+    /// The last entry that a leader may acknowledge, or may have acknowledged, before it is
+    /// committed.
     pub(super) fn last_early_entry(&self) -> u64 {
         if self.wants_written() {
             self.last().0

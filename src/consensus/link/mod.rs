@@ -1,16 +1,18 @@
-//! One end of a replica link: a connection that carries the frames of many groups between a shard
-//! here and a shard of another server. *Hot path.*
+//! One end of a replica link: a connection that carries the frames of many groups between a local
+//! shard and a shard of another server. *Hot path.*
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `records` | the bytes on the connection, and their reader |
-//! | `queue` | frames that wait, by stream, and the parts of large ones |
-//! | `pacing` | how many bytes may be in flight |
+//! | `records` | the wire format, with its reader and writer |
+//! | `queue` | queued frames per stream, and the splitting of large frames |
+//! | `pacing` | limits the bytes in flight |
 //!
 //! Invariants
-//! - Votes, heartbeats and responses leave at once. Only the bytes in flight are ahead of them.
-//! - The appends of one stream keep their order, and so do the pieces of its snapshots.
-//! - While frames wait, so many bytes are in flight that the other end will acknowledge some.
+//! - Votes, heartbeats and responses are sent immediately. Only the bytes in flight are ahead of
+//!   them.
+//! - The appends of one stream stay in order, and so do the chunks of its snapshots.
+//! - Whenever frames are queued, enough bytes are in flight that the peer will send an
+//!   acknowledgement.
 
 mod pacing;
 mod queue;
@@ -25,32 +27,32 @@ use records::{Reader, Record, Writer};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The stream that a frame is for, in the JetStream cluster with that id.
+/// The destination of a frame: a stream, and the id of its JetStream cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Address {
     pub cluster: u64,
     pub stream: u64,
 }
 
-/// Takes the bytes for the connection, in order.
+/// Receives the connection's outgoing bytes, in order.
 pub trait Sink {
     fn write(&mut self, say: impl FnOnce(&mut Vec<u8>));
-    /// Appends bytes without a copy.
+    /// Appends bytes without copying them.
     fn share(&mut self, bytes: Bytes);
-    /// The bytes that the kernel has not taken yet.
+    /// Number of bytes not yet written to the socket.
     fn pending(&self) -> usize;
 }
 
-/// A record of the other end that concerns the owner.
+/// A received record that the owner must handle.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
 pub enum Arrival {
     Frame(Address, Frame),
-    /// The other server has this stream on that shard.
+    /// The peer hosts this stream on the given shard.
     Moved(u64, u8),
 }
 
-/// The other end has sent bytes that no server writes.
+/// The peer sent bytes that violate the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Malformed;
 
@@ -60,41 +62,44 @@ pub struct Channel {
     pacing: Pacing,
     entries: Queue,
     snapshots: Queue,
-    /// Bytes of entries that have left while a snapshot has waited.
+    /// Bytes of entries sent while a snapshot was queued.
     overtaken: usize,
-    /// Bytes that have come, and how many of them the other end knows of.
+    /// Total bytes received, and how many of them have been acknowledged.
     received: u64,
     reported: u64,
-    /// From then on, fewer bytes are acknowledged by themselves.
+    /// From this time on, the lower threshold `TRICKLE_BYTES` triggers an acknowledgement.
     trickle_at: Now,
 }
 
-/// Reads the frames in the bytes of one direction of a link, for an observer of both ends.
+/// Decodes the frames in one direction of a link, for an observer of both ends.
 #[derive(Debug, Default)]
 pub struct Tap(Reader);
 
-/// A frame that may be longer travels in parts of this size.
+/// Frames that may exceed this size are sent in parts of this size.
 const PART_BYTES: usize = 16 << 10;
-/// So many received bytes are acknowledged at once, and fewer only beside a frame.
+/// Number of unacknowledged bytes that triggers an acknowledgement. Fewer bytes are only
+/// acknowledged along with an outgoing frame.
 const ACK_BYTES: u64 = 16 << 10;
 const ACK_BESIDE_BYTES: u64 = 2 << 10;
-/// Bytes that come slowly are acknowledged sooner, or their sender would give the link up.
+/// A lower acknowledgement threshold for bytes that arrive slowly. Without it, the sender would
+/// give up on the link.
 const TRICKLE_BYTES: u64 = 4 << 10;
 const TRICKLE_AFTER: Duration = Duration::from_millis(250);
-/// Queued frames move to the sink while it has less than this. It also limits one call.
+/// Queued frames are moved to the sink while it holds less than this. This also bounds the work of
+/// one call.
 const PENDING_BYTES: usize = 1 << 20;
-/// A sink with more is not read by the other end, and gets nothing more.
+/// A sink that holds more than this is not being read by the peer, so nothing more is added.
 const PENDING_BYTES_MAX: usize = 8 << 20;
-/// The limits of the queues. Their entries are shared with the groups.
+/// Size limits of the queues. Queued entries share their memory with the groups.
 const ENTRIES_BYTES_MAX: usize = 64 << 20;
 const ENTRIES_BYTES_MIN: usize = 4 << 20;
 const SNAPSHOTS_BYTES_MAX: usize = 128 << 20;
-/// A snapshot gets one part after so many bytes of entries. Without any, its member would give it
-/// up.
+/// A queued snapshot sends one part after this many bytes of entries. If it were starved, the
+/// receiver would abort it.
 const OVERTAKEN_BYTES_MAX: usize = 7 * PART_BYTES;
 
 impl Channel {
-    /// `round_trip` is that of the handshake.
+    /// `round_trip` is the round-trip time of the handshake.
     pub fn new(round_trip: Duration, now: Now) -> Channel {
         Channel {
             reader: Reader::default(),
@@ -108,19 +113,19 @@ impl Channel {
         }
     }
 
-    /// Fits the queue of entries to a server whose [`crate::Budget`] has this limit. The queue
-    /// of a slow link keeps entries in memory that their group has dropped.
+    /// Sizes the entry queue for a server whose [`crate::Budget`] has this limit. The queue of a
+    /// slow link keeps entries in memory after their group has dropped them.
     pub fn fit_budget(&mut self, limit: u64) {
         let half = usize::try_from(limit / 2).unwrap_or(usize::MAX);
         self.entries.bytes_max = half.clamp(ENTRIES_BYTES_MIN, ENTRIES_BYTES_MAX);
     }
 
-    /// The bytes that have been sent, and those that have been received.
+    /// Total bytes sent and received.
     pub fn traffic(&self) -> (u64, u64) {
         (self.pacing.sent, self.received)
     }
 
-    /// When the other end has last acknowledged a part of a backlog.
+    /// When the peer last acknowledged part of a backlog.
     pub fn moved_at(&self) -> Now {
         self.pacing.moved_at
     }
@@ -129,7 +134,7 @@ impl Channel {
         self.entries.bytes() + self.snapshots.bytes()
     }
 
-    /// Sends or queues a frame. Returns `false` if there is no room for it.
+    /// Sends or queues a frame. Returns `false` if the queue or the sink is full.
     pub fn send(&mut self, to: Address, frame: Frame, sink: &mut impl Sink, now: Now) -> bool {
         let queue = match &frame.body {
             Body::Snapshot(_, SnapshotStep::Piece { .. })
@@ -139,7 +144,8 @@ impl Channel {
                 (!is_next || !self.pacing.has_room(now)).then_some(&mut self.entries)
             }
             Body::Raft(it) if it.msg_type != MessageType::MsgAppend => None,
-            // An append behind the last heartbeat would wake the follower for good.
+            // An append that arrived after the final heartbeat would keep the follower awake
+            // forever.
             Body::Raft(_) | Body::Quiesce(_) => Some(&mut self.entries).filter(|it| it.has(to)),
             Body::Join { .. } | Body::Invite | Body::Snapshot(..) | Body::Repair(..) => None,
             Body::ReadQuestion { .. } | Body::ReadAnswer { .. } | Body::Written { .. } => None,
@@ -157,25 +163,25 @@ impl Channel {
         has_room
     }
 
-    /// Tells the other end that a stream is on another shard of this server.
+    /// Notifies the peer that a stream is on another shard of this server.
     pub fn redirect(&mut self, stream: u64, shard: u8, sink: &mut impl Sink) {
         if sink.pending() < PENDING_BYTES_MAX {
             self.writer(sink).moved(stream, shard);
         }
     }
 
-    /// Makes the other end send something.
+    /// Sends a probe, which the peer echoes.
     pub fn ping(&mut self, sink: &mut impl Sink) {
         if sink.pending() < PENDING_BYTES_MAX {
             self.writer(sink).probe(false);
         }
     }
 
-    /// Takes bytes off the front until something has arrived, or none are left.
-    /// [`Channel::finish_reading`] follows the last call.
+    /// Consumes `bytes` until a record for the owner is complete or the input is exhausted. Call
+    /// [`Channel::finish_reading`] after the last call.
     ///
     /// # Errors
-    /// If the connection must be closed.
+    /// If the input is malformed. The connection must then be closed.
     pub fn read(
         &mut self,
         bytes: &mut &[u8],
@@ -200,7 +206,8 @@ impl Channel {
         }
     }
 
-    /// Acknowledges what has come, and uses the room that the other end has made.
+    /// Acknowledges the received bytes, and sends queued frames if the peer's acknowledgements have
+    /// freed capacity.
     pub fn finish_reading(&mut self, sink: &mut impl Sink, now: Now) {
         let at_least = if self.trickle_at <= now {
             TRICKLE_BYTES
@@ -247,12 +254,12 @@ impl Channel {
         Writer::new(sink, &mut self.pacing.sent)
     }
 
-    /// Panics if its queues contradict themselves. Tests call it after each step.
+    /// Panics if the queues are inconsistent. Tests call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             entries,
             snapshots,
-            // These have no rule here.
+            // No invariants to check.
             reader: _,
             pacing: _,
             overtaken: _,
@@ -266,10 +273,10 @@ impl Channel {
 }
 
 impl Tap {
-    /// Takes bytes off the front until a frame is whole, or none are left.
+    /// Consumes `bytes` until a frame is complete or the input is exhausted.
     ///
     /// # Errors
-    /// As [`Channel::read`].
+    /// Same as [`Channel::read`].
     pub fn next_frame(&mut self, bytes: &mut &[u8]) -> Result<Option<(Address, Frame)>, Malformed> {
         while let Some(record) = self.0.next(bytes)? {
             if let Record::Arrival(Arrival::Frame(to, frame)) = record {

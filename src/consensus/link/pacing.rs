@@ -1,11 +1,11 @@
-//! How many bytes a replica link may have in flight. *Hot path.*
+//! Limits the bytes that a replica link has in flight. *Hot path.*
 //!
-//! The limit is what the link has lately carried in one *period*: one and a half round trips, and
-//! [`DELAY`]. A link that could carry more therefore gets a higher limit in each period, and on a
-//! full one the bytes ahead of a vote take little more than that delay.
+//! The limit is the amount that the link recently delivered in one *period*: 1.5 round trips plus
+//! [`DELAY`]. A link with spare bandwidth therefore raises its limit in every period, while on a
+//! saturated link the bytes ahead of a vote add little more than that delay.
 //!
-//! The round trip is measured only while frames are queued, and after the bytes in flight have
-//! arrived. Otherwise the link would take its own backlog for distance.
+//! The round-trip time is measured only while frames are queued, and only after the bytes in flight
+//! have drained. Otherwise the link would mistake its own backlog for latency.
 
 use super::{ACK_BYTES, Malformed};
 use std::time::Duration;
@@ -13,19 +13,20 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug)]
 pub(super) struct Pacing {
-    /// Bytes since the link began.
+    /// Total bytes sent and acknowledged since the link was opened.
     pub(super) sent: u64,
     acked: u64,
-    /// The last acknowledgement of a backlog. Heartbeats alone make none.
+    /// When part of a backlog was last acknowledged. Heartbeats alone do not count as a backlog.
     pub(super) moved_at: Now,
     limit: u64,
     period: Duration,
-    /// When the present period began, and the bytes that were acknowledged in it.
+    /// The start of the current period, and the bytes acknowledged during it.
     began_at: Now,
     carried: u64,
-    /// A frame has waited for the limit in it.
+    /// Whether the limit delayed a frame in the current period.
     was_reached: bool,
-    /// The last measurements. The shortest counts, as others may have filled the network.
+    /// The latest round-trip samples. The minimum is used, because other traffic may have congested
+    /// the network.
     round_trips: [Duration; 6],
     probe: Probe,
 }
@@ -33,7 +34,7 @@ pub(super) struct Pacing {
 #[derive(Clone, Copy, Debug)]
 enum Probe {
     DueAt(Now),
-    /// Queued frames wait until the bytes up to here have arrived.
+    /// Queued frames are held back until the bytes up to this offset have arrived.
     Draining(u64),
     SentAt(Now),
 }
@@ -42,7 +43,7 @@ const DELAY: Duration = Duration::from_millis(50);
 const ROUND_TRIP_MAX: Duration = Duration::from_millis(300);
 const LIMIT_MIN: u64 = 4 * ACK_BYTES;
 const LIMIT_MAX: u64 = 64 << 20;
-/// A measurement leaves the link idle for one round trip, so there is one in so many.
+/// Interval between probes, in round trips. Each probe leaves the link idle for one round trip.
 const ROUND_TRIPS_A_PROBE: u32 = 32;
 const PROBE_PAUSE_MIN: Duration = Duration::from_secs(1);
 
@@ -63,7 +64,7 @@ impl Pacing {
         }
     }
 
-    /// Whether more entries may leave.
+    /// Whether more entries may be sent.
     #[inline]
     pub(super) fn has_room(&mut self, now: Now) -> bool {
         let in_flight = self.sent - self.acked;
@@ -96,7 +97,7 @@ impl Pacing {
         let elapsed = elapsed.as_nanos();
         let period = period.as_nanos();
         let carried = u64::try_from(u128::from(self.carried) * period / elapsed);
-        // A limit that was not used says little about the link, so it fades more slowly.
+        // A limit that was not reached says little about the link, so it decays more slowly.
         let part = if self.was_reached { 2 } else { 8 };
         let kept = (0..(elapsed / period).min(64)).fold(self.limit, |it, _| it - it / part);
         self.limit = (carried.unwrap_or(LIMIT_MAX).max(kept)).clamp(LIMIT_MIN, LIMIT_MAX);
@@ -105,14 +106,14 @@ impl Pacing {
         self.was_reached = false;
     }
 
-    /// Returns whether a timed probe is to be sent now.
+    /// Returns whether to send a timed probe now.
     pub(super) fn begin_probe(&mut self, now: Now) -> bool {
         let end = match self.probe {
             Probe::DueAt(at) if at <= now => self.sent,
             Probe::Draining(end) => end,
             Probe::DueAt(_) | Probe::SentAt(_) => return false,
         };
-        // The other end does not acknowledge the last few bytes.
+        // The peer does not acknowledge the last few bytes.
         let is_drained = end < self.acked + ACK_BYTES;
         self.probe = if is_drained {
             Probe::SentAt(now)

@@ -1,10 +1,11 @@
-//! Frames that wait for a replica link. *Hot path under load.*
+//! The send queue of a replica link. *Hot path under load.*
 //!
-//! Streams take turns, frame by frame. One large frame at a time leaves in parts, and as many
-//! bytes of small frames leave between two parts. So a stream with small messages does not wait
-//! for the large ones of others, and the other end puts together only one frame of each queue.
+//! Streams are served round-robin, one frame at a time. One large frame at a time is sent in parts,
+//! and between two parts an equal number of bytes may be sent as small frames. A stream with small
+//! messages therefore does not wait for the large messages of other streams, and the peer
+//! reassembles only one frame per queue.
 //!
-//! Invariant: a stream with a line is in exactly one of `small`, `large` and `cut`.
+//! Invariant: every stream in `lines` is in exactly one of `small`, `large` and `cut`.
 
 use super::records::Writer;
 use super::{Address, PART_BYTES, Sink};
@@ -15,20 +16,20 @@ use trunkline_base::limits::SHARED_TAIL_BYTES;
 
 #[derive(Debug)]
 pub(super) struct Queue {
-    /// Names the queue in the records of its parts.
+    /// Identifies this queue in the records of a large frame.
     number: u8,
     lines: BTreeMap<Address, VecDeque<Frame>>,
-    /// The streams whose next frame is small, and those whose next one is large.
+    /// The streams whose next frame is small, and the streams whose next frame is large.
     small: VecDeque<Address>,
     large: VecDeque<Address>,
     cut: Option<PartialFrame>,
-    /// Bytes of small frames that may leave before the next part.
+    /// Bytes of small frames that may be sent before the next part.
     credit: usize,
     bytes: usize,
     pub(super) bytes_max: usize,
 }
 
-/// The rest of a large frame.
+/// The unsent remainder of a large frame.
 #[derive(Debug)]
 struct PartialFrame {
     to: Address,
@@ -62,7 +63,7 @@ impl Queue {
         self.bytes + self.cut.as_ref().map_or(0, |cut| cut.left)
     }
 
-    /// Returns `false` if there is no room.
+    /// Returns `false` if the queue is full.
     pub(super) fn push(&mut self, to: Address, frame: Frame) -> bool {
         if self.bytes + weight(&frame) > self.bytes_max {
             return false;
@@ -82,13 +83,13 @@ impl Queue {
         true
     }
 
-    /// Writes a small frame or a part. Returns about how many bytes that is.
+    /// Writes one small frame or one part. Returns its approximate size.
     pub(super) fn send_next(&mut self, writer: &mut Writer<'_, impl Sink>) -> usize {
         let has_large = self.cut.is_some() || !self.large.is_empty();
         if (self.credit > 0 || !has_large)
             && let Some(to) = self.small.pop_front()
         {
-            // A longer frame may have taken the place of the one that was listed.
+            // A larger frame may have superseded the one that was scheduled.
             if self.lines[&to].front().is_some_and(is_large) {
                 self.large.push_back(to);
                 return 0;
@@ -123,7 +124,7 @@ impl Queue {
         frame
     }
 
-    /// Puts a stream behind the others, or forgets it.
+    /// Schedules a stream at the back of the rotation, or removes it if it has no more frames.
     fn list(&mut self, to: Address) {
         match self.lines[&to].front().map(is_large) {
             Some(true) => self.large.push_back(to),
@@ -139,7 +140,7 @@ impl Queue {
             large,
             cut: own_cut,
             bytes,
-            // These have no rule here.
+            // No invariants to check.
             number: _,
             credit: _,
             bytes_max: _,
@@ -182,9 +183,9 @@ fn weight(frame: &Frame) -> usize {
     size_of::<Frame>() + frame.size_max()
 }
 
-/// Whether an append makes an earlier one needless. The earlier one has only named a commit index,
-/// or its leader has repeated it for a follower that is silent. Or the leader has gone back after a
-/// gap, as when a stream changes its link: it then sends all later entries again.
+/// Whether the append `new` makes the queued append `old` redundant. Either `old` only carried a
+/// commit index, or the leader has resent it to an unresponsive follower, or the leader has rewound
+/// after a gap (as when a stream switches links) and will resend all later entries.
 fn supersedes(new: &Frame, old: &Frame) -> bool {
     let (Body::Raft(later), Body::Raft(earlier)) = (&new.body, &old.body) else {
         return false;

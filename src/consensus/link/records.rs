@@ -1,16 +1,16 @@
-//! The bytes of a replica link. *Hot path.*
+//! The wire format of a replica link. *Hot path.*
 //!
-//! A record is its kind, the length of its body in three bytes, and that body. Numbers have their
-//! lowest byte first. A record of an unknown kind is passed over.
+//! A record consists of its kind (1 byte), the length of its body (3 bytes), and the body. Integers
+//! are little-endian. Records of unknown kinds are skipped.
 //!
 //! | kind | body |
 //! |---|---|
 //! | `FRAME` | cluster (8), stream (8), a whole frame |
 //! | `BEGIN` + queue | cluster (8), stream (8), the length of a large frame (8) |
 //! | `PART` + queue | the next bytes of that frame |
-//! | `ACK` | how many bytes have come since the link began (8) |
+//! | `ACK` | total bytes received since the link was opened (8) |
 //! | `PROBE`, `ECHO` | 1 if the round trip is timed, else 0 |
-//! | `MOVED` | stream (8), the shard that has it (1) |
+//! | `MOVED` | stream (8), the shard that hosts it (1) |
 //!
 //! Invariant: the reader copies each byte of an entry once.
 
@@ -25,7 +25,7 @@ const ACK: u8 = 2;
 const PROBE: u8 = 3;
 const ECHO: u8 = 4;
 const MOVED: u8 = 5;
-/// Each of these has one kind for each of the two queues.
+/// `BEGIN` and `PART` each occupy two kinds, one per queue.
 const BEGIN: u8 = 6;
 const PART: u8 = 8;
 
@@ -49,14 +49,14 @@ pub(super) struct Writer<'a, S> {
 
 #[derive(Debug, Default)]
 pub(super) struct Reader {
-    /// The head of the present record, and how much of it has come.
+    /// The header of the current record, and how many of its bytes have arrived.
     head: [u8; HEAD_BYTES],
     head_len: usize,
-    /// Bytes of its body that have not come.
+    /// Bytes of the current record's body that have not arrived yet.
     left: usize,
-    /// The beginning of a body that is no part.
+    /// Buffers the incomplete body of any record other than `PART`.
     body: Vec<u8>,
-    /// By queue: the large frame whose parts come.
+    /// The large frame being reassembled, for each queue.
     large: [Large; 2],
 }
 
@@ -75,7 +75,7 @@ impl<'a, S: Sink> Writer<'a, S> {
     pub(super) fn frame(&mut self, to: Address, frame: &Frame) {
         self.record(FRAME, |out| {
             put(out, [to.cluster, to.stream]);
-            // The other end passes over a record without a frame.
+            // The peer skips a record that contains no frame.
             let _ = frame.write_around(out, |out, payload| out.extend_from_slice(payload));
         });
     }
@@ -86,7 +86,7 @@ impl<'a, S: Sink> Writer<'a, S> {
         });
     }
 
-    /// Takes `len` bytes off the chunks.
+    /// Writes a `PART` record with the next `len` bytes of `chunks`.
     pub(super) fn part(&mut self, queue: u8, mut len: usize, chunks: &mut VecDeque<Bytes>) {
         *self.sent += (HEAD_BYTES + len) as u64;
         self.sink.write(|out| out.extend(head(PART + queue, len)));
@@ -141,7 +141,7 @@ impl<'a, S: Sink> Writer<'a, S> {
 }
 
 impl Reader {
-    /// Takes bytes off the front until a record is whole, or none are left.
+    /// Consumes `bytes` until a record is complete or the input is exhausted.
     pub(super) fn next(&mut self, bytes: &mut &[u8]) -> Result<Option<Record>, Malformed> {
         while !bytes.is_empty() {
             if self.head_len < HEAD_BYTES {

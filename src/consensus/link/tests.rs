@@ -1,4 +1,4 @@
-//! Two ends of a link, joined by a wire with a bandwidth and a delay.
+//! Tests two ends of a link over a simulated wire with a given bandwidth and latency.
 
 use super::*;
 use crate::Peer;
@@ -23,16 +23,16 @@ impl Sink for Vec<u8> {
 
 struct Wire {
     ends: [(Channel, Vec<u8>); 2],
-    /// By sender: packets with the times of their arrival, and until when the wire is in use.
+    /// Per sender: packets with their arrival times, and the time until which the wire is busy.
     packets: [VecDeque<(Now, Vec<u8>)>; 2],
     busy_until: [Now; 2],
     bytes_a_milli: u64,
     delay: Duration,
     now: Now,
     rng: Rng,
-    /// The frames of all floods.
+    /// Total number of frames sent by `flood`.
     flooded: u64,
-    /// The frames that the second end has got.
+    /// The frames that the second end has received.
     arrived: Vec<(Now, u64, Frame)>,
 }
 
@@ -94,7 +94,8 @@ impl Wire {
         }
     }
 
-    /// Keeps some large frames of these streams waiting. Returns the bytes that have arrived.
+    /// Keeps a backlog of large frames queued for `streams`. Returns the number of bytes that
+    /// arrived.
     fn flood(&mut self, streams: &[u64], millis: u32) -> u64 {
         let before = self.ends[1].0.traffic().1;
         let data = data(256 << 10);
@@ -323,7 +324,7 @@ fn appends_behind_a_gap_are_dropped_when_their_leader_goes_back() {
         Body::Raft(message) => message.index,
         _ => 0,
     });
-    // The first one had begun to leave.
+    // The first frame was already partly sent.
     assert_eq!(indexes.collect::<Vec<_>>(), [10, 5]);
     assert_eq!(wire.ends[0].0.queued_bytes(), 0);
 }

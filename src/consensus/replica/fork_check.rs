@@ -1,11 +1,14 @@
 //! Checks a member's log for a fork, before and after a snapshot. *Control path.*
 //!
-//! A snapshot sends only what the member lacks, so it would leave the messages of a fork in place.
-//! The leader no longer has the entries to compare, and compares the logs instead. A fork's
-//! messages have other times, and come last. So the newest message that both should have is enough.
-//! A fork that has only removed messages shows in their count. If the leader has removed all
-//! messages with the fork's sequences, only a term shows it. Without that sign, the snapshot
-//! removes those of the member too, so the logs are equal all the same.
+//! A snapshot transfers only what the member lacks, so it would leave a fork's messages in place.
+//! The leader no longer has the entries to compare, so the logs are compared instead:
+//!
+//! - A fork's messages have different timestamps and come last, so it is enough to compare the
+//!   newest message that both logs should have.
+//! - A fork that only removed messages shows in the message count.
+//! - If the leader has removed all messages with the fork's sequences, only a term can reveal the
+//!   fork. If none does, the snapshot removes those messages from the member too, so the logs still
+//!   end up equal.
 
 use crate::Group;
 use trunkline_base::codec::{Put, Take};
@@ -13,22 +16,22 @@ use trunkline_log::{Log, Sequence};
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Check {
-    /// A message of the leader, and its time. Zeros if there is none.
+    /// The sequence and timestamp of a message on the leader, or zeros if there is none.
     message: (Sequence, u64),
-    /// The index and the term of the leader's last entry.
+    /// The index and term of the leader's last entry.
     last: (u64, u64),
-    /// The index and the term of an entry that the member should have applied, or else `last`.
+    /// The index and term of an entry that the member should have applied, or else `last`.
     earlier: (u64, u64),
-    /// The leader's log has all that is committed. Only then does it say what a member must have,
-    /// and what it cannot have.
+    /// Whether the leader's log contains everything that is committed. Only then does it determine
+    /// what a member must have and cannot have.
     is_complete: bool,
     next: Sequence,
     messages_min: u64,
 }
 
 impl Check {
-    /// For a member whose next sequence is `next`, and that has the entries up to `applied`. `None`
-    /// while an index is on its way.
+    /// Builds the check for a member whose next sequence is `next` and that has the entries up to
+    /// `applied`. Returns `None` while an index is being loaded.
     pub(super) fn before_snapshot(
         log: &Log,
         group: &Group,
@@ -50,12 +53,13 @@ impl Check {
         })
     }
 
-    /// For a member that has got all messages before `next`. Some may be removed since.
+    /// Builds the check for a member that has received all messages before `next`. Some may have
+    /// been removed since.
     pub(super) fn after_snapshot(log: &Log, group: &Group, next: Sequence) -> Check {
-        // The last entry of a new leader only begins its term.
+        // A new leader's last entry only marks the start of its term.
         let is_new = !group.node.raft.commit_to_current_term();
         let has_all = log.is_leading() || is_new && log.applied().index + 1 >= group.last().0;
-        // Damage may have brought removed messages back.
+        // Corruption may have brought back removed messages.
         let is_sound = log.damage().is_none() && group.members().voters().count() > 1;
         Check {
             message: (0, 0),
@@ -85,7 +89,8 @@ impl Check {
         })
     }
 
-    /// Whether the member's history is not the leader's. `None` while an index is on its way.
+    /// Whether the member's history differs from the leader's. Returns `None` while an index is
+    /// being loaded.
     pub(super) fn shows_fork(&self, log: &Log, group: &Group) -> Option<bool> {
         let (sequence, time) = self.message;
         let applied = log.applied().index;
@@ -96,7 +101,7 @@ impl Check {
         let differs = has_it && log.time_of(sequence).is_some_and(|own| own != time);
         let has_more = applied > self.last.0 || log.next_sequence() > self.next;
         let has_less = sequence > 0 && !has_it || log.state().messages < self.messages_min;
-        // A member without entries has nothing but what copies have brought.
+        // A member without entries has only what snapshots have delivered.
         let is_unequal = self.is_complete && applied > 0 && (has_more || has_less);
         Some(
             differs
@@ -107,7 +112,7 @@ impl Check {
     }
 }
 
-/// The newest message before `end`, by a binary search that needs no index.
+/// Finds the newest message before `end`, with a binary search that needs no index.
 fn last_before(log: &Log, mut end: Sequence) -> Option<Sequence> {
     let mut last = log.first_in(1, end.checked_sub(1)?)?;
     while last + 1 < end {

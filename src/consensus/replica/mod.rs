@@ -1,14 +1,14 @@
-//! Keeps a log in step with those on other servers: it joins a [`Log`] and a [`Group`]. *Hot path.*
+//! Replicates a log across servers, by connecting a [`Log`] to a [`Group`]. *Hot path.*
 //!
-//! - A follower applies entries when they are committed, and decides nothing.
-//! - A leader's log changes at once. Its changes become entries, and what rests on them leaves
-//!   when they are committed.
+//! - A follower applies entries once they are committed, and makes no decisions of its own.
+//! - A leader changes its log immediately. The changes are proposed as entries, and any output that
+//!   depends on them is held back until they are committed.
 //! - A member that is too far behind for entries gets a snapshot: `snapshot_sender`,
 //!   `snapshot_receiver`, `fork_check`.
-//! - A replica with damaged messages gets them from the others: `repair`.
+//! - A replica with corrupt messages fetches them from the other replicas: `repair`.
 //!
-//! A leader of the group leads its log only when it has applied all entries. Until then, and after
-//! a rollback, its log is a follower's.
+//! The group's leader puts its log in leader mode only after it has applied all entries. Until
+//! then, and after a rollback, the log behaves as a follower's.
 
 mod fork_check;
 mod repair;
@@ -28,16 +28,17 @@ use trunkline_log::{Applied, Change, EntryParts, Forgotten, Log, Rest, Sequence}
 
 pub use repair::{Donors, Repair};
 
-/// The owner of a log: a stream, or the catalog.
+/// The owner of a replicated log: a stream, or the catalog.
 pub trait StateMachine {
     fn log(&mut self) -> &mut Log;
 
-    /// Gives a committed change to the log ([`Log::apply`]), and takes note of it.
+    /// Applies a committed change to the log ([`Log::apply`]) and to the owner's own state.
     fn apply(&mut self, change: &Change<'_>) -> Forgotten;
 
-    /// Appends some changes for a snapshot, which tell what it knows of messages beyond its log.
-    /// `from` is 0 at first, and its own to move. `end` is the sequence behind the snapshot, once
-    /// that is chosen. Returns whether it has more to tell now.
+    /// Appends changes to a snapshot, which carry the owner's state about messages that the log
+    /// does not contain. `from` is a cursor that starts at 0. The implementation advances it. `end`
+    /// is the first sequence after the snapshot, once that is chosen. Returns `true` if more data
+    /// is ready.
     fn extend_snapshot(
         &self,
         _from: &mut Sequence,
@@ -51,28 +52,32 @@ pub trait StateMachine {
 #[derive(Debug)]
 pub struct Replica {
     pub group: Group,
-    /// An entry that is not applied to its end.
+    /// A partly applied entry.
     applying: Option<(Applied, Proposal)>,
     senders: Vec<SnapshotSender>,
     receiver: Option<SnapshotReceiver>,
-    /// When changes that no client waits for become an entry.
+    /// When to propose open changes that no client is waiting for.
     close_at: Now,
-    /// Since when closed entries have waited without a commit, or any other progress.
+    /// Since when proposed entries have been waiting without a commit or any other progress.
     stalled_since: Now,
-    /// The last entry of the slowest follower that lacks stored ones, and since when it has had it.
+    /// The last index of the slowest follower that lacks stored entries, and since when it has been
+    /// at that index.
     slowest: Option<(u64, Now)>,
     rng: Rng,
 }
 
-/// An entry is closed at this size, whatever waits. It is committed only whole, so on a narrow link
-/// its answers wait for all of it. Most entries of this size still fit into one part.
+/// Size at which the open entry is proposed, regardless of how many entries are in flight. An entry
+/// commits only as a whole, so on a slow link its responses wait for all of it. Most entries of
+/// this size still fit in one part.
 pub const ENTRY_BYTES: usize = EntryParts::PART_BYTES / 4 * 3;
-/// While the answers of so many wait, the open entry grows.
+/// Maximum number of uncommitted entries in flight. Beyond it, new changes are batched into the
+/// open entry.
 const UNCOMMITTED_MAX: usize = 2;
 const CLOSE_AFTER: Duration = Duration::from_millis(50);
-/// Changes of one entry that are applied at once. Direct gets may see a longer entry half done.
+/// Maximum number of an entry's changes that are applied in one step. Direct gets may observe a
+/// longer entry half applied.
 const CHANGES_AT_ONCE: usize = 8192;
-/// A leader that commits nothing waits so long for its turn while others on its server commit.
+/// How long a leader may go without a commit while other groups on its server are committing.
 pub const TURN_WAIT_MAX: Duration = Duration::from_secs(30);
 
 impl Replica {
@@ -89,8 +94,8 @@ impl Replica {
         }
     }
 
-    /// Takes a frame. `log` is `None` while the files are not open. If the frame offers a snapshot
-    /// that the replica cannot take for that reason, it returns the gaps in the leader's log.
+    /// Handles an incoming frame. `log` is `None` while the files are not open. If the frame offers
+    /// a snapshot that cannot be accepted for that reason, returns the gaps in the leader's log.
     pub fn take(
         &mut self,
         frame: Frame,
@@ -134,12 +139,12 @@ impl Replica {
         None
     }
 
-    /// Whether it has applied only a part of an entry.
+    /// Whether an entry is partly applied.
     pub fn is_amid_entry(&self) -> bool {
         self.applying.is_some()
     }
 
-    /// Whether the log or the entries behind it may have a message that is lost to the leader.
+    /// Whether the log, or the unapplied entries, may contain a message that the leader has lost.
     fn may_fill_gap(&self, gaps: &[(Sequence, Sequence)], log: &Log) -> bool {
         let has_entries = self.group.last().0 > log.applied().index;
         gaps.iter().any(|&(first, last)| {
@@ -148,10 +153,11 @@ impl Replica {
         })
     }
 
-    /// Does one slice of a follower's work.
+    /// Runs one slice of a follower's work.
     pub fn follow(&mut self, machine: &mut impl StateMachine, now: Now) -> Rest {
         let log = machine.log();
-        // No batch begins amid an entry, so that one is applied to its end.
+        // No commit batch can start in the middle of an entry, so a started entry must be applied
+        // to its end.
         let has_memory = self.applying.is_some() || self.group.share.may_apply(log.waiting_bytes());
         if log.fault().is_some() || !has_memory || log.awaits_messages() {
             return Rest::Reading;
@@ -162,7 +168,7 @@ impl Replica {
         }
     }
 
-    /// Does one slice of applying the entries up to `end`.
+    /// Applies the entries up to `end`, for one slice of work.
     pub fn apply_up_to(&mut self, end: u64, machine: &mut impl StateMachine) -> Rest {
         let slice = machine.log().slice();
         loop {
@@ -183,7 +189,7 @@ impl Replica {
                 });
                 match rest {
                     Some(Rest::Idle) if proposal.advance() => {}
-                    // The change may go on in the next part.
+                    // The change may continue in the next part.
                     None if proposal.join() => {}
                     rest => break rest,
                 }
@@ -206,7 +212,7 @@ impl Replica {
         }
     }
 
-    /// Whether the member leads its group, and its log has all entries.
+    /// Whether this member is the group's leader, and its log has applied all entries.
     pub fn is_ready_to_lead(&self, log: &Log) -> bool {
         let last = self.group.last().0;
         self.group.can_propose()
@@ -215,8 +221,9 @@ impl Replica {
             && !log.awaits_messages()
     }
 
-    /// Does the work of a log that leads. `is_awaited`: something rests on its changes.
-    /// `is_amid_change`: no entry may end now. Returns whether more is committed.
+    /// Runs a leader's work: commits, and proposes the open changes when they are due. `is_awaited`
+    /// means that some output depends on these changes. `is_amid_change` means that an entry must
+    /// not end now. Returns whether the commit has advanced.
     pub fn lead(
         &mut self,
         log: &mut Log,
@@ -248,7 +255,8 @@ impl Replica {
         is_news
     }
 
-    /// Proposes the open changes, or asks for a read. [`Group::can_propose`] must hold.
+    /// Proposes the open changes, or requests a read if there are none. [`Group::can_propose`] must
+    /// be true.
     pub fn close_entry(&mut self, log: &mut Log, now: Now) {
         let open = log.replication().and_then(|own| own.open_bytes());
         let steps = price::LOOK_UP + 3 * open.unwrap_or(0) / price::COPIED;
@@ -264,7 +272,8 @@ impl Replica {
         self.close_at = Now::NEVER;
     }
 
-    /// Tells a log that leads what is committed or written. Returns whether that is news.
+    /// Passes the committed and written indexes to a leader's log. Returns whether either has
+    /// advanced.
     pub fn commit(&mut self, log: &mut Log, now: Now) -> bool {
         self.group.advance(now);
         let is_news = log
@@ -288,7 +297,7 @@ impl Replica {
         is_news || is_early
     }
 
-    /// The log has ceased to lead, or is opened again.
+    /// Resets the state that is tied to the log, after the log has lost leadership or was reopened.
     pub fn forget_log(&mut self) {
         self.applying = None;
         self.receiver = None;
@@ -297,7 +306,8 @@ impl Replica {
         self.stalled_since = Now::NEVER;
     }
 
-    /// Runs the timers, sends and writes what is ready, and frees what the log has stored.
+    /// Runs the timers, processes ready messages and writes, and releases the entries that the log
+    /// has stored.
     pub fn finish(&mut self, log: Option<&Log>, known_peers: &Peers, others: &[Peer], now: Now) {
         let has_fault = self.has_fault(log);
         let is_whole = log.is_some_and(|log| !log.awaits_messages());
@@ -332,7 +342,8 @@ impl Replica {
         self.group.count(stored, beside, has_fault || log.is_none());
     }
 
-    /// The index behind which followers that go on taking entries lack some, up to `lacked`.
+    /// Returns the index after which entries are awaited by followers that are still making
+    /// progress. Only followers below `lacked` count.
     fn await_followers(
         &mut self,
         lacked: Option<u64>,
@@ -356,13 +367,13 @@ impl Replica {
         (now < since.after(known_peers.patience().saturating_mul(2))).then_some(index)
     }
 
-    /// Whether one of its two logs can write nothing at the moment.
+    /// Whether the Raft log or the stream's log is currently unable to write.
     pub fn has_fault(&self, log: Option<&Log>) -> bool {
         let raft_log = self.group.raft_log.as_ref();
         raft_log.is_some_and(|log| log.has_fault()) || log.is_some_and(|log| log.fault().is_some())
     }
 
-    /// Whether it sends or receives a snapshot.
+    /// Whether a snapshot is being sent or received.
     pub fn has_snapshot_transfer(&self) -> bool {
         !self.senders.is_empty() || self.receiver.is_some()
     }
@@ -371,18 +382,18 @@ impl Replica {
         self.receiver.is_some()
     }
 
-    /// When it has something to do, if no event comes first.
+    /// The next time at which the replica has work, unless an event arrives first.
     pub fn next_time(&self) -> Now {
         self.group.next_time().min(self.close_at)
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the replica's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             group,
             applying,
             senders,
-            // These have no rule here.
+            // No invariants to check.
             receiver: _,
             close_at: _,
             stalled_since: _,
@@ -405,8 +416,9 @@ impl Replica {
     }
 }
 
-/// Applies some changes, and takes them off `bytes`. `count` has those of this slice. `adapt` sees
-/// each one first. `None` if the next one makes no sense.
+/// Applies changes from the front of `bytes`, and consumes them. `count` is the number of changes
+/// applied in this slice. `adapt` is called on each change first. Returns `None` if the next change
+/// cannot be decoded.
 fn apply_some(
     bytes: &mut Bytes,
     count: &mut usize,

@@ -1,13 +1,14 @@
-//! Fetches the messages that damage has taken from a replica, and gives others theirs. *Control
-//! path.*
+//! Fetches messages that a replica has lost to corruption, and serves such requests from other
+//! replicas. *Control path.*
 //!
-//! This needs no leader, so three replicas that each lack another message all become whole. A
-//! replica asks all others for one message at a time, and takes the first answer that settles it.
-//! It gives a message up only when each of the others has said that it lacks it too.
+//! Repair needs no leader, so three replicas that each lack a different message all recover. A
+//! replica requests one message at a time from all others, and takes the first conclusive response.
+//! It gives up on a message only when every other replica has reported that it lacks the message
+//! too.
 //!
 //! Invariants
-//! - A replica says that a message is removed only if that removal is committed.
-//! - Messages pass only between files of the same group, so they have one history.
+//! - A replica reports a message as removed only if the removal is committed.
+//! - Messages are only exchanged between files of the same group, which share one history.
 
 use crate::frames::{Body, Frame, RepairStep};
 use crate::peers::{Peer, Peers};
@@ -17,27 +18,28 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{Change, Copied, Log, Position, Sequence};
 
-/// Both sides of the repair of one replica.
+/// One replica's repair state, both as requester and as donor.
 #[derive(Debug, Default)]
 pub struct Repair {
     fetch: Option<Fetch>,
-    /// The questions of other replicas that wait for a read or a commit. One for each server.
+    /// Requests from other replicas that are waiting for a read or a commit. At most one per
+    /// server.
     questions: Vec<Question>,
-    /// The servers that do not answer, and since when.
+    /// The servers that have not responded, and since when.
     silent: Vec<(Peer, Now)>,
-    /// Messages that have come back since the owner last asked.
+    /// Number of messages repaired since the last call of `take_repaired`.
     repaired: u64,
 }
 
-/// The search for one message.
+/// The request in progress for one message.
 #[derive(Debug)]
 struct Fetch {
     sequence: Sequence,
     since: Now,
     ask_at: Now,
-    /// The servers that lack it, each with the sequence up to which it lacks all.
+    /// The servers that lack the message, each with the end of the range that it lacks.
     lacking: Vec<(Peer, Sequence)>,
-    /// The server that sends it in pieces, and those that have come.
+    /// The server that is sending the message in chunks, and the bytes received so far.
     pieces: Option<(Peer, Vec<u8>)>,
 }
 
@@ -48,31 +50,34 @@ struct Question {
     sequence: Sequence,
     offset: u64,
     is_urgent: bool,
-    /// A leader has found the message removed before this sequence, at this position of its log.
+    /// Set when the message was found to be removed: the end of the removed range, and the leader's
+    /// log position at that time.
     removed: Option<(Sequence, Position)>,
 }
 
-/// The other replicas of a stream, as a repair needs them.
+/// The other replicas of a stream, from which messages can be fetched.
 #[derive(Clone, Copy, Debug)]
 pub struct Donors<'a> {
     pub servers: &'a [Peer],
     pub known_peers: &'a Peers,
-    /// A server that is silent for so long counts as one that lacks the message.
+    /// A server that is silent for this long is assumed to lack the message.
     pub patience: Option<Duration>,
 }
 
 const ASK_EVERY: Duration = Duration::from_millis(200);
-/// A replica that may be about to apply a message says after this time that it lacks it.
+/// After this time, a replica that may be about to apply a message reports that it lacks the
+/// message.
 const URGENT_AFTER: Duration = Duration::from_secs(10);
-/// A repair without an answer for so long counts as stalled.
+/// A repair that gets no response for this long is considered stalled.
 const STALLED_AFTER: Duration = Duration::from_secs(2);
-/// A longer message comes in pieces, as a snapshot does.
+/// Larger messages are sent in chunks of this size, like snapshots.
 const PIECE_BYTES: usize = 256 << 10;
-/// No change of one message is longer.
+/// Maximum size of the change for one message.
 const CHANGE_BYTES_MAX: u64 = trunkline_log::MESSAGE_BYTES_MAX as u64 + (1 << 17);
 
 impl Repair {
-    /// Takes a frame with a [`RepairStep`]. `log` is `None` while the files are not open.
+    /// Handles a frame that contains a [`RepairStep`]. `log` is `None` while the files are not
+    /// open.
     pub fn handle_frame(&mut self, frame: Frame, log: Option<&mut Log>, now: Now) {
         let Body::Repair(sequence, step) = frame.body else {
             unreachable!("the owner has looked at it");
@@ -142,7 +147,7 @@ impl Repair {
         }
     }
 
-    /// Asks for the next message that the log lacks, or gives it up.
+    /// Requests the next message that the log lacks, or gives up on it.
     pub fn ask(&mut self, log: &mut Log, group: &mut Group, donors: Donors<'_>, now: Now) {
         while let Some(sequence) = log.wanted_message() {
             self.fetch.take_if(|fetch| fetch.sequence != sequence);
@@ -192,8 +197,8 @@ impl Repair {
         log.set_repair_stalled(false);
     }
 
-    /// Answers the questions of other replicas, as far as the log can now. `may_apply`: it has
-    /// entries that it has not applied.
+    /// Responds to those pending requests that the log can answer now. `may_apply` means that the
+    /// replica has unapplied entries.
     pub fn answer(&mut self, log: &mut Log, group: &mut Group, may_apply: bool) {
         self.questions.retain_mut(|question| {
             let Some(step) = question.answer(log, may_apply) else {
@@ -205,7 +210,8 @@ impl Repair {
         });
     }
 
-    /// Answers from a log that has lost files. It cannot tell a removed message from a lost one.
+    /// Responds from a log that has lost files, and so cannot distinguish a removed message from a
+    /// lost one.
     pub fn answer_with_remains(&mut self, log: &mut Log, group: &mut Group) {
         self.questions.retain_mut(|question| {
             let step = match question.answer(log, false) {
@@ -221,7 +227,7 @@ impl Repair {
         });
     }
 
-    /// Answers all questions of a replica that cannot read its files.
+    /// Responds to all pending requests with `Lacks`. For a replica that cannot read its files.
     pub fn refuse(&mut self, group: &mut Group) {
         for Question { from, sequence, .. } in self.questions.drain(..) {
             let lacks = RepairStep::Lacks { end: Sequence::MAX };
@@ -229,18 +235,18 @@ impl Repair {
         }
     }
 
-    /// Whether a question waits for the commit of the log's changes.
+    /// Whether a request is waiting for the log's changes to be committed.
     pub fn awaits_commit(&self) -> bool {
         self.questions.iter().any(|it| it.removed.is_some())
     }
 
-    /// The log is opened again, or has ceased to lead.
+    /// Resets the state that is tied to the log, after the log was reopened or has lost leadership.
     pub fn forget_log(&mut self) {
         self.fetch = None;
         self.questions = Vec::new();
     }
 
-    /// The message of a stalled repair, and the servers that may have it.
+    /// If the repair is stalled, returns the message's sequence and the servers that may have it.
     pub fn stalled_at(&self, now: Now) -> Option<(Sequence, Vec<Peer>)> {
         let fetch = self
             .fetch
@@ -253,7 +259,7 @@ impl Repair {
         ))
     }
 
-    /// The count of messages that have come back since the last call.
+    /// Returns the number of messages repaired since the last call.
     pub fn take_repaired(&mut self) -> u64 {
         std::mem::take(&mut self.repaired)
     }
@@ -262,7 +268,7 @@ impl Repair {
         self.fetch.is_none() && self.questions.is_empty()
     }
 
-    /// When [`Repair::ask`] has something to do, if no frame comes first.
+    /// The next time at which [`Repair::ask`] has work, unless a frame arrives first.
     pub fn next_time(&self) -> Now {
         self.fetch.as_ref().map_or(Now::NEVER, |fetch| fetch.ask_at)
     }
@@ -280,7 +286,7 @@ impl Fetch {
         }
     }
 
-    /// Returns the change when it is whole.
+    /// Adds a chunk, and returns the change once it is complete.
     fn add_piece(
         &mut self,
         peer: Peer,
@@ -330,7 +336,7 @@ impl Fetch {
 }
 
 impl Question {
-    /// `None` while the answer is not known.
+    /// Returns `None` if the response is not known yet.
     fn answer(&mut self, log: &mut Log, may_apply: bool) -> Option<RepairStep> {
         let sequence = self.sequence;
         let lacks = |end| Some(RepairStep::Lacks { end });
@@ -370,7 +376,7 @@ impl Question {
     }
 }
 
-/// The first sequence behind a removed one that has a message, or whose message may be lost.
+/// The first sequence after `removed` whose message either exists or may be lost.
 fn end_of_removed(log: &Log, removed: Sequence) -> Sequence {
     let next = log.next_sequence();
     let lost = log.damage().into_iter().flat_map(|report| &report.lost);

@@ -1,10 +1,10 @@
-//! The member's side of a snapshot. `snapshot_sender` has its steps. *Control path.*
+//! The receiving side of a snapshot. See `snapshot_sender` for the protocol. *Control path.*
 //!
 //! Invariants
-//! - Whatever a log has beyond its entries comes from committed ones. So a snapshot may end at any
-//!   step, and the next one begins at the next sequence.
-//! - The states and the point go into one commit batch. The group hears of the snapshot when that
-//!   is durable.
+//! - Everything that a log contains beyond its entries comes from committed entries. A snapshot can
+//!   therefore be aborted at any step, and the next one resumes at the next sequence.
+//! - The states and the snapshot point are written in one commit batch. The group is informed of
+//!   the snapshot once that batch is durable.
 
 use super::fork_check::Check;
 use super::snapshot_sender::{CHANGES, CHECK, END, ERASURES, SILENCE_MAX};
@@ -19,29 +19,29 @@ use trunkline_log::{Applied, Change, Forgotten, Log, MARK_STATE, Rest};
 
 #[derive(Debug)]
 pub(super) struct SnapshotReceiver {
-    /// The leader, and its term.
+    /// The leader's id and term.
     leader: (u64, u64),
     number: u64,
-    /// Pieces that have come, and that the leader knows to be applied.
+    /// The number of chunks received, and the number reported to the leader as applied.
     pieces: u64,
     taken: u64,
     partial: Vec<u8>,
-    /// Each with its kind.
+    /// Complete slices that have not been applied yet, each with its kind.
     slices: VecDeque<(u8, Bytes)>,
-    /// The index, the term and the members of the point, while the log stores it.
+    /// The index, term and membership of the snapshot point, while the log is making it durable.
     point: Option<((u64, u64), Members)>,
     heard_at: Now,
 }
 
-/// A message, or the states of all consumers.
+/// Maximum size of a slice, which may hold one message or the states of all consumers.
 const SLICE_BYTES_MAX: usize = 1 << 30;
-/// The leader sends no more before some are applied.
+/// Maximum number of unapplied chunks. The leader sends no more until some are applied.
 const PIECES_UNTAKEN_MAX: u64 = 64;
-/// Messages that one slice erases.
+/// Maximum number of messages erased in one slice of work.
 const ERASED_AT_ONCE: usize = 256;
 
 impl SnapshotReceiver {
-    /// The memory of the slices that are not applied.
+    /// Memory used by the unapplied slices.
     pub(super) fn bytes(&self) -> u64 {
         let slices = self.slices.iter().map(|(_, slice)| slice.len());
         (self.partial.len() + slices.sum::<usize>()) as u64
@@ -115,7 +115,7 @@ impl Replica {
         }
     }
 
-    /// Does one slice of the snapshot. `None` if there is none.
+    /// Applies one slice of the incoming snapshot. Returns `None` if no snapshot is in progress.
     pub(super) fn run_receiving(
         &mut self,
         machine: &mut impl StateMachine,
@@ -177,7 +177,7 @@ impl Replica {
     }
 }
 
-/// Applies removals as erasures, and takes them off `bytes`.
+/// Applies the removals in `bytes` as erasures, and consumes them.
 fn erase_some(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<Rest> {
     machine.log().meter.count(price::SLICE);
     for _ in 0..ERASED_AT_ONCE {
@@ -197,7 +197,8 @@ fn erase_some(bytes: &mut Bytes, machine: &mut impl StateMachine) -> Option<Rest
     Some(Rest::More)
 }
 
-/// Replaces the states, and returns the point. Nothing changes unless all of the slice is valid.
+/// Replaces the states, and returns the snapshot point. Changes nothing unless the whole slice is
+/// valid.
 fn apply_end(mut rest: &[u8], machine: &mut impl StateMachine) -> Option<((u64, u64), Members)> {
     let [index, term, erased_at] = rest.numbers()?;
     let members = Members::read(&mut rest).filter(|_| index < 1 << 62)?;

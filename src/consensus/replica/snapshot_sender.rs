@@ -1,20 +1,27 @@
 //! The leader's side of a snapshot. *Control path.*
 //!
-//! 1. The member names its next sequence. The leader sends the first holes before it, which may
-//!    free the room that the member needs, and then the messages from there on.
-//! 2. Near the end of its log, the leader chooses a *point* between two entries, and notes its
-//!    states. It sends the rest of the messages before the point, and the holes among them.
-//! 3. The last slice has the states. The member then takes the entries behind the point.
+//! 1. The member reports its next sequence. The leader sends the first holes before that sequence,
+//!    which may free space that the member needs, and then the messages from that sequence on.
+//! 2. Near the end of its log, the leader chooses a *point* between two entries, and captures its
+//!    states. It sends the remaining messages before the point, and the holes among them.
+//! 3. The last slice contains the states. The member then receives the entries after the point.
 //!
-//! Before the first step and before the last one, the member checks that its log fits the leader's.
+//! Before the first step and before the last, the member checks that its log is consistent with the
+//! leader's.
 //!
-//! The owner of the log may know more than the log has. That knowledge goes along: most of it
-//! before the point is chosen, and the rest after the holes.
+//! The log's owner may have state that is not in the log. That state is sent too: most of it before
+//! the point is chosen, and the rest after the holes.
 //!
-//! The log goes on meanwhile, so a snapshot may lack messages that entries behind the point remove.
+//! The log keeps changing in the meantime, so a snapshot may lack messages that entries after the
+//! point remove.
 //!
-//! Invariant: a slice leaves when all changes before it are committed. So a member never misses a
-//! message whose removal is taken back.
+//! ```text
+//! [Verifying] -> Offered -> [Check] -> FirstHoles -> Messages -> Holes
+//!             -> [Knowledge -> States] -> Finished
+//! ```
+//!
+//! Invariant: a slice is sent only once all earlier changes are committed. So a member never misses
+//! a message whose removal is rolled back.
 
 use super::fork_check::Check;
 use super::{Replica, StateMachine, TURN_WAIT_MAX};
@@ -26,13 +33,13 @@ use trunkline_base::clock::Now;
 use trunkline_base::codec::Put;
 use trunkline_log::{Copied, LOSS_STATE, Log, Position, Rest, Sequence};
 
-/// The first byte of a slice. Changes follow.
+/// Slice kind (the first byte of a slice): a sequence of changes.
 pub(super) const CHANGES: u8 = 1;
-/// The member erases what these changes remove.
+/// Slice kind: removals that the member applies as erasures.
 pub(super) const ERASURES: u8 = 2;
-/// The index and the term of the point, its last erasure and its members stand before the changes.
+/// Slice kind: the point's index, term, last erasure and membership, followed by changes.
 pub(super) const END: u8 = 3;
-/// A [`Check`] in place of changes.
+/// Slice kind: a [`Check`].
 pub(super) const CHECK: u8 = 4;
 
 #[derive(Debug)]
@@ -40,40 +47,42 @@ pub(super) struct SnapshotSender {
     pub(super) to: u64,
     pub(super) number: u64,
     phase: Phase,
-    /// The next message or hole.
+    /// The next message or hole to send.
     from: Sequence,
-    /// The place in [`StateMachine::extend_snapshot`].
+    /// The cursor for [`StateMachine::extend_snapshot`].
     told: Sequence,
-    /// The entries that the member had.
+    /// The member's applied index when it accepted the snapshot.
     applied: u64,
     takes_checks: bool,
-    /// Each with the position and the index that must be committed first.
+    /// Queued slices, each with the log position and the index that must be committed before it is
+    /// sent.
     slices: VecDeque<(Position, u64, Bytes)>,
-    /// Pieces that have left, and that the member has applied.
+    /// The number of chunks sent, and the number that the member has applied.
     sent: u64,
     taken: u64,
-    /// At least the bytes of the pieces in between.
+    /// An upper bound on the bytes of the chunks that are sent but not applied.
     in_flight: u64,
     heard_at: Now,
     offer_at: Now,
     need: Need,
 }
 
-/// Whether a commit needs the member that gets a snapshot.
+/// Whether commits depend on the member that receives a snapshot.
 #[derive(Clone, Copy, Debug)]
 enum Need {
-    /// It does not vote.
+    /// The member is not a voter.
     None,
-    /// The others are a majority, but one of them may be unable to store, which it does not say.
-    /// They count as slow until no leader of this server has committed for so long.
+    /// The other voters form a majority, but one of them may be unable to store entries, which it
+    /// does not report. They are assumed to be merely slow until no leader on this server has
+    /// committed for this long.
     IfOthersFail(Duration),
     Certain,
 }
 
 #[derive(Debug)]
 enum Phase {
-    /// The member's files may have the only sound copy of a message. So the leader first reads its
-    /// own messages, and has come to this one.
+    /// The member's files may hold the only intact copy of a message, so the leader first verifies
+    /// its own messages. Contains the next sequence to verify.
     Verifying(Sequence),
     Offered,
     Check,
@@ -82,7 +91,7 @@ enum Phase {
     Holes(Point),
     Knowledge(Point),
     States(Point),
-    /// With the index of the point.
+    /// Contains the index of the point.
     Finished(u64),
 }
 
@@ -97,12 +106,12 @@ struct Point {
 const PIECE_BYTES: usize = 256 << 10;
 const PIECES_IN_FLIGHT_MAX: u64 = 16;
 const SLICES_WAITING_MAX: usize = 8;
-/// The point is chosen when so many sequences are left.
+/// The point is chosen when this many sequences remain.
 const LEFT_AT_POINT: u64 = 1024;
 const OFFER_EVERY: Duration = Duration::from_millis(100);
 pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
-/// A leader that commits nothing for so long, and has no majority beside the members that wait for
-/// snapshots, needs one of these.
+/// How long a leader goes without a commit before it counts as deadlocked, if it has no majority
+/// apart from the members that are waiting for snapshots.
 const STALL_MAX: Duration = Duration::from_secs(1);
 
 impl SnapshotSender {
@@ -135,20 +144,21 @@ impl SnapshotSender {
         self.heard_at = now;
     }
 
-    /// The memory of its slices, here and on their way.
+    /// Memory used by the queued and in-flight slices.
     pub(super) fn bytes(&self) -> u64 {
         let waiting = self.slices.iter().map(|(.., slice)| slice.len() as u64);
         self.in_flight + waiting.sum::<u64>()
     }
 
-    /// It leaves when all that it rests on is committed, as the other slices do.
+    /// Queues a check. Like any other slice, it is sent once everything that it depends on is
+    /// committed.
     fn add_check(&mut self, check: Check, log: &Log) {
         let mut slice = vec![CHECK];
         check.write(&mut slice);
         self.slices.push_back((log.end(), 0, slice.into()));
     }
 
-    /// Makes one slice, if that is possible.
+    /// Produces the next slice, if possible.
     fn read(&mut self, machine: &mut impl StateMachine, group: &Group) -> Rest {
         let mut slice = vec![CHANGES];
         let is_near_end = self.from.saturating_add(LEFT_AT_POINT) >= machine.log().next_sequence();
@@ -210,7 +220,7 @@ impl SnapshotSender {
                         self.from = 1;
                         Phase::Holes(point)
                     }
-                    // A damaged message is repaired or removed meanwhile.
+                    // A corrupt message will be repaired or removed in the meantime.
                     (copied, point) => {
                         rest = if copied == Copied::More {
                             Rest::More
@@ -249,8 +259,9 @@ impl SnapshotSender {
         rest
     }
 
-    /// Tells a member that its snapshot will not end. It applies no entries while it waits for
-    /// that. A piece out of turn ends a snapshot, also at a server of an earlier release.
+    /// Notifies the member that its snapshot is cancelled, because it applies no entries while it
+    /// waits for one. An out-of-order chunk aborts a snapshot, even on a server of an earlier
+    /// release.
     fn call_off(&self, group: &mut Group) {
         if !matches!(self.phase, Phase::Finished(_)) || !self.slices.is_empty() {
             let step = SnapshotStep::Piece {
@@ -262,7 +273,7 @@ impl SnapshotSender {
         }
     }
 
-    /// Sends what is committed, as far as the member has room.
+    /// Sends committed slices, up to the limit on chunks in flight.
     fn send(&mut self, log: &Log, group: &mut Group, now: Now) {
         while self.sent < self.taken + PIECES_IN_FLIGHT_MAX
             && let Some((position, index, slice)) = self.slices.front_mut()
@@ -298,7 +309,8 @@ impl SnapshotSender {
 }
 
 impl Point {
-    /// `None` unless the log stands between two entries, and `member` is in its group there.
+    /// Returns `None` unless the log is at an entry boundary, at which `member` belongs to the
+    /// group.
     fn now(log: &Log, group: &Group, member: u64) -> Option<Point> {
         let applied = log.applied();
         let is_leading = log.is_leading();
@@ -308,7 +320,8 @@ impl Point {
         };
         let index = match is_leading {
             true if has_entries_out() => group.last().0,
-            // Any later entry changes only the members, and its commit may need this very member.
+            // Any later entry is only a membership change, and committing it may require this very
+            // member.
             true => group.committed(),
             false => applied.index,
         };
@@ -333,7 +346,7 @@ impl Point {
     }
 }
 
-/// The gaps that losses have left, also the one that the log is about to get.
+/// The gaps left by data loss, including one that the log is about to record.
 fn gaps_of(log: &Log) -> Vec<(Sequence, Sequence)> {
     let losses = log.losses();
     let listed = losses.gaps().map(|gap| (*gap.start(), *gap.end()));
@@ -343,7 +356,7 @@ fn gaps_of(log: &Log) -> Vec<(Sequence, Sequence)> {
 }
 
 impl Replica {
-    /// Whether a snapshot waits for the commit of the log's changes.
+    /// Whether a snapshot is waiting for the log's changes to be committed.
     pub(super) fn holds_snapshots(&self) -> bool {
         let is_reading = |one: &SnapshotSender| {
             !matches!(
@@ -356,7 +369,8 @@ impl Replica {
             .any(|one| !one.slices.is_empty() || is_reading(one))
     }
 
-    /// Whether the log must cease to lead, so that a snapshot can be made of what is committed.
+    /// Whether the log must give up leadership, so that a snapshot can be built from committed
+    /// state.
     pub fn is_deadlocked(&self, now: Now) -> bool {
         let since = self.stalled_since;
         let is_over = |one: &SnapshotSender| match one.need {
@@ -370,7 +384,7 @@ impl Replica {
         self.holds_snapshots() && self.senders.iter().any(is_over)
     }
 
-    /// Does one slice of the snapshots for members that are behind.
+    /// Runs one slice of work on the snapshots for lagging members.
     pub fn send_snapshots(
         &mut self,
         machine: &mut impl StateMachine,
@@ -382,7 +396,7 @@ impl Replica {
         if !log.is_leading() {
             group.note_committed(log.applied().index);
         }
-        // A snapshot would pass a missing message off as removed.
+        // A snapshot would make a missing message look removed.
         let is_whole =
             log.damage().is_none() || !log.awaits_messages() && log.unlisted_losses().is_empty();
         let base = group.cache().0;
@@ -413,7 +427,8 @@ impl Replica {
         self.senders.retain_mut(|one| {
             let server = group.members().get(one.to).map(|it| it.peer);
             let is_up = server.is_some_and(|it| known_peers.is_up(it));
-            // Its answers are held up like its beats, and a new snapshot would be no faster.
+            // The server's responses are delayed like its heartbeats, and a new snapshot would be
+            // no faster.
             let is_late = server.is_some_and(|it| known_peers.is_late(it, now));
             if is_late || matches!(one.phase, Phase::Verifying(_)) {
                 one.heard_at = now;

@@ -1,5 +1,5 @@
-//! Three members, with frames that are lost, repeated, late or changed, and with Raft logs whose
-//! newest updates a crash takes back.
+//! Tests three members with lost, duplicated, delayed or mutated frames, and with Raft logs that
+//! lose their newest updates in a crash.
 
 use super::super::*;
 use super::{founder, members};
@@ -16,25 +16,25 @@ const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
 struct Node {
     group: Group,
-    /// The shard that it runs on, and the one that has its member.
+    /// The shard that the member runs on, and the shard whose WAL holds it.
     shard: ShardId,
     holder: ShardId,
-    /// Its durable member, and the updates that are not durable.
+    /// The durable state, and the updates that are not durable yet.
     written: wal::Member,
     updates: VecDeque<Update>,
     known_peers: Peers,
     promised: Promised,
 }
 
-/// What the frames of a member have said.
+/// What a member has promised in its frames.
 #[derive(Debug, Default)]
 struct Promised {
     term: u64,
-    /// The term, and the candidate.
+    /// The term and the candidate.
     vote: (u64, u64),
-    /// The term of the leader, and the index.
+    /// The leader's term and the acknowledged index.
     ack: (u64, u64),
-    /// The last committed entry that it has acknowledged.
+    /// The last committed entry that the member has acknowledged.
     committed: u64,
 }
 
@@ -43,16 +43,16 @@ struct Net {
     frames: VecDeque<(Peer, Vec<u8>)>,
     rng: Rng,
     now: Now,
-    /// Frames are changed on their way, so members need not agree.
+    /// Frames are mutated in transit, so members need not agree.
     mutates: bool,
-    /// The latest term that has a leader, and the entries of that leader by their index.
+    /// The latest term with a leader, and that leader's entries by index.
     latest: (u64, BTreeMap<u64, Entry>),
     committed: BTreeMap<u64, Entry>,
     erased_at: u64,
 }
 
 impl Node {
-    /// Makes one update durable, and checks that a write-ahead log could take it.
+    /// Makes one update durable, and checks that a write-ahead log would accept it.
     fn work(&mut self) -> bool {
         (self.group).take_updates(self.shard, |update| self.updates.push_back(update));
         let Some(Update { number, change, .. }) = self.updates.pop_front() else {
@@ -190,7 +190,7 @@ impl Net {
         let place = PEERS.iter().position(|it| *it == peer);
         if let (Some(place), Some(frame)) = (place, Frame::read(&bytes)) {
             let group = &mut self.nodes[place].group;
-            // A member gives up on such a heartbeat, and most runs would end early.
+            // Such a heartbeat marks the member as broken, which would end most runs early.
             if let Body::Raft(message) | Body::Quiesce(message) = &frame.body
                 && message.msg_type == MessageType::MsgHeartbeat
                 && message.commit > group.last().0
@@ -203,7 +203,7 @@ impl Net {
         }
     }
 
-    /// Changes some fields of a frame, mostly to values near the right ones.
+    /// Mutates some fields of a frame, mostly to values near the correct ones.
     fn mutate(&mut self, bytes: &[u8]) -> Option<Vec<u8>> {
         let mut frame = Frame::read(bytes)?;
         let mut kind = bytes[1];
@@ -238,7 +238,7 @@ impl Net {
                 }
             };
             *number = match self.below(200) {
-                // No election follows the last term, so this is rare.
+                // No election can follow the maximum term, so keep this rare.
                 0 => entry_cache::NUMBER_MAX - 1,
                 1..20 => 0,
                 20..50 => self.below(40) as u64,
@@ -251,7 +251,7 @@ impl Net {
         Some(bytes)
     }
 
-    /// Ends the turn of a member: notes what it has done, and sends its frames and its snapshots.
+    /// Ends a member's turn: records what it did, and sends its frames and snapshots.
     fn finish(&mut self, place: usize) {
         self.nodes[place].group.advance(self.now);
         self.nodes[place].group.check_invariants();
@@ -330,7 +330,8 @@ impl Net {
         }
     }
 
-    /// A member crashes. Its files must have all that its frames have promised.
+    /// Crashes and restarts a member. Its files must contain everything that its frames have
+    /// promised.
     fn restart(&mut self, place: usize) {
         let shard = ShardId(u8::from(self.below(2) == 0));
         let node = &mut self.nodes[place];
@@ -347,7 +348,7 @@ impl Net {
         if cache.hard.term == promised.vote.0 {
             assert_eq!(cache.hard.vote, promised.vote.1);
         }
-        // Only a later leader replaces entries, and it replaces no committed ones.
+        // Only a later leader replaces entries, and never committed ones.
         let is_latest = promised.ack.0 == self.latest.0;
         let acknowledged = if is_latest { promised.ack.1 } else { 0 };
         for (last, entries) in [
@@ -416,7 +417,7 @@ fn no_changed_frame_causes_a_panic() {
         let mut net = Net::new(seed, true);
         for _ in 0..3000 {
             net.step();
-            // A host replaces a member that has given up.
+            // A host would replace a broken member.
             if net.nodes.iter().any(|node| node.group.is_broken()) {
                 break;
             }

@@ -1,4 +1,4 @@
-//! Lists of members, frames, and which frames a member takes.
+//! Tests membership lists, frame encoding, and which frames a member accepts.
 
 mod groups;
 
@@ -10,7 +10,7 @@ use trunkline_base::codec::Put;
 
 const GROUP: u64 = 7;
 
-/// Each member is on the server with the number of its id.
+/// Each member is on the server whose number equals its id.
 fn members(voters: &[u64], learners: &[u64]) -> Members {
     let member = |id: &u64| Member {
         id: *id,
@@ -20,7 +20,7 @@ fn members(voters: &[u64], learners: &[u64]) -> Members {
     Members(voters.iter().chain(learners).map(member).collect())
 }
 
-/// One of three founders.
+/// Creates one of three founding members.
 fn founder(member: u64, raft_log: Option<RaftLog>, seed: u64) -> Group {
     let identity = Identity {
         cluster: 1,
@@ -31,7 +31,7 @@ fn founder(member: u64, raft_log: Option<RaftLog>, seed: u64) -> Group {
     Group::new(identity, Peer(member), all, raft_log, seed)
 }
 
-/// From member 1 to member 2.
+/// A frame from member 1 to member 2.
 fn frame(body: Body) -> Frame {
     Frame {
         group: GROUP,
@@ -54,7 +54,7 @@ fn message(msg_type: MessageType, term: u64) -> Message {
     }
 }
 
-/// With entry 2.
+/// An append that carries entry 2.
 fn append(term: u64) -> Message {
     let mut message = message(MessageType::MsgAppend, term);
     message.entries.push(Entry {
@@ -199,7 +199,7 @@ fn a_frame_is_read_as_it_was_written() {
         let bytes = bytes_of(&written);
         let read = Frame::read(&bytes).expect("a frame");
         assert_eq!(format!("{read:?}"), format!("{written:?}"));
-        // What is left of a frame that ends early is no frame, or one with less in it.
+        // A truncated frame is either invalid or a valid shorter frame.
         for end in 0..bytes.len() {
             let short = Frame::read(&bytes[..end]);
             assert!(short.is_none_or(|short| bytes_of(&short) == bytes[..end]));

@@ -1,12 +1,12 @@
-//! How long the members of a group bear with each other's silence. *Control path.*
+//! How long the members of a group tolerate each other's silence. *Control path.*
 //!
-//! The failure detector decides whether a server is gone. While it has a server up, a member there
-//! may still be lost: its shard hangs, or its frames are dropped. So silence counts too, but only
-//! up to [`Peers::patience`], and in full only while the beats of that server come on time. While
-//! they are late, the frames are held up as well, and no election would help. A leader is as
-//! patient while the links to a majority carry a backlog.
+//! The failure detector decides whether a server is down. A member on a live server can still be
+//! unreachable, if its shard hangs or its frames are dropped. So silence also causes a timeout,
+//! after [`Peers::patience`]. It counts at the full rate only while that server's heartbeats arrive
+//! on time. While they are late, frames are delayed as well, and an election would not help. A
+//! leader is equally tolerant while the links to a majority are working through a backlog.
 //!
-//! Invariant: silence is counted in ticks that have run, so a pause of this server adds none.
+//! Invariant: silence is measured in ticks that actually ran, so a pause of this server adds none.
 
 use super::raft_node::ELECTION_TICKS;
 use super::timers::TICK;
@@ -14,10 +14,10 @@ use super::{Group, Member, Peers, majority};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// How much of its patience a member has used up.
+/// How much of its timeouts a member has used up.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
-    /// A follower waits for its leader, and a leader for a majority.
+    /// How long a follower has waited for its leader, or a leader for a majority.
     waited: WaitTime,
     disk_lag: DiskLag,
 }
@@ -32,24 +32,24 @@ impl Patience {
     }
 }
 
-/// The time that a member has waited in vain.
+/// Accumulated time without a response.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct WaitTime {
     millis: u32,
 }
 
-/// How far a leader's disk is behind that of another voter.
+/// How far a leader's disk lags behind another voter's.
 #[derive(Clone, Copy, Debug, Default)]
 struct DiskLag {
-    /// The other voter has written the entries up to here.
+    /// The other voter has written the entries up to this index.
     index: u64,
-    /// The time for which the leader has not written them.
+    /// How long the leader has failed to write those entries.
     behind: WaitTime,
 }
 
-/// Time counts so many times less while the awaited server is known to be slow.
+/// Waiting time is divided by this while the awaited server is known to be slow.
 const SLOW_DIVISOR: u32 = 8;
-/// A follower asks a silent leader for a heartbeat this often.
+/// Interval at which a follower asks a silent leader for a heartbeat.
 const ASK_EVERY_MILLIS: u32 = 1000;
 
 impl WaitTime {
@@ -65,10 +65,10 @@ impl WaitTime {
 }
 
 impl Group {
-    /// One tick of a follower. Returns whether it gives up its leader.
+    /// Runs one tick of a follower. Returns whether it gives up on its leader.
     pub(super) fn tick_follower(&mut self, known_peers: &Peers, now: Now) -> bool {
-        // The library sets this to 0 with each frame of the leader. While it is low, the member
-        // votes for no other one.
+        // raft-rs resets this to 0 on every frame from the leader. While it is low, the member does
+        // not vote for anyone else.
         if std::mem::replace(&mut self.node.raft.election_elapsed, 1) == 0 {
             self.patience.waited = WaitTime::default();
         }
@@ -78,15 +78,15 @@ impl Group {
         let before = self.patience.waited.millis / ASK_EVERY_MILLIS;
         let is_late = known_peers.is_late(leader, now);
         self.patience.waited.add(TICK, is_late);
-        // The leader may quiesce, while something has woken only this member.
+        // The leader may be quiescent, while something has woken only this member.
         if self.patience.waited.millis / ASK_EVERY_MILLIS > before {
             self.ask_to_join(leader);
         }
         self.patience.waited.is_over(known_peers)
     }
 
-    /// One tick of a leader. At each [`ELECTION_TICKS`], the library lets it step down unless a
-    /// majority has answered. That check is left out while there is reason to wait.
+    /// Runs one tick of a leader. Every [`ELECTION_TICKS`], raft-rs makes the leader step down
+    /// unless a majority has responded. That check is skipped while there is a reason to wait.
     pub(super) fn tick_leader(&mut self, known_peers: &Peers, now: Now) {
         self.track_disk_lag(known_peers, now);
         let is_due = self.node.raft.election_elapsed + 1 >= ELECTION_TICKS;
@@ -99,9 +99,9 @@ impl Group {
         }
     }
 
-    /// A member that has restarted learns the commit index from an append, or when the group
-    /// quiesces. A heartbeat does not name it. So a group that a member keeps from quiescing
-    /// repeats it.
+    /// A restarted member learns the commit index from an append or when the group quiesces, but
+    /// not from a heartbeat. So if a lagging member keeps the group from quiescing, the leader
+    /// resends the commit index.
     fn repeat_commit(&mut self, known_peers: &Peers, now: Now) {
         let last = self.last().0;
         let others = self.members().0.iter();
@@ -127,7 +127,8 @@ impl Group {
         let is_held_up = |peer| known_peers.is_up(peer) && known_peers.is_slow(peer, now);
         let period = TICK * u32::try_from(ELECTION_TICKS).expect("it is small");
         let began_at = Now::from_duration(now.since(Now::ZERO).saturating_sub(period));
-        // Heartbeats cannot pass the bytes that are in flight, and a link may narrow under those.
+        // Heartbeats cannot overtake the bytes in flight, and a link may slow down while those are
+        // in flight.
         let is_slow = self.is_majority(|voter| has_answered(voter) || is_held_up(voter.peer))
             || self.has_moved_since(began_at, known_peers, now);
         self.patience.waited.add(period, is_slow);
@@ -150,7 +151,7 @@ impl Group {
         };
     }
 
-    /// The last entry on the disk of another voter that could lead at once.
+    /// The highest index written by another voter that could take over immediately.
     fn written_elsewhere(&self, known_peers: &Peers, now: Now) -> u64 {
         let able = self.members().voters().filter(|voter| {
             voter.peer != self.me
@@ -161,8 +162,8 @@ impl Group {
         written.max().unwrap_or(0)
     }
 
-    /// Whether it leads, and has for long failed to write entries that another voter has written.
-    /// [`Group::successor`] then finds such a voter.
+    /// Whether this member is leader, and has long failed to write entries that another voter has
+    /// written. [`Group::successor`] then finds such a voter.
     #[inline]
     pub fn has_slower_disk(&self, known_peers: &Peers, now: Now) -> bool {
         let DiskLag { index, behind } = self.patience.disk_lag;

@@ -1,4 +1,4 @@
-//! Three members whose threads pause, and whose frames are slow or lost.
+//! Tests three members with paused threads, and with slow or lost frames.
 
 use crate::{Frame, Group, Identity, Liveness, Member, Members, Peer, Peers, Presence};
 use std::collections::VecDeque;
@@ -11,7 +11,7 @@ const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 struct Node {
     group: Group,
     known_peers: Peers,
-    /// Frames, each with the time at which it arrives.
+    /// Incoming frames, each with its arrival time.
     inbox: VecDeque<(Now, Vec<u8>)>,
     runs: bool,
     beats: bool,
@@ -67,7 +67,7 @@ impl Net {
         }
     }
 
-    /// A group that is busy under the member in place 0.
+    /// A busy group whose leader is node 0.
     fn led() -> Net {
         let mut net = Net::new(1, 1);
         net.run(1000);
@@ -117,7 +117,7 @@ impl Net {
         }
     }
 
-    /// The places and the terms of those that run and lead.
+    /// The index and term of each running leader.
     fn leaders(&self) -> Vec<(usize, u64)> {
         let all = self.nodes.iter().enumerate();
         let leading = all.filter(|(_, node)| node.runs && node.group.is_leader());
@@ -176,7 +176,7 @@ fn a_leader_whose_server_is_down_is_replaced_at_once() {
     assert!(matches!(net.leaders()[..], [(1 | 2, 3)]));
 }
 
-/// Only three candidates at once need a second one.
+/// A second election is only needed if all three campaign at once.
 #[test]
 fn slow_frames_seldom_cost_a_second_election() {
     let mut elections = 0;

@@ -1,4 +1,4 @@
-//! Snapshots of a log that goes on changing, with lost frames and crashes of the receiver.
+//! Tests snapshots of a log that keeps changing, with lost frames and receiver crashes.
 
 mod trio;
 
@@ -28,7 +28,7 @@ impl Owner for Run {
 
     fn take_over(&mut self) {
         self.model = self.contents();
-        // With smaller segments, the records that free one file would close the next, without end.
+        // With smaller segments, the records that free one file would fill the next, forever.
         self.log
             .set_segment_bytes_max(3000 + self.rng.below(18_000) as usize);
     }
@@ -37,10 +37,11 @@ impl Owner for Run {
 struct Test {
     trio: Trio<Run>,
     rng: Rng,
-    /// One frame in so many is lost, one comes twice, and one gets another byte. 0: none.
+    /// One in this many frames is lost and one is duplicated (`losses`), or has a byte changed
+    /// (`mutations`). 0 disables the fault.
     losses: u32,
     mutations: u32,
-    /// How often receivers of snapshots still crash.
+    /// Number of receiver crashes that remain to be injected.
     crashes: u32,
     /// Whether each replica has been seen to receive a snapshot.
     has_received: [bool; 3],
@@ -49,7 +50,7 @@ struct Test {
 }
 
 impl Test {
-    /// The founder has messages and holes before the others join.
+    /// The founder has messages and holes before the other members join.
     fn new(storage: Storage, seed: u64) -> Test {
         let mut owners = [0, 1, 2].map(|place| Run::with_storage(storage, 3 * seed + place));
         (0..60).for_each(|_| owners[0].change(3));
@@ -75,7 +76,7 @@ impl Test {
         &mut self.trio.nodes[place].owner
     }
 
-    /// The leader makes up to so many changes, and frames travel one way.
+    /// The leader makes up to `changes` changes, and all queued frames are delivered once.
     fn round(&mut self, changes: u32) {
         if self.trio.leader().is_some() {
             (0..self.rng.below(changes + 1)).for_each(|_| self.leader().change(5));
@@ -83,7 +84,7 @@ impl Test {
         self.trio.run(ROUND);
         while let Some((place, mut frame)) = self.trio.frames.pop_front() {
             if self.is_one_in(self.mutations) {
-                // Most numbers are near the beginning.
+                // Most numeric fields are near the start of a frame.
                 let length = frame
                     .len()
                     .min([16, 64, 1 << 20][self.rng.below(3) as usize]);
@@ -114,14 +115,15 @@ impl Test {
             if is_done(&mut self.trio) {
                 return;
             }
-            // A snapshot that has failed takes seconds to begin again.
+            // A failed snapshot takes seconds to restart.
             self.round(if round < 40 { changes } else { 0 });
         }
         let replicas: Vec<_> = self.trio.nodes.iter().map(|it| &it.replica).collect();
         panic!("it never happens that {what}: {replicas:?}");
     }
 
-    /// All three become voters while the leader goes on. Then they must equal its model.
+    /// Runs until all three are voters while the leader keeps changing its log, then compares them
+    /// with the leader's model.
     fn catch_up_and_compare(&mut self) {
         self.run_until("all vote and follow", 3, |trio| {
             let base = trio.nodes.iter().map(|it| it.replica.group.cache().0).max();
@@ -155,7 +157,7 @@ impl Test {
         }
     }
 
-    /// Cuts off a follower until the leader has freed entries that it lacks. Returns its place.
+    /// Partitions a follower until the leader has evicted entries that it lacks. Returns its index.
     fn leave_behind(&mut self, meanwhile: impl FnOnce(&mut Run)) -> usize {
         let leader = self.trio.leader().expect("a log leads");
         let place = (leader + 1 + self.rng.below(2) as usize) % 3;
@@ -174,7 +176,7 @@ impl Test {
     }
 }
 
-/// A power cut may take back what a leader has released, but not what a member has copied.
+/// A power loss may undo what a leader has released early, but not what a member has copied.
 #[test]
 fn a_copy_has_nothing_that_is_released_and_not_committed() {
     let mut test = Test::new(Storage::File, 1);
@@ -203,7 +205,7 @@ fn a_copy_and_the_entries_behind_it_equal_the_leader() {
         test.run_until("the founder leads", 0, |trio| trio.leader().is_some());
         test.losses = [0, 30][(seed % 2) as usize];
         for is_first in [true, false] {
-            // A slice of several pieces, and a point that is chosen late.
+            // Forces a slice of several chunks, and a point that is chosen late.
             let lengthen = |leader: &mut Run| {
                 if seed % 5 < 2 {
                     leader.store_payload(&vec![7; 300 << 10]);
@@ -243,7 +245,7 @@ fn a_copy_erases_what_the_leader_has_erased() {
     }
 }
 
-/// As when a member is added or removed while the third one is gone.
+/// This happens when a member is added or removed while the third member is down.
 #[test]
 fn a_copy_ends_although_an_entry_of_the_group_waits_for_its_receiver() {
     let mut test = Test::new(Storage::Memory, 1);
@@ -282,7 +284,7 @@ fn a_deposed_leader_ends_with_the_log_of_the_next_one() {
     }
 }
 
-/// Replicas may then differ, or give up their ids.
+/// Replicas may diverge or give up their ids, but must not panic.
 #[test]
 fn no_changed_byte_of_a_frame_causes_a_panic() {
     let mut copied = 0;

@@ -1,5 +1,6 @@
-//! Three replicas of one log, each run as a host runs it, and the frames between them. The first
-//! one founds the group, and the others join it. The fuzz target `frames` uses this file too.
+//! Three replicas of one log, each driven as a host would drive it, and the frames between them.
+//! The first replica founds the group, and the others join. The fuzz target `frames` also uses this
+//! file.
 
 use crate::replica::{Replica, StateMachine};
 use crate::{Frame, Group, Identity, Member, Members, Peer, Peers, Presence};
@@ -11,10 +12,10 @@ use trunkline_log::{Applied, Log, Rollback, Storage};
 const PEERS: [Peer; 3] = [Peer(1), Peer(2), Peer(3)];
 
 pub(crate) trait Owner: StateMachine {
-    /// Opens the files of its log again.
+    /// Reopens the log's files.
     fn open_again(&mut self) {}
 
-    /// Its log is about to lead.
+    /// Called just before the log becomes leader.
     fn take_over(&mut self) {}
 }
 
@@ -22,13 +23,13 @@ pub(crate) struct Node<O> {
     pub(crate) owner: O,
     pub(crate) replica: Replica,
     known_peers: Peers,
-    /// The term in which its log leads.
+    /// The term in which the log is leader.
     term: u64,
 }
 
 pub(crate) struct Trio<O> {
     pub(crate) nodes: Vec<Node<O>>,
-    /// Each with the place of its receiver.
+    /// Frames in flight, each with the index of its receiver.
     pub(crate) frames: VecDeque<(usize, Vec<u8>)>,
     pub(super) now: Now,
 }
@@ -78,7 +79,7 @@ impl<O: Owner> Trio<O> {
         trio
     }
 
-    /// From now on, only this server is cut off from the others.
+    /// Partitions this server from the others, and heals any earlier partition.
     pub(crate) fn cut_off(&mut self, place: Option<usize>) {
         let cut = place.map(|place| PEERS[place]);
         for node in &mut self.nodes {
@@ -94,7 +95,7 @@ impl<O: Owner> Trio<O> {
         }
     }
 
-    /// The place of the log that leads in the latest term.
+    /// The index of the node whose log is leader in the latest term.
     pub(crate) fn leader(&mut self) -> Option<usize> {
         let term = |(place, node): (usize, &mut Node<O>)| {
             node.owner.log().is_leading().then_some((node.term, place))
@@ -110,7 +111,7 @@ impl<O: Owner> Trio<O> {
         }
     }
 
-    /// Lets time pass, and gives each replica a turn.
+    /// Advances the clock, and gives each replica a turn.
     pub(crate) fn run(&mut self, time: Duration) {
         self.now = self.now.after(time);
         for node in &mut self.nodes {
@@ -125,7 +126,7 @@ impl<O: Owner> Trio<O> {
 }
 
 impl<O: Owner> Node<O> {
-    /// Whether a host would replace it by a new member.
+    /// Whether a host would replace this member with a new one.
     pub(crate) fn is_stale(&mut self) -> bool {
         let group = &self.replica.group;
         group.is_broken() || self.owner.log().applied().index < group.cache().0
