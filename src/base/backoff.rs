@@ -1,9 +1,10 @@
-//! Spaces out the attempts of a retry loop that may never succeed.
+//! Exponential backoff for a retry loop that may never succeed.
 
 use crate::clock::Now;
 use std::time::Duration;
 
-/// The first few attempts need no pause. Then the pause doubles with each, up to half a minute.
+/// The first few attempts are immediate. After that, the delay doubles with each attempt, up to 30
+/// seconds.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Backoff {
     attempts: u32,
@@ -13,11 +14,11 @@ pub struct Backoff {
 const FREE_ATTEMPTS: u32 = 3;
 const PAUSE_MIN: Duration = Duration::from_millis(250);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// A loop that has needed no attempt for so long has succeeded.
+/// Time without an attempt after which the loop is assumed to have succeeded.
 const RESET_AFTER: Duration = Duration::from_secs(60);
 
 impl Backoff {
-    /// Counts an attempt and returns `true`, unless it is too early for one.
+    /// Records an attempt and returns `true`, unless it is too early for one.
     pub fn try_attempt(&mut self, now: Now) -> bool {
         if now < self.next_at {
             return false;
@@ -39,7 +40,7 @@ impl Backoff {
         self.next_at
     }
 
-    /// Whether the earlier attempts no longer count.
+    /// Whether the earlier attempts are old enough to be forgotten.
     pub fn has_expired(&self, now: Now) -> bool {
         now.since(self.next_at) >= RESET_AFTER
     }

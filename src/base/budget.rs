@@ -1,24 +1,24 @@
-//! Limits how much work a shard does for one client before it serves the next one. *Hot path.*
+//! Limits how much work a shard does for one client before serving the next. *Hot path.*
 //!
-//! Work is counted, not timed, so that the same bytes lead to the same turns in the simulator and
-//! on a machine. One *step* is about the work of delivering a small message to one more subscriber:
-//! some 7 ns. Everything that a client can make a shard do has a price in steps. Only the order of
-//! magnitude matters.
+//! Work is counted rather than timed, so that the same input leads to the same turns in the
+//! simulator and on real hardware. One *step* is about the cost of delivering a small message to
+//! one more subscriber, roughly 7 ns. Everything that a client can make a shard do has a cost in
+//! steps. Only the order of magnitude matters.
 //!
-//! Invariant: a budget limits how often work begins. Work that has begun is finished, so a budget
-//! can be overdrawn by one piece of work. Other limits bound each piece.
+//! Invariant: a budget only limits starting work. Work that has started runs to completion, so a
+//! budget can be overdrawn by one operation. Other limits bound each operation.
 
 use super::limits::{BUDGET_UNLIMITED, HELPING_STEPS};
 use std::cell::Cell;
 
-/// The steps that are left.
+/// The remaining steps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Budget {
     left: i64,
 }
 
 impl Default for Budget {
-    /// No limit: for tests that drive a shard by hand.
+    /// Unlimited, for tests that drive a shard manually.
     fn default() -> Budget {
         Budget::of(BUDGET_UNLIMITED)
     }
@@ -29,25 +29,25 @@ impl Budget {
         Budget { left: steps.into() }
     }
 
-    /// Subtracts the price of work that is done or about to be done.
+    /// Subtracts the cost of work that is done or about to be done.
     #[inline]
     pub fn charge(&mut self, steps: usize) {
-        // Only work on more memory than exists could cost more than an `i64` holds.
+        // Overflowing an `i64` would take work on more memory than exists.
         self.left = self.left.wrapping_sub(steps as i64);
     }
 
-    /// Whether no more work should begin.
+    /// Whether no more work should start.
     #[inline]
     pub fn is_spent(&self) -> bool {
         self.left <= 0
     }
 
-    /// Lets no more work begin.
+    /// Prevents further work from starting.
     pub fn exhaust(&mut self) {
         self.left = self.left.min(0);
     }
 
-    /// How many of `count` pieces of work at `steps` each may begin. At least one.
+    /// Returns how many of `count` operations, costing `steps` each, may start. At least one.
     #[inline]
     pub fn affords(&self, count: usize, steps: usize) -> usize {
         let is_enough = (count * steps) as i64 <= self.left;
@@ -70,22 +70,21 @@ impl Budget {
         usize::try_from(before.left - self.left).unwrap_or(0)
     }
 
-    /// The steps used so far, if the budget began with `granted`. More than `granted` if it is
-    /// overdrawn.
+    /// The steps used so far, if the budget started at `granted`. Exceeds `granted` if overdrawn.
     pub fn used_of(&self, granted: u32) -> u64 {
         u64::try_from(i64::from(granted) - self.left).unwrap_or(0)
     }
 }
 
-/// Counts the steps of a part that does not know the shard's [`Budget`]. Its owner takes them out
-/// and charges them. Counting needs no `&mut`, so searches can do it.
+/// Counts steps for a component that has no access to the shard's [`Budget`]. The owner takes the
+/// count and charges it. Counting needs only `&self`, so lookups can do it.
 #[derive(Debug, Default)]
 pub struct Meter {
     counted: Cell<u64>,
     taken: Cell<u64>,
 }
 
-/// The reading of a [`Meter`] at which some work stops.
+/// A [`Meter`] reading at which some work should stop.
 #[derive(Clone, Copy, Debug)]
 pub struct Mark(u64);
 
@@ -95,14 +94,14 @@ impl Meter {
         self.counted.set(self.counted.get() + steps as u64);
     }
 
-    /// The steps that were counted since the last call.
+    /// Returns the steps counted since the last call.
     #[inline]
     pub fn take(&self) -> usize {
         let counted = self.counted.get();
         usize::try_from(counted - self.taken.replace(counted)).unwrap_or(usize::MAX)
     }
 
-    /// The reading after so many more steps.
+    /// Returns the mark that lies `steps` ahead of the current reading.
     #[inline]
     pub fn after(&self, steps: usize) -> Mark {
         Mark(self.counted.get() + steps as u64)
@@ -114,82 +113,84 @@ impl Meter {
     }
 }
 
-/// Prices in steps.
+/// Costs, in steps.
 pub mod price {
-    /// A message from the parser to one outbox or lane, and any other cheap operation.
+    /// Moving a message from the parser to one outbox or lane, or any other cheap operation.
     pub const OPERATION: usize = 8;
-    /// A message that a stream stores.
+    /// Storing a message in a stream.
     pub const STORED: usize = 48;
-    /// Each further message of a run, about which a stream has decided once.
+    /// Each further message of a batch that a stream has checked once.
     pub const IN_RUN: usize = 16;
-    /// A request to JetStream: JSON is read and written, some 20 µs. And each byte of the request,
-    /// and of its answer.
+    /// A JetStream API request, which parses and writes JSON in about 20 µs. `JSON_BYTE` is added
+    /// per byte of the request and response.
     pub const STREAM_REQUEST: usize = 3072;
     pub const JSON_BYTE: usize = 2;
-    /// Reading a schedule, and searching for its next time.
+    /// Parsing a schedule and finding its next firing time.
     pub const SCHEDULE: usize = 4096;
-    /// A full slice of long work on a stream: some 100 µs.
+    /// A full slice of long-running work on a stream, about 100 µs.
     pub const SLICE: usize = 16_384;
-    /// A key for a large hash table that is new: the kernel may have to find a page for it.
+    /// Inserting a key into a large new hash table, which may cause a page fault.
     pub const NEW_TABLE_KEY: usize = 64;
-    /// One node of a trie that a search visits, or one comparison of two subjects.
+    /// Visiting one trie node, or comparing two subjects.
     pub const NODE: usize = 8;
-    /// One delivery of a message that has several recipients, and each further [`COPIED`] bytes of
-    /// it.
+    /// One delivery of a message with several recipients, and each further [`COPIED`] bytes of it.
     pub const DELIVERY: usize = 1;
     pub const COPIED: usize = 256;
-    /// Choosing a member of a queue group, and the delivery to it.
+    /// Choosing a queue group member and delivering to it.
     pub const PICK: usize = 16;
-    /// A subject without a cached answer, and each pattern and subscription in its new answer.
+    /// Looking up a subject that is not cached. `LOOK_UP_EACH` is added per pattern and
+    /// subscription in the result.
     pub const LOOK_UP: usize = 64;
     pub const LOOK_UP_EACH: usize = 4;
-    /// A subscription that begins or ends, with the announcement to other shards; and each of its
-    /// tokens if it has wildcards.
+    /// Adding or removing a subscription, including the announcement to other shards. With
+    /// wildcards, `WILDCARD_TOKEN` is added per token.
     pub const SUBSCRIPTION: usize = 128;
     pub const WILDCARD_TOKEN: usize = 16;
-    /// An error that is sent, and usually logged.
+    /// Sending an error, and usually logging it.
     pub const ERROR: usize = 256;
-    /// Bytes of a subject that cost one step to look up or to remember, in addition to [`LOOK_UP`].
+    /// Subject bytes per step when looking up or caching a subject, on top of [`LOOK_UP`].
     pub const SUBJECT_BYTES: usize = 4;
-    /// A request through a service import, and bytes of its headers that cost one more step.
+    /// A request through a service import, plus one step per `HEADER_BYTES` of its headers.
     pub const IMPORT: usize = 1024;
     pub const HEADER_BYTES: usize = 8;
-    /// Decrypting a TLS record, and bytes of it that cost one more step; and new keys for a
-    /// connection.
+    /// Decrypting a TLS record, plus one step per `RECORD_BYTES`. `KEYS` is the cost of new keys
+    /// for a connection.
     pub const RECORD: usize = 32;
     pub const RECORD_BYTES: usize = 16;
     pub const KEYS: usize = 512;
-    /// One byte of a compressed message: a few of them can make the inflater build new tables. And
-    /// the bytes of the result that cost one more step.
+    /// One byte of a compressed message. A few bytes can make the inflater rebuild its tables. One
+    /// step is added per `INFLATED_BYTES` of output.
     pub const COMPRESSED_BYTE: usize = 8;
     pub const INFLATED_BYTES: usize = 4;
-    /// Compressing a message: the deflater clears its tables. And each byte of the message.
+    /// Compressing a message, for which the deflater clears its tables. `DEFLATED_BYTE` is added
+    /// per byte.
     pub const DEFLATION: usize = 1024;
     pub const DEFLATED_BYTE: usize = 2;
-    /// A byte of headers that is searched for tracing, and one entry in the trace of a message.
+    /// Scanning one header byte for tracing. `TRACE_STEP` is the cost of one entry in a message's
+    /// trace.
     pub const TRACE_HEADER_BYTE: usize = 2;
     pub const TRACE_STEP: usize = 64;
-    /// A traced message. Its event is published after the helping, and may have many subscribers.
-    /// So it ends the helping.
+    /// A traced message. Its event is published after the connection's time slice and may have many
+    /// subscribers, so it uses up the whole slice.
     pub const TRACE: usize = super::HELPING_STEPS as usize;
-    /// The price of an event's deliveries, as a multiple of the usual one. The server's messages
-    /// are never paused, so they go to new memory and are sent without a budget.
+    /// Cost multiplier for delivering an event. The server's own messages are never paused, so they
+    /// use fresh memory and are sent without a budget.
     pub const EVENT_FACTOR: usize = 4;
-    /// Parsing a `CONNECT` and compiling the permissions of its user.
+    /// Parsing a `CONNECT` and compiling the user's permissions.
     pub const CONNECT: usize = 1024;
     /// Expanding and compiling one subject token of the permissions in a JWT.
     pub const PERMISSION: usize = 64;
-    /// Freeing it again.
+    /// Freeing one such token.
     pub const PERMISSION_FREED: usize = 8;
-    /// Templates that may have been expanded for a client that is not let in now.
+    /// Templates that may have been expanded for a client that is not admitted now.
     pub const TEMPLATES: usize = 32_768;
-    /// A session that begins or ends.
+    /// Opening or closing a session.
     pub const SESSION: usize = 1024;
-    /// Finding out what has filled the outbox of a slow consumer, and the bytes of the outbox that
-    /// cost one step to free.
+    /// Analysing what filled a slow consumer's outbox. Freeing the outbox adds one step per
+    /// `FREED_BYTES`.
     pub const SLOW_CONSUMER: usize = 32_768;
     pub const FREED_BYTES: usize = 256;
-    /// Checking an Ed25519 signature: 37 µs.
+    /// Verifying an Ed25519 signature, which takes 37 µs.
     pub const SIGNATURE: usize = 5400;
 }
 

@@ -1,10 +1,9 @@
 //! Comparing and writing short byte strings. *Hot path.*
 
-/// Whether two byte strings are equal. Like `==`, but without a function call for subjects of usual
-/// length.
+/// Compares two byte strings like `==`, but without a function call for subjects of typical length.
 ///
-/// Up to 32 bytes are compared as two overlapping pieces. The call to `memcmp` that `==` becomes
-/// costs more than the comparison (7 % of a publish without interest).
+/// Up to 32 bytes are compared as two overlapping chunks. `==` compiles to a `memcmp` call that
+/// costs more than the comparison itself (7 % of a publish without interest).
 #[inline(always)]
 pub fn same(left: &[u8], right: &[u8]) -> bool {
     if left.len() != right.len() {
@@ -29,27 +28,27 @@ pub fn same(left: &[u8], right: &[u8]) -> bool {
     }
 }
 
-/// The rest of a subject that begins with `stem`.
+/// Strips the prefix `stem` from `subject`.
 #[inline(always)]
 pub fn behind<'a>(stem: &[u8], subject: &'a [u8]) -> Option<&'a [u8]> {
     let (start, rest) = subject.split_at_checked(stem.len())?;
     same(start, stem).then_some(rest)
 }
 
-/// The number of dots in a subject, or in a part of one.
+/// Counts the dots in a subject or part of one.
 ///
-/// It takes eight bytes in a step. `memchr` counts short texts byte by byte, which took 4 % of a
-/// delivery with its ack for a user with grants.
+/// Processes eight bytes at a time. `memchr` counts short strings byte by byte, which took 4 % of a
+/// delivery and its ack for a user with grants.
 #[inline]
 pub fn count_dots(text: &[u8]) -> usize {
     const ONES: u64 = u64::MAX / 255;
     const LOW: u64 = ONES * 0x7f;
-    // Has a 1 in each byte that was a dot.
+    // Yields 1 in each byte that was a dot.
     let marks = |word: &[u8; 8]| {
         let differences = u64::from_le_bytes(*word) ^ (ONES * u64::from(b'.'));
         !(((differences & LOW) + LOW) | differences | LOW) >> 7
     };
-    // The sum must fit into a byte.
+    // The sum must fit in a byte.
     let Some(last) = text.last_chunk().filter(|_| text.len() < 256) else {
         return text.iter().map(|byte| usize::from(*byte == b'.')).sum();
     };
@@ -59,7 +58,7 @@ pub fn count_dots(text: &[u8]) -> usize {
     usize::from(sums.wrapping_mul(ONES).to_be_bytes()[0])
 }
 
-/// Appends a number in decimal digits.
+/// Appends a number in decimal.
 #[inline]
 pub fn write_decimal(number: u64, into: &mut Vec<u8>) {
     into.extend_from_slice(itoa::Buffer::new().format(number).as_bytes());

@@ -5,12 +5,12 @@ use std::time::Duration;
 
 /// A point on the shard's monotonic clock, in nanoseconds since the process started.
 ///
-/// Only differences mean anything. All shards of a process share the origin.
+/// Only differences are meaningful. All shards of a process share the origin.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Now(u64);
 
 impl Now {
-    /// Later than anything.
+    /// Later than any other time.
     pub const NEVER: Now = Now(u64::MAX);
 
     /// The origin. The simulator starts here.
@@ -21,7 +21,7 @@ impl Now {
         Now(nanos(since_start))
     }
 
-    /// The point `by` later. It saturates: after [`Now::NEVER`] comes [`Now::NEVER`].
+    /// Returns the time `by` later, saturating at [`Now::NEVER`].
     #[must_use]
     pub fn after(self, by: Duration) -> Now {
         Now(self.0.saturating_add(nanos(by)))
@@ -32,22 +32,22 @@ impl Now {
         self.0
     }
 
-    /// How long ago `earlier` was; zero when it lies ahead.
+    /// Returns the time elapsed since `earlier`, or zero if `earlier` is in the future.
     pub fn since(self, earlier: Now) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }
 }
 
-/// Converts a [`Now`] to a date. A step of the system's clock, or a suspend, makes a new one. The
-/// clock that is ahead is the greater one.
+/// Converts a [`Now`] to wall-clock time. A system clock step or a suspend requires a new one. The
+/// clock that is ahead compares greater.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WallClock {
-    /// Since the Unix epoch, at [`Now::ZERO`].
+    /// The time since the Unix epoch at [`Now::ZERO`].
     origin: Duration,
 }
 
 impl WallClock {
-    /// The wall clock that showed `since_epoch` at `now`.
+    /// Creates a wall clock that reads `since_epoch` at `now`.
     pub fn showing(since_epoch: Duration, now: Now) -> WallClock {
         WallClock {
             origin: since_epoch.saturating_sub(now.since(Now::ZERO)),
@@ -59,7 +59,7 @@ impl WallClock {
         self.origin + now.since(Now::ZERO)
     }
 
-    /// How far the two clocks are apart.
+    /// The absolute difference between two clocks.
     pub fn distance(self, other: WallClock) -> Duration {
         self.origin.abs_diff(other.origin)
     }

@@ -1,10 +1,11 @@
-//! Numbers and byte strings, as files, entries and frames have them. *Hot path.*
+//! The encoding of integers and byte strings in files, entries and frames. *Hot path.*
 //!
-//! A number has seven bits a byte, the lowest first. A string stands behind its length.
+//! Integers are LEB128 varints: seven bits per byte, least significant first. Strings are prefixed
+//! with their length.
 //!
-//! Invariant: no length is used before it has been compared with what is left.
+//! Invariant: a length is checked against the remaining input before it is used.
 
-/// Appends to a buffer.
+/// Encodes values at the end of a buffer.
 pub trait Put {
     fn number(&mut self, number: u64);
     fn string(&mut self, bytes: &[u8]);
@@ -14,12 +15,12 @@ pub trait Put {
     }
 }
 
-/// Takes from the front of some bytes. `None`: they end too early.
+/// Decodes values from the front of a slice. Methods return `None` if the input is truncated.
 pub trait Take<'a> {
     fn byte(&mut self) -> Option<u8>;
-    /// Bits beyond the 64th are dropped. More than ten bytes are no number.
+    /// Reads a varint of up to ten bytes, dropping bits beyond the 64th.
     fn number(&mut self) -> Option<u64>;
-    /// A number that has no bits beyond the 64th.
+    /// Reads a varint, rejecting one that overflows 64 bits.
     fn exact_number(&mut self) -> Option<u64>;
     fn string(&mut self) -> Option<&'a [u8]>;
 

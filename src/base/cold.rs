@@ -1,7 +1,7 @@
-//! Sorting for code that runs seldom. *Control path.*
+//! Sorting for rarely executed code. *Control path.*
 //!
-//! The compiler makes a new sort, of some 6 KB, for each type and comparison, which costs time in
-//! every build. Here all callers share one sort, which takes about three times as long to run.
+//! The compiler generates a separate sort of about 6 KB for each type and comparator, which slows
+//! every build. Here, all callers share one instance, which runs about three times slower.
 
 use std::cmp::Ordering;
 
@@ -35,7 +35,7 @@ impl<T> SortCold<T> for [T] {
     }
 }
 
-/// For each place, the index of the item that belongs there.
+/// Returns, for each position, the index of the item that belongs there.
 #[inline(never)]
 fn order_of(count: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> Vec<usize> {
     let mut order: Vec<usize> = (0..count).collect();
@@ -43,7 +43,7 @@ fn order_of(count: usize, compare: &mut dyn FnMut(usize, usize) -> Ordering) -> 
     order
 }
 
-/// Brings each item to its place, one cycle of the permutation after the other.
+/// Applies the permutation in place, one cycle at a time.
 #[inline(never)]
 fn arrange(mut order: Vec<usize>, swap: &mut dyn FnMut(usize, usize)) {
     for start in 0..order.len() {

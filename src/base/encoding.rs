@@ -1,29 +1,28 @@
-//! Bodies of messages and pages, compressed for receivers that accept it.
+//! Compresses message and page bodies for receivers that accept it.
 //!
-//! nats-server compresses the events of message tracing and the answers of its services in the same
-//! way.
+//! nats-server compresses message trace events and the responses of its services in the same way.
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use std::io::Write as _;
 
-/// The header of a request that says what the receiver accepts.
+/// The request header that lists the encodings which the receiver accepts.
 pub const ACCEPT_ENCODING: &str = "Accept-Encoding";
-/// The header of an answer that says how its body is compressed.
+/// The response header that names the body's encoding.
 pub const CONTENT_ENCODING: &str = "Content-Encoding";
 
 /// How a body is compressed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Encoding {
     Gzip,
-    /// The framing format of snappy.
+    /// Snappy's framing format.
     Snappy,
-    /// The receiver accepts nothing that is known here.
+    /// Uncompressed: the receiver accepts no supported encoding.
     Identity,
 }
 
 impl Encoding {
-    /// The encoding for a receiver with this value of `Accept-Encoding`.
+    /// Chooses an encoding for this value of `Accept-Encoding`.
     pub fn accepted(accepted: &str) -> Encoding {
         let accepted = accepted.to_ascii_lowercase();
         if accepted.contains("snappy") || accepted.contains("s2") {
@@ -44,8 +43,8 @@ impl Encoding {
         }
     }
 
-    /// Compresses a body of up to `size_max` bytes. Returns how it is compressed. A larger body
-    /// stays as it is.
+    /// Compresses `body` unless it exceeds `size_max` bytes. Returns the result and the encoding
+    /// used.
     pub fn apply(self, body: Vec<u8>, size_max: usize) -> (Vec<u8>, Encoding) {
         let is_small = body.len() <= size_max;
         match is_small.then(|| self.compress(&body)).flatten() {

@@ -1,7 +1,8 @@
-//! A bounded queue that accounts share. No account can fill it, or delay the others for long.
+//! A bounded queue shared by accounts. No account can fill it or delay the others for long.
 //!
-//! Invariants
-//! - The items of one account leave in their order, and the accounts are served in turn.
+//! Invariants:
+//!
+//! - Each account's items leave in FIFO order, and accounts are served round-robin.
 //! - An account never holds more than it leaves free ([`is_within_share`]).
 
 use std::collections::{BTreeMap, VecDeque};
@@ -10,11 +11,11 @@ use std::ops::Bound;
 /// An item of a [`FairQueue`].
 pub trait Queued {
     fn account(&self) -> &str;
-    /// The memory that it takes. It must not change while the item is queued.
+    /// The item's memory footprint, which must not change while it is queued.
     fn bytes(&self) -> usize;
 }
 
-/// The size of a [`FairQueue`] in bytes.
+/// The capacity of a [`FairQueue`], in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QueueLimit {
     pub per_account: usize,
@@ -23,7 +24,7 @@ pub struct QueueLimit {
 
 #[derive(Debug)]
 pub struct FairQueue<T> {
-    /// None of them is empty.
+    /// Contains no empty queues.
     accounts: BTreeMap<Box<str>, AccountQueue<T>>,
     len: usize,
     bytes: usize,
@@ -36,8 +37,9 @@ struct AccountQueue<T> {
     bytes: usize,
 }
 
-/// Whether an account may hold `own` units of a table or queue of `max` units, of which all
-/// accounts then hold `total`. One account gets at most half, and the next one half of the rest.
+/// Returns whether an account may hold `own` units of a table or queue with capacity `max`, when
+/// all accounts together then hold `total`. One account gets at most half, and the next at most
+/// half of the rest.
 pub fn is_within_share(own: usize, total: usize, max: usize) -> bool {
     total <= max && own <= max - total
 }
@@ -82,7 +84,7 @@ impl<T: Queued> FairQueue<T> {
         Ok(())
     }
 
-    /// Removes the oldest item of the account whose turn it is.
+    /// Removes the oldest item of the next account in round-robin order.
     pub fn pop(&mut self) -> Option<T> {
         let after = (Bound::Excluded(&*self.served_last), Bound::Unbounded);
         let next = self.accounts.range::<str, _>(after).next();
@@ -101,14 +103,14 @@ impl<T: Queued> FairQueue<T> {
         Some(item)
     }
 
-    /// Returns items that were just popped to the front, in their order.
+    /// Puts just-popped items back at the front, preserving their order.
     pub fn put_back(&mut self, popped: Vec<T>) {
         for item in popped.into_iter().rev() {
             self.charge(&item).push_front(item);
         }
     }
 
-    /// Counts an item, and returns the queue to which the caller must add it.
+    /// Accounts for an item, and returns the queue to which the caller must add it.
     fn charge(&mut self, item: &T) -> &mut VecDeque<T> {
         self.len += 1;
         self.bytes += item.bytes();

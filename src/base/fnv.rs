@@ -1,14 +1,13 @@
-//! FNV-1a, for what must be divided alike after a restart, and by all servers of a cluster. It has
-//! no key, so it is not for hash tables.
+//! FNV-1a, for partitioning that must be identical across restarts and across the servers of a
+//! cluster. It is unkeyed, so do not use it for hash tables.
 
-/// With 32 bits, as nats-server has it for partitions and for the pool of routes.
+/// 32-bit FNV-1a, which nats-server uses for partitions and for the route pool.
 pub fn fnv_1a_32<'a>(bytes: impl IntoIterator<Item = &'a u8>) -> u32 {
     bytes.into_iter().fold(0x811c_9dc5, |hash, byte| {
         (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193)
     })
 }
 
-/// With 64 bits.
 pub fn fnv_1a_64(bytes: &[u8]) -> u64 {
     bytes.iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,23 +1,23 @@
-//! JSON as Go's `encoding/json` sees it: keys have no case, and an object may repeat a key.
+//! JSON as Go's `encoding/json` reads it: keys are case-insensitive, and an object may repeat a
+//! key.
 //!
-//! Other programs write their JSON for a reader in Go. A reader that skips a key which Go reads
-//! would skip a restriction.
+//! Other programs write their JSON for a Go parser. Ignoring a key that Go would read could drop a
+//! restriction.
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
 use std::fmt;
 
-/// A value whose objects have all their fields, in the order of the text.
+/// A JSON value whose objects keep all fields, including duplicates, in source order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Written {
-    /// `null`, a boolean, a number or a text.
+    /// `null`, a boolean, a number or a string.
     Scalar(Value),
     List(Vec<Written>),
     Object(Vec<(String, Written)>),
 }
 
-/// The key in lower case, as Go compares it with the name of a field. Two letters outside ASCII
-/// count as letters inside it.
+/// Case-folds a key as Go does when matching field names. Two non-ASCII letters fold to ASCII ones.
 pub fn fold(key: &str) -> String {
     if key.is_ascii() {
         return key.to_ascii_lowercase();
@@ -31,7 +31,7 @@ pub fn fold(key: &str) -> String {
 }
 
 impl From<Written> for Value {
-    /// Keys stay as they are, and the last of equal ones counts.
+    /// Keeps the case of keys. Among duplicate keys, the last wins.
     fn from(written: Written) -> Value {
         match written {
             Written::Scalar(value) => value,
@@ -44,7 +44,7 @@ impl From<Written> for Value {
     }
 }
 
-/// serde_json limits the depth of values, and so of all recursion over a [`Written`].
+/// serde_json limits the nesting depth, which also bounds all recursion over a [`Written`].
 impl<'de> Deserialize<'de> for Written {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Written, D::Error> {
         deserializer.deserialize_any(AnyValue)

@@ -1,11 +1,11 @@
-//! How Go prints things, for the texts that people and tools compare with nats-server's.
+//! Go-style formatting, for output that people and tools compare with nats-server's.
 //!
 //! *Control path.* Pure.
 
 use std::io;
 
-/// An operating-system error as Go shows it: `no such file or directory`, without a number and in
-/// lower case.
+/// Formats an OS error as Go does, in lower case and without the number: `no such file or
+/// directory`.
 pub fn go_error(error: &io::Error) -> String {
     let text = error.to_string();
     let text = text
@@ -18,13 +18,12 @@ pub fn go_error(error: &io::Error) -> String {
     }
 }
 
-/// `text` between double quotes with escapes, as Go's `%q` prints plain text.
+/// Quotes and escapes `text`, as Go's `%q` does for plain text.
 pub fn go_quote(text: &str) -> String {
     format!("{text:?}")
 }
 
-/// Escapes the characters of a JSON text that have a meaning in HTML or JavaScript, as Go's encoder
-/// does.
+/// Escapes the characters in JSON that are special in HTML or JavaScript, as Go's encoder does.
 pub fn escape_html(json: Vec<u8>) -> Vec<u8> {
     // U+2028 and U+2029 begin with 0xe2.
     if memchr::memchr3(b'<', b'>', b'&', &json).is_none() && !json.contains(&0xe2) {

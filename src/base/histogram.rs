@@ -1,23 +1,23 @@
-//! A histogram of durations, in classes that double. *Hot path.*
+//! A histogram of durations with power-of-two buckets. *Hot path.*
 //!
-//! Invariant: each recorded duration is in exactly one class and in the sum. A negative one counts
-//! as zero.
+//! Invariant: each recorded duration is counted in exactly one bucket and in the sum. A negative
+//! duration counts as zero.
 
 use super::clock::Now;
 use std::time::Duration;
 
-/// The number of durations in each class, and their sum.
+/// The number of durations in each bucket, and their sum.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Histogram {
     counts: [u64; CLASSES],
     nanos: u64,
 }
 
-/// Up to 1 µs, 2 µs, 4 µs and so on; the last class has no end.
+/// Number of buckets: up to 1 µs, 2 µs, 4 µs and so on. The last is unbounded.
 const CLASSES: usize = 17;
 
 impl Histogram {
-    /// The upper ends of all classes but the last.
+    /// The upper bounds of all buckets but the last.
     pub fn steps() -> impl Iterator<Item = Duration> {
         (0..CLASSES - 1).map(|class| Duration::from_nanos(1024 << class))
     }
@@ -31,7 +31,7 @@ impl Histogram {
         self.nanos = self.nanos.saturating_add(nanos);
     }
 
-    /// The number of durations in each class.
+    /// The number of durations in each bucket.
     pub fn counts(&self) -> &[u64] {
         &self.counts
     }

@@ -1,12 +1,12 @@
-//! Identifiers as types, so that the compiler refuses a shard's number where a connection's is
+//! Newtypes for identifiers, so that the compiler rejects a shard's number where a connection's is
 //! expected.
 
 use std::fmt;
 
-/// The name under which the store of a cluster's server keeps the catalog and the Raft logs.
+/// The account name under which a clustered server stores the catalog and the Raft logs.
 pub const RAFT_ACCOUNT: &str = "$RAFT";
 
-/// A shard, counted from 0. Limited by [`super::limits::SHARDS_MAX`].
+/// A zero-based shard index, limited by [`super::limits::SHARDS_MAX`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId(pub u8);
 
@@ -22,8 +22,7 @@ impl fmt::Display for ShardId {
     }
 }
 
-/// The slot of a connection in the tables of its shard. Another connection may get the same slot
-/// later.
+/// A connection's index in its shard's tables. Slots are reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Slot(pub u32);
 
@@ -40,9 +39,9 @@ impl fmt::Display for Slot {
     }
 }
 
-/// A connection of a shard: its slot, and how often the slot was used before.
+/// Identifies a connection on a shard by its slot and the slot's generation.
 ///
-/// A completion, timer or parcel that arrives after the connection has closed carries an old
+/// A completion, timer or parcel that arrives after the connection has closed carries a stale
 /// `reuse`, and the shard ignores it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub struct ConnectionId {
@@ -61,22 +60,22 @@ impl fmt::Display for ClientNumber {
     }
 }
 
-/// An account. It keeps its number until the process ends, even if other accounts are removed. An
-/// account of the configuration file has its position in `Options::accounts` as its number.
+/// An account's number, which is stable for the life of the process even if other accounts are
+/// removed. For an account from the configuration file, it is the index in `Options::accounts`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AccountId(pub u32);
 
 impl AccountId {
-    /// `$G`: the account of clients whose user names no other.
+    /// `$G`, the account of clients whose user names no other.
     pub const GLOBAL: AccountId = AccountId(0);
     /// `$SYS`, unless the configuration names another system account.
     pub const SYSTEM: AccountId = AccountId(1);
 
-    /// Lanes and remembered answers have room for so many bits.
+    /// Bits available for an account id in lanes and cached lookup results.
     pub const BITS: u32 = 20;
     pub const MAX: AccountId = AccountId((1 << AccountId::BITS) - 1);
 
-    /// The account with this [`AccountId::index`], if there can be one.
+    /// Returns the account with this [`AccountId::index`], or `None` if it is out of range.
     pub fn at(index: usize) -> Option<AccountId> {
         let account = u32::try_from(index).ok().map(AccountId);
         account.filter(|account| *account <= AccountId::MAX)
@@ -88,7 +87,7 @@ impl AccountId {
     }
 }
 
-/// Some of the shards of this process.
+/// A bit set of this process's shards.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 pub struct ShardSet(u64);
 
@@ -100,7 +99,7 @@ impl ShardSet {
         ShardSet(1 << shard.0)
     }
 
-    /// The set whose members are the positions of these bits.
+    /// Creates a set in which bit `n` stands for shard `n`.
     #[inline]
     pub fn from_bits(bits: u64) -> ShardSet {
         ShardSet(bits)
@@ -133,14 +132,14 @@ impl ShardSet {
         ShardSet(self.0 | other.0)
     }
 
-    /// The members that `other` does not have.
+    /// Returns the set difference.
     #[must_use]
     #[inline]
     pub fn without(self, other: ShardSet) -> ShardSet {
         ShardSet(self.0 & !other.0)
     }
 
-    /// For [`ShardSet::from_bits`].
+    /// The inverse of [`ShardSet::from_bits`].
     #[inline]
     pub fn bits(self) -> u64 {
         self.0
@@ -155,7 +154,7 @@ impl ShardSet {
         self.0.count_ones()
     }
 
-    /// The members, ascending.
+    /// Iterates over the members in ascending order.
     #[inline]
     pub fn iter(self) -> impl Iterator<Item = ShardId> {
         let mut left = self.0;

@@ -1,35 +1,35 @@
-//! Reads the JSON of request bodies, and reports mistakes in the words of Go's `encoding/json`:
-//! tools such as `nats` show these texts to their users.
+//! Parses JSON request bodies, and reports errors in the wording of Go's `encoding/json`, because
+//! tools such as `nats` show these messages to their users.
 //!
-//! serde_json finds the mistake; this file translates its words. Go's newer versions have other
-//! words for some mistakes, so the texts are close to those of a given nats-server, not always
-//! equal.
+//! serde_json detects the error, and this module translates the message. Newer Go versions word
+//! some errors differently, so the messages are close to those of a given nats-server, but not
+//! always identical.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Error, Value};
 
-/// Parses `body`. Bytes that are not UTF-8 are replaced, as in Go.
+/// Parses `body`. Invalid UTF-8 is replaced, as in Go.
 ///
 /// # Errors
-/// Go's text for the first mistake.
+/// Returns Go's message for the first error.
 pub fn parse(body: &[u8]) -> Result<Value, String> {
     parse_as(body)
 }
 
-/// The same for another type that takes any value.
+/// Like `parse`, for another type that accepts any JSON value.
 ///
 /// # Errors
-/// Go's text for the first mistake.
+/// Returns Go's message for the first error.
 pub fn parse_as<T: DeserializeOwned>(body: &[u8]) -> Result<T, String> {
     let body = String::from_utf8_lossy(body);
     serde_json::from_str(&body).map_err(|error| go_text(&error, &body))
 }
 
-/// Parses `body` as Go's `json.Decoder` does: an empty one is `null`, and mistakes are reported
-/// with their offsets.
+/// Parses `body` as Go's `json.Decoder` does: an empty body is `null`, and errors include their
+/// offset.
 ///
 /// # Errors
-/// Go's text for the first mistake.
+/// Returns Go's message for the first error.
 pub fn decode(body: &[u8]) -> Result<Value, String> {
     let body = String::from_utf8_lossy(body);
     if body.trim_ascii().is_empty() {
@@ -39,7 +39,7 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
         if error.is_eof() {
             return "unexpected EOF".to_owned();
         }
-        // A decoder takes text after a value for the next value.
+        // A decoder treats text after a value as the next value.
         let text = go_text(&error, &body)
             .replace("after top-level value", "looking for beginning of value");
         let (before, _) = split_at_mistake(&error, &body);
@@ -79,13 +79,13 @@ fn go_text(error: &Error, body: &str) -> String {
     format!("invalid character '{shown}' {context}")
 }
 
-/// The text before the character at which `error` was found, and that character.
+/// Returns the text before the character that caused `error`, and that character.
 fn split_at_mistake<'a>(error: &Error, body: &'a str) -> (&'a str, char) {
     let lines = body
         .split_inclusive('\n')
         .take(error.line().saturating_sub(1));
-    // The column counts the wrong character, too. It is zero where that is the end of the line
-    // before.
+    // The column includes the offending character. It is zero if that character ends the previous
+    // line.
     let end = lines.map(str::len).sum::<usize>() + error.column();
     let (before, rest) = body
         .split_at_checked(end.saturating_sub(1))
@@ -93,7 +93,8 @@ fn split_at_mistake<'a>(error: &Error, body: &'a str) -> (&'a str, char) {
     (before, rest.chars().next().unwrap_or_default())
 }
 
-/// Which of JSON's three words `before` ends within, and what its next letter should be.
+/// Describes the literal (`true`, `false` or `null`) that `before` ends in, and its expected next
+/// letter.
 fn in_literal(before: &str) -> String {
     let words = ["true", "false", "null"];
     let mut places = words
@@ -112,7 +113,7 @@ fn in_literal(before: &str) -> String {
 mod tests {
     use super::*;
 
-    /// The words on the left side of the table are serde_json's: a new version may change them.
+    /// The translation table matches on serde_json's messages, which a new version may change.
     #[test]
     fn mistakes_are_reported_in_gos_words() {
         let value = "looking for beginning of value";
@@ -145,7 +146,7 @@ mod tests {
         }
     }
 
-    /// The texts are nats-server 2.15.1's.
+    /// The expected messages are those of nats-server 2.15.1.
     #[test]
     fn a_decoder_reports_offsets() {
         assert_eq!(decode(b" "), Ok(Value::Null));

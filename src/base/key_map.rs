@@ -1,15 +1,15 @@
-//! A map for small keys that clients can make large. *Off the hot path.*
+//! A map with small keys, for tables that clients can grow large. *Off the hot path.*
 //!
-//! Invariant: no operation takes long, however many entries there are, and memory is freed when
-//! entries go. [`super::key_table`] and [`super::slab`] promise this; the maps of `std` and
-//! `hashbrown` do not.
+//! Invariant: every operation has bounded latency regardless of the number of entries, and memory
+//! is freed as entries are removed. [`super::key_table`] and [`super::slab`] guarantee this, while
+//! the maps of `std` and `hashbrown` do not.
 
 use super::key_table::KeyTable;
 use super::keyed::Keyed;
 use super::slab::Slab;
 use std::hash::{BuildHasher, Hash};
 
-/// Values by key.
+/// A hash map that resizes incrementally.
 #[derive(Debug)]
 pub struct KeyMap<K, V> {
     slots: KeyTable,
@@ -88,7 +88,7 @@ impl<K: Copy + Eq + Hash, V> KeyMap<K, V> {
         self.entries.remove(slot).map(|(_, value)| value)
     }
 
-    /// Many maps are for what few clients use, and are mostly empty.
+    /// Skips hashing for an empty map. Many maps serve rarely used features, and are usually empty.
     #[inline]
     fn slot(&self, key: K) -> Option<u32> {
         if self.entries.is_empty() {

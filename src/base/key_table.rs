@@ -1,26 +1,27 @@
-//! A hash table of small keys, such as slots of a slab. The caller computes the hash and compares
-//! what a key stands for. *Hot path.*
+//! A hash table of small keys, such as slab slots. The caller computes the hash, and compares the
+//! entries that keys refer to. *Hot path.*
 //!
-//! Invariants
-//! - No operation takes long, however many keys there are. When a table becomes too small or much
-//!   too large, a new one replaces it, and each following change moves a few keys. To move a
-//!   million at once would stop a shard for 10 ms.
-//! - A slot keeps half of its hash, so moving a key does not read the entry that it stands for.
-//! - Memory is freed: apart from a small rest, there is room for at most some ten times the number
-//!   of keys.
+//! Invariants:
+//!
+//! - Every operation has bounded latency regardless of the number of keys. When the table becomes
+//!   too small or much too large, a new one replaces it, and each later change migrates a few keys.
+//!   Rehashing a million keys at once would stall a shard for 10 ms.
+//! - A slot stores half of its hash, so migrating a key does not read the entry that it refers to.
+//! - Memory is freed: beyond a small minimum, the capacity is at most about ten times the number of
+//!   keys.
 
 use super::budget::price;
 use hashbrown::HashTable;
 
-/// A set of keys that are found by hash.
+/// A set of keys, looked up by hash.
 #[derive(Debug, Default)]
 pub struct KeyTable {
     slots: HashTable<TaggedKey>,
-    /// The previous table, until all its keys have moved.
+    /// The previous table, until all its keys have migrated.
     before: Option<Box<Before>>,
 }
 
-/// A table whose keys are moving to its successor.
+/// A table whose keys are migrating to its successor.
 #[derive(Debug)]
 struct Before {
     slots: HashTable<TaggedKey>,
@@ -34,12 +35,12 @@ struct TaggedKey {
     key: u32,
 }
 
-/// Buckets that are never freed.
+/// A table with at most this many buckets is never shrunk.
 const SMALL: usize = 64;
-/// A table with fewer buckets is replaced at once: that takes less than 100 µs.
+/// A table with fewer buckets is rehashed in one go, which takes less than 100 µs.
 const AT_ONCE: usize = 8192;
-/// Keys that move with each change. The new table has room for twice the keys, so all have moved
-/// long before it is full. Both tables take memory until then.
+/// Number of keys migrated per change. The new table has capacity for twice the keys, so migration
+/// ends long before it is full. Both tables use memory until then.
 const MOVED: usize = 32;
 
 impl KeyTable {
@@ -55,7 +56,7 @@ impl KeyTable {
         self.len() == 0
     }
 
-    /// The key with this hash for which `is_it` is true.
+    /// Returns the key with this hash for which `is_it` is true.
     #[inline]
     pub fn find(&self, hash: u64, mut is_it: impl FnMut(u32) -> bool) -> Option<u32> {
         let tag = tag_of(hash);
@@ -66,7 +67,7 @@ impl KeyTable {
         }
     }
 
-    /// Adds a key. If it is in the table already, it is there twice.
+    /// Adds a key, without checking for duplicates.
     pub fn insert(&mut self, hash: u64, key: u32) {
         if self.before.is_some() {
             self.move_some();
@@ -80,7 +81,7 @@ impl KeyTable {
         });
     }
 
-    /// The steps that an insert costs now, beyond its usual price.
+    /// The extra steps that an insert currently costs.
     #[inline]
     pub fn price_of_growth(&self) -> usize {
         usize::from(self.before.is_some()) * price::NEW_TABLE_KEY
@@ -115,7 +116,7 @@ impl KeyTable {
         true
     }
 
-    /// Removes any one key. Removing all keys in this way visits each bucket once.
+    /// Removes an arbitrary key. Draining the table this way visits each bucket once.
     pub fn pop(&mut self) -> Option<u32> {
         if self.before.is_none() && !self.slots.is_empty() {
             let slots = std::mem::take(&mut self.slots);
@@ -129,13 +130,13 @@ impl KeyTable {
         popped.map(|slot| slot.key)
     }
 
-    /// Every key, in no order.
+    /// Iterates over all keys in arbitrary order.
     pub fn keys(&self) -> impl Iterator<Item = u32> + '_ {
         let before = self.before.iter().flat_map(|before| before.slots.iter());
         self.slots.iter().chain(before).map(|slot| slot.key)
     }
 
-    /// The number of keys for which there is memory.
+    /// The number of keys that fit in the allocated memory.
     pub fn capacity(&self) -> usize {
         let before = self.before.as_ref();
         self.slots.capacity() + before.map_or(0, |before| before.slots.capacity())
@@ -146,7 +147,7 @@ impl KeyTable {
             .insert_unique(spread(slot.tag), slot, |slot| spread(slot.tag));
     }
 
-    /// Starts a new table of the right size.
+    /// Starts migrating to a new table of the right size.
     #[cold]
     fn replace(&mut self) {
         while self.before.is_some() {
@@ -223,7 +224,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a map, with hashes that collide.
+        /// Compares the table with a map, using colliding hashes.
         #[test]
         fn behaves_like_a_map(operations in proptest::collection::vec((any::<bool>(), 0u32..200), 0..600)) {
             let mut table = KeyTable::new();
@@ -245,8 +246,7 @@ mod tests {
             prop_assert_eq!(keys, model.into_keys().collect::<Vec<_>>());
         }
 
-        /// While keys move from one table to the next, all of them are found, listed, removed and
-        /// counted.
+        /// During a migration, all keys can still be found, listed, removed and counted.
         #[test]
         fn moving_keys_are_found(removed in proptest::collection::vec(0u32..7300, 0..300)) {
             let mut table = KeyTable::new();
@@ -278,7 +278,7 @@ mod tests {
             let now = table.before.as_ref().map_or(0, |before| before.slots.len());
             let has_begun = table.slots.num_buckets() != buckets;
             assert!(has_begun || left <= now + MOVED + 1, "{left} to {now}");
-            // A large table that changes its size leaves its keys behind.
+            // A large table that resizes leaves its keys in the old table.
             assert!(!has_begun || buckets < AT_ONCE || now + MOVED >= table.len());
             replaced += u32::from(has_begun && buckets >= AT_ONCE);
             left = now;

@@ -1,12 +1,14 @@
-//! The hasher for all tables whose keys come from outside: foldhash with secret seeds. *Hot path.*
+//! The hasher for all tables with untrusted keys: foldhash with secret seeds. *Hot path.*
 //!
-//! foldhash has a seed for each table, and one that tables share. Both must be secret. With its
-//! fixed shared seed, all strings of 17 to 31 bytes that end in certain words have one hash,
-//! whatever the seed of the table, and a look-up then searches a list.
+//! foldhash has a per-table seed and a shared seed. Both must be secret. With its fixed shared
+//! seed, all strings of 17 to 31 bytes that end in certain words collide regardless of the
+//! per-table seed, and lookups degrade to a linear search.
 //!
-//! Invariants
-//! - Clients see neither a hash nor the order of a table, so they learn nothing about the seeds.
-//! - In one process, the same seed gives the same hashes.
+//! Invariants:
+//!
+//! - Clients see neither hashes nor a table's iteration order, so they learn nothing about the
+//!   seeds.
+//! - Within one process, the same seed gives the same hashes.
 //!
 //! This is not a cryptographic hash. Secret names come from [`super::secrets`].
 
@@ -22,8 +24,7 @@ use std::sync::LazyLock;
 #[derive(Clone)]
 pub struct Keyed(SeedableRandomState);
 
-/// The seed of tables that get none of their own, and the shared seed, from the kernel's random
-/// numbers.
+/// The default per-table seed and the shared seed, both from the kernel's random numbers.
 static OF_THE_PROCESS: LazyLock<(u64, SharedSeed)> = LazyLock::new(|| {
     let random = RandomState::new();
     (random.hash_one(0), SharedSeed::from_u64(random.hash_one(1)))
@@ -33,26 +34,27 @@ thread_local! {
     static IS_REPEATABLE: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Makes the hashes of this thread's new tables depend on their own seeds alone, so that a run of
-/// the simulator or a count of instructions can be repeated. These tables do not resist attacks.
+/// Makes the hashes of this thread's new tables depend only on their own seeds, so that simulator
+/// runs and instruction counts are reproducible. Such tables are vulnerable to hash flooding.
 pub fn make_repeatable() {
     IS_REPEATABLE.set(true);
 }
 
 impl Keyed {
-    /// `seed` is a secret.
+    /// `seed` must be secret.
     pub fn with_seed(seed: u64) -> Keyed {
         let shared = if IS_REPEATABLE.get() {
             SharedSeed::global_fixed()
         } else {
             &OF_THE_PROCESS.1
         };
-        // Seeds that are alike, such as a number and its complement, give unrelated tables.
+        // Mix the seed, so that similar seeds, such as a number and its complement, give unrelated
+        // tables.
         let seed = Rng::from_seed(seed).next_u64();
         Keyed(SeedableRandomState::with_seed(seed, shared))
     }
 
-    /// The hash of one byte string. It is cheaper than `hash_one`, which takes in the length twice.
+    /// Hashes one byte string. Cheaper than `hash_one`, which hashes the length twice.
     #[inline(always)]
     pub fn hash_bytes(&self, bytes: &[u8]) -> u64 {
         let mut hasher = self.build_hasher();
@@ -61,7 +63,7 @@ impl Keyed {
     }
 }
 
-/// For tables whose order does not matter, such as those made from the configuration.
+/// For tables whose order does not matter, such as those built from the configuration.
 impl Default for Keyed {
     fn default() -> Keyed {
         if IS_REPEATABLE.get() {
@@ -87,12 +89,12 @@ impl fmt::Debug for Keyed {
     }
 }
 
-/// A hash key whose hashes depend on its seed alone, so that a later process can compare them.
+/// A hash key whose hashes depend only on its seed, so that they are comparable across restarts.
 #[derive(Clone)]
 pub struct Lasting(u64, SharedSeed);
 
 impl Lasting {
-    /// `seed` is a secret.
+    /// `seed` must be secret.
     pub fn with_seed(seed: u64) -> Lasting {
         let mut seeds = Rng::from_seed(seed);
         Lasting(seeds.next_u64(), SharedSeed::from_u64(seeds.next_u64()))
@@ -149,7 +151,8 @@ mod tests {
             .collect()
     }
 
-    /// The fullest of 1,024 buckets, by the lowest and by the highest bits.
+    /// Returns the size of the fullest of 1,024 buckets, indexed by the lowest and by the highest
+    /// bits.
     fn fullest(keyed: &Keyed, strings: &[Vec<u8>]) -> usize {
         let mut buckets: HashMap<(bool, u64), usize> = HashMap::new();
         for bytes in strings {
@@ -160,7 +163,7 @@ mod tests {
         buckets.into_values().max().unwrap_or(0)
     }
 
-    /// It shows that the strings of the test below are an attack.
+    /// Shows that the strings used in the test below are a real attack.
     #[test]
     fn the_known_family_collides_under_the_fixed_seed() {
         make_repeatable();

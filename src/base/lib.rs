@@ -1,26 +1,26 @@
-//! The values that all other crates build on: identifiers, time, random numbers, limits, records
-//! for the server's log, and subjects. It does no I/O, and only [`subject`] knows NATS.
+//! The basic types that all other crates build on: identifiers, time, random numbers, limits, log
+//! records and subjects. The crate does no I/O, and only [`subject`] is specific to NATS.
 //!
-//! | modules | what is in them |
+//! | modules | contents |
 //! |---|---|
 //! | [`subject`] | subjects, patterns, and their transformations |
-//! | [`ids`], [`peer_address`] | identifiers as types, and the origin of a connection |
-//! | [`clock`], [`sequence`] | time as a value, and numbers for events |
-//! | [`backoff`] | pauses between the attempts of a retry loop |
-//! | [`cold`] | sorting and collecting that share their machine code |
-//! | [`limits`], [`budget`] | limits that are no options, and a client's share of a turn |
+//! | [`ids`], [`peer_address`] | identifier newtypes, and the origin of a connection |
+//! | [`clock`], [`sequence`] | time as a value, and sequence numbers for events |
+//! | [`backoff`] | delays between the attempts of a retry loop |
+//! | [`cold`] | sorts that share their machine code |
+//! | [`limits`], [`budget`] | fixed limits, and a client's share of a turn |
 //! | [`rng`], [`secrets`] | random numbers, and names that clients must not guess |
-//! | [`keyed`], [`fnv`] | hashes with a secret seed, and hashes that all servers share |
+//! | [`keyed`], [`fnv`] | hashes with a secret seed, and hashes that all servers agree on |
 //! | [`slab`], [`key_table`], [`key_map`] | containers with small keys |
-//! | [`fair_queue`] | a bounded queue that accounts share |
+//! | [`fair_queue`] | a bounded queue shared by accounts |
 //! | [`bytes`], [`small_bytes`] | short byte strings |
-//! | [`codec`], [`encoding`] | numbers and strings in files and frames, and compressed bodies |
-//! | [`go_json`], [`json_errors`], [`go_text`] | JSON and texts as Go reads and prints them |
-//! | [`log`], [`visible`] | records for the server's log, and what a terminal may show |
-//! | [`failures`] | counts of work that was refused, dropped or given up |
-//! | [`histogram`] | durations in classes that double |
+//! | [`codec`], [`encoding`] | varints and strings in files and frames, and compressed bodies |
+//! | [`go_json`], [`json_errors`], [`go_text`] | JSON and text as Go parses and prints them |
+//! | [`log`], [`visible`] | server log records, and text that is safe for a terminal |
+//! | [`failures`] | counts of rejected, dropped or abandoned work |
+//! | [`histogram`] | durations in power-of-two buckets |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 pub mod backoff;

@@ -8,27 +8,27 @@ use std::sync::Arc;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PeerAddress {
     Network(SocketAddr),
-    /// Through a Unix socket. No other process can read along, and the kernel names the peer.
+    /// A Unix socket. No other process can eavesdrop, and the kernel identifies the peer.
     Local(Arc<Peer>),
 }
 
-/// The unit that limits per origin count connections for.
+/// The key by which per-origin limits count connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     V4(Ipv4Addr),
-    /// The /64 network: its owner can use all addresses in it.
+    /// The /64 network, because its owner can use any address in it.
     V6([u8; 8]),
     /// The user that the process runs as.
     Local(u32),
 }
 
-/// A process at the other end of a Unix socket, as the kernel knew it when it connected.
+/// The credentials of a Unix socket's peer process at the time it connected.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Peer {
     pub pid: u32,
     pub user: u32,
     pub group: u32,
-    /// Its supplementary groups.
+    /// The supplementary groups.
     pub groups: Vec<u32>,
 }
 
@@ -41,7 +41,7 @@ impl PeerAddress {
         }
     }
 
-    /// The unit that this connection is counted for.
+    /// The key under which per-origin limits count this connection.
     pub fn source(&self) -> Source {
         match self {
             PeerAddress::Network(address) => match address.ip().to_canonical() {
@@ -55,8 +55,8 @@ impl PeerAddress {
         }
     }
 
-    /// The address without a port, or a text that names the process and cannot be mistaken for an
-    /// address.
+    /// The address without its port. For a local process, a description that cannot be mistaken for
+    /// an address.
     pub fn host(&self) -> String {
         match self {
             PeerAddress::Network(address) => address.ip().to_canonical().to_string(),

@@ -1,8 +1,8 @@
-//! Random numbers as a value: one small generator per shard. The seed comes from outside, so that a
-//! run of the simulator can be repeated.
+//! A small random number generator, one per shard. The seed is injected, so simulator runs are
+//! reproducible.
 
-/// SplitMix64: fast, and good enough to pick queue members. Not for secrets: the whole sequence
-/// follows from any one number. [`super::secrets::Secrets`] is for those.
+/// SplitMix64, which is fast and good enough to pick queue members. Any one output reveals the
+/// whole sequence, so use [`super::secrets::Secrets`] for secrets.
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 
@@ -11,7 +11,6 @@ impl Rng {
         Rng(seed)
     }
 
-    /// The next 64 bits.
     pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -20,10 +19,10 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// A number in `0..bound`, nearly without a bias.
+    /// Returns a number in `0..bound`, with negligible bias.
     ///
     /// # Panics
-    /// When `bound` is zero.
+    /// Panics if `bound` is zero.
     pub fn below(&mut self, bound: u32) -> u32 {
         assert!(bound > 0, "a pick needs at least one candidate");
         let wide = u64::from(bound) * (self.next_u64() >> 32);

@@ -1,12 +1,13 @@
-//! Names and numbers that clients must not be able to guess: reply subjects, keys of hash tables,
-//! and visible names that appear beside them. *Control path.*
+//! Names and numbers that clients must not be able to guess: reply subjects, hash table keys, and
+//! the visible names that appear next to them. *Control path.*
 //!
-//! A generator hashes its key and a counter with SHA-256, so its outputs tell nothing about each
-//! other. [`super::rng::Rng`] is faster, but all its numbers follow from any one of them.
+//! A generator hashes its key and a counter with SHA-256, so its outputs reveal nothing about each
+//! other. [`super::rng::Rng`] is faster, but any one of its outputs determines the rest.
 //!
-//! Invariants
-//! - Visible names and secrets come from different generators with different keys.
-//! - The same key gives the same names, so that a run of the simulator can be repeated.
+//! Invariants:
+//!
+//! - Visible names and secrets come from separate generators with different keys.
+//! - The same key gives the same names, so simulator runs are reproducible.
 
 use sha2::{Digest, Sha256};
 use std::fmt;
@@ -15,12 +16,12 @@ use std::fmt;
 pub struct Secrets {
     key: [u8; 32],
     counter: u64,
-    /// Output of the last hash that is not used yet.
+    /// The unused output of the last hash.
     left: Vec<u64>,
 }
 
 impl Secrets {
-    /// `key` comes from the system's source of secrets.
+    /// `key` must come from the system's secure random source.
     pub fn from_key(key: [u8; 32]) -> Secrets {
         Secrets {
             key,
@@ -29,14 +30,14 @@ impl Secrets {
         }
     }
 
-    /// A generator that is only as secret as its seed: for runs that must be repeatable.
+    /// Creates a generator that is only as secret as its seed, for reproducible runs.
     pub fn from_seed(seed: u64) -> Secrets {
         let mut key = [0; 32];
         key[..8].copy_from_slice(&seed.to_le_bytes());
         Secrets::from_key(key)
     }
 
-    /// A new generator. Its outputs tell nothing about those of this one.
+    /// Derives a new generator whose outputs reveal nothing about this one's.
     pub fn child(&mut self) -> Secrets {
         let mut key = [0; 32];
         for word in key.as_chunks_mut::<8>().0 {
@@ -61,7 +62,7 @@ impl Secrets {
         }
     }
 
-    /// A new name of 22 letters and digits.
+    /// Generates a name of 22 letters and digits.
     pub fn name(&mut self) -> String {
         let mut name = String::with_capacity(2 * NAME_HALF);
         for _ in 0..2 {
@@ -75,7 +76,7 @@ impl Secrets {
     }
 }
 
-/// The digits of a 64-bit number in base 62.
+/// Number of base-62 digits in a 64-bit number.
 const NAME_HALF: usize = 11;
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
@@ -91,10 +92,10 @@ mod tests {
     use crate::rng::Rng;
     use std::collections::HashSet;
 
-    /// The difference between two states of SplitMix64.
+    /// The increment between consecutive SplitMix64 states.
     const GAMMA: u64 = 0x9e37_79b9_7f4a_7c15;
 
-    /// The state from which SplitMix64 made a number.
+    /// Recovers the SplitMix64 state that produced `number`.
     fn state_behind(number: u64) -> u64 {
         let unshifted = |mut value: u64, by: u32| {
             let shifted = value;
@@ -119,7 +120,7 @@ mod tests {
         state_behind(second).wrapping_sub(state_behind(first)) == GAMMA
     }
 
-    /// The two numbers that a name was made from.
+    /// Recovers the two numbers from which a name was generated.
     fn numbers_of(name: &str) -> [u64; 2] {
         let number = |half: &[u8]| {
             half.iter().rev().fold(0u64, |number, digit| {

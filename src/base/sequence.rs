@@ -1,9 +1,10 @@
-//! Numbers for events that any thread may report. *Control path*: no message passes through here.
+//! Sequence numbers for events that any thread may report. *Control path*: no message passes
+//! through here.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Gives each number once, in rising order. Clones share the sequence.
+/// An atomic counter that yields each number once, in increasing order. Clones share the counter.
 #[derive(Clone, Debug, Default)]
 pub struct Sequence(Arc<AtomicU64>);
 

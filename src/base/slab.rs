@@ -1,16 +1,17 @@
-//! A slab: it stores values and gives each a small number as its key. *Hot path.*
+//! A slab, which stores values under small integer keys. *Hot path.*
 //!
-//! Invariants
-//! - A key is valid until its value is removed. Then it is used again.
-//! - Memory grows by chunks and never moves: growing to a million entries copies nothing and leaves
-//!   no half-empty vector.
-//! - Empty chunks are freed. One is kept, so that a single value that comes and goes costs no
-//!   allocation.
+//! Invariants:
 //!
-//! A slab does not detect that an old key now belongs to another value. Callers that need this keep
-//! a `reuse` count beside the key.
+//! - A key is valid until its value is removed, and is then reused.
+//! - Memory grows in chunks and never moves, so growing to a million entries copies nothing and
+//!   leaves no half-empty vector.
+//! - Empty chunks are freed. One is kept, so that repeatedly inserting and removing a single value
+//!   does not allocate.
+//!
+//! A slab does not detect stale keys. To detect them, a caller stores a `reuse` count next to the
+//! key.
 
-/// Values per chunk: enough to keep the table of chunks small, few enough that an idle shard needs
+/// Values per chunk: enough to keep the chunk table small, but few enough that an idle shard needs
 /// little memory.
 const CHUNK: usize = 128;
 const CHUNK_KEYS: u32 = 128;
@@ -21,11 +22,11 @@ const NONE: u32 = u32::MAX;
 #[derive(Debug)]
 pub struct Slab<T> {
     chunks: Vec<Chunk<T>>,
-    /// The chunks with room. The next value goes into the last.
+    /// The chunks with vacant slots. The next value goes into the last one.
     open: Vec<usize>,
-    /// The empty chunk that is kept.
+    /// The index of the empty chunk that is kept.
     spare: usize,
-    /// Chunks without memory.
+    /// Number of chunks that have no allocation.
     freed: usize,
     len: usize,
 }
@@ -33,7 +34,7 @@ pub struct Slab<T> {
 #[derive(Debug)]
 struct Chunk<T> {
     slots: Vec<SlabSlot<T>>,
-    /// The first vacant slot, which names the next one.
+    /// The head of the free list.
     vacant: u32,
     taken: u32,
 }
@@ -69,19 +70,19 @@ impl<T> Slab<T> {
         self.len == 0
     }
 
-    /// Values for which it has memory beyond its first chunk. Each one that is left may keep a
-    /// whole chunk.
+    /// The allocated capacity beyond the first chunk. A single remaining value can pin a whole
+    /// chunk.
     pub fn further_capacity(&self) -> usize {
         self.chunks.len().saturating_sub(self.freed + 1) * CHUNK
     }
 
-    /// All keys lie below this one.
+    /// An exclusive upper bound on all keys.
     pub fn bound(&self) -> u32 {
         let last = self.chunks.iter().rposition(|chunk| chunk.taken > 0);
         last.map_or(0, |index| key_of(index, self.chunks[index].slots.len()))
     }
 
-    /// The key that the next insert will give.
+    /// The key that the next insert will return.
     pub fn next_key(&self) -> u32 {
         match self.open.last() {
             Some(index) => key_of(*index, self.chunks[*index].next()),
@@ -92,7 +93,7 @@ impl<T> Slab<T> {
     /// Stores `value` and returns its key.
     ///
     /// # Panics
-    /// At 2^32 - 1 values. The limits on connections and subscriptions are far below.
+    /// Panics at 2^32 - 1 values, far above the limits on connections and subscriptions.
     pub fn insert(&mut self, value: T) -> u32 {
         self.len += 1;
         let index = match self.open.last() {
@@ -120,7 +121,7 @@ impl<T> Slab<T> {
         key
     }
 
-    /// Removes a value. Its key may be used again.
+    /// Removes a value. Its key may be reused.
     pub fn remove(&mut self, key: u32) -> Option<T> {
         let index = key as usize / CHUNK;
         let place = key as usize % CHUNK;
@@ -171,8 +172,8 @@ impl<T> Slab<T> {
         }
     }
 
-    /// Drops some thousand values of a slab that is not used any more. Returns whether they were
-    /// the last ones. To drop a million at once takes long.
+    /// Drops a few thousand values of a slab that is no longer used, since dropping a million at
+    /// once would stall the shard. Returns `true` when none are left.
     pub fn drop_some(&mut self) -> bool {
         let kept = self.chunks.len().saturating_sub(CHUNKS_DROPPED);
         let dropped: u32 = self.chunks.drain(kept..).map(|chunk| chunk.taken).sum();
@@ -182,7 +183,7 @@ impl<T> Slab<T> {
         self.chunks.is_empty()
     }
 
-    /// All values with their keys, ascending.
+    /// Iterates over all keys and values in ascending key order.
     pub fn iter(&self) -> impl Iterator<Item = (u32, &T)> + '_ {
         let chunks = self.chunks.iter().enumerate();
         let slots = chunks.flat_map(|(index, chunk)| (key_of(index, 0)..).zip(&chunk.slots));
@@ -192,7 +193,7 @@ impl<T> Slab<T> {
         })
     }
 
-    /// Values for which there is memory.
+    /// The number of values that fit in the allocated memory.
     #[cfg(test)]
     fn capacity(&self) -> usize {
         self.chunks.iter().map(|chunk| chunk.slots.capacity()).sum()
@@ -210,7 +211,7 @@ impl<T> Slab<T> {
         index
     }
 
-    /// Frees a chunk that has become empty, or keeps it if no other empty one is kept.
+    /// Frees a chunk that has become empty, or keeps it if there is no other spare.
     fn give_back(&mut self, index: usize) {
         if self.len == 0 && self.chunks.len() > 1 {
             *self = Slab::default();
@@ -234,7 +235,7 @@ impl<T> Chunk<T> {
         self.taken as usize == CHUNK
     }
 
-    /// Where the next value goes.
+    /// The slot for the next value.
     fn next(&self) -> usize {
         match self.vacant {
             NONE => self.slots.len(),
@@ -253,7 +254,7 @@ impl<T> std::ops::Index<u32> for Slab<T> {
     type Output = T;
 
     /// # Panics
-    /// When `key` has no value. The key is the caller's own, so that is a mistake in this program.
+    /// Panics if `key` has no value, which is a bug in the caller.
     #[inline]
     fn index(&self, key: u32) -> &T {
         self.get(key).unwrap_or_else(|| vacant(key))
@@ -280,8 +281,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     proptest! {
-        /// Against a map: the same values under the same keys after any sequence of inserts and
-        /// removes.
+        /// Checks that the slab matches a map after any sequence of inserts and removes.
         #[test]
         fn behaves_like_a_map(operations in proptest::collection::vec((any::<bool>(), any::<u16>()), 0..600)) {
             let mut slab = Slab::new();
@@ -332,7 +332,7 @@ mod tests {
             assert!(slab.remove(*key).is_some());
         }
         assert_eq!((slab.capacity(), slab.bound(), slab.len()), (0, 0, 0));
-        // A single value that comes and goes causes no allocation.
+        // Repeatedly inserting and removing a single value does not allocate.
         for _ in 0..3 {
             let key = slab.insert(1);
             slab.remove(key);

@@ -1,8 +1,8 @@
-//! Short byte strings without an allocation. Subscription identifiers have one to ten digits, and
-//! most subjects are short too.
+//! Short byte strings stored without allocation. Subscription ids have one to ten digits, and most
+//! subjects are short too.
 
-/// An immutable byte string. Up to `INLINE_MAX` bytes are inside the value itself. If `INLINE_MAX`
-/// is 6 more than a multiple of 8, the value has no padding.
+/// An immutable byte string that stores up to `INLINE_MAX` bytes inline. It has no padding if
+/// `INLINE_MAX` is 6 more than a multiple of 8.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SmallBytes<const INLINE_MAX: usize>(Repr<INLINE_MAX>);
 

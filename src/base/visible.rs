@@ -1,9 +1,9 @@
-//! Tells characters that a terminal shows from those that control it.
+//! Distinguishes characters that a terminal displays from those that control it.
 //!
-//! Besides control characters, these are Unicode's format characters. Some reverse the direction of
-//! writing, so that a line reads as a different text. Others are invisible.
+//! Besides control characters, this covers Unicode's format characters. Some reverse the writing
+//! direction, so that a line reads as different text. Others are invisible.
 
-/// Whether a terminal does not show `one` as a character.
+/// Whether `one` is a control or format character.
 pub fn is_hidden(one: char) -> bool {
     one.is_control()
         || matches!(one,

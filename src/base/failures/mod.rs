@@ -1,9 +1,9 @@
-//! Failures: work that the server has refused, dropped or given up, by its reason and by whom it
-//! has hit. *Control path*: a message that succeeds never comes here.
+//! Accounting of work that the server rejected, dropped or abandoned, by reason and affected party.
+//! *Control path*: successful messages never get here.
 //!
-//! The place that decides on a failure makes a [`Failure`] of it, and its shard adds that to a
-//! [`FailureTable`]. The monitor reads the tables, and makes a trouble of any failure that goes on.
-//! So a new reason needs no rule of its own (docs/decisions/0055).
+//! The code that decides on a failure creates a [`Failure`], and its shard adds that to a
+//! [`FailureTable`]. The monitor reads the tables, and raises an alert for any failure that
+//! persists. A new reason therefore needs no alert rule of its own (docs/decisions/0055).
 
 mod table;
 
@@ -12,25 +12,25 @@ use std::borrow::Cow;
 
 pub use table::{FailureTable, Recent, RowKey, WINDOW};
 
-/// The way in which work has failed.
+/// How the work failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     RefusedPublish,
     RefusedRequest,
     RefusedSubscription,
     RefusedConnection,
-    /// The server has closed a connection that it had let in.
+    /// The server closed a connection that it had admitted.
     Disconnected,
-    /// A message is gone, and no client was told.
+    /// A message was lost without any client being notified.
     Dropped,
-    /// The server has stopped trying to deliver a message, or to complete a batch.
+    /// The server stopped trying to deliver a message or complete a batch.
     GivenUp,
-    /// The server has sent a message again, and no consumer's ledger counts that.
+    /// The server resent a message, and no consumer's ledger counts the redelivery.
     Repeated,
 }
 
 impl Outcome {
-    /// Its name in metrics and lists.
+    /// The name used in metrics and lists.
     pub fn name(self) -> &'static str {
         match self {
             Outcome::RefusedPublish => "refused_publish",
@@ -45,16 +45,16 @@ impl Outcome {
     }
 }
 
-/// A kind of failure. No client chooses any part of it, so reasons can label metrics.
+/// A kind of failure. No part of it is client-controlled, so it is safe as a metric label.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Reason {
     pub outcome: Outcome,
     pub name: &'static str,
-    /// A wider reason that includes this one. Users' alerts match it, so the metrics have it as
-    /// their `reason`, and the name as their `cause`.
+    /// A broader reason that includes this one. Users' alerts match on it, so metrics report it as
+    /// `reason`, and `name` as `cause`.
     pub wider: Option<&'static str>,
-    /// Healthy applications cause it, as with a lost compare-and-set. It becomes a trouble only
-    /// if hardly any such attempt succeeds.
+    /// Whether healthy applications cause this failure, as with a lost compare-and-set. It raises
+    /// an alert only if almost no such attempt succeeds.
     pub is_expected: bool,
 }
 
@@ -85,27 +85,27 @@ impl Reason {
     }
 }
 
-/// Whom a failure has hit. What is not known, or does not apply, is empty.
+/// The party affected by a failure. Unknown or inapplicable fields are empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Whom {
     pub account: String,
     pub stream: String,
     pub consumer: String,
     pub user: String,
-    /// The name and library of the client. Before its login, this is its host.
+    /// The client's name and library, or its host if it has not logged in yet.
     pub client: String,
 }
 
-/// One case of a failure. The console shows it only after a login.
+/// One instance of a failure. The console shows it only to logged-in users.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Example {
     pub subject: String,
-    /// The reply subject, by which the client can be found on any server of the cluster.
+    /// The reply subject, which identifies the client on any server of the cluster.
     pub inbox: String,
-    /// A text that may name subjects or addresses.
+    /// Free text, which may contain subjects or addresses.
     pub detail: String,
     pub connection: Option<ClientNumber>,
-    /// A message of the stream.
+    /// The stream sequence of the message.
     pub sequence: Option<u64>,
 }
 
@@ -116,21 +116,21 @@ impl Example {
     }
 }
 
-/// Work that has failed `count` times in the same way.
+/// Work that failed `count` times in the same way.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
     pub reason: Reason,
-    /// The reason in words, for everybody who may see troubles.
+    /// A description of the reason, visible to everyone who may see alerts.
     pub text: Cow<'static, str>,
     pub count: u64,
     pub whom: Whom,
     pub example: Example,
 }
 
-/// A text of a failure is cut here. Names of streams and consumers are never longer.
+/// Length at which a failure's texts are truncated. Stream and consumer names are never longer.
 const TEXT_BYTES_MAX: usize = 255;
 
-/// The beginning of a client's text, as a failure keeps it.
+/// Truncates client-supplied text for storage in a failure.
 pub fn kept(text: impl AsRef<[u8]>) -> String {
     let text = text.as_ref();
     String::from_utf8_lossy(&text[..text.len().min(TEXT_BYTES_MAX)]).into_owned()
@@ -157,7 +157,7 @@ impl Failure {
         Failure { count, ..self }
     }
 
-    /// It has hit a message with this subject and this reply subject. Either may be empty.
+    /// Sets the subject and reply subject of the affected message. Either may be empty.
     #[must_use]
     pub fn of_message(mut self, subject: &[u8], reply: &[u8]) -> Failure {
         self.example.subject = kept(subject);
@@ -165,7 +165,7 @@ impl Failure {
         self
     }
 
-    /// It has hit a stream, and a consumer unless that name is empty.
+    /// Sets the affected stream and consumer. `consumer` may be empty.
     #[must_use]
     pub fn of_stream(mut self, stream: &str, consumer: &str) -> Failure {
         self.whom.stream = kept(stream);

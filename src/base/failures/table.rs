@@ -1,11 +1,12 @@
-//! The failures of the last minutes, with a row for each reason and each party that it has hit.
+//! The failures of the last few minutes, with one row per reason and affected party.
 //!
-//! Invariants
-//! - Every failure is counted, in a row and in the total of its reason.
-//! - Clients cannot make the table grow beyond its limit. If it has no room for a party, the
-//!   failure goes into a row for the whole account, and at last into one for the whole server.
+//! Invariants:
+//!
+//! - Every failure is counted, both in a row and in its reason's total.
+//! - Clients cannot grow the table beyond its limit. When it is full, a failure goes into a row for
+//!   the whole account or, failing that, for the whole server.
 //! - An account with less than an equal share of the rows takes one from the account with the most.
-//! - Expected failures cannot take all rows from the others.
+//! - Expected failures cannot crowd out all other rows.
 
 use super::{Failure, Reason, Whom, kept};
 use crate::clock::Now;
@@ -14,15 +15,15 @@ use std::collections::btree_map::Entry;
 use std::ops::Bound;
 use std::time::Duration;
 
-/// A row counts in so many steps of this length.
+/// A row counts failures in `STEPS` time buckets of `STEP_SECONDS` each.
 const STEPS: usize = 10;
 const STEP_SECONDS: u64 = 30;
 
-/// Failures count as recent for this long, or for up to one step less.
+/// How long failures count as recent. The effective window is up to one step shorter.
 pub const WINDOW: Duration = Duration::from_secs(STEPS as u64 * STEP_SECONDS);
 
-/// Rows that name a stream or a client, and further ones that name only an account. A row takes
-/// about 0.5 KiB, and 4 KiB with the longest names.
+/// Maximum number of rows that name a stream or client. `ACCOUNT_ROWS_MAX` more may name only an
+/// account. A row takes about 0.5 KiB, or 4 KiB with the longest names.
 const ROWS_MAX: usize = 256;
 const ACCOUNT_ROWS_MAX: usize = 128;
 
@@ -31,7 +32,7 @@ pub struct FailureTable {
     rows: BTreeMap<RowKey, Counted>,
     /// The number of detailed rows of each account that has any.
     detailed: BTreeMap<String, usize>,
-    /// Since the start.
+    /// Totals since startup.
     totals: BTreeMap<Reason, u64>,
     /// The step in which old rows were last removed.
     swept_in: u64,
@@ -42,12 +43,12 @@ pub struct FailureTable {
 pub struct RowKey {
     reason: Reason,
     whom: Whom,
-    /// The first token of the subject. So one subject that fails often hides no other.
+    /// The first token of the subject, so that one frequently failing subject does not hide others.
     topic: String,
 }
 
 impl RowKey {
-    /// Whether it names more than an account.
+    /// Whether the key names more than an account.
     fn is_detailed(&self) -> bool {
         let whom = &self.whom;
         let names = [
@@ -63,23 +64,23 @@ impl RowKey {
 
 #[derive(Clone, Debug)]
 struct Counted {
-    /// The last failure, without its party.
+    /// The latest failure, without its party.
     last: Failure,
-    /// By the number of a step, modulo their count.
+    /// Counts, indexed by step number modulo `STEPS`.
     steps: [u64; STEPS],
-    /// The first failure after a whole window without one.
+    /// The time of the first failure after a whole window without any.
     first_at: Now,
     last_at: Now,
 }
 
-/// A row, as far as it lies in the window.
+/// The part of a row that lies within the window.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recent {
-    /// The last failure, with the count of all.
+    /// The latest failure, with `count` set to the total in the window.
     pub failure: Failure,
     pub first_at: Now,
     pub last_at: Now,
-    /// How many of the window's half minutes have had a failure.
+    /// Number of 30-second steps in the window that had a failure.
     pub busy_steps: usize,
 }
 
@@ -180,7 +181,7 @@ impl FailureTable {
         self.rows.len() < max / share || self.rows.contains_key(key)
     }
 
-    /// The most exact key that has a row, or room for one.
+    /// Returns the most specific key that has a row, or for which one can be added.
     fn with_room(&mut self, key: RowKey) -> RowKey {
         if self.has_room(&key, ROWS_MAX) || key.is_detailed() && self.evict_for(&key) {
             return key;
@@ -188,7 +189,7 @@ impl FailureTable {
         self.summary_key(key)
     }
 
-    /// The key of the row for the whole account, or for the whole server if that has no room.
+    /// Returns the key of the account-wide row, or of the server-wide row if the table is full.
     fn summary_key(&self, mut key: RowKey) -> RowKey {
         key.topic = String::new();
         key.whom = Whom {
@@ -201,8 +202,9 @@ impl FailureTable {
         key
     }
 
-    /// Frees a row for an account that has less than an equal share. The least important row of the
-    /// account with the most is merged into that account's summary. Returns whether a row is free.
+    /// Tries to free a row for an account with less than an equal share. The least important row of
+    /// the account with the most rows is merged into that account's summary. Returns `true` on
+    /// success.
     fn evict_for(&mut self, wanted: &RowKey) -> bool {
         let own = self
             .detailed
@@ -230,12 +232,12 @@ impl FailureTable {
         true
     }
 
-    /// The failures of each reason since the start.
+    /// The number of failures per reason since startup.
     pub fn totals(&self) -> &BTreeMap<Reason, u64> {
         &self.totals
     }
 
-    /// The rows with recent failures that follow the one with the key `after`.
+    /// Iterates over the rows with recent failures, starting after the key `after`.
     pub fn recent(
         &self,
         after: Option<&RowKey>,

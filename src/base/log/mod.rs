@@ -1,7 +1,8 @@
-//! Log records: a level, a text, and the connection that the text is about. `logger` adds
-//! the time and writes them.
+//! Log records, each with a level, a message and optionally the connection that it concerns.
+//! `logger` adds the timestamp and writes them.
 //!
-//! Texts are nats-server's where it has one, because tools and test suites search for them.
+//! Messages match nats-server's where it has an equivalent, because tools and test suites search
+//! for them.
 
 mod repeats;
 
@@ -11,7 +12,7 @@ use crate::peer_address::PeerAddress;
 use repeats::Repeats;
 use std::sync::Arc;
 
-/// nats-server's levels. `Error` means that a person should look.
+/// nats-server's log levels. `Error` means that a person should investigate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Level {
     Fatal,
@@ -23,7 +24,7 @@ pub enum Level {
 }
 
 impl Level {
-    /// The three letters between brackets in a log line.
+    /// The three-letter tag in a log line.
     pub fn label(self) -> &'static str {
         match self {
             Level::Fatal => "FTL",
@@ -48,12 +49,12 @@ impl Level {
     }
 }
 
-/// One line for the log.
+/// One log line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Record {
     pub level: Level,
     pub text: String,
-    /// The connection that the text begins with, if it is about one.
+    /// The connection named at the start of the text, if any.
     pub about: Option<Box<About>>,
 }
 
@@ -64,7 +65,7 @@ impl Record {
     }
 }
 
-/// The text of a record, and the connection that its beginning names.
+/// The text of a record, and the connection named at its start.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Line {
     text: String,
@@ -72,7 +73,7 @@ pub struct Line {
 }
 
 impl Line {
-    /// A text whose first `about.prefix` bytes name the connection.
+    /// Creates a line whose first `about.prefix` bytes name the connection.
     pub fn about(about: About, text: String) -> Line {
         assert!(
             text.is_char_boundary(about.prefix),
@@ -101,23 +102,23 @@ impl From<&str> for Line {
     }
 }
 
-/// Which connection a line is about.
+/// The connection that a log line concerns.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct About {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     /// `None` until the client has logged in.
     pub party: Option<Arc<Party>>,
-    /// Length of the text's beginning that repeats these fields.
+    /// Length of the text prefix that repeats these fields.
     pub prefix: usize,
 }
 
-/// The client of a connection. Unknown fields are empty, and none is secret.
+/// The identity of a connection's client. Unknown fields are empty, and none is secret.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Party {
-    /// The fields, one after the other. Each connection keeps one of these, so it is small.
+    /// The concatenated fields. Every connection holds a `Party`, so it must be small.
     text: Box<str>,
-    /// Where the second, the third and the fourth field begin.
+    /// The offsets of the second, third and fourth fields.
     starts: [u32; 3],
 }
 
@@ -132,12 +133,12 @@ impl Party {
         Party { text, starts }
     }
 
-    /// As nats-server's lines show it, with quotes: `"v1.0:go:name" - "$G/user:bob"`.
+    /// The client as nats-server logs it, with quotes: `"v1.0:go:name" - "$G/user:bob"`.
     pub fn shown(&self) -> &str {
         &self.text[..self.starts[0] as usize]
     }
 
-    /// `v1.0:go:name`
+    /// The client's version, language and name, such as `v1.0:go:name`.
     pub fn program(&self) -> &str {
         &self.text[self.starts[0] as usize..self.starts[1] as usize]
     }
@@ -152,7 +153,7 @@ impl Party {
     }
 }
 
-/// The records of a shard's current turn, and the levels that are switched on.
+/// The records of a shard's current turn, and the enabled levels.
 #[derive(Debug, Default)]
 pub struct Log {
     pub debug: bool,
@@ -174,8 +175,9 @@ impl Log {
         self.records.push(Record::new(level, line));
     }
 
-    /// Adds a line that a client can cause a million times a second. Of lines with the same key,
-    /// one is logged each second, and then the number of the others, under the key.
+    /// Adds a rate-limited line, for events that a client can trigger a million times per second.
+    /// One line per key is logged each second, followed by the key and the number of suppressed
+    /// lines.
     pub fn add_seldom(&mut self, now: Now, level: Level, key: &str, line: impl Into<Line>) {
         self.tell_repeats(now);
         if self.repeats.admits(now, level, key) {
@@ -183,8 +185,8 @@ impl Log {
         }
     }
 
-    /// The same for a line about one client. Its text is the key, and the number of keys of a
-    /// client is limited.
+    /// Like `add_seldom`, for a line about one client. The text is the key, and the number of keys
+    /// per client is limited.
     pub fn add_seldom_of_client(&mut self, now: Now, level: Level, line: Line) {
         self.tell_repeats(now);
         if self.repeats.admits_of_client(now, level, &line) {
@@ -192,12 +194,12 @@ impl Log {
         }
     }
 
-    /// When [`Log::tell_repeats`] has lines to add, if ever.
+    /// When [`Log::tell_repeats`] will have lines to add, if ever.
     pub fn deadline(&self) -> Option<Now> {
         self.repeats.deadline()
     }
 
-    /// At the end of a second, adds the numbers of lines that were left out.
+    /// Logs the numbers of suppressed lines, if the current second has ended.
     pub fn tell_repeats(&mut self, now: Now) {
         self.repeats.end(now, &mut self.records);
     }
@@ -218,7 +220,7 @@ impl Log {
         self.records.is_empty()
     }
 
-    /// What has been added since the last call.
+    /// Takes the records added since the last call.
     pub fn take(&mut self) -> Vec<Record> {
         std::mem::take(&mut self.records)
     }

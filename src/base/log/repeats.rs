@@ -1,15 +1,14 @@
-//! Limits how many log lines clients can cause, and counts the lines that are left out.
+//! Rate-limits the log lines that clients can cause, and counts the suppressed ones.
 //!
 //! *Control path.* Sans-IO.
 //!
-//! - Of equal lines, the first one in a second is logged. The others are counted, and the count is
-//!   logged at the end of the second.
-//! - Lines about a client are equal if their texts are. In a second, at most [`LINES_OF_ONE_MAX`]
-//!   different lines of a client are logged, and [`LINES_MAX`] of all clients. So a client that
-//!   makes each line different can neither fill the log nor hide other lines.
-//! - Lines that are not about one client have keys that the server chooses, and a limit of their
-//!   own.
-//! - A second begins with its first line, so that no timer runs while there are none.
+//! - Among identical lines, only the first in each second is logged. The number of repeats is
+//!   logged when the second ends.
+//! - Lines about a client are compared by their text. Per second, at most [`LINES_OF_ONE_MAX`]
+//!   distinct lines are logged per client, and [`LINES_MAX`] for all clients. A client that varies
+//!   its lines can therefore neither flood the log nor hide other lines.
+//! - Lines that are not about one client have keys chosen by the server, and a separate limit.
+//! - A second starts with its first line, so no timer runs while the log is quiet.
 
 use super::{About, Level, Line, Record};
 use crate::clock::Now;
@@ -19,21 +18,21 @@ use std::time::Duration;
 
 /// As in nats-server.
 const PERIOD: Duration = Duration::from_secs(1);
-/// Different lines in a second: this many about clients, and this many others.
+/// Maximum distinct lines per second. Applies separately to lines about clients and to all others.
 const LINES_MAX: usize = 256;
-/// Different lines about one client.
+/// Maximum distinct lines per second about one client.
 const LINES_OF_ONE_MAX: usize = 32;
 
-/// The lines of the current second.
+/// The lines seen in the current second.
 #[derive(Debug, Default)]
 pub(super) struct Repeats {
     /// When the second ends; `None` before its first line.
     ends: Option<Now>,
-    /// Lines about clients, by their texts; and others, by their keys.
+    /// Lines about clients, keyed by text. `of_all` has the other lines, by key.
     of_clients: BTreeMap<Box<str>, Seen>,
     of_all: BTreeMap<Box<str>, Seen>,
     clients: BTreeMap<ClientNumber, Talker>,
-    /// Lines beyond [`LINES_MAX`].
+    /// Number of lines suppressed by [`LINES_MAX`].
     others: u64,
     left_out: bool,
 }
@@ -45,14 +44,14 @@ struct Seen {
     left_out: u64,
 }
 
-/// The lines about one client.
+/// The line counts of one client.
 #[derive(Debug)]
 struct Talker {
     about: Box<About>,
-    /// The beginning of its lines.
+    /// The prefix of the client's lines.
     label: Box<str>,
     lines: usize,
-    /// Lines beyond [`LINES_OF_ONE_MAX`].
+    /// Number of lines suppressed by [`LINES_OF_ONE_MAX`].
     others: u64,
 }
 
@@ -101,7 +100,7 @@ impl Repeats {
         self.ends.filter(|_| self.left_out)
     }
 
-    /// If the second is over, logs how many lines were left out.
+    /// If the second has ended, logs how many lines were suppressed.
     pub(super) fn end(&mut self, now: Now, into: &mut Vec<Record>) {
         if self.ends.is_none_or(|ends| now < ends) {
             return;

@@ -1,15 +1,15 @@
-//! Subject mappings: an account's messages get another subject before they are routed.
+//! Subject mappings, which rewrite the subjects of an account's messages before routing.
 //!
-//! *Control path* to fill, *hot path* to ask. A mapping has destinations with weights in percent.
-//! If the weights add up to less than a hundred, the rest of the messages keeps its subject. If the
-//! source itself is a destination, the rest is dropped instead: that is how loss is simulated.
-//! Destinations for this server's cluster replace those without a cluster. Source: nats-server
-//! `accounts.go`.
+//! *Control path* to build, *hot path* to query. A mapping has destinations with weights in
+//! percent. If the weights sum to less than 100, the remaining messages keep their subject. If the
+//! source is itself a destination, they are dropped instead, which is how message loss is
+//! simulated. Destinations for this server's cluster replace those without a cluster. Source:
+//! nats-server `accounts.go`.
 //!
-//! Invariant: mappings of literal subjects are asked before patterns, and patterns in the order in
-//! which they were added. nats-server orders the mappings of a configuration file at random.
+//! Invariant: literal mappings are tried first, and then patterns in insertion order. nats-server
+//! orders a configuration file's mappings randomly.
 //!
-//! A subject is mapped once: the result is not mapped again.
+//! A subject is mapped only once. The result is not mapped again.
 
 use super::transform::{SPACE, Source, Transform, TransformError, numbered};
 use super::{Pattern, is_short_enough, tokens};
@@ -18,7 +18,7 @@ use crate::keyed::Keyed;
 use hashbrown::HashMap;
 use std::fmt;
 
-/// Subjects are priced in pieces of this length.
+/// The cost of mapping a subject is charged per chunk of this length.
 const PRICED_BYTES: usize = 64;
 
 /// The mappings of an account.
@@ -27,9 +27,9 @@ pub struct Mappings {
     /// Mappings without wildcards, by subject.
     literals: HashMap<Box<[u8]>, Mapping, Keyed>,
     patterns: Vec<Mapping>,
-    /// The length of the sources of `patterns`.
+    /// The total length of the sources in `patterns`.
     pattern_bytes: usize,
-    /// The most steps that a destination takes, for a subject of [`PRICED_BYTES`].
+    /// The highest cost of any destination, in steps, for a subject of [`PRICED_BYTES`].
     price_max: usize,
 }
 
@@ -42,13 +42,13 @@ pub struct Mapping {
     choices: Vec<Choice>,
 }
 
-/// One destination of the configuration.
+/// A configured destination.
 #[derive(Clone, Copy, Debug)]
 pub struct Destination<'a> {
     pub subject: &'a str,
-    /// In percent of the messages.
+    /// The percentage of messages.
     pub weight: u8,
-    /// The destination counts in this cluster only.
+    /// If set, the destination applies only in this cluster.
     pub cluster: Option<&'a str>,
 }
 
@@ -60,8 +60,8 @@ pub enum Mapped {
     Nowhere,
 }
 
-/// One destination. Of a random number from 0 to 99, the first choice with a higher `below` is
-/// taken.
+/// A compiled destination. For a random number from 0 to 99, the first choice with a greater
+/// `below` wins.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Choice {
     below: u8,
@@ -102,7 +102,7 @@ impl Mappings {
         self.literals.is_empty() && self.patterns.is_empty()
     }
 
-    /// The most steps of a budget that it takes to find the mapping of a subject, and to map it.
+    /// An upper bound on the steps needed to find and apply the mapping for `subject`.
     pub fn price(&self, subject: &[u8]) -> usize {
         let pieces = subject.len().div_ceil(PRICED_BYTES);
         self.pattern_bytes / price::SUBJECT_BYTES + self.price_max * pieces
@@ -179,10 +179,10 @@ impl Mapping {
             }
         };
         // For a literal source, nats-server usually hashes an empty string in `{{partition(n)}}`,
-        // because it has not split the subject. The result is a constant anyway, so use the same
-        // one.
+        // because it has not tokenized the subject. The result is a constant either way, so use the
+        // same one.
         let subject = if self.literal { b"" } else { subject };
-        // A result that is too long is dropped here, so that neither log nor traces contain it.
+        // Drop an overlong result here, so that it appears in neither the log nor traces.
         let mapped = choice.map(|choice| choice.transform.rewrite(subject, random));
         match mapped.filter(|mapped| is_short_enough(mapped)) {
             Some(mapped) => Mapped::To(mapped),
@@ -192,7 +192,7 @@ impl Mapping {
 }
 
 impl<'a> Destination<'a> {
-    /// The cluster. An empty name is none.
+    /// The cluster that the destination is restricted to. An empty name means none.
     fn bound(&self) -> Option<&'a str> {
         self.cluster.filter(|name| !name.is_empty())
     }
@@ -219,7 +219,7 @@ fn check_weights(destinations: &[Destination<'_>]) -> Result<(), MappingError> {
     Ok(())
 }
 
-/// Adds up the weights. Destinations with weight zero are left out.
+/// Converts weights to cumulative thresholds, omitting destinations with weight zero.
 fn choices(weighed: impl Iterator<Item = (u8, Transform)>) -> Vec<Choice> {
     let mut below = 0;
     weighed
@@ -231,7 +231,7 @@ fn choices(weighed: impl Iterator<Item = (u8, Transform)>) -> Vec<Choice> {
         .collect()
 }
 
-/// Why a mapping was refused. The texts are nats-server's.
+/// Why a mapping was rejected. The messages match nats-server's.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MappingError {
     Transform(TransformError),
@@ -289,7 +289,7 @@ mod tests {
         assert_eq!(mapped(&mappings, "a.b").as_deref(), Some("third"));
         assert_eq!(mapped(&mappings, "a.c").as_deref(), Some("first.c"));
         assert_eq!(mapped(&mappings, "b"), None);
-        // A replaced mapping keeps its place in the order.
+        // A replaced mapping keeps its position in the order.
         let replaced = mappings.add("a.>", &[to("fourth.>", 100)], None);
         replaced.expect("valid");
         assert_eq!(mapped(&mappings, "a.c").as_deref(), Some("fourth.c"));

@@ -1,13 +1,13 @@
-//! Subjects, which messages carry, and patterns, which subscriptions have. *Both paths.*
+//! Subjects of messages, and patterns of subscriptions. *Both paths.*
 //!
 //! The grammar is nats-server's (`sublist.go`). Dots separate tokens. The token `*` matches one
-//! token; `>` as the last token matches one or more. All other bytes except white space may stand
-//! in a token, so `foo*` is literal. White space cannot occur, because the parser splits control
-//! lines at it.
+//! token, and a final `>` matches one or more. A token may contain any other byte except
+//! whitespace, so `foo*` is a literal. Whitespace cannot occur, because the parser splits control
+//! lines on it.
 //!
 //! `transform` rewrites subjects, and `mappings` chooses the transform. `orphans` and `handovers`
-//! name some subjects of the system account, and `leaders` those that tell of streams. Nothing here
-//! knows permissions.
+//! define some system account subjects, and `leaders` those that advertise stream leaders.
+//! Permissions are handled elsewhere.
 
 pub mod handovers;
 pub mod leaders;
@@ -26,37 +26,38 @@ pub use pattern_set::{PatternSet, SHARE_PREFIX};
 pub use relation::{covers, intersection, matches};
 pub use transform::{Reason, Transform, TransformError, numbered, unnumbered};
 
-// Another path to the module, for code outside this repository.
+// An alternative path to the module, for code outside this repository.
 #[doc(hidden)]
 pub use orphans as strays;
 
-/// Begins the reply subjects of the official clients, unless they are set to another prefix.
+/// The default prefix of the official clients' reply subjects.
 pub const INBOX_PREFIX: &[u8] = b"_INBOX.";
 
-/// Begins the reply subject that the server gives to a request that passes a service import.
+/// The prefix of the reply subject that the server assigns to a request crossing a service import.
 pub const IMPORTED_REPLY_PREFIX: &[u8] = b"_R_.";
 
-/// Whether this is the reply subject of a request that has passed a service import.
+/// Whether this is the reply subject of a request that crossed a service import.
 #[inline]
 pub fn is_imported_reply(subject: &[u8]) -> bool {
     subject.starts_with(IMPORTED_REPLY_PREFIX)
 }
 
-/// Begins the subjects of the system account on which the servers of a JetStream cluster talk.
+/// The prefix of the system account subjects over which the servers of a JetStream cluster
+/// communicate.
 pub const REPLICATION_PREFIX: &str = "$NRG.TL.";
 
-/// Whether the servers of a JetStream cluster believe what comes to a subject. Over a link they
-/// cannot see who has sent it, so the server of a client must refuse it.
+/// Whether the servers of a JetStream cluster trust messages on `subject`. They cannot identify the
+/// sender across a link, so a client's own server must reject such a publish.
 #[inline]
 pub fn is_for_replication(subject: &[u8]) -> bool {
     subject.starts_with(REPLICATION_PREFIX.as_bytes())
 }
 
-/// The subject of a message that can be routed: at least one token, none empty, at most
+/// A routable message subject: at least one token, no empty tokens, and at most
 /// [`SUBJECT_BYTES_MAX`] bytes.
 ///
-/// Wildcard characters have no meaning in it. A publish to `foo.*` reaches subscriptions of `foo.*`
-/// and `foo.>` only.
+/// Wildcard characters have no special meaning here. A publish to `foo.*` reaches only
+/// subscriptions to `foo.*` and `foo.>`.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Subject<'a>(&'a [u8]);
 
@@ -68,7 +69,7 @@ impl<'a> Subject<'a> {
         (has_no_empty_token(bytes) && is_short_enough(bytes)).then_some(Subject(bytes))
     }
 
-    /// For bytes that [`Subject::new`] has accepted before.
+    /// Wraps bytes that [`Subject::new`] has already accepted.
     #[inline]
     pub fn already_checked(bytes: &'a [u8]) -> Subject<'a> {
         debug_assert!(Subject::new(bytes).is_some());
@@ -93,8 +94,8 @@ pub struct Pattern<'a> {
 }
 
 impl<'a> Pattern<'a> {
-    /// `None` if a token is empty, if `>` is not last, or if the pattern is too long. nats-server
-    /// answers these with `-ERR 'Invalid Subject'`.
+    /// `None` if a token is empty, `>` is not last, or the pattern is too long. nats-server rejects
+    /// these with `-ERR 'Invalid Subject'`.
     pub fn new(bytes: &'a [u8]) -> Option<Pattern<'a>> {
         if !is_short_enough(bytes) {
             return None;
@@ -121,7 +122,7 @@ impl<'a> Pattern<'a> {
         self.bytes
     }
 
-    /// Whether it matches one subject only.
+    /// Whether the pattern has no wildcards.
     pub fn is_literal(self) -> bool {
         self.literal
     }
@@ -130,7 +131,7 @@ impl<'a> Pattern<'a> {
         tokens(self.bytes)
     }
 
-    /// Whether it ends in `>`.
+    /// Whether the pattern ends in `>`.
     pub fn is_open_ended(self) -> bool {
         !self.literal && matches!(self.bytes, [b'>'] | [.., b'.', b'>'])
     }
@@ -139,7 +140,7 @@ impl<'a> Pattern<'a> {
         self.token_count as usize
     }
 
-    /// Whether messages of `subject` match. For single comparisons; messages are routed by the
+    /// Whether the pattern matches `subject`. Meant for one-off comparisons. Routing uses the
     /// index.
     pub fn matches(self, subject: Subject<'_>) -> bool {
         let mut wanted = self.tokens();
@@ -171,14 +172,14 @@ pub fn is_short_enough(bytes: &[u8]) -> bool {
     bytes.len() <= SUBJECT_BYTES_MAX
 }
 
-/// The tokens between the dots. A string without a dot is one token.
+/// Splits at dots. A string without a dot is one token.
 pub fn tokens(bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     bytes.split(|byte| *byte == b'.')
 }
 
 fn has_no_empty_token(bytes: &[u8]) -> bool {
     if let Some(last) = bytes.last_chunk::<17>() {
-        // Without a branch, these 16 pairs become a few vector instructions.
+        // Branch-free, so that checking 16 pairs compiles to a few vector instructions.
         let has_two_dots = |part: &[u8; 17]| {
             let is_pair = |at: usize| u8::from(part[at] == b'.') & u8::from(part[at + 1] == b'.');
             (0..16).fold(0, |any, at| any | is_pair(at)) != 0
@@ -212,14 +213,14 @@ pub fn is_pedantic_publish(bytes: &[u8]) -> bool {
     tokens(bytes).all(|token| !token.is_empty() && token != b"*" && token != b">")
 }
 
-/// Whether a text has white space. In a subject, that would begin another word or line of the
-/// protocol. Subjects from JSON or a header may have it.
+/// Whether `bytes` contains whitespace, which in a subject would start another protocol word or
+/// line. Subjects from JSON or a header may contain it.
 pub fn has_white_space(bytes: &[u8]) -> bool {
     bytes.iter().any(u8::is_ascii_whitespace)
 }
 
-/// Whether the server may publish to a subject that no control line has brought: it has no
-/// wildcards and no white space, and is not longer than any other subject.
+/// Whether the server may publish to a subject that did not come from a control line. It must have
+/// no wildcards or whitespace, and respect the length limit.
 pub fn is_publishable(bytes: &[u8]) -> bool {
     is_short_enough(bytes) && is_pedantic_publish(bytes) && !has_white_space(bytes)
 }

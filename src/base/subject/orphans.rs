@@ -1,13 +1,14 @@
-//! The subjects of the system account on which a former leader of a stream hears of *orphaned
-//! requests*: requests that were on their way to it when its subscriptions ended.
+//! System account subjects on which a stream's former leader receives *orphaned requests*: requests
+//! that were in flight to it when its subscriptions ended.
 
 use super::REPLICATION_PREFIX;
 use crate::fnv::fnv_1a_64;
 
-/// Nothing is sent here. Orphaned requests are looked for only while this has a subscriber.
+/// Nothing is published here. Orphaned requests are detected only while this subject has a
+/// subscriber.
 pub const LISTENING: &str = "$NRG.TL.late";
 
-/// The tokens in front of the subject of an orphaned request. `None` stands for the system account.
+/// The prefix for an orphaned request's subject. `None` stands for the system account.
 pub fn prefix(account: Option<&str>) -> String {
     match account {
         Some(name) => format!("{LISTENING}.{:x}.", fnv_1a_64(name.as_bytes())),
@@ -21,8 +22,8 @@ pub fn original(subject: &[u8]) -> Option<&[u8]> {
     rest.splitn(3, |byte| *byte == b'.').nth(2)
 }
 
-/// Whether a subject of the system account is for the leader of a stream. The client's reply
-/// subject is in the payload of such a request.
+/// Whether a system account subject addresses a stream's leader. Such a request carries the
+/// client's reply subject in its payload.
 pub fn is_for_leader(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(REPLICATION_PREFIX.as_bytes());
     rest.and_then(|rest| rest.split(|byte| *byte == b'.').nth(1)) == Some(b"leader")

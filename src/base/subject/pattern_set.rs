@@ -1,13 +1,13 @@
-//! A set of patterns, each for all subscriptions or for one queue group. Permissions are made of
-//! such sets. *Both paths*: asked once for each new subject of a connection, and for each new
-//! answer of `interest`.
+//! A set of patterns, each of which applies to all subscriptions or to one queue group. Permissions
+//! are built from such sets. *Both paths*: queried once for each new subject of a connection, and
+//! for each new lookup result in `interest`.
 //!
-//! Unlike the other tries of patterns, this one is built at a login and never loses a pattern, so
-//! it needs no owners, counts or free lists.
+//! Unlike the other pattern tries, this one is built at login and never removes a pattern, so it
+//! needs no owners, counts or free lists.
 //!
-//! The set is a trie of tokens. The rules for queue groups are nats-server's (`client.go`).
-//! A login may bring tens of thousands of tokens, so no node has memory of its own: all tokens are
-//! in one text, and one table finds them.
+//! The set is a trie of tokens. The rules for queue groups are nats-server's (`client.go`). A login
+//! may bring tens of thousands of tokens, so nodes have no allocations of their own: all tokens
+//! share one buffer and one hash table.
 //!
 //! A set does not know whether its members allow or deny.
 
@@ -17,11 +17,11 @@ use crate::keyed::Keyed;
 use hashbrown::HashTable;
 use std::hash::BuildHasher;
 
-/// Begins a shared subscription of MQTT, and its queue group if the filter has a wildcard:
-/// `$share/NAME/PATTERN`. Permissions know such a group as `NAME`.
+/// The prefix of an MQTT shared subscription, and of its queue group if the filter has a wildcard:
+/// `$share/NAME/PATTERN`. Permissions refer to such a group as `NAME`.
 pub const SHARE_PREFIX: &[u8] = b"$share/";
 
-/// The name that permissions have for a queue group.
+/// Returns the name by which permissions refer to a queue group.
 fn name_of_group(queue: &[u8]) -> &[u8] {
     let shared = queue.strip_prefix(SHARE_PREFIX);
     let name = shared.and_then(|rest| Some(&rest[..memchr::memchr(b'/', rest)?]));
@@ -31,17 +31,17 @@ fn name_of_group(queue: &[u8]) -> &[u8] {
 /// Patterns, with or without a queue group.
 #[derive(Clone, Debug)]
 pub struct PatternSet {
-    /// The first is the root.
+    /// The root is at index 0.
     nodes: Vec<Node>,
-    /// The nodes of literal tokens, by their parent and their token.
+    /// Literal edges, keyed by parent node and token.
     literals: HashTable<Literal>,
     tokens: Vec<u8>,
     keyed: Keyed,
-    /// Lists of the names of queue groups.
+    /// Lists of queue group names.
     queues: Vec<Vec<Box<[u8]>>>,
-    /// The most tokens of a pattern.
+    /// The token count of the longest pattern.
     depth: usize,
-    /// Nodes from which a search may go on in two ways.
+    /// Number of nodes at which a search can branch.
     forks: usize,
     queue_names: usize,
 }
@@ -57,12 +57,12 @@ struct Node {
     tails: Members,
 }
 
-/// The way from one node to the next by a literal token.
+/// A trie edge labelled with a literal token.
 #[derive(Clone, Debug)]
 struct Literal {
     parent: u32,
     node: u32,
-    /// Where the token is in the text of all tokens.
+    /// The token's range in `tokens`.
     start: u32,
     end: u32,
 }
@@ -70,11 +70,11 @@ struct Literal {
 #[derive(Clone, Copy, Debug, Default)]
 struct Members {
     plain: bool,
-    /// The number of the list of their queue groups.
+    /// The index of the members' queue group list in `queues`.
     queues: Option<u32>,
 }
 
-/// The meaning of a `>` in a question.
+/// How a `>` in a query is interpreted.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum WildcardMeaning {
     /// A token like any other: `foo.*` matches `foo.>`.
@@ -83,7 +83,7 @@ enum WildcardMeaning {
     Pattern,
 }
 
-/// What matches, for a member of one queue group.
+/// The kinds of members that match a query for one queue group.
 #[derive(Default)]
 struct Hits {
     plain: bool,
@@ -107,8 +107,8 @@ impl Default for PatternSet {
 }
 
 impl PatternSet {
-    /// An empty set with room for so many patterns, if each adds one token. A table that grows
-    /// hashes all its tokens again.
+    /// Creates an empty set with capacity for `patterns` patterns that add one token each. Growing
+    /// the table would rehash all tokens.
     pub fn with_capacity(patterns: usize) -> PatternSet {
         let mut set = PatternSet {
             literals: HashTable::with_capacity(patterns + patterns / 16),
@@ -123,18 +123,18 @@ impl PatternSet {
         self.nodes.len() == 1 && !root.tails.plain && root.tails.queues.is_none()
     }
 
-    /// How many nodes and names of queue groups it has.
+    /// The number of nodes and queue group names.
     pub fn size(&self) -> usize {
         self.nodes.len() + self.queue_names
     }
 
-    /// The most steps of a budget that one question takes.
+    /// An upper bound on the steps that one query takes.
     pub fn price(&self) -> usize {
         let visits = self.nodes.len().min((1 + self.forks) * self.depth);
         (visits + self.queue_names) * price::NODE
     }
 
-    /// Adds a pattern. It is for members of `queue` only, unless that is empty.
+    /// Adds a pattern. A non-empty `queue` restricts it to that queue group.
     pub fn insert(&mut self, pattern: super::Pattern<'_>, queue: &[u8]) {
         let mut at = 0;
         let mut is_tail = false;
@@ -182,8 +182,8 @@ impl PatternSet {
     }
 
     /// Whether a member covers all subjects of `pattern` for a subscription in `queue`, or for a
-    /// plain one if that is empty. If members with a queue group match, only these decide about
-    /// queue groups.
+    /// plain one if `queue` is empty. If any member with a queue group matches, only such members
+    /// decide for queue subscriptions.
     pub fn covers(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let hits = self.hits(pattern, queue, WildcardMeaning::Pattern);
         if queue.is_empty() || !hits.has_queues {
@@ -277,14 +277,14 @@ impl Hits {
         self.plain |= members.plain;
         self.has_queues |= members.queues.is_some();
         if let Some(list) = members.queues.filter(|_| !queue.is_empty()) {
-            // The name of a group may be a pattern. An equal name goes first.
+            // A group name in a rule may be a pattern. Try an exact match first.
             let is_own = |name: &[u8]| name == queue || covers_queue(name, queue);
             self.own_queue |= lists[list as usize].iter().any(|name| is_own(name));
         }
     }
 }
 
-/// Whether the name of a group in a rule covers that of a subscription. A client may choose any
+/// Whether a rule's queue group pattern covers a subscription's queue name. A client may choose any
 /// name, and an empty token in it matches no token of the rule.
 fn covers_queue(rule: &[u8], queue: &[u8]) -> bool {
     let open_end = super::tokens(rule).position(|token| token == b">");
@@ -376,7 +376,7 @@ mod tests {
         }
     }
 
-    /// A naive set: a list.
+    /// A naive reference implementation.
     struct Model(Vec<(String, String)>);
 
     impl Model {

@@ -1,7 +1,7 @@
-//! Compares two patterns: does one cover the other, do they overlap? *Control path.*
+//! Set relations between patterns: coverage and intersection. *Control path.*
 //!
-//! A pattern is a set of subjects, and all answers are about these sets. The arguments are bytes
-//! that [`super::Pattern::new`] has checked.
+//! A pattern is treated as the set of subjects that it matches. Arguments must have been validated
+//! by [`super::Pattern::new`].
 
 use super::tokens;
 

@@ -1,48 +1,48 @@
-//! The inboxes of users with grants, as servers name them (docs/decisions/0048). *Hot path.*
+//! Server-side names for the inboxes of users with grants (docs/decisions/0048). *Hot path.*
 //!
 //! ```text
-//! the client of ann says   _INBOX.4Kx9.1
-//! the servers say          _INBOX.~{ann}4Kx9.1
+//! ann's client uses   _INBOX.4Kx9.1
+//! the servers use     _INBOX.~{ann}4Kx9.1
 //! ```
 //!
-//! The number of tokens stays, so permissions such as `_INBOX.*.*` cover both.
+//! The number of tokens is unchanged, so permissions such as `_INBOX.*.*` cover both forms.
 
 use super::INBOX_PREFIX;
 
 const PREFIX: &[u8] = b"_INBOX.~{";
 
-/// The beginning of the inboxes of one user.
+/// The server-side prefix of one user's inboxes.
 #[derive(Clone, Debug, Default)]
 pub struct UserInbox(Box<[u8]>);
 
 impl UserInbox {
-    /// `user` is a name as it stands in a subject.
+    /// `user` must already be escaped for use in a subject.
     pub fn new(user: &str) -> UserInbox {
         assert!(!user.contains(['.', '}']), "the name is not escaped");
         UserInbox([PREFIX, user.as_bytes(), b"}"].concat().into())
     }
 
-    /// The two parts of the servers' name for a subject or a pattern. `None` if it is no inbox, or
-    /// has that name already.
+    /// Returns the server-side name of a subject or pattern, in two parts. `None` if it is not an
+    /// inbox, or is already qualified for this user.
     #[inline]
     pub fn parts<'a>(&'a self, subject: &'a [u8]) -> Option<[&'a [u8]; 2]> {
         let rest = subject.strip_prefix(INBOX_PREFIX)?;
         (!subject.starts_with(&self.0)).then_some([&self.0, rest])
     }
 
-    /// [`UserInbox::parts`] in one piece.
+    /// [`UserInbox::parts`], concatenated.
     pub fn qualified(&self, subject: &[u8]) -> Option<Vec<u8>> {
         self.parts(subject).map(|parts| parts.concat())
     }
 }
 
-/// Whether a subject or a pattern is the servers' name for an inbox.
+/// Whether a subject or pattern is a server-side inbox name.
 #[inline(always)]
 pub fn is_qualified(subject: &[u8]) -> bool {
     subject.starts_with(PREFIX)
 }
 
-/// The client's name for such an inbox. `None` for any other subject.
+/// Converts a server-side inbox name to the client's. `None` for any other subject.
 #[inline]
 pub fn unqualified(subject: &[u8]) -> Option<Vec<u8>> {
     let rest = subject.strip_prefix(PREFIX)?;

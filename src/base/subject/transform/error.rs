@@ -1,12 +1,12 @@
-//! Why a transform was refused. The texts are nats-server's, for the errors of configuration files.
+//! Why a transform was rejected. The messages match nats-server's configuration errors.
 
 use std::fmt;
 
-/// The reason, and the token of the destination that it is about.
+/// The reason, and the offending token of the destination.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TransformError {
     pub reason: Reason,
-    /// Empty if it is about the whole destination.
+    /// Empty if the error concerns the whole destination.
     pub place: String,
 }
 
@@ -14,7 +14,7 @@ pub struct TransformError {
 pub enum Reason {
     /// An empty token, a `>` that is not last or only on one side, or a `*` in the destination.
     InvalidSubject,
-    /// White space, or an invalid subject.
+    /// Whitespace, or an invalid subject.
     InvalidTransform,
     UnusedWildcards,
     UnknownFunction,

@@ -1,10 +1,11 @@
-//! Functions in destinations: `$1`, `{{wildcard(1)}}`, `{{partition(10,1,2)}}` and so on.
+//! Parses the functions in destinations: `$1`, `{{wildcard(1)}}`, `{{partition(10,1,2)}}` and so
+//! on.
 //!
-//! The grammar is nats-server's. If a token begins and ends in braces, it searches for
-//! `{{name(arguments)}}` anywhere inside, one name after another: `{{x{{wildcard(1)}}` is a
-//! wildcard. The first letter of each word in a name may be upper or lower case.
+//! The grammar is nats-server's. If a token starts and ends with braces, nats-server searches it
+//! for `{{name(arguments)}}`, trying each name in turn, so `{{x{{wildcard(1)}}` is a wildcard. The
+//! first letter of each word in a name is case-insensitive.
 //!
-//! This file does not know the source, nor which token a wildcard stands for.
+//! This module knows neither the source pattern nor which token a wildcard refers to.
 
 use super::SPACE;
 use super::error::{Reason, TransformError};
@@ -67,7 +68,8 @@ pub(super) fn parse(token: &str) -> Result<Option<Function>, TransformError> {
     Err(TransformError::new(Reason::UnknownFunction, token))
 }
 
-/// Whether a token looks like a call. Then it must be one, and may contain white space.
+/// Whether a token looks like a function call. If so, it must parse as one, and may contain
+/// whitespace.
 pub(super) fn is_call(token: &str) -> bool {
     token.len() > 4 && token.starts_with("{{") && token.ends_with("}}")
 }
@@ -82,7 +84,7 @@ pub(super) fn stands_for_wildcard(token: &str) -> bool {
             .is_some_and(|found| found.len() == 1 && !found[0].is_empty())
 }
 
-/// In the order in which they are searched.
+/// The function names, in search order.
 const NAMES: [(&[&str], FunctionName); 10] = [
     (&["wildcard"], FunctionName::Wildcard),
     (&["partition"], FunctionName::Partition),
@@ -120,8 +122,7 @@ impl FunctionName {
                 let wildcards = arguments.iter().skip(1).map(|argument| number(argument));
                 Ok(Function::Partition {
                     wildcards: wildcards.collect::<Result<_, _>>()?,
-                    // As in nats-server, a negative number is read as the unsigned one with the
-                    // same bits.
+                    // As in nats-server, a negative number is reinterpreted as unsigned.
                     count: count.cast_unsigned(),
                 })
             }
@@ -188,7 +189,7 @@ fn number(argument: &str) -> Result<i64, Reason> {
         .map_err(|_| Reason::InvalidArgument)
 }
 
-/// A number above the range is refused, one below it wraps around.
+/// Parses a count. A number above the `i32` range is rejected, and one below it wraps around.
 fn count(argument: &str) -> Result<i32, Reason> {
     let number = number(argument)?;
     if number > i64::from(i32::MAX) {
@@ -206,8 +207,8 @@ fn arguments<'a>(token: &'a str, words: &[&str]) -> Option<Vec<&'a str>> {
     calls.find_map(|call| {
         let behind = without_name(call.trim_start_matches(SPACE), words)?;
         let inside = behind.trim_start_matches(SPACE).strip_prefix('(')?;
-        // The arguments are on one line. White space between them and the braces may contain line
-        // ends.
+        // The arguments must be on one line, but the whitespace before the closing braces may
+        // contain newlines.
         let line = inside.split('\n').next().unwrap_or_default();
         let (end, _) = line
             .rmatch_indices(')')

@@ -1,16 +1,16 @@
-//! Transforms rewrite subjects that match a pattern. *Control path* to compile, *hot path* to
-//! apply.
+//! Transforms, which rewrite subjects that match a pattern. *Control path* to compile, *hot path*
+//! to apply.
 //!
-//! Subject mappings and imports use them; streams will. The tokens of a destination may be
-//! functions of the source's tokens (`function`). Source, with its oddities: nats-server
-//! `subject_transform.go`. `tests/core/transforms.rs` compares both.
+//! Subject mappings, imports and streams use them. A destination's tokens may be functions of the
+//! source's tokens (see `function`). The behaviour, including its quirks, follows nats-server's
+//! `subject_transform.go`, and `tests/core/transforms.rs` compares the two.
 //!
 //! Invariant: applying a transform never fails. The same subject gives the same result, unless
 //! [`Transform::is_random`].
 //!
-//! Results are not checked, as in nats-server. `{{split(1,-)}}` turns a token `-` into an empty
-//! token, and such a message reaches no subscription. Neither does one with a result that is too
-//! long for a subject: that is cut shortly after the limit.
+//! As in nats-server, results are not validated. `{{split(1,-)}}` turns the token `-` into an empty
+//! token, and such a message reaches no subscription. Neither does a message whose result is too
+//! long for a subject. Such a result is truncated shortly after the limit.
 
 mod error;
 mod function;
@@ -32,9 +32,9 @@ pub(super) use source::Source;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Transform {
     source: Source,
-    /// The steps for all tokens but a last `>`: the tokens for that one are copied.
+    /// One step per destination token, except a final `>`, whose tokens are copied.
     destination: Box<[Step]>,
-    /// How many tokens of the subject the steps read.
+    /// Number of times that the steps read a token of the subject.
     reads: usize,
 }
 
@@ -45,13 +45,14 @@ impl Transform {
         Transform::compiled(source, destination, false)
     }
 
-    /// The strict form, for imports. It allows no function but `wildcard`, and needs each wildcard
-    /// of the source.
+    /// Compiles a transform for an import. Only the `wildcard` function is allowed, and every
+    /// source wildcard must be used.
     pub fn compile_strict(source: &str, destination: &str) -> Result<Transform, TransformError> {
         Transform::compiled(source, destination, true)
     }
 
-    /// The form for subject mappings. White space and broken destinations have their own errors.
+    /// Compiles a transform for a subject mapping, with specific errors for whitespace and
+    /// malformed destinations.
     pub fn compile_mapping(source: &str, destination: &str) -> Result<Transform, TransformError> {
         let mut closed = false;
         for token in destination.split('.') {
@@ -123,7 +124,7 @@ impl Transform {
         self.rewrite_tokens(subject, &words, random)
     }
 
-    /// The most steps of a budget that it takes to rewrite a subject of this length.
+    /// An upper bound on the budget steps needed to rewrite a subject of this length.
     pub fn price(&self, subject_len: usize) -> usize {
         self.destination.len() + (1 + self.reads) * subject_len / price::SUBJECT_BYTES
     }
@@ -173,8 +174,8 @@ impl Transform {
         let mut result = Vec::with_capacity(subject.len() + SLACK);
         for (index, step) in self.destination.iter().enumerate() {
             if !is_short_enough(&result) {
-                // The result is too long for a subject, and can only grow. A destination that
-                // repeats a long token could make it many times as long.
+                // The result is already too long for a subject. Stop here, since a destination that
+                // repeats a long token could make it many times longer.
                 return result;
             }
             if index > 0 {
@@ -194,7 +195,7 @@ impl Transform {
     }
 }
 
-/// Ignores other errors here: the compiler reports them in its own order.
+/// Keeps only unknown-function errors. The compiler reports the others in its own order.
 fn unknown_function(error: TransformError) -> Result<(), TransformError> {
     match error.reason {
         Reason::UnknownFunction => Err(error),
@@ -202,17 +203,17 @@ fn unknown_function(error: TransformError) -> Result<(), TransformError> {
     }
 }
 
-/// White space as nats-server defines it. A subject may not contain it.
+/// Whitespace as nats-server defines it. A subject may not contain any.
 pub(super) const SPACE: &[char] = &['\t', '\n', '\u{c}', '\r', ' '];
 
-/// How often a destination may read a part of the subject. Each message pays for all of it at once.
-/// nats-server has no limit.
+/// Maximum number of times that a destination may read part of the subject. Each message pays for
+/// all reads without interruption. nats-server has no limit.
 const READS_MAX: usize = 256;
 
-/// Most results are about as long as the subject.
+/// Extra capacity for a result. Most results are about as long as the subject.
 const SLACK: usize = 16;
 
-/// The pattern with `$1`, `$2` and so on for its wildcards: a destination that changes nothing.
+/// Replaces a pattern's wildcards with `$1`, `$2` and so on, which gives the identity destination.
 pub fn numbered(pattern: &str) -> String {
     let mut number = 0;
     let tokens = pattern.split('.').map(|token| {
@@ -225,8 +226,8 @@ pub fn numbered(pattern: &str) -> String {
     tokens.collect::<Vec<_>>().join(".")
 }
 
-/// The pattern of all results, if the destination has no function but `wildcard`. Each of these
-/// becomes a `*`.
+/// Replaces each wildcard reference with `*`. If the destination uses no other function, this is
+/// the pattern of all its results.
 pub fn unnumbered(destination: &str) -> String {
     let tokens = destination.split('.').map(|token| {
         if function::stands_for_wildcard(token) {
@@ -242,13 +243,13 @@ pub fn unnumbered(destination: &str) -> String {
 struct Compiler<'a> {
     /// Positions of the source's wildcards.
     wildcards: &'a [usize],
-    /// The source has no wildcards.
+    /// Whether the source has no wildcards.
     fixed: bool,
     strict: bool,
 }
 
 impl Compiler<'_> {
-    /// `used` counts the wildcards that functions name.
+    /// Compiles one token. `used` counts the wildcard references.
     fn step(&self, token: &str, used: &mut usize) -> Result<Step, TransformError> {
         let Some(function) = function::parse(token)? else {
             return Ok(Step::Literal(token.as_bytes().into()));
@@ -266,7 +267,7 @@ impl Compiler<'_> {
         Ok(match function {
             Function::Wildcard(wildcard) => Step::Wildcard(position(wildcard)?),
             Function::Partition { wildcards, count } => Step::Partition {
-                // Without wildcards, their numbers are ignored.
+                // If the source has no wildcards, the wildcard numbers are ignored.
                 positions: if self.fixed {
                     Box::default()
                 } else {
@@ -311,8 +312,8 @@ impl Compiler<'_> {
         })
     }
 
-    /// The position of the n-th wildcard. Numbers below 1 mean the first token, wildcard or not: an
-    /// oddity of nats-server.
+    /// Returns the token position of the n-th wildcard. As a quirk of nats-server, numbers below 1
+    /// mean the first token, even if it is a literal.
     fn position(&self, token: &str, wildcard: i64) -> Result<usize, TransformError> {
         let Ok(number @ 1..) = usize::try_from(wildcard) else {
             return Ok(0);

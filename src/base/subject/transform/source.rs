@@ -6,7 +6,7 @@
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::subject) struct Source {
     pub(super) pieces: Box<[Piece]>,
-    /// Whether it ends in `>`.
+    /// Whether the pattern ends in `>`.
     pub(super) open: bool,
 }
 
@@ -22,7 +22,7 @@ impl Source {
         Shape::of(text).map(|shape| Source::from(&shape))
     }
 
-    /// Whether it matches the subject with these tokens.
+    /// Whether the pattern matches a subject with these tokens.
     pub(in crate::subject) fn matches(&self, words: &[&[u8]]) -> bool {
         let fixed = self.pieces.len();
         let enough = if self.open {

@@ -26,7 +26,7 @@ pub(super) enum Step {
         at: i32,
         from: End,
     },
-    /// Splits a token into pieces of `size` bytes.
+    /// Splits a token into chunks of `size` bytes.
     Slice {
         position: usize,
         size: i32,
@@ -42,7 +42,7 @@ pub(super) enum Step {
 }
 
 impl Step {
-    /// How often it reads a token, or the whole subject.
+    /// Number of times that the step reads a token or the whole subject.
     pub(super) fn reads(&self) -> usize {
         match self {
             Step::Literal(_) | Step::Random(_) => 0,
@@ -93,14 +93,15 @@ impl Step {
                     (Some(length), End::Right) => &word[word.len() - length..],
                 });
             }
-            // Without a choice the result is 0, as for partitions.
+            // With only one possible value, the result is 0, as for partitions.
             Step::Random(0 | 1) => result.push(b'0'),
             Step::Random(bound) => write_decimal(random(*bound).into(), result),
         }
     }
 }
 
-/// The length, if it is shorter than the word. Otherwise the function changes nothing.
+/// Returns `length` if it is positive and shorter than `word`. Otherwise the function leaves the
+/// token unchanged.
 fn inside(word: &[u8], length: i32) -> Option<usize> {
     let length = usize::try_from(length).ok()?;
     (0 < length && length < word.len()).then_some(length)
@@ -125,7 +126,7 @@ fn write_slices(result: &mut Vec<u8>, word: &[u8], size: i32, from: End) {
         result.extend_from_slice(word);
         return;
     };
-    // A shorter piece is at the other end.
+    // The short remainder goes at the opposite end.
     let (odd, even) = word.split_at(match from {
         End::Left => 0,
         End::Right => word.len() % size,
@@ -139,8 +140,8 @@ fn write_slices(result: &mut Vec<u8>, word: &[u8], size: i32, from: End) {
     }
 }
 
-/// Writes the parts between delimiters, without empty ones. Each has a dot before it, except the
-/// first part, and the second one if the first is empty.
+/// Writes the non-empty parts between delimiters. Each is preceded by a dot, except the first part,
+/// and the second if the first is empty.
 fn write_split(result: &mut Vec<u8>, word: &[u8], delimiter: &[u8]) {
     let parts = split(word, delimiter);
     for (index, part) in parts.iter().enumerate() {

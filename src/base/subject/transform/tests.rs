@@ -1,4 +1,5 @@
-//! Single rules and results. `tests/core/transforms.rs` compares hundreds of them with nats-server.
+//! Tests of individual rules and results. `tests/core/transforms.rs` compares hundreds more with
+//! nats-server.
 
 use super::*;
 use proptest::prelude::*;
@@ -151,7 +152,7 @@ fn an_inverse_needs_every_wildcard_once() {
         let transform = Transform::compile(source, destination).expect("it compiles");
         assert_eq!(transform.reverse(), None, "{source} {destination}");
     }
-    // Three wildcards in a ring. nats-server's inverse would be `a.$2.$3.$1`.
+    // A rotation of three wildcards. nats-server's inverse would be `a.$2.$3.$1`.
     let ring = Transform::compile("a.*.*.*.>", "b.$2.$3.$1.>").expect("it compiles");
     let back = ring.reverse().expect("it has an inverse");
     assert_eq!(
@@ -196,7 +197,7 @@ proptest! {
         }
     }
 
-    /// A transform and its inverse give the first subject again, for any order of wildcards.
+    /// A transform followed by its inverse restores the subject, for any order of wildcards.
     #[test]
     fn an_inverse_restores_the_subject(
         order in Just((1..=5usize).collect::<Vec<_>>()).prop_shuffle(),
