@@ -1,11 +1,11 @@
-//! The broker's configuration. It does no I/O, and runs only at a start or a reload.
+//! The broker's configuration. This crate does no I/O, and runs only at startup and on reload.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`config`] | options, typed and checked; one table drives flags, defaults, help and reload |
-//! | [`claims`], [`model`] | tokens, accounts and users, from the crate `accounts` |
+//! | [`config`] | typed, validated options; one table drives flags, defaults, help and reload |
+//! | [`claims`], [`model`] | JWTs, accounts and users, from the `accounts` crate |
 #![forbid(unsafe_code)]
 
 pub mod config;

@@ -1,6 +1,6 @@
-//! The block `archive` of `jetstream`: where the continuous archive is, and how much it keeps.
+//! The `jetstream.archive` block: the location and retention of the continuous archive.
 //!
-//! *Control path.* Pure. `docs/operating/backups.md` is the guide.
+//! *Control path.* Pure. See `docs/operating/backups.md`.
 
 use crate::model::Secret;
 use std::path::PathBuf;
@@ -9,17 +9,17 @@ use std::time::Duration;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Archive {
     pub bucket: String,
-    /// It is empty, or ends with a slash.
+    /// The object key prefix. Either empty or ends with a slash.
     pub prefix: String,
     pub region: String,
-    /// A URL without a slash at its end. `None` means Amazon S3.
+    /// A URL without a trailing slash. `None` means Amazon S3.
     pub endpoint: Option<String>,
-    /// `None` means the usual style of the store.
+    /// `None` uses the object store's usual addressing style.
     pub addressing: Option<Addressing>,
-    /// The values of the headers that ask for it.
+    /// This and `kms_key_id` are the values of the server-side encryption headers.
     pub server_side_encryption: Option<String>,
     pub kms_key_id: Option<String>,
-    /// `None` means the authorities of the system.
+    /// `None` uses the system's certificate authorities.
     pub ca_file: Option<PathBuf>,
     pub credentials: CredentialSource,
     pub key: Option<Secret>,
@@ -27,14 +27,14 @@ pub struct Archive {
     pub history: Duration,
 }
 
-/// Whether a URL has the name of the bucket in its path, or in its host.
+/// Whether the bucket name goes in the URL's path or in its host name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Addressing {
     Path,
     Virtual,
 }
 
-/// The one place from which credentials come.
+/// The source of the credentials. Only this one source is tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CredentialSource {
     Environment,

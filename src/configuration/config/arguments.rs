@@ -1,24 +1,24 @@
-//! The kinds of arguments that the program's commands take, as clap describes them.
+//! Constructors for the clap arguments of the program's commands.
 //!
 //! *Control path.* Pure.
 
 use clap::{Arg, ArgAction, ValueHint};
 
-/// A flag without a value. A name of one letter gets one dash.
+/// A flag without a value. A one-letter name becomes a short flag.
 pub fn switch(name: &str, help: &'static str) -> Arg {
     named(name).help(help).action(ArgAction::SetTrue)
 }
 
-/// A flag with a value. The shells complete a `FILE` and a `DIR`.
+/// A flag with a value. Values named `FILE` or `DIR` get shell completion.
 pub fn option(name: &str, value: &str, help: impl Into<String>) -> Arg {
     with_value(named(name).help(help.into()), value)
 }
 
-/// An argument without a flag, which the help shows as `value`.
+/// A positional argument, shown as `value` in the help.
 pub fn operand(name: &'static str, value: &str, help: &'static str) -> Arg {
     let operand = with_value(Arg::new(name).help(help), value);
     match operand.get_value_hint() {
-        // While zsh waits for such a value, it lists the flags but inserts none.
+        // With `ValueHint::Other`, zsh lists the flags at this position but does not insert them.
         ValueHint::Other => operand.value_hint(ValueHint::Unknown),
         _ => operand,
     }

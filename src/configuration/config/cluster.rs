@@ -1,7 +1,8 @@
-//! How the server takes part in a cluster.
+//! Cluster options.
 //!
-//! *Control path.* Pure. `config::file` reads the block; `cluster` and `peering` work by it. Names
-//! and defaults are nats-server's (`opts.go`), apart from the last three of [`Cluster`].
+//! *Control path.* Pure. `config::file` parses the block, and `cluster` and `peering` use the
+//! result. Names and defaults are nats-server's (`opts.go`), except for the last three fields of
+//! [`Cluster`].
 
 use super::host_port::{HostPort, host_port};
 use super::tls::Tls;
@@ -10,11 +11,11 @@ use percent_encoding::percent_decode_str;
 use std::fmt;
 use std::time::Duration;
 
-/// The port of a route whose URL has none.
+/// The default port of a route URL.
 const ROUTE_PORT: u16 = 6222;
-/// Connections to each other server, beside those of pinned accounts.
+/// The default number of route connections to each peer, not counting those of pinned accounts.
 const POOL_SIZE: u16 = 3;
-/// The largest pool, of this server and of any other.
+/// Maximum route pool size, for this server and for its peers.
 pub const POOL_SIZE_MAX: u16 = 256;
 /// nats-server pings routes at least this often.
 pub const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
@@ -22,49 +23,54 @@ pub const PING_INTERVAL_MAX: Duration = Duration::from_secs(30);
 /// The route port, and the servers to dial.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Cluster {
-    /// `None`: the servers agree on a generated name.
+    /// If `None`, the servers agree on a generated name.
     pub name: Option<String>,
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
     /// 0 lets the kernel choose.
     pub port: u16,
     /// The address under which other servers reach the route port.
     pub advertise: Option<HostPort>,
-    /// Clients learn nothing about other servers, and other servers nothing about this one.
+    /// Whether to hide other servers from clients, and this server's client URLs from other
+    /// servers.
     pub no_advertise: bool,
     pub routes: Vec<RouteUrl>,
-    /// How often a server that is not in `routes` is dialled again. 0: for ten minutes.
+    /// Number of reconnect attempts for a server that is not in `routes`. 0 retries for ten
+    /// minutes.
     pub connect_retries: u32,
-    /// The servers in `routes` are dialled less and less often while they do not answer.
+    /// Whether to back off when redialling unreachable servers in `routes`.
     pub connect_backoff: bool,
-    /// What other servers must log in with. `None` lets every server in.
+    /// The credentials that other servers must present. `None` accepts any server.
     pub login: Option<Login>,
-    /// Instead of the default of [`Cluster::auth_timeout`].
+    /// Overrides the default of [`Cluster::auth_timeout`].
     pub auth_timeout: Option<Duration>,
     /// `publish` is what the server imports, `subscribe` what it exports.
     pub permissions: Option<Permissions>,
-    /// Both ends show a certificate.
+    /// Route TLS is mutual: both ends present a certificate.
     pub tls: Option<Tls>,
-    /// 0: one connection carries all accounts, and none is pinned.
+    /// Number of pooled connections per peer. With 0, one connection carries all accounts and none
+    /// is pinned.
     pub pool_size: u16,
-    /// Accounts with connections of their own, beside the system account.
+    /// Pinned accounts, which get dedicated connections, in addition to the system account.
     pub accounts: Vec<String>,
     pub compression: Compression,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting for routes.
     pub ping_interval: Option<Duration>,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting for routes.
     pub ping_max: Option<u32>,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting for routes.
     pub write_deadline: Option<Duration>,
-    /// Bytes of messages that may wait for one connection. Further messages are dropped.
+    /// Maximum bytes of messages queued for one connection. Further messages are dropped.
     pub max_pending: usize,
-    /// Bytes that the subscriptions of one connection may take. Further ones are ignored.
+    /// Maximum bytes used by the subscriptions of one connection. Further subscriptions are
+    /// ignored.
     pub max_interest: usize,
-    /// At the start, clients wait until the server knows the subscriptions of those in `routes`.
+    /// Whether, at startup, clients wait until the server has received the subscriptions of the
+    /// servers in `routes`.
     pub awaits_sync: bool,
 }
 
-/// The name and the password of a server.
+/// The user name and password with which a server authenticates.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Login {
     pub user: String,
@@ -74,17 +80,17 @@ pub struct Login {
 /// The address of another server's route port: `nats-route://user:password@host:port`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteUrl {
-    /// An IPv6 address has no brackets here.
+    /// IPv6 addresses are stored without brackets.
     pub host: String,
     pub port: u16,
     pub login: Option<Login>,
 }
 
-/// Whether a connection between servers is compressed with S2.
+/// The S2 compression mode of a server-to-server connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Compression {
     Off,
-    /// Only if the other server wants it.
+    /// Compress only if the other server requests it.
     #[default]
     Accept,
     /// Framed, but not compressed.
@@ -92,7 +98,7 @@ pub enum Compression {
     Fast,
     Better,
     Best,
-    /// Compressed if a round trip takes longer than this.
+    /// Compress if the round-trip time exceeds this threshold.
     Auto(Duration),
 }
 
@@ -125,25 +131,25 @@ impl Default for Cluster {
 }
 
 impl Cluster {
-    /// The time within which another server must log in, after TLS.
+    /// How long another server has to authenticate, after the TLS handshake.
     pub fn auth_timeout(&self) -> Duration {
         self.auth_timeout.unwrap_or(Duration::from_secs(2))
     }
 }
 
 impl RouteUrl {
-    /// Reads a URL with any scheme, as nats-server does.
+    /// Parses a URL. Any scheme is accepted, as in nats-server.
     ///
     /// # Errors
-    /// The reason why it is no URL. It does not repeat the text, which may have a password.
+    /// If the URL is invalid. The message does not quote the URL, which may contain a password.
     pub fn parse(text: &str) -> Result<RouteUrl, &'static str> {
         RouteUrl::parse_with(text, ROUTE_PORT)
     }
 
-    /// Reads a URL whose default port is `port`.
+    /// Parses a URL, using `port` as the default port.
     ///
     /// # Errors
-    /// As [`RouteUrl::parse`].
+    /// As for [`RouteUrl::parse`].
     pub fn parse_with(text: &str, port: u16) -> Result<RouteUrl, &'static str> {
         let (login, address) = split_url(text)?;
         let address = HostPort::parse(address).ok_or(URL_EXPECTED)?;
@@ -157,10 +163,10 @@ impl RouteUrl {
 
 const URL_EXPECTED: &str = "expected a URL such as nats-route://host:6222";
 
-/// The login and the address in a URL.
+/// Splits a URL into its credentials and its address.
 ///
 /// # Errors
-/// If the text has no scheme.
+/// If the URL has no scheme.
 pub(super) fn split_url(text: &str) -> Result<(Option<Login>, &str), &'static str> {
     let (_, rest) = text.trim().split_once("://").ok_or(URL_EXPECTED)?;
     let decoded = |text| percent_decode_str(text).decode_utf8_lossy().into_owned();
@@ -187,7 +193,7 @@ impl Compression {
     /// The first threshold of nats-server's `s2_auto`.
     pub const AUTO: Compression = Compression::Auto(Duration::from_millis(10));
 
-    /// Reads a mode of the configuration file or of `INFO`.
+    /// Parses a mode name from the configuration file or from `INFO`.
     pub fn named(name: &str) -> Option<Compression> {
         Some(match name.to_ascii_lowercase().as_str() {
             "off" | "disabled" | "false" | "not supported" | "" => Compression::Off,
@@ -213,8 +219,8 @@ impl Compression {
         }
     }
 
-    /// How this server writes to a server with the mode `theirs`, which is `round_trip` away.
-    /// Never [`Compression::Accept`] or [`Compression::Auto`].
+    /// Negotiates the mode for writing to a peer, given the peer's mode and the round-trip time.
+    /// Never returns [`Compression::Accept`] or [`Compression::Auto`].
     pub fn agreed(self, theirs: Compression, round_trip: Duration) -> Compression {
         match (self, theirs) {
             (Compression::Off, _) | (_, Compression::Off) => Compression::Off,

@@ -1,20 +1,20 @@
-//! Reads the command line.
+//! Parses the command line.
 //!
 //! *Control path.* Pure.
 //!
-//! Flags follow Go's `flag` package, because scripts for nats-server do:
+//! Flags follow Go's `flag` package, because existing nats-server scripts rely on it:
 //! - one dash or two, and `-name value` or `-name=value`;
-//! - switches only as `-name` or `-name=value`;
-//! - the last one wins if a flag occurs twice;
-//! - the first word that is not a flag ends the flags.
+//! - boolean flags only as `-name` or `-name=value`;
+//! - if a flag is repeated, the last one wins;
+//! - the first argument that is not a flag ends the flags.
 //!
-//! clap does not know the forms with one dash. So the words are first brought into clap's form, and
-//! then clap reads them by the table of options.
+//! clap does not support long flags with one dash, so the arguments are first normalized, and then
+//! parsed by clap according to the option table.
 //!
-//! The crate `commands` knows the commands and their help. Only `doctor` is read here, because it
-//! takes the flags of the server.
+//! Subcommands and their help live in the `commands` crate. Only `doctor` is parsed here, because
+//! it takes the server's flags.
 //!
-//! nats-server prints its usage and exits with 0 after a wrong flag. Trunkline exits with 1 after
+//! On an invalid flag, nats-server prints its usage and exits with 0. Trunkline exits with 1 on
 //! every error.
 
 use super::file::FileRequest;
@@ -38,9 +38,9 @@ use trunkline_base::go_text::go_quote;
 pub enum Action {
     /// Run the server.
     Run(Box<Options>),
-    /// Read a configuration file. Then run the server, or say whether the file is valid.
+    /// Load a configuration file, then either run the server or report whether the file is valid.
     Configure(Box<FileRequest>),
-    /// Print the help of the command that these words name, or the general help, and exit with 0.
+    /// Print the help for the named command, or the general help, and exit with 0.
     Help(Vec<String>),
     /// Print the text of `--help_tls` and exit with 0.
     TlsHelp,
@@ -48,19 +48,19 @@ pub enum Action {
     Version,
     /// Send a signal to a running server.
     Signal(SignalRequest),
-    /// Examine the machine, and say whether the server can run on it.
+    /// Examine the machine, and report whether the server can run on it.
     Doctor {
-        /// The number of shards that the server would have, if it is given.
+        /// The server's shard count, if specified.
         shards: Option<u8>,
         memory_limit: Option<u64>,
         pin: Pin,
         io: Io,
-        /// A directory for streams whose disk is to be measured.
+        /// A store directory whose disk should be benchmarked.
         store: Option<String>,
-        /// A configuration file whose archive is to be tried.
+        /// A configuration file whose archive should be tested.
         config: Option<String>,
     },
-    /// Run a command with the words behind its name. The name may be that of no command.
+    /// Run a subcommand with the remaining arguments. `name` has not been validated.
     Command { name: String, words: Vec<String> },
 }
 
@@ -68,12 +68,12 @@ pub enum Action {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignalRequest {
     pub command: SignalCommand,
-    /// A pid, the path of a pid file, or the start of a pid and `*`. `None` means the only server
+    /// A pid, the path of a pid file, or a pid prefix followed by `*`. `None` means the only server
     /// on this machine.
     pub target: Option<String>,
 }
 
-/// What a signal makes a server do. Each has a name on the command line.
+/// The commands that `--signal` accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SignalCommand {
     Stop,
@@ -106,7 +106,8 @@ impl SignalCommand {
     ];
 }
 
-/// Why the command line is refused: the complete text for standard error, without a line end.
+/// An invalid command line. Holds the complete message for standard error, without a trailing
+/// newline.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandLineError(String);
 
@@ -123,13 +124,13 @@ impl fmt::Display for CommandLineError {
 
 impl std::error::Error for CommandLineError {}
 
-/// Reads `arguments`, the words after the program's name.
+/// Parses `arguments`, which exclude the program name.
 ///
-/// As in nats-server, all flags are read first. Then come version, help, a command and a signal, in
-/// this order.
+/// As in nats-server, all flags are parsed first. Version, help, a subcommand and a signal then
+/// take precedence, in that order.
 ///
 /// # Errors
-/// All texts begin with the program's name. nats-server leaves it out in texts about flags.
+/// Every message starts with the program name. nats-server omits it in errors about flags.
 pub fn parse_command_line(
     identity: &Identity,
     arguments: &[OsString],
@@ -155,7 +156,7 @@ fn action(
     };
     let is_of_streaming = |flag: &Flag| STREAMING.iter().any(|row| std::ptr::eq(row, flag.row));
     let has_streaming = identity.is_streaming_server() || flags.iter().any(is_of_streaming);
-    // On a command line of nats-streaming-server, this flag limits a channel, not a NATS client.
+    // For nats-streaming-server, `max_subs` limits a channel rather than a NATS client.
     if has_streaming && let Some(of_channel) = find_flag("msu") {
         for flag in flags.iter_mut().filter(|flag| flag.name == "max_subs") {
             flag.row = of_channel;
@@ -200,7 +201,7 @@ fn action(
     if let Some(text) = requests.signal {
         return parse_signal(&text).map(Action::Signal);
     }
-    // As in nats-streaming-server, a single file is for both the server and streaming.
+    // As in nats-streaming-server, a single file configures both the server and streaming.
     if let Some(path) = requests
         .config
         .or_else(|| requests.streaming_config.clone())
@@ -226,8 +227,8 @@ fn action(
         .map_err(|contradiction| contradiction.text)
 }
 
-/// Reads the words behind `doctor`, and adds the flags of the server among them to `of_server`.
-/// Returns the directory whose disk is to be measured.
+/// Parses the arguments after `doctor`, appending any server flags to `of_server`. Returns the
+/// directory whose disk should be benchmarked.
 fn read_behind_doctor(
     words: &[String],
     of_server: &mut Vec<Flag>,
@@ -256,7 +257,7 @@ fn read_behind_doctor(
     Ok(directory)
 }
 
-/// Flags that ask for something else than options.
+/// Flags that request an action instead of setting an option.
 #[derive(Debug, Default)]
 struct Requests {
     config: Option<String>,
@@ -288,10 +289,11 @@ impl Requests {
     }
 }
 
-/// Brings Go's forms into clap's: `--name=value` for each flag, and `--` before the first word that
-/// is not a flag.
+/// Converts Go's flag syntax to clap's: `--name=value` for each flag, and `--` before the first
+/// positional argument.
 ///
-/// It finds errors of form, because clap would not know how the operator wrote the flag.
+/// Syntax errors are reported here, because clap no longer sees how the flag was originally
+/// written.
 fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
     let mut words = Vec::with_capacity(arguments.len() + 1);
     for argument in arguments {
@@ -334,7 +336,7 @@ fn normalise(arguments: &[OsString]) -> Result<Vec<String>, String> {
     Ok(normal)
 }
 
-/// The flags in their order, and the words behind them.
+/// Returns the flags in command-line order, and the positional arguments after them.
 fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
     let matches = command()
         .try_get_matches_from(words)
@@ -358,7 +360,8 @@ fn flags(words: Vec<String>) -> Result<(Vec<Flag>, Vec<String>), String> {
     ))
 }
 
-/// One clap argument for each name of a flag, so that an error can repeat the name that was used.
+/// Defines a separate clap argument for each alias of a flag, so that errors can quote the alias
+/// that was used.
 fn command() -> Command {
     let flags = rows().flat_map(|row| row.flags).map(|name| {
         Arg::new(*name)
@@ -429,5 +432,5 @@ fn parse_signal(text: &str) -> Result<SignalRequest, String> {
     Ok(SignalRequest { command, target })
 }
 
-/// clap's name for the words behind the flags.
+/// The clap ID of the positional arguments.
 const WORDS: &str = "<words>";

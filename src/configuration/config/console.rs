@@ -1,31 +1,31 @@
-//! The console's own port, and which requests it takes.
+//! The console's listener, and the checks on its requests.
 //!
-//! *Control path.* Pure. The port acts as a client port does, and a browser lets any page send
-//! requests to it. So a request must not come from the page of another site (`Origin`), nor use a
-//! name that another site could point at this machine (`Host`).
+//! *Control path.* Pure. The port gives the same access as a client port, and a browser lets any
+//! page send requests to it. So it rejects cross-site requests (`Origin`), and host names that
+//! another site could rebind to this machine (`Host`).
 
 use super::quoting::shown;
 use super::tls::Tls;
 use super::websocket::Origin;
 use std::net::IpAddr;
 
-/// The address of the port, unless the options name one.
+/// The default listen address.
 const DEFAULT_HOST: &str = "127.0.0.1";
 
 /// The listener for the console and its login.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Console {
-    /// An address or a name. It is never empty.
+    /// The address or host name to listen on. Never empty.
     pub host: String,
     /// 0 lets the kernel choose.
     pub port: u16,
     pub tls: Option<Tls>,
-    /// Further URLs under which browsers open the console, such as that of a reverse proxy.
+    /// Additional origins from which browsers may open the console, such as a reverse proxy.
     pub allowed_origins: Vec<Origin>,
 }
 
 impl Console {
-    /// This console at another address. Without a host, only this machine reaches it.
+    /// Sets the listen address. An empty host means loopback.
     pub(super) fn at(self, host: &str, port: u16) -> Console {
         let host = if host.is_empty() { DEFAULT_HOST } else { host };
         Console {
@@ -40,17 +40,17 @@ impl Console {
         if self.tls.is_some() { "https" } else { "http" }
     }
 
-    /// Whether only this machine reaches the port.
+    /// Whether the listener is bound to loopback.
     pub fn is_local(&self) -> bool {
         let address = self.host.parse::<IpAddr>();
         self.host.eq_ignore_ascii_case("localhost") || address.is_ok_and(|ip| ip.is_loopback())
     }
 
-    /// Judges the headers `Host` and `Origin` of a request. Programs other than browsers send no
-    /// origin. The port in `Host` may be any, because tunnels and containers change it.
+    /// Validates the `Host` and `Origin` headers of a request. Non-browser clients send no origin.
+    /// The port in `Host` is not checked, because tunnels and containers remap it.
     ///
     /// # Errors
-    /// Why the request is refused, and what the operator can do.
+    /// The reason for the rejection, and how the operator can allow the request.
     pub fn check_request(&self, host: &str, origin: Option<&str>) -> Result<(), String> {
         let own = Origin::of_host(host, self.tls.is_some());
         let is_listed = |own: &Origin| self.allowed_origins.iter().any(|it| it.host == own.host);
@@ -74,7 +74,8 @@ impl Console {
         }
     }
 
-    /// Whether no other site can have this name. A browser does not look up an address.
+    /// Whether `name` is safe from DNS rebinding: `localhost`, the configured host, or an IP
+    /// address, which browsers do not resolve.
     fn is_own_name(&self, name: &str) -> bool {
         name == "localhost"
             || name.eq_ignore_ascii_case(&self.host)
@@ -82,8 +83,8 @@ impl Console {
     }
 }
 
-/// Reads the value of `--console`: the host, which may be empty, and the port. As in a file, the
-/// port 0 means none, and -1 a free one.
+/// Parses the value of `--console` into a host, which may be empty, and a port. As in a
+/// configuration file, port 0 disables the console and -1 picks a free port.
 pub(super) fn parse_address(text: &str) -> Result<(&str, Option<u16>), &'static str> {
     const EXPECTED: &str = "expected a port or host:port, with an IPv6 host in brackets";
     let (host, port) = match text.strip_prefix('[') {

@@ -1,17 +1,17 @@
-//! Durations as Go reads and writes them: `2m`, `1h30m`, `1.5s`, `500ms`.
+//! Parses and formats durations in Go's syntax: `2m`, `1h30m`, `1.5s`, `500ms`.
 //!
-//! *Control path.* Pure. Reading follows Go's `time.ParseDuration`, but refuses a negative sign,
-//! because no option can be negative. A plain number means seconds, which is nats-server's older
-//! form. Writing follows Go's `Duration.String`, because tests and tools compare log lines with
+//! *Control path.* Pure. Parsing follows Go's `time.ParseDuration`, but rejects a negative sign,
+//! because no option can be negative. A bare number means seconds, which is nats-server's older
+//! form. Formatting follows Go's `Duration.String`, because tests and tools compare log lines with
 //! nats-server's.
 
 use std::fmt;
 use std::time::Duration;
 
-/// Reads numbers with a unit each (`ns us µs ms s m h`), or one plain number of seconds.
+/// Parses a sequence of numbers with units (`ns us µs ms s m h`), or a bare number of seconds.
 ///
-/// `None` if a number or unit is missing or unknown, the sign is negative, or the duration exceeds
-/// 584 years.
+/// Returns `None` if a number or unit is missing or unknown, the sign is negative, or the duration
+/// exceeds 584 years.
 pub fn parse_duration(text: &str) -> Option<Duration> {
     let text = text.strip_prefix('+').unwrap_or(text);
     if !text.is_empty()
@@ -38,7 +38,7 @@ pub fn parse_duration(text: &str) -> Option<Duration> {
     }
 }
 
-/// Reads a decimal number of units. Digits below a nanosecond are dropped, as in Go.
+/// Converts a decimal number of units to nanoseconds, truncating as Go does.
 fn part(number: &str, unit_nanos: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
     if (whole.is_empty() && fraction.is_empty()) || fraction.contains('.') {
@@ -72,7 +72,7 @@ fn unit_nanos(unit: &str) -> Option<u64> {
     })
 }
 
-/// Shows a duration as Go does: `1h30m0s`, `2m0s`, `1.5s`, `500ms`, `0s`.
+/// Displays a duration as Go does: `1h30m0s`, `2m0s`, `1.5s`, `500ms`, `0s`.
 #[derive(Clone, Copy, Debug)]
 pub struct GoDuration(pub Duration);
 
@@ -118,7 +118,8 @@ fn decimal(nanos: u128, unit: u128) -> String {
 
 const NANOS_PER_SECOND: u64 = 1_000_000_000;
 
-/// An hour has thirteen digits of nanoseconds. Further digits change nothing.
+/// Maximum number of fractional digits considered. An hour in nanoseconds has thirteen digits, so
+/// more make no difference.
 const FRACTION_DIGITS_MAX: usize = 13;
 
 #[cfg(test)]

@@ -1,6 +1,6 @@
-//! The checks that look at more than one option. They turn a draft into options.
+//! Cross-option validation, which turns a `Draft` into the final options.
 //!
-//! *Control path.* Pure. All options that a server runs with have passed here.
+//! *Control path.* Pure. All options that a server runs with pass through here.
 
 use super::cluster::Cluster;
 use super::duration::GoDuration;
@@ -18,14 +18,14 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::ids::AccountId;
 
 impl Draft {
-    /// The finished options.
+    /// Validates the draft and builds the options.
     ///
-    /// nats-server's command line takes any mixture of `--user`, `--pass` and `--auth`: the token
+    /// nats-server's command line accepts any mix of `--user`, `--pass` and `--auth`: the token
     /// wins, and a password without a user leaves the server open to every client. Trunkline
-    /// refuses both.
+    /// rejects both cases.
     ///
     /// # Errors
-    /// If options contradict each other.
+    /// If options conflict.
     pub(super) fn finish(self) -> Result<Options, Contradiction> {
         let Draft {
             mut options,
@@ -48,7 +48,7 @@ impl Draft {
         options.tls = tls_flags.apply(options.tls)?;
         match (auth_timeout, &options.tls) {
             (Some(timeout), _) => options.auth_timeout = timeout,
-            // A client that has used all the time for its handshake still has to log in.
+            // Leave time to authenticate even if the TLS handshake takes its full timeout.
             (None, Some(tls)) => options.auth_timeout = tls.timeout + Duration::from_secs(1),
             (None, None) => {}
         }
@@ -62,8 +62,8 @@ impl Draft {
             (true, true, true) => Auth::None,
             (true, true, false) => Auth::Token(token),
             (false, _, true) => Auth::UserPassword { user, password },
-            // The password may be a variable that is named like the key. No client can log in with
-            // it.
+            // `password` may just be a variable that shares the key's name. No client can log in
+            // with it.
             (true, false, true) if !users.is_empty() => Auth::None,
             (true, false, true) => return contradiction("a password needs a user"),
             _ => return contradiction("Cannot have a user/pass and token"),
@@ -129,7 +129,8 @@ impl Draft {
     }
 }
 
-/// A gateway names its cluster. A leaf node that is in no cluster counts as one with its own name.
+/// Derives the cluster name. It defaults to the gateway's name. A leaf node outside any cluster
+/// counts as a cluster named after the server.
 fn name_cluster(
     options: &Options,
     cluster: &mut Cluster,
@@ -157,7 +158,7 @@ fn name_cluster(
     })
 }
 
-/// `None` without a port for routes.
+/// Validates the cluster options. Returns `None` if there is no route port.
 fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>, Contradiction> {
     let has_blank = |name: &String| name.contains(char::is_whitespace);
     let text = if cluster.name.as_ref().is_some_and(has_blank) {
@@ -175,8 +176,9 @@ fn finish_cluster(cluster: Cluster, port: Option<u16>) -> Result<Option<Cluster>
     })
 }
 
-/// A replica that forgets a write could let its group lose an acknowledged message. On a single
-/// server, `durability` takes the place of the interval.
+/// Forces `sync_interval` to `always` where it does not apply. In a cluster, a replica that loses a
+/// write could make its group lose an acknowledged message. On a single server, `durability`
+/// supersedes the interval.
 fn settle_sync_interval(options: &mut Options) {
     if let Some(jetstream) = &mut options.jetstream
         && (options.cluster.is_some() || jetstream.durability.is_some())
@@ -186,19 +188,19 @@ fn settle_sync_interval(options: &mut Options) {
     }
 }
 
-/// Options that exclude each other, or one with an impossible value.
+/// An error for conflicting options, or for an option with an impossible value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Contradiction {
-    /// The first key of each option that is part of it.
+    /// The canonical key of each option involved.
     pub keys: &'static [&'static str],
     pub text: String,
 }
 
 impl TlsFlags {
-    /// TLS with these flags, if the configuration file says `of_file`.
+    /// Applies the TLS flags on top of `of_file`, the settings from the configuration file.
     ///
     /// # Errors
-    /// If a flag for a file is missing. The text is nats-server's.
+    /// If the certificate or key flag is missing. The message matches nats-server's.
     fn apply(self, of_file: Option<Tls>) -> Result<Option<Tls>, Contradiction> {
         if self.on == Some(false) {
             return Ok(None);
@@ -226,7 +228,7 @@ impl TlsFlags {
     }
 }
 
-/// `$G` has JetStream if there are no accounts besides it and the system account.
+/// Enables JetStream for `$G` if the only other account is the system account.
 fn give_jetstream_to_global_account(options: &mut Options) {
     let system = options.system_account;
     let mut configured = options.accounts.iter().enumerate().skip(PREDEFINED);
@@ -239,7 +241,8 @@ fn give_jetstream_to_global_account(options: &mut Options) {
     }
 }
 
-/// Lets accounts that have or import JetStream reach it by the server's domain too.
+/// Adds mappings so that accounts that have or import JetStream can also reach it through the
+/// server's domain.
 fn map_domain(options: &mut Options) {
     let Some(jetstream) = &options.jetstream else {
         return;
@@ -256,7 +259,7 @@ fn map_domain(options: &mut Options) {
 }
 
 impl Options {
-    /// Whether the server has JetStream, and would use that of a hub if it were turned off.
+    /// Whether the server has JetStream, and would use a hub's if its own were disabled.
     pub fn may_join_domain(&self) -> bool {
         let own = self.jetstream.as_ref();
         own.is_some_and(|it| !it.domain.is_empty() && !it.never_extends)
@@ -264,7 +267,8 @@ impl Options {
             && shares_system_account(self)
     }
 
-    /// Whether its links must be fit for replicas. They stay so while JetStream is turned off.
+    /// Whether the server's links must support replication. This stays true while JetStream is
+    /// disabled.
     pub fn has_replicas(&self) -> bool {
         self.is_replicated() || self.was_replicated
     }
@@ -276,7 +280,7 @@ fn shares_system_account(options: &Options) -> bool {
     remotes.any(|remote| system.is_some_and(|system| system.name == remote.account))
 }
 
-/// Sends the requests of accounts without JetStream to their default domains.
+/// Maps the JetStream requests of accounts without JetStream to their default domains.
 fn map_default_domains(options: &mut Options) {
     for (index, account) in options.accounts.iter_mut().enumerate() {
         let joined = options.joined_domain.as_ref();
@@ -288,10 +292,10 @@ fn map_default_domains(options: &mut Options) {
 /// The number of accounts that every server has.
 const PREDEFINED: usize = 2;
 
-/// An address `unix:<path>` means a Unix socket, and no port.
+/// Interprets a host of the form `unix:<path>` as a Unix socket, and disables the TCP listener.
 ///
 /// # Errors
-/// If `unix_socket` is set too.
+/// If `unix_socket` is also set.
 fn listen_on_unix_socket(options: &mut Options) -> Result<(), Contradiction> {
     let Some(path) = options.host.strip_prefix(UNIX_PREFIX) else {
         return Ok(());
@@ -304,12 +308,12 @@ fn listen_on_unix_socket(options: &mut Options) -> Result<(), Contradiction> {
     }
     options.unix_socket = Some(path.into());
     options.listens_on_tcp = false;
-    // The monitoring port takes this address if it has none of its own.
+    // The monitoring port falls back to this host if it has none of its own.
     options.host = "127.0.0.1".to_owned();
     Ok(())
 }
 
-/// Stands before the path of a Unix socket in an address.
+/// The prefix of a Unix socket path in an address.
 pub(super) const UNIX_PREFIX: &str = "unix:";
 
 /// Adds a user of `$G` for clients without credentials. Returns its name.
@@ -319,7 +323,8 @@ fn add_default_user(users: &mut Vec<User>) -> String {
         name.push('+');
     }
     users.push(User {
-        // A client that uses the name gets no more than a client without credentials.
+        // No password is needed: logging in by this name grants no more than connecting without
+        // credentials.
         credentials: Credentials::Password {
             name: name.clone(),
             password: Secret::default(),
@@ -338,7 +343,7 @@ const CREDENTIALS: &[&str] = &[
     "authorization.token",
 ];
 
-/// Checks that need no draft. The texts are nats-server's.
+/// Validates the finished options. Error messages match nats-server's.
 fn check(options: &Options) -> Result<(), Contradiction> {
     check_names(options, &options.rate_limits.shared, &["rate_limits"])?;
     check_names(options, &options.slow_consumers, &["slow_consumers"])?;
@@ -394,7 +399,7 @@ fn check(options: &Options) -> Result<(), Contradiction> {
     check_default_user(options, of_websocket.map(String::as_str), &["websocket"])
 }
 
-/// The texts are nats-server's.
+/// Validates the MQTT options. Error messages match nats-server's.
 fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
     let Some(mqtt) = &options.mqtt else {
         return Ok(());
@@ -415,9 +420,10 @@ fn check_mqtt(options: &Options) -> Result<(), Contradiction> {
     Err(Contradiction { keys, text })
 }
 
-/// What JetStream needs in a cluster. The first three texts are nats-server's.
+/// Checks the prerequisites of clustered JetStream. The first three messages match nats-server's.
 fn check_replication(options: &Options) -> Result<(), Contradiction> {
-    // Gateways make one JetStream of all servers, so one without routes cannot have its own.
+    // Gateways join all servers into one JetStream cluster, so a server without routes cannot run
+    // its own.
     let of_gateway = options.gateway.as_ref().map(|gateway| Cluster {
         name: Some(gateway.name.clone()),
         ..Cluster::default()
@@ -457,8 +463,8 @@ fn check_replication(options: &Options) -> Result<(), Contradiction> {
     Err(Contradiction { keys, text })
 }
 
-/// Where a certificate is all that a client needs, the HTTP gateway must ask for one too. Otherwise
-/// it would let every client in, or every client that knows a name.
+/// If clients authenticate by certificate alone, requires the HTTP gateway to verify certificates
+/// too. Otherwise it would admit every client, or every client that knows a user name.
 fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
     let (Some(gateway), Some(tls)) = (&options.http_gateway, &options.tls) else {
         return Ok(());
@@ -481,8 +487,9 @@ fn check_certificates_count(options: &Options) -> Result<(), Contradiction> {
     })
 }
 
-/// The same for the console, whose login would otherwise need no proof at all. A user that a
-/// certificate names cannot log in without it on any listener.
+/// If clients authenticate by certificate alone, requires the console to verify certificates too,
+/// because its login would otherwise need no credentials. Certificate-mapped users need no check
+/// here: they cannot log in on any listener without their certificate.
 fn check_console(options: &Options) -> Result<(), Contradiction> {
     let verifies = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.verify);
     let needs_no_credentials = options.auth == Auth::None || options.no_auth_user.is_some();
@@ -500,8 +507,8 @@ fn check_console(options: &Options) -> Result<(), Contradiction> {
     }
 }
 
-/// A mistyped name must not leave a user without its limit. Tokens and callouts bring names that
-/// the file does not know.
+/// Checks that the named users and accounts exist, so that a typo cannot leave a user without its
+/// limit. Names that may come from JWTs or callouts cannot be checked.
 fn check_names<T>(
     options: &Options,
     named: &ByName<T>,
@@ -535,7 +542,7 @@ fn check_names<T>(
     Err(Contradiction { keys, text })
 }
 
-/// The service of a callout needs a way in, or no client can ever connect.
+/// Checks that the callout service itself can log in. Otherwise no client could ever connect.
 fn check_callout(options: &Options) -> Result<(), Contradiction> {
     let Some(callout) = &options.auth_callout else {
         return Ok(());
@@ -555,7 +562,7 @@ fn check_callout(options: &Options) -> Result<(), Contradiction> {
     })
 }
 
-/// Checks the user of clients without credentials.
+/// Validates a `no_auth_user` setting.
 fn check_default_user(
     options: &Options,
     name: Option<&str>,
@@ -584,13 +591,13 @@ fn check_default_user(
     Err(Contradiction { keys, text })
 }
 
-/// The longest path that the kernel takes for a socket.
+/// Maximum length of a Unix socket path that the kernel accepts.
 const UNIX_PATH_BYTES_MAX: usize = 107;
 
-/// Checks the path of a Unix socket.
+/// Validates the path of a Unix socket.
 ///
 /// # Errors
-/// The reason why it cannot be one.
+/// If the path is abstract, empty or too long.
 fn checked_unix_path(path: &Path) -> Result<(), String> {
     let bytes = path.as_os_str().as_encoded_bytes();
     if bytes.contains(&0) || bytes.starts_with(b"@") {

@@ -1,5 +1,5 @@
-//! Flags that the command line has set, kept so that they win over a configuration file each time
-//! the server reads it.
+//! The flags given on the command line. They are kept so that they override the configuration file
+//! on every reload.
 //!
 //! *Control path.* Pure.
 
@@ -7,12 +7,12 @@ use super::help::dashed;
 use super::table::{Draft, Expected, OptionKind, Row, ValueError};
 use std::fmt;
 
-/// Valid flags for options, in the order of the command line.
+/// Validated option flags, in command-line order.
 #[derive(Clone, Default, Debug, PartialEq, Eq)]
 pub(super) struct Flags(pub(super) Vec<Flag>);
 
 impl Flags {
-    /// Stores their values in `draft`.
+    /// Stores the flags' values in `draft`.
     pub(super) fn apply(&self, draft: &mut Draft) {
         for flag in &self.0 {
             let stored = flag.store(draft);
@@ -29,7 +29,7 @@ impl Flags {
 #[derive(Clone)]
 pub(super) struct Flag {
     pub(super) row: &'static Row,
-    /// The name that the operator used.
+    /// The alias that was used on the command line.
     pub(super) name: &'static str,
     pub(super) value: String,
 }

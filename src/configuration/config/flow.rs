@@ -1,12 +1,12 @@
-//! Rate limits, and the policies for slow consumers: `rate_limits` and `slow_consumers`.
+//! Rate limits and slow consumer policies: `rate_limits` and `slow_consumers`.
 //!
-//! *Control path.* Pure. The blocks name users and accounts, so they also hold for those that come
-//! from tokens or from an auth callout.
+//! *Control path.* Pure. The blocks refer to users and accounts by name, so they also apply to
+//! those from JWTs or an auth callout.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
 
-/// Values for some users and some accounts, by their names.
+/// Per-user and per-account settings, keyed by name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ByName<T> {
     pub users: BTreeMap<String, T>,
@@ -22,7 +22,7 @@ impl<T> Default for ByName<T> {
     }
 }
 
-/// The messages and bytes that may be published in a second. `None` is no limit.
+/// Maximum messages and bytes published per second. `None` means no limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rate {
     pub messages: Option<NonZeroU64>,
@@ -32,9 +32,9 @@ pub struct Rate {
 /// The limits on what clients publish to this server.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RateLimits {
-    /// For each connection by itself.
+    /// Applies to each connection separately.
     pub connection: Option<Rate>,
-    /// For all connections of a user or an account together.
+    /// Shared by all connections of a user or an account.
     pub shared: ByName<Rate>,
 }
 
@@ -44,7 +44,7 @@ pub enum SlowPolicy {
     #[default]
     Close,
     DropOldest,
-    /// A message replaces the one of its subject that still waits.
+    /// A new message replaces the queued message with the same subject.
     KeepLast,
 }
 

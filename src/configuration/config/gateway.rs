@@ -1,6 +1,6 @@
-//! How the server's cluster is joined with other clusters.
+//! Gateway options, which connect the server's cluster to other clusters.
 //!
-//! *Control path.* Pure. `config::file` reads the block. Names and defaults are nats-server's
+//! *Control path.* Pure. `config::file` parses the block. Names and defaults are nats-server's
 //! (`opts.go`).
 
 use super::cluster::{Cluster, Login, RouteUrl};
@@ -8,7 +8,7 @@ use super::host_port::HostPort;
 use super::tls::Tls;
 use std::time::Duration;
 
-/// The port of a gateway whose URL has none.
+/// The default port of a gateway URL.
 pub const GATEWAY_PORT: u16 = 7222;
 
 /// The port for gateways, and the clusters to dial.
@@ -16,27 +16,27 @@ pub const GATEWAY_PORT: u16 = 7222;
 pub struct Gateway {
     /// The name of this server's cluster.
     pub name: String,
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
     /// 0 lets the kernel choose.
     pub port: u16,
     /// The address under which other clusters reach the port.
     pub advertise: Option<HostPort>,
-    /// The login that other clusters must give. `None` lets every server in.
+    /// The credentials that other clusters must present. `None` accepts any server.
     pub login: Option<Login>,
-    /// Instead of the default of [`Cluster::auth_timeout`].
+    /// Overrides the default of [`Cluster::auth_timeout`].
     pub auth_timeout: Option<Duration>,
-    /// Both ends show a certificate.
+    /// Gateway TLS is mutual: both ends present a certificate.
     pub tls: Option<Tls>,
-    /// The list may have this cluster too.
+    /// The remote clusters. The list may include this server's own cluster.
     pub gateways: Vec<RemoteGateway>,
-    /// Only the clusters in `gateways` get links.
+    /// Whether to reject clusters that are not in `gateways`.
     pub rejects_unknown: bool,
-    /// How often a cluster that is not in `gateways` is dialled again.
+    /// Number of reconnect attempts for a cluster that is not in `gateways`.
     pub connect_retries: u32,
-    /// The pause between dials grows while a cluster does not answer.
+    /// Whether to back off when redialling an unreachable cluster.
     pub connect_backoff: bool,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting for gateways.
     pub write_deadline: Option<Duration>,
 }
 
@@ -45,12 +45,13 @@ pub struct Gateway {
 pub struct RemoteGateway {
     pub name: String,
     pub urls: Vec<RouteUrl>,
-    /// For dials, instead of the block's.
+    /// Overrides the block's TLS settings when dialling this cluster.
     pub tls: Option<Tls>,
 }
 
 impl Gateway {
-    /// The options of a cluster whose route port lets in the same servers as the gateway port.
+    /// Expresses the gateway's authentication settings as cluster options, whose route port would
+    /// admit the same servers.
     pub fn admission(&self) -> Cluster {
         let urls = self.gateways.iter().flat_map(|remote| &remote.urls);
         Cluster {

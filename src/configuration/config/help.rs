@@ -1,4 +1,4 @@
-//! The help for the server's flags, made from the table. Its layout is nats-server's.
+//! Generates the help for the server's flags from the option table, in nats-server's layout.
 //!
 //! *Control path.* Pure.
 
@@ -35,7 +35,7 @@ pub fn described_rows() -> impl Iterator<Item = &'static Row> {
     rows().filter(move |row| !row.flags.is_empty() && has_heading(row))
 }
 
-/// The name that `word` differs from least, if at most a third of its letters differ.
+/// The name closest to `word`, if the edit distance is at most a third of its length.
 pub fn nearest<'a>(word: &str, names: impl Iterator<Item = &'a str>) -> Option<&'a str> {
     names
         .map(|name| (strsim::damerau_levenshtein(word, name), name))
@@ -63,8 +63,8 @@ pub fn tls_help_text() -> String {
     text
 }
 
-/// The flag with the dashes of nats-server's help text: one for short names and for names in upper
-/// case.
+/// Prefixes a flag with dashes as nats-server's help does: one for short or uppercase names, and
+/// otherwise two.
 pub fn dashed(name: &str) -> String {
     let short = name.len() <= 2 || name.bytes().all(|byte| byte.is_ascii_uppercase());
     format!("{}{name}", if short { "-" } else { "--" })
@@ -111,7 +111,7 @@ pub(super) const HEADINGS: &[(Group, &str)] = &[
     (Group::Common, "Common Options"),
 ];
 
-/// Groups of which the help text has only the names.
+/// Groups whose flags are listed by name only.
 const LISTS: &[(Group, &str)] = &[
     (Group::Ignored, "Without effect"),
     (Group::Replaced, "Of NATS Streaming, refused"),

@@ -4,11 +4,11 @@
 
 use std::fmt;
 
-/// A host, perhaps with a port. An IPv6 host has no brackets here.
+/// A host with an optional port. IPv6 addresses are stored without brackets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HostPort {
     pub host: String,
-    /// `None` if the text has no port, 0 or -1. Then the listening port is meant.
+    /// `None` if the port is absent, 0 or -1, all of which mean the listener's own port.
     pub port: Option<u16>,
 }
 
@@ -21,7 +21,7 @@ impl fmt::Display for HostPort {
     }
 }
 
-/// An address as logs and errors show it: an IPv6 host gets brackets.
+/// Formats an address for logs and errors, with brackets around an IPv6 host.
 pub fn host_port(host: &str, port: u16) -> String {
     if host.contains(':') {
         format!("[{host}]:{port}")
@@ -31,8 +31,8 @@ pub fn host_port(host: &str, port: u16) -> String {
 }
 
 impl HostPort {
-    /// Reads `host`, `host:port`, `[v6]` or `[v6]:port`. `None` if the host is empty, the port is
-    /// not a port, or an IPv6 address has no brackets.
+    /// Parses `host`, `host:port`, `[v6]` or `[v6]:port`. Returns `None` if the host is empty, the
+    /// port is invalid, or an IPv6 address lacks brackets.
     pub(super) fn parse(text: &str) -> Option<HostPort> {
         let text = text.trim();
         let (host, port) = match text.strip_prefix('[') {
@@ -61,7 +61,7 @@ impl HostPort {
     }
 }
 
-/// The host of a listener, as the log and the monitor show it. An empty one means all addresses.
+/// A listener's host as shown in logs and monitoring. An empty host means all addresses.
 pub fn listening_host(host: &str) -> &str {
     if host.is_empty() { "0.0.0.0" } else { host }
 }

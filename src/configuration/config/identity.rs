@@ -1,23 +1,23 @@
-//! The name that the program was started by. It decides the texts that the program prints.
+//! The name under which the program was invoked, which affects its messages and version output.
 //!
-//! *Control path.* Pure: the caller passes argument zero.
+//! *Control path.* Pure: the caller passes `argv[0]`.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 
-/// The release of nats-server whose behaviour Trunkline matches. A link called `nats-server`
-/// reports it as its version.
+/// The nats-server release whose behaviour Trunkline matches. It is reported as the version when
+/// the program is invoked as `nats-server`.
 pub const NATS_SERVER_VERSION: &str = "2.15.1";
 
-/// The level of nats-server's JetStream API: that of 2.15. Clients look at it before they use a
-/// feature. What this server does not have of the levels up to this one is refused by name.
+/// The JetStream API level, that of nats-server 2.15. Clients check it before using a feature.
+/// Features up to this level that Trunkline lacks are rejected by name.
 pub const JETSTREAM_API_LEVEL: u32 = 5;
 
-/// The program's name: the file name of argument zero.
+/// The program's name: the file name of `argv[0]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Identity {
-    /// It stands before errors and in the name of the ports file, and `--signal` looks for
-    /// processes of this name.
+    /// Used as the prefix of errors, in the name of the ports file, and by `--signal` to find
+    /// processes.
     pub program: String,
 }
 
@@ -34,10 +34,10 @@ impl Identity {
         }
     }
 
-    /// The identity in a whole command line, and the arguments behind it.
+    /// Splits a full command line into the identity and the remaining arguments.
     ///
-    /// The entry point of nats-server's Alpine image takes a command, so the arguments of a
-    /// container may begin with the program's name. That name then counts.
+    /// The entrypoint of nats-server's Alpine image takes a command, so a container's arguments may
+    /// start with the program name. If so, that name is used.
     pub fn from_command_line(words: &[OsString]) -> (Identity, &[OsString]) {
         let is_name = |word: &OsString| {
             let name = std::path::Path::new(word).file_name();
@@ -50,19 +50,18 @@ impl Identity {
         (identity, words.get(at + 1..).unwrap_or_default())
     }
 
-    /// Whether the program was started by a link called `nats-server`. Then texts and version are
-    /// nats-server's.
+    /// Whether the program was invoked as `nats-server`, in which case it uses nats-server's
+    /// messages and version.
     pub fn is_nats_server(&self) -> bool {
         self.program == "nats-server"
     }
 
-    /// Whether the program was started by a link called `nats-streaming-server`. Then streaming is
-    /// on.
+    /// Whether the program was invoked as `nats-streaming-server`, which enables streaming.
     pub fn is_streaming_server(&self) -> bool {
         self.program == STREAMING_NAME
     }
 
-    /// The line that `--version` prints, without its end.
+    /// The line that `--version` prints, without a newline.
     pub fn version_line(&self) -> String {
         if self.is_nats_server() {
             return format!("{}: v{NATS_SERVER_VERSION}", self.program);

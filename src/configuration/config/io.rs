@@ -1,11 +1,11 @@
-//! The option `io`: how the shards use their sockets. *Control path.* Pure.
+//! The `io` option, which selects the shards' socket I/O backend. *Control path.* Pure.
 
 use std::fmt;
 
-/// The kernel's interface for sockets.
+/// The kernel interface used for socket I/O.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Io {
-    /// io_uring where it can be used, and epoll elsewhere.
+    /// Use io_uring if it is available, and otherwise epoll.
     #[default]
     Auto,
     /// The server does not start without io_uring.

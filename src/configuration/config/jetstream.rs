@@ -1,7 +1,7 @@
-//! How the server runs JetStream.
+//! The server's JetStream options.
 //!
-//! *Control path.* Pure. `config::file` reads the block; `docs/operating/sizing.md` says what
-//! each option costs.
+//! *Control path.* Pure. `config::file` parses the block. `docs/operating/sizing.md` describes the
+//! cost of each option.
 
 use super::StoreKeys;
 use super::archive::Archive;
@@ -14,83 +14,90 @@ use trunkline_base::subject::{intersection, unnumbered};
 
 pub use trunkline_base::ids::RAFT_ACCOUNT;
 
-/// The server's own settings of JetStream. Accounts have [`crate::model::JetstreamLimits`].
+/// Server-wide JetStream settings. Per-account settings are in [`crate::model::JetstreamLimits`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Jetstream {
-    /// `None` is a directory for temporary files.
+    /// `None` uses a fixed temporary directory.
     pub store_dir: Option<PathBuf>,
-    /// Bytes for the memory streams of all accounts. `None` is a part of `memory_limit`.
+    /// Maximum bytes in memory streams, across all accounts. Defaults to a share of `memory_limit`.
     pub max_memory_store: Option<u64>,
-    /// Bytes for the file streams of all accounts. `None` is a share of the free space.
+    /// Maximum bytes in file streams, across all accounts. Defaults to a share of the free disk
+    /// space.
     pub max_file_store: Option<u64>,
-    /// Bytes for messages of file streams in memory. `None` is a part of `memory_limit`.
+    /// Maximum bytes of file stream messages cached in memory. Defaults to a share of
+    /// `memory_limit`.
     pub max_cache: Option<u64>,
-    /// Bytes for the indexes of all streams. `None` is a part of `memory_limit`.
+    /// Maximum bytes for the indexes of all streams. Defaults to a share of `memory_limit`.
     pub max_index: Option<u64>,
-    /// The same for streams and consumers themselves.
+    /// Maximum bytes for the streams and consumers themselves. Defaults to a share of
+    /// `memory_limit`.
     pub max_asset_memory: Option<u64>,
-    /// Those shares, as the server has found them at its start.
+    /// The defaults for the limits above, as detected at startup.
     pub found: FoundStores,
     pub keys: StoreKeys,
     pub archive: Option<Archive>,
-    /// The configuration has a `key` without any text, which encrypts nothing.
+    /// Whether the configuration sets an empty `key`, which does not encrypt anything.
     pub has_empty_key: bool,
-    /// Empty: none.
+    /// The JetStream domain. Empty means none.
     pub domain: String,
-    /// `extension_hint` is `will_extend`.
+    /// Whether `extension_hint` is `will_extend`.
     pub will_extend: bool,
     /// Whether `extension_hint` is `no_extend`.
     pub never_extends: bool,
     /// Always [`SyncInterval::Always`] in a cluster.
     pub sync_interval: SyncInterval,
-    /// The server is in a cluster, and its configuration asks for an interval.
+    /// Whether a configured `sync_interval` is ignored, because the server is clustered or
+    /// `durability` is set.
     pub ignores_sync_interval: bool,
-    /// The replicas of a stream differ in the server tag with this prefix. In lower case. Empty:
-    /// none.
+    /// A lowercase tag prefix. The replicas of a stream are placed on servers whose tags with this
+    /// prefix differ. Empty disables the constraint.
     pub unique_tag: String,
-    /// Another server of the cluster is down when its process has said nothing for so long.
+    /// A peer is considered down after its process has sent nothing for this long.
     pub peer_timeout: Duration,
-    /// It is down earlier when its machine has acknowledged nothing for so long.
+    /// A peer is considered down sooner, after this long, if its machine acknowledges nothing.
     pub unreachable_timeout: Duration,
-    /// `on_lost_majority: continue`: the cluster goes on from the best copy that is left.
+    /// Set by `on_lost_majority: continue`: the cluster continues from the best surviving copy.
     pub continues_without_majority: bool,
-    /// Whether a cluster evens out its servers unasked, and the bytes that it moves in a second.
+    /// Whether the cluster rebalances automatically. `rebalance_rate` limits this, in bytes per
+    /// second.
     pub rebalances: bool,
     pub rebalance_rate: u64,
-    /// Replicated streams on one server. Zero or less means no limit.
+    /// Maximum number of replicated streams on one server. Zero or less means no limit.
     pub max_ha_assets: i64,
-    /// Whether requests with unknown fields are refused.
+    /// Whether requests with unknown fields are rejected.
     pub strict: bool,
-    /// Whether direct gets are consistent, unless their stream or its account says otherwise.
+    /// Whether direct gets are consistent by default. A stream or its account can override this.
     pub consistent_reads: bool,
-    /// The durability of a stream, unless the stream or its account chooses one.
+    /// The default durability. A stream or its account can override it.
     pub durability: Option<Durability>,
-    /// Limits of each stream and consumer. Zero means none.
+    /// This and the next two fields limit each stream or consumer. Zero means no limit.
     pub max_ack_pending: i64,
     pub max_request_batch: i64,
     pub duplicate_window: Duration,
-    /// Consumers of a stream, if neither the stream nor its account has a limit. -1 means none.
+    /// Maximum number of consumers per stream, if neither the stream nor its account sets a limit.
+    /// -1 means no limit.
     pub default_max_consumers: i64,
     pub batch: BatchLimits,
 }
 
-/// The limits of atomic and of fast batches. Zero means the default.
+/// Limits on atomic and fast batch publishes. Zero selects the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BatchLimits {
-    /// Open batches of each of the two kinds.
+    /// Maximum number of open batches per stream, counted separately for each kind.
     pub max_inflight_per_stream: u64,
     pub max_inflight_total: u64,
-    /// Messages of an atomic batch.
+    /// Maximum number of messages in an atomic batch.
     pub max_msgs: u64,
     /// How long a batch waits for its next message.
     pub timeout: Duration,
 }
 
-/// Bytes that the machine has for streams. Before the server has looked, there is no limit.
+/// Default storage limits in bytes, derived from the machine's resources. They are unlimited until
+/// the server has detected those.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FoundStores {
     pub memory: u64,
-    /// What the limits of accounts may promise for memory streams.
+    /// The total that account limits may reserve for memory streams.
     pub promisable_memory: u64,
     pub files: u64,
     pub cache: u64,
@@ -111,12 +118,12 @@ impl Default for FoundStores {
     }
 }
 
-/// When written data goes to stable storage.
+/// When written data is fsynced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncInterval {
-    /// Before it is acknowledged.
+    /// Before the write is acknowledged.
     Always,
-    /// This long after it was written, at the latest.
+    /// At most this long after the write.
     Every(Duration),
 }
 
@@ -129,48 +136,48 @@ impl Jetstream {
 }
 
 impl Jetstream {
-    /// The folder of the store, which lies in the configured directory.
+    /// The store's root, a subdirectory of the configured directory.
     pub fn store(&self) -> PathBuf {
         self.directory().join("jetstream")
     }
 
-    /// Where the files are, as nats-server's log and pages show it.
+    /// The store's path, as shown in nats-server's log and monitoring pages.
     pub fn shown_directory(&self) -> String {
         self.store().display().to_string()
     }
 
-    /// Bytes for the memory streams of all accounts.
+    /// The effective limit on bytes in memory streams, across all accounts.
     pub fn memory_store(&self) -> u64 {
         self.max_memory_store.unwrap_or(self.found.memory)
     }
 
-    /// What the `max_memory` of all accounts may add up to.
+    /// The limit on the sum of all accounts' `max_memory`.
     pub fn promisable_memory(&self) -> u64 {
         self.max_memory_store
             .unwrap_or(self.found.promisable_memory)
     }
 
-    /// Bytes for the file streams of all accounts.
+    /// The effective limit on bytes in file streams, across all accounts.
     pub fn file_store(&self) -> u64 {
         self.max_file_store.unwrap_or(self.found.files)
     }
 
-    /// Bytes for messages of file streams in memory, of all accounts.
+    /// The effective limit on bytes of file stream messages cached in memory.
     pub fn cache(&self) -> u64 {
         self.max_cache.unwrap_or(self.found.cache)
     }
 
-    /// Bytes for the indexes of the streams of all accounts.
+    /// The effective limit on bytes for the indexes of all streams.
     pub fn index(&self) -> u64 {
         self.max_index.unwrap_or(self.found.index)
     }
 
-    /// Bytes for the streams and consumers of all accounts, without messages and indexes.
+    /// The effective limit on bytes for all streams and consumers, excluding messages and indexes.
     pub fn asset_memory(&self) -> u64 {
         self.max_asset_memory.unwrap_or(self.found.assets)
     }
 
-    /// What the log says about JetStream at the start.
+    /// The lines that describe JetStream in the startup log.
     pub fn announcement(&self) -> Vec<String> {
         let mut lines = vec![
             "Starting JetStream".to_owned(),
@@ -216,7 +223,7 @@ impl Jetstream {
         })
     }
 
-    /// Lets the system account ask about the catalog, servers and accounts by the domain.
+    /// Adds the domain mappings for the `META`, `SERVER` and `ACCOUNT` APIs to the system account.
     pub fn map_domain_for_operators(&self, system: &mut Account) {
         for mapping in self.mappings_of_domain() {
             let ends = ["META.>", "SERVER.>", "ACCOUNT.>"];
@@ -226,8 +233,8 @@ impl Jetstream {
         }
     }
 
-    /// Gives an account without JetStream those of [`Jetstream::mappings_of_domain`] that lead to
-    /// its service imports. Only with a domain can a leaf node ask them.
+    /// For an account without JetStream, adds the mappings from [`Jetstream::mappings_of_domain`]
+    /// that lead to its service imports. A leaf node can reach those imports only through a domain.
     pub fn map_domain_for_imports(&self, account: &mut Account) {
         for mapping in self.mappings_of_domain() {
             let leads_to_import = |to: &Destination| imports_any(account, &to.subject);
@@ -240,7 +247,7 @@ impl Jetstream {
     }
 }
 
-/// Whether a service import takes some subject of a pattern.
+/// Whether any of the account's service imports overlaps `pattern`.
 fn imports_any(account: &Account, pattern: &str) -> bool {
     account.imports.iter().any(|import| {
         let ImportKind::Service { to, .. } = &import.kind else {
@@ -251,7 +258,7 @@ fn imports_any(account: &Account, pattern: &str) -> bool {
     })
 }
 
-/// The account's own mappings come first.
+/// Adds a mapping, unless the account already has one for the same source.
 fn add_unless_mapped(account: &mut Account, mapping: Mapping) {
     if !account
         .mappings
@@ -262,8 +269,8 @@ fn add_unless_mapped(account: &mut Account, mapping: Mapping) {
     }
 }
 
-/// Adds the mappings for the domain that `default_js_domain` names for an account without
-/// JetStream, or else for the domain that the server has `joined`. They are the reverse of
+/// Adds the mappings to an account's default domain: the one that `default_js_domain` names, if the
+/// account has no JetStream, or else the one that the server has `joined`. They are the inverse of
 /// [`Jetstream::mappings_of_domain`].
 pub fn map_default_domain(
     account: &mut Account,
@@ -291,7 +298,7 @@ pub fn map_default_domain(
     }
 }
 
-/// The subjects behind `$JS.<domain>.API.`, and what stands before them without a domain.
+/// Pairs of `(prefix without a domain, subject after $JS.<domain>.API.)`.
 const API_SUBJECTS: &[(&str, &str)] = &[
     ("$JS.API.", "INFO"),
     ("$JS.API.", "STREAM.>"),
@@ -304,7 +311,7 @@ const API_SUBJECTS: &[(&str, &str)] = &[
     ("", "$OBJ.>"),
 ];
 
-/// A size as nats-server's log shows it.
+/// Formats a size as nats-server's log does.
 pub(in crate::config) fn friendly_bytes(bytes: u64) -> String {
     let mut unit = 1_u64;
     let mut power = 0_usize;
@@ -360,10 +367,11 @@ impl Default for Jetstream {
     }
 }
 
-/// nats-server's, without a configured one.
+/// nats-server's default for `default_max_consumers`.
 pub(super) const DEFAULT_MAX_CONSUMERS: i64 = 1000;
 
-/// The same after each start, so that a restart finds the streams. nats-server uses `/tmp/nats`.
+/// The default store directory. It is fixed, so that streams survive a restart. nats-server uses
+/// `/tmp/nats`.
 pub(super) const TEMPORARY_DIRECTORY: &str = "/tmp/trunkline";
 
 #[cfg(test)]

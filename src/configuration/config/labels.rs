@@ -1,7 +1,8 @@
-//! Tags and metadata of the server. Requests in `$SYS` select servers by their tags. The metadata
-//! is for operators.
+//! The server's tags and metadata. `$SYS` requests can select servers by tag. Metadata is only
+//! informational.
 //!
-//! *Control path.* Pure. Both are shown in the system account and on `/varz`, never to clients.
+//! *Control path.* Pure. Both are visible in the system account and on `/varz`, but never to
+//! clients.
 
 use std::collections::BTreeMap;
 
@@ -25,7 +26,7 @@ impl Labels {
         }
     }
 
-    /// Whether the server has a tag. Upper and lower case are the same.
+    /// Whether the server has a tag, ignoring case.
     pub fn has_tag(&self, text: &str) -> bool {
         self.tags.contains(&plain(text))
     }

@@ -1,7 +1,7 @@
-//! How the server accepts leaf nodes, and which hubs it dials.
+//! Leaf node options: the listener, and the remotes to dial.
 //!
-//! *Control path.* Pure. `config::file` reads the block. Names and defaults are nats-server's
-//! (`opts.go`), apart from `max_pending` and `max_interest`.
+//! *Control path.* Pure. `config::file` parses the block. Names and defaults are nats-server's
+//! (`opts.go`), except for `max_pending` and `max_interest`.
 
 use super::cluster::{Compression, Login, split_url};
 use super::host_port::{HostPort, host_port};
@@ -12,40 +12,40 @@ use std::path::PathBuf;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
-/// The port of a remote whose URL has none.
+/// The default port of a remote URL.
 const LEAF_PORT: u16 = 7422;
 const SECOND: Duration = Duration::from_secs(1);
 
 /// The port for leaf nodes, and the servers to dial as a leaf node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Leafnodes {
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
-    /// 0 lets the kernel choose. `None`: no leaf nodes are accepted.
+    /// 0 lets the kernel choose. `None` disables the listener.
     pub port: Option<u16>,
     /// The address under which leaf nodes reach the port.
     pub advertise: Option<HostPort>,
-    /// Leaf nodes do not learn the address of this server.
+    /// Whether to withhold this server's address from leaf nodes.
     pub no_advertise: bool,
     pub tls: Option<Tls>,
-    /// The users of the block. `None`: leaf nodes log in as clients do.
+    /// The users of the block. If `None`, leaf nodes authenticate as clients do.
     pub auth: Option<Auth>,
     /// The account of accepted leaf nodes, if the server asks for no credentials.
     pub account: AccountId,
     pub auth_timeout: Duration,
     /// The oldest version of nats-server that is accepted.
     pub min_version: Option<[u32; 3]>,
-    /// For accepted leaf nodes. Each remote has its own.
+    /// Applies to accepted leaf nodes. Each remote has its own setting.
     pub compression: Compression,
-    /// No leaf node hears of the subscriptions of another one.
+    /// Whether to keep each leaf node's subscriptions from propagating to the other leaf nodes.
     pub isolates: bool,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting for leaf nodes.
     pub write_deadline: Option<Duration>,
-    /// Bytes of messages that may wait for one connection.
+    /// Maximum bytes of messages queued for one connection.
     pub max_pending: usize,
-    /// Bytes that the subscriptions of one connection may take.
+    /// Maximum bytes used by the subscriptions of one connection.
     pub max_interest: usize,
-    /// The shortest pause between two dials of a remote.
+    /// The minimum delay between attempts to dial a remote.
     pub reconnect: Duration,
     pub remotes: Vec<LeafRemote>,
 }
@@ -53,27 +53,27 @@ pub struct Leafnodes {
 /// A server, or a cluster, that this server dials for one account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafRemote {
-    /// Either all of them are WebSockets, or none.
+    /// Either all are WebSocket URLs, or none is.
     pub urls: Vec<LeafUrl>,
-    /// The URLs are tried in their order.
+    /// Whether to try the URLs in order instead of shuffling them.
     pub no_randomize: bool,
-    /// Only `urls` are dialled, not the other servers of their cluster.
+    /// Whether to dial only `urls`, ignoring other servers discovered in their cluster.
     pub ignores_discovered: bool,
     /// The name of the local account.
     pub account: String,
     pub proof: Option<LeafProof>,
-    /// It may have no certificate.
+    /// Need not include a certificate.
     pub tls: Option<Tls>,
-    /// This server is the hub, although it dials.
+    /// Whether this server acts as the hub, although it is the one that dials.
     pub is_hub: bool,
     pub deny_imports: Vec<String>,
     pub deny_exports: Vec<String>,
     pub compression: Compression,
-    /// Asks the other server to take WebSocket frames without masks.
+    /// Whether to ask the remote to accept unmasked WebSocket frames.
     pub ws_no_masking: bool,
-    /// The other server hears nothing of the leaf nodes of this one.
+    /// Whether to withhold the subscriptions of this server's leaf nodes from the remote.
     pub isolates: bool,
-    /// This server asks to hear nothing of the leaf nodes of the other one.
+    /// Whether to ask the remote to withhold the subscriptions of its leaf nodes.
     pub requests_isolation: bool,
     pub dial_timeout: Duration,
     pub first_info_timeout: Duration,
@@ -84,7 +84,7 @@ pub struct LeafRemote {
 /// The key with which a leaf node signs the nonce.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LeafProof {
-    /// A file with a token and a seed.
+    /// A `.creds` file with a JWT and a seed.
     Creds(PathBuf),
     Seed(Secret),
 }
@@ -93,17 +93,17 @@ pub enum LeafProof {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LeafUrl {
     pub is_websocket: bool,
-    /// The scheme asks for TLS.
+    /// Whether the scheme requires TLS.
     pub is_secure: bool,
-    /// An IPv6 address has no brackets here.
+    /// IPv6 addresses are stored without brackets.
     pub host: String,
     pub port: u16,
     pub login: Option<Login>,
-    /// Of a WebSocket: what stands before `/leafnode`. Empty, or with a slash at its start.
+    /// For WebSocket, the path prefix before `/leafnode`. Either empty or starts with a slash.
     pub path: String,
 }
 
-/// A proxy that takes `CONNECT` requests of HTTP.
+/// A proxy that supports HTTP `CONNECT`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HttpProxy {
     pub host: String,
@@ -111,7 +111,7 @@ pub struct HttpProxy {
     /// `None` for `http://`.
     pub tls: Option<Tls>,
     pub login: Option<Login>,
-    /// Instead of the remote's `dial_timeout`.
+    /// Overrides the remote's `dial_timeout`.
     pub timeout: Option<Duration>,
 }
 
@@ -163,17 +163,17 @@ impl Default for LeafRemote {
 }
 
 impl LeafRemote {
-    /// Whether both name the same connection: in one file, or before and after a reload.
+    /// Whether two entries describe the same connection, within one file or across a reload.
     pub fn is_same_as(&self, other: &LeafRemote) -> bool {
         (&self.urls, &self.account, &self.proof) == (&other.urls, &other.account, &other.proof)
     }
 }
 
 impl LeafUrl {
-    /// Reads a URL with any scheme. `tls`, `ws` and `wss` have their meanings.
+    /// Parses a URL. Any scheme is accepted, and `tls`, `ws` and `wss` select the transport.
     ///
     /// # Errors
-    /// The reason why it is no URL. It does not repeat the text, which may have a password.
+    /// If the URL is invalid. The message does not quote the URL, which may contain a password.
     pub fn parse(text: &str) -> Result<LeafUrl, &'static str> {
         let expected = "expected a URL such as nats-leaf://host:7422";
         let (scheme, rest) = text.trim().split_once("://").ok_or(expected)?;

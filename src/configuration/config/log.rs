@@ -1,17 +1,17 @@
-//! Where the log goes, and how its lines look.
+//! Log destination and format options.
 //!
-//! *Control path.* Pure. The logger resolves the server's name when it opens the log.
+//! *Control path.* Pure. The logger resolves the syslog server's host name when it opens the log.
 
 use std::fmt;
 use std::path::PathBuf;
 
-/// How a log line looks.
+/// The format of log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum LogFormat {
     /// The format of nats-server.
     #[default]
     Text,
-    /// One JSON object for each line.
+    /// One JSON object per line.
     Json,
 }
 
@@ -37,7 +37,7 @@ impl fmt::Display for LogFormat {
 /// A syslog server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RemoteSyslog {
-    /// `host:port`, as a resolver takes it.
+    /// `host:port`, not yet resolved.
     Udp(String),
     Tcp(String),
     /// The path of a stream socket.
@@ -45,8 +45,8 @@ pub enum RemoteSyslog {
 }
 
 impl RemoteSyslog {
-    /// Reads `udp://host:port`, `tcp://host:port` or `unix:///path`. The port may be missing.
-    /// `None` for other texts: nats-server accepts them, and then does not start.
+    /// Parses `udp://host:port`, `tcp://host:port` or `unix:///path`. The port is optional. Returns
+    /// `None` for anything else, which nats-server accepts but then fails to start with.
     pub fn parse(text: &str) -> Option<RemoteSyslog> {
         let (scheme, rest) = text.split_once(':')?;
         if scheme == "unix" {
@@ -74,7 +74,7 @@ impl fmt::Display for RemoteSyslog {
     }
 }
 
-/// `host:port`. If the port is missing, it is that of syslog.
+/// Normalizes an authority to `host:port`, defaulting to the syslog port.
 fn with_port(authority: &str) -> Option<String> {
     let authority = authority.strip_suffix('/').unwrap_or(authority);
     if authority.contains(['/', '@', '?', '#']) {

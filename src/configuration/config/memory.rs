@@ -1,21 +1,21 @@
-//! The memory that the server may take (`memory_limit`), and its parts.
+//! The server's memory limit (`memory_limit`), and how it is divided among its uses.
 //!
-//! *Control path.* Pure. `docs/reference/limits.md` has the table.
+//! *Control path.* Pure. See the table in `docs/reference/limits.md`.
 //!
-//! Invariant: the parts and the reserve add up to no more than the limit.
+//! Invariant: the parts plus the reserve never exceed the limit.
 
 use super::jetstream::friendly_bytes;
 use super::table::Options;
 use trunkline_base::limits::CACHED_BYTES_MAX;
 
-/// The limit that holds. Before the server has looked, there is none.
+/// The effective memory limit. It is unlimited until the server has detected one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MemoryBudget {
     pub bytes: u64,
     pub source: MemorySource,
 }
 
-/// Where a limit of memory comes from.
+/// The source of the memory limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemorySource {
     Configuration,
@@ -24,34 +24,36 @@ pub enum MemorySource {
     AddressSpace,
 }
 
-/// A use of memory that has a part of the budget.
+/// A use of memory that gets a share of the budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Part {
     MemoryStreams,
     Index,
     Assets,
     Cache,
-    /// Messages of file streams that wait for the disk.
+    /// Messages of file streams that are not yet written to disk.
     Unwritten,
-    /// The entries and copies of replicas. They share one budget with [`Part::Unwritten`].
+    /// The Raft entries and snapshots of replicas. They share a budget with [`Part::Unwritten`].
     Entries,
-    /// Bytes that wait for connections.
+    /// Outgoing bytes queued for connections.
     Backlogs,
-    /// The cached look-ups of all shards.
+    /// The lookup caches of all shards.
     LookUps,
 }
 
-/// For the program, its threads, its buffers and its connections. At most half of the limit.
+/// Memory reserved for the program itself, its threads, buffers and connections. Capped at half of
+/// the limit.
 const RESERVE_BYTES: u64 = 64 << 20;
 
-/// What a limit of 256 MiB has beside the reserve. Further bytes are divided in another way.
+/// The first tier of the budget: what a 256 MiB limit leaves after the reserve. Memory beyond it is
+/// divided in different proportions.
 const FIRST_BYTES: u64 = 192 << 20;
 
 /// The default of `max_pending`.
 const USUAL_PENDING_BYTES: u64 = 64 << 20;
 
 impl MemorySource {
-    /// Its name on `/varz` and in metrics.
+    /// The name used on `/varz` and in metrics.
     pub fn name(self) -> &'static str {
         match self {
             MemorySource::Configuration => "configuration",
@@ -73,11 +75,11 @@ impl MemoryBudget {
         MemoryBudget { bytes, source }
     }
 
-    /// The bytes of a part, in a server with JetStream.
+    /// The share of `part` in bytes, on a server with JetStream.
     pub fn part(&self, part: Part) -> u64 {
         let (of_first, of_further) = match part {
             Part::MemoryStreams | Part::Index => (4, 4),
-            // What waits for the disk follows the load, and not the size of a server.
+            // Unwritten data scales with the load, not with the size of the server.
             Part::Assets => (8, 4),
             Part::Unwritten => (8, 32),
             Part::Entries => (16, 32),
@@ -88,7 +90,8 @@ impl MemoryBudget {
         first / of_first + (self.without_reserve() - first) / of_further
     }
 
-    /// What the limits of accounts may promise for memory streams together: as in nats-server.
+    /// The total that account limits may reserve for memory streams: 75% of the limit, as in
+    /// nats-server.
     pub fn promisable(&self) -> u64 {
         self.bytes / 4 * 3
     }
@@ -110,8 +113,8 @@ impl MemoryBudget {
 }
 
 impl Options {
-    /// The bytes that may wait for all connections together. A `max_pending` that was raised holds
-    /// for one connection at least.
+    /// Maximum outgoing bytes queued across all connections. If `max_pending` was raised above its
+    /// default, at least one connection can reach it.
     pub fn backlogs_max(&self) -> u64 {
         let part = match self.jetstream {
             Some(_) => self.memory.part(Part::Backlogs),
@@ -123,13 +126,13 @@ impl Options {
         }
     }
 
-    /// The bytes for the cached look-ups of one of `shards`.
+    /// Maximum size of one shard's lookup cache, given the number of `shards`.
     pub fn look_ups_max(&self, shards: usize) -> usize {
         let part = self.memory.part(Part::LookUps) / shards as u64;
         usize::try_from(part).map_or(CACHED_BYTES_MAX, |part| part.min(CACHED_BYTES_MAX))
     }
 
-    /// A warning if the limits of JetStream allow more than the server may have.
+    /// Returns a warning if JetStream's limits add up to more than the memory limit allows.
     pub fn memory_warning(&self) -> Option<String> {
         let jetstream = self.jetstream.as_ref()?;
         let limits = [

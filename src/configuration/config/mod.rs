@@ -1,48 +1,49 @@
-//! The server's options, typed and checked, with nats-server's names and defaults.
+//! The server's typed and validated options, with nats-server's names and defaults.
 //!
 //! *Control path.* Pure: nothing here reads a file, a clock or the environment.
 //!
-//! - One table ([`table`]) declares the options: flags, keys, types, defaults, help, reload.
-//! - An [`Options`] value is checked when it is made. Its users do not check it again.
-//! - An option of nats-server that Trunkline does not support is refused by name, never ignored.
+//! - A single table ([`table`]) declares each option's flags, keys, type, default, help and reload
+//!   behaviour.
+//! - An [`Options`] value is validated on construction, so its users do not validate it again.
+//! - A nats-server option that Trunkline does not support is rejected by name, never ignored.
 //!
 //! | from text to options | |
 //! |---|---|
-//! | `table` | one row for each option |
-//! | `command_line`, `flags` | the command line, whose flags win over the file at each reload |
-//! | `source` | the configuration file that the options come from |
-//! | `language` | turns the text of a file into a tree of values |
-//! | `file` | turns these values into options |
-//! | `finish` | the checks that look at more than one option |
-//! | `options` | facts that follow from the options, such as who may connect, and warnings |
-//! | `reload` | which options a reload changes, and whether it may |
+//! | `table` | one row per option |
+//! | `command_line`, `flags` | the command line, whose flags override the file on every reload |
+//! | `source` | the configuration file that the options came from |
+//! | `language` | parses a file into a tree of values |
+//! | `file` | converts that tree into options |
+//! | `finish` | cross-option validation |
+//! | `options` | values derived from the options, such as access rules and warnings |
+//! | `reload` | which options a reload changes, and whether that is allowed |
 //!
-//! | groups of options | |
+//! | option groups | |
 //! |---|---|
 //! | `cluster`, `gateway`, `leafnodes` | routes, gateways, and leaf nodes with their hubs |
 //! | `jetstream`, `mqtt`, `streaming` | JetStream, MQTT and NATS Streaming |
 //! | `tls`, `websocket` | TLS; WebSocket and HTTP for clients |
-//! | `console` | the console's own port |
+//! | `console` | the console's listener |
 //! | `crossings` | exports and imports between accounts |
-//! | `flow` | rate limits, and the policies for slow consumers |
-//! | `memory` | the memory limit of the server, and its parts |
-//! | `io`, `pin`, `placement` | how shards use sockets and cores, and get their connections |
-//! | `log` | where the log goes, and how its lines look |
-//! | `labels` | the tags and metadata of the server |
+//! | `flow` | rate limits and slow consumer policies |
+//! | `memory` | the server's memory limit and its division |
+//! | `io`, `pin`, `placement` | the shards' I/O backend, CPU pinning and connection placement |
+//! | `log` | log destination and format |
+//! | `labels` | the server's tags and metadata |
 //!
-//! | single values | |
+//! | value types | |
 //! |---|---|
 //! | `duration`, `size` | durations such as `1h30m`, and byte counts with a suffix |
-//! | `host_port` | a host with or without a port |
-//! | `subjects` | whether a text is a subject or a pattern |
-//! | `system_names` | the numbers of the machine's users and groups |
+//! | `host_port` | a host with an optional port |
+//! | `subjects` | validation of subjects and patterns |
+//! | `system_names` | Linux user and group IDs |
 //!
-//! | texts for people | |
+//! | user-facing text | |
 //! |---|---|
-//! | `help`, `reference` | the help text and the manual's tables of options, made from `table` |
-//! | `arguments` | flags and operands for the help of the other commands |
-//! | `identity` | the name that the program was started by, which decides its texts |
-//! | `quoting` | how error messages show the texts of a configuration |
+//! | `help`, `reference` | the help and the manual's option tables, generated from `table` |
+//! | `arguments` | flags and operands for the other commands |
+//! | `identity` | the name under which the program was invoked |
+//! | `quoting` | how error messages quote configuration values |
 
 pub mod archive;
 pub mod arguments;

@@ -1,6 +1,6 @@
-//! How the server speaks MQTT.
+//! MQTT options.
 //!
-//! *Control path.* Pure. `config::file` reads the block.
+//! *Control path.* Pure. `config::file` parses the block.
 
 use super::table::Options;
 use super::tls::Tls;
@@ -8,29 +8,30 @@ use crate::model::Auth;
 use std::time::Duration;
 use trunkline_base::fnv::fnv_1a_64;
 
-/// Begins the subjects that MQTT clients cannot subscribe to. They carry all topics.
+/// Prefix of the subjects that MQTT clients cannot subscribe to, because they carry all topics.
 pub const RESERVED_PREFIX: &str = "$MQTT.";
 
-/// Begins the subjects between the shards with MQTT clients and their session store. Clients can
-/// neither publish nor subscribe to them, and no wildcard matches them.
+/// Prefix of the internal subjects between shards with MQTT clients and their session store.
+/// Clients can neither publish nor subscribe to them, and no wildcard matches them.
 pub const PRIVATE_PREFIX: &str = "$MQTT.TL.";
 
-/// Begins the subjects of queued messages and of their copies, as in nats-server.
+/// Prefix of the subjects of queued messages and their copies, as in nats-server.
 pub const QUEUED_PREFIX: &str = "$MQTT.msgs.";
 
-/// Begins the subjects of retained messages and of their copies, as in nats-server.
+/// Prefix of the subjects of retained messages and their copies, as in nats-server.
 pub const RETAINED_PREFIX: &str = "$MQTT.rmsgs.";
 
-/// Begin the subjects of copies for the sessions of other JetStreams. Clients cannot publish to
-/// them, and only patterns that begin with `$MQTT` match them.
+/// Prefixes of the copies sent to sessions in other JetStream domains. Clients cannot publish to
+/// them, and only patterns that start with `$MQTT` match them.
 pub const COPY_PREFIXES: [&str; 2] = [QUEUED_PREFIX, RETAINED_PREFIX];
 
-/// Begins the names of the streams of an account's session stores, except the first.
+/// Prefix of the stream names of an account's session stores, other than the first.
 pub const FURTHER_STREAM_PREFIX: &str = "$MQTT_keeper_";
 
 pub const SESSION_STORES_MAX: u8 = 32;
 
-/// The index of the session store on this stream, if that is one behind the first.
+/// The index of the session store that uses `stream`. `None` for the first store, and for any other
+/// stream.
 pub fn further_store_of(stream: &str) -> Option<u8> {
     let digits = stream.strip_prefix(FURTHER_STREAM_PREFIX)?;
     let index: u8 = digits.parse().ok()?;
@@ -44,36 +45,36 @@ pub fn is_copy(subject: &[u8]) -> bool {
         .any(|prefix| subject.starts_with(prefix.as_bytes()))
 }
 
-/// The site of a JetStream with this domain, or of a single server with this name. It is never 0.
+/// Hashes a JetStream domain, or the name of a single server, to a non-zero site ID.
 pub fn site_named(name: &str) -> u32 {
     u32::try_from(fnv_1a_64(name.as_bytes()) >> 33).expect("it has 31 bits") + 1
 }
 
-/// The listener for MQTT, and what holds for its clients, also over WebSocket.
+/// The MQTT listener, and the settings for MQTT clients, including those on WebSocket.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Mqtt {
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
     /// 0 lets the kernel choose.
     pub port: u16,
     pub tls: Option<Tls>,
-    /// These three stand in place of the server's.
+    /// This and the next two fields override the server-wide settings.
     pub auth: Option<Auth>,
     pub auth_timeout: Option<Duration>,
     pub no_auth_user: Option<String>,
     pub ack_wait: Option<Duration>,
     pub api_timeout: Option<Duration>,
-    /// 0 is the default.
+    /// 0 selects the default.
     pub max_ack_pending: u16,
     pub js_domain: String,
-    /// 0: as many as there are routes, and 3 at most.
+    /// 0 means one replica per configured route, up to 3.
     pub stream_replicas: u8,
-    /// The session stores that an account is to have at least. 0 if it is not set.
+    /// The minimum number of session stores per account. 0 if unset.
     pub session_stores: u8,
     pub rejects_qos2: bool,
     pub downgrades_qos2: bool,
     pub max_session_bytes: u64,
-    /// The longest time for which a session outlives its connection.
+    /// The maximum time that a session outlives its connection.
     pub max_session_expiry: Option<Duration>,
 }
 
@@ -101,7 +102,7 @@ impl Default for Mqtt {
 }
 
 impl Mqtt {
-    /// When a client of 3.1.1 gets unacknowledged messages again.
+    /// How long until unacknowledged messages are resent to an MQTT 3.1.1 client.
     pub fn resend_after(&self) -> Duration {
         self.ack_wait.unwrap_or(Duration::from_secs(30))
     }
@@ -120,7 +121,8 @@ impl Mqtt {
 }
 
 impl Options {
-    /// The domain with the MQTT sessions of an account. Empty for the server's own JetStream.
+    /// The JetStream domain that holds an account's MQTT sessions. Empty for the server's own
+    /// JetStream.
     pub fn mqtt_domain(&self, account: &str) -> &str {
         let of_block = self.mqtt.as_ref().map(|mqtt| &mqtt.js_domain);
         let wanted = self.default_js_domains.get(account).or(of_block);
@@ -130,8 +132,9 @@ impl Options {
             .map_or("", String::as_str)
     }
 
-    /// A number that all servers of this JetStream have. `None` for a server without links. All
-    /// clusters without a domain have the same one, since the clusters of one JetStream must agree.
+    /// The site ID shared by all servers of this JetStream, or `None` for a server without links.
+    /// All clusters without a domain get the same ID, because the clusters of one JetStream must
+    /// agree on it.
     pub fn mqtt_site(&self, server_name: &str) -> Option<u32> {
         let is_joined = self.cluster.is_some() || self.gateway.is_some();
         let domain = self.jetstream.as_ref().map_or("", |own| &own.domain);
@@ -143,14 +146,15 @@ impl Options {
         (is_joined || self.has_edges()).then(|| site_named(name))
     }
 
-    /// Whether the session store of an account is not in the server's own JetStream.
+    /// Whether an account's session store is outside the server's own JetStream.
     pub fn has_mqtt_elsewhere(&self, account: &str) -> bool {
         self.jetstream.is_none()
             || !self.mqtt_domain(account).is_empty()
             || self.default_js_domains.contains_key(account)
     }
 
-    /// Whether the devices of other servers may have the same session store as those of this one.
+    /// Whether MQTT clients of other servers may share an account's session store with those of
+    /// this server.
     pub fn shares_mqtt_session_store(&self, account: &str) -> bool {
         self.cluster.is_some()
             || self.gateway.is_some()
@@ -161,14 +165,15 @@ impl Options {
             || self.has_mqtt_elsewhere(account)
     }
 
-    /// Whether a link lies between this server and the session store of an account, or may.
+    /// Whether an account's session store may be across a network link, and so can become
+    /// unreachable.
     pub fn can_lose_mqtt_session_store(&self, account: &str) -> bool {
         self.cluster.is_some()
             || self.gateway.is_some()
             || self.has_edges() && self.has_mqtt_elsewhere(account)
     }
 
-    /// The replicas of a new stream for MQTT sessions.
+    /// The replica count for a new MQTT session stream.
     pub fn mqtt_replicas(&self) -> usize {
         match self.mqtt.as_ref().map_or(0, |mqtt| mqtt.stream_replicas) {
             0 => self

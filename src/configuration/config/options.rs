@@ -1,4 +1,4 @@
-//! What follows from the options: who may connect, where the monitor listens, and warnings for the
+//! Values derived from the options: access rules, the monitoring address, and warnings for the
 //! operator.
 //!
 //! *Control path.* Pure.
@@ -22,7 +22,7 @@ impl Options {
         self.jetstream.is_some() && self.cluster.is_some()
     }
 
-    /// Whether the server may have links to others.
+    /// Whether the server may have links to other servers.
     pub fn has_peers(&self) -> bool {
         self.cluster.is_some() || self.has_edges()
     }
@@ -32,13 +32,13 @@ impl Options {
         self.leafnodes.is_some() || self.gateway.is_some()
     }
 
-    /// The block `leafnodes`, if it has a port.
+    /// The `leafnodes` block, if it has a listener.
     pub fn leaf_port(&self) -> Option<&Leafnodes> {
         self.leafnodes.as_ref().filter(|leaf| leaf.port.is_some())
     }
 
-    /// Prepares a reload that adds the first remote or removes the last one: a server that has had
-    /// remotes keeps an empty list, and the name of its cluster stays.
+    /// Adjusts reloaded options when the first remote is added or the last one is removed. A server
+    /// that has had remotes keeps an empty list of them, and its cluster name does not change.
     pub fn keep_edges(&mut self, old: &Options) {
         if old.leafnodes.is_some() {
             self.leafnodes.get_or_insert_default();
@@ -53,7 +53,7 @@ impl Options {
         }
     }
 
-    /// Who may connect.
+    /// The access rules for the client port.
     pub fn access(&self) -> Access<'_> {
         Access {
             auth: &self.auth,
@@ -70,7 +70,7 @@ impl Options {
         }
     }
 
-    /// Who may connect as a leaf node, by its port and by WebSocket.
+    /// The access rules for leaf nodes that connect to the leaf node port or over WebSocket.
     fn leaf_access<'a>(&'a self, leaf: &'a Leafnodes, kind: ConnectionType) -> Access<'a> {
         let websocket = self.websocket.as_ref();
         let websocket = websocket.filter(|_| kind == ConnectionType::LeafnodeWebsocket);
@@ -112,7 +112,8 @@ impl Options {
         CertifiedWays(ways.map(|kind| kind.filter(maps)))
     }
 
-    /// As in nats-server, the block `mqtt` also decides for MQTT over WebSocket.
+    /// Whether certificates are mapped to users for `kind`. As in nats-server, the `mqtt` block
+    /// also applies to MQTT over WebSocket.
     fn maps_certificates(&self, kind: ConnectionType) -> bool {
         let kind = if kind.is_mqtt() {
             ConnectionType::Mqtt
@@ -122,7 +123,8 @@ impl Options {
         self.tls_of(kind).is_some_and(|tls| tls.map)
     }
 
-    /// Whether logins or grants may need the answers of services, providers or JetStream.
+    /// Whether logins or grants may have to wait for a callout service, a resolver, an OIDC
+    /// provider or JetStream.
     pub fn needs_lookups(&self) -> bool {
         let has_grants = match &self.auth {
             Auth::Users(users) => {
@@ -134,7 +136,7 @@ impl Options {
         has_grants || self.trust().is_some() || self.auth_callout.is_some() || !self.oidc.is_empty()
     }
 
-    /// The operators, in operator mode.
+    /// The trust configuration, in operator mode.
     pub fn trust(&self) -> Option<&Arc<Trust>> {
         match &self.auth {
             Auth::Operators(trust) => Some(trust),
@@ -142,13 +144,13 @@ impl Options {
         }
     }
 
-    /// Who may connect through the listeners for which that is not the same.
+    /// The access rules of the listeners whose rules differ from those of the client port.
     pub fn other_accesses(&self) -> impl Iterator<Item = (ConnectionType, Access<'_>)> {
         let websocket = self.websocket.as_ref();
         let websocket = websocket.map(|own| {
             (
                 ConnectionType::Websocket,
-                // With operators, every client needs a token of an account.
+                // In operator mode, every client needs a user JWT.
                 own.auth.as_ref().filter(|_| self.trust().is_none()),
                 own.no_auth_user.as_deref(),
             )
@@ -157,7 +159,7 @@ impl Options {
             .http_gateway
             .as_ref()
             .map(|_| (ConnectionType::Http, None, None));
-        // The logins of the `websocket` block are not for the console.
+        // The credentials in the `websocket` block do not apply to the console.
         let console = self
             .console
             .as_ref()
@@ -194,7 +196,7 @@ impl Options {
             .chain(of_leafs)
     }
 
-    /// TLS of the listener for this kind of connection.
+    /// The TLS settings of the listener for this connection type.
     pub fn tls_of(&self, kind: ConnectionType) -> Option<&Tls> {
         match kind {
             ConnectionType::Leafnode => self.leaf_port()?.tls.as_ref(),
@@ -218,7 +220,7 @@ impl Options {
         self.monitor_port.is_some() || self.monitor_https_port.is_some() || self.console.is_some()
     }
 
-    /// `max_connections` as nats-server shows it: -1 if no client may connect.
+    /// `max_connections` as nats-server reports it: -1 if no client may connect.
     pub fn shown_max_connections(&self) -> i64 {
         match self.max_connections {
             0 => -1,
@@ -226,7 +228,7 @@ impl Options {
         }
     }
 
-    /// The address of the monitoring port. If it has none, that for clients.
+    /// The host of the monitoring port, which defaults to that of the client port.
     pub fn monitor_host(&self) -> &str {
         if self.monitor_host.is_empty() {
             &self.host
@@ -240,7 +242,7 @@ impl Options {
         self.tls.is_some() && !self.allow_non_tls
     }
 
-    /// Warnings for the log, a line each.
+    /// Warnings for the log, one per line.
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = Vec::new();
         if self.max_payload > MAX_PAYLOAD_UNWARNED {
@@ -250,7 +252,8 @@ impl Options {
             );
         }
         let stores = usize::from(self.mqtt.as_ref().map_or(0, |mqtt| mqtt.session_stores));
-        // Each store may send a device a repeated and a new message beyond its share.
+        // Each store may exceed its share of a client's backlog by one redelivered and one new
+        // message.
         let needed = 3 * stores * usize::try_from(self.max_payload).unwrap_or(0);
         if stores > 1 && self.max_pending < needed {
             warnings.push(format!(
@@ -345,7 +348,7 @@ impl Options {
         warnings
     }
 
-    /// The kinds of dialled servers of which any certificate is accepted.
+    /// The kinds of outbound connections that skip certificate verification.
     fn unverified_dials(&self) -> impl Iterator<Item = &'static str> {
         let is_insecure = |tls: &Option<Tls>| tls.as_ref().is_some_and(|tls| tls.insecure);
         let routes = self.cluster.iter().any(|one| is_insecure(&one.tls));
@@ -364,13 +367,13 @@ impl Options {
             .filter_map(|(is, what)| is.then_some(what))
     }
 
-    /// Whether there are users that log in by their processes.
+    /// Whether any user authenticates by peer credentials.
     fn has_processes(&self) -> bool {
         let is_process = |user: &User| matches!(user.credentials, Credentials::Process { .. });
         matches!(&self.auth, Auth::Users(users) if users.iter().any(is_process))
     }
 
-    /// The first user that a client becomes by its name alone, apart from the users for clients
+    /// The first user that can log in with just its name, other than the users meant for clients
     /// without credentials.
     fn user_without_password(&self) -> Option<&str> {
         let Auth::Users(users) = &self.auth else {
@@ -396,7 +399,7 @@ impl Options {
             Auth::UserPassword { password, .. } => !password.looks_like_bcrypt(),
             Auth::Users(users) => users.iter().any(|user| match &user.credentials {
                 Credentials::Nkey(_) | Credentials::Process { .. } => false,
-                // It has a warning of its own.
+                // An empty password gets a separate warning.
                 Credentials::Password { password, .. } if password.is_empty() => false,
                 Credentials::Password { password, .. } => !password.looks_like_bcrypt(),
             }),
@@ -404,5 +407,5 @@ impl Options {
     }
 }
 
-/// nats-server warns above this size.
+/// The largest `max_payload` that nats-server accepts without a warning.
 const MAX_PAYLOAD_UNWARNED: u32 = 8 * 1024 * 1024;

@@ -1,11 +1,11 @@
-//! The option `pin`: whether each shard stays on one core. *Control path.* Pure.
+//! The `pin` option, which pins each shard to a core. *Control path.* Pure.
 
 use std::fmt;
 
 /// When shards are pinned to cores.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pin {
-    /// While no other program needs the cores.
+    /// Pin as long as no other program needs the cores.
     #[default]
     Auto,
     Always,

@@ -1,14 +1,14 @@
-//! The option `placement`: which shard serves a connection. *Control path.* Pure.
+//! The `placement` option, which assigns connections to shards. *Control path.* Pure.
 
 use std::fmt;
 
 /// How connections are distributed over the shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Placement {
-    /// All stay on as few shards as their load needs, and move when it changes.
+    /// Keep connections on as few shards as their load requires, and migrate them when it changes.
     #[default]
     Pack,
-    /// A new connection goes to the shard with the fewest, and stays there.
+    /// Assign a new connection to the shard with the fewest connections, and never migrate it.
     Spread,
 }
 

@@ -1,8 +1,8 @@
-//! Texts of a configuration as error messages show them. *Control path.*
+//! Quotes configuration values in error messages. *Control path.*
 
 use trunkline_base::go_text::go_quote;
 
-/// A text from the file in quotes, shortened.
+/// Quotes `text`, truncating it if it is long.
 pub fn shown(text: &str) -> String {
     let mut letters = text.chars();
     let mut short: String = letters.by_ref().take(SHOWN_MAX).collect();

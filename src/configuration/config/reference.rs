@@ -1,13 +1,13 @@
-//! The tables of `docs/reference/configuration.md`, made from the table of options.
+//! Generates the tables of `docs/reference/configuration.md` from the option table.
 //!
-//! *Control path.* Pure. `tests/commands/config_files` checks that the page is current.
+//! *Control path.* Pure. `tests/commands/config_files` checks that the page is up to date.
 
 use super::help::{HEADINGS, dashed};
 use super::table::blocks::{BLOCKS, HEADINGS as HEADINGS_OF_BLOCKS};
 use super::table::{Effect, Group, OptionKind, Row, Seconds, rows, shown_range};
 use std::fmt::Write;
 
-/// Refused keys that are no gap on Linux: nats-server has them only on Windows.
+/// Unsupported keys that nats-server also lacks on Linux, because they are Windows-only.
 const WINDOWS_ONLY: &[&str] = &[
     "jetstream.tpm",
     "tls.cert_store",
@@ -17,12 +17,11 @@ const WINDOWS_ONLY: &[&str] = &[
     "tls.cert_match_skip_invalid",
 ];
 
-/// All options: first those that work, by group, then those without effect, then those that are
-/// refused.
+/// Renders all options: the supported ones by group, then the ignored ones, then the rejected ones.
 pub fn reference() -> String {
     let mut text = String::new();
     for (group, title) in HEADINGS {
-        // `--help` and its like are not options of a server.
+        // `--help` and similar flags are not server options.
         let is_option = |row: &&Row| !matches!(row.kind, OptionKind::Request(_));
         let of_group = rows().filter(|row| row.group == *group);
         let mut rows = of_group.filter(is_option).peekable();
@@ -118,7 +117,7 @@ fn push_row(text: &mut String, row: &Row) {
     );
 }
 
-/// Blocks exist only in files, so their parts have no flags.
+/// Renders a field of a block. There is no flag column, because blocks exist only in files.
 fn push_part(text: &mut String, row: &Row) {
     let keys: Vec<String> = row
         .keys
@@ -164,7 +163,7 @@ fn keys(row: &Row) -> String {
     shown.join(", ")
 }
 
-/// A key with the blocks around it, as a file has them.
+/// Formats a key inside its enclosing blocks, as it would appear in a file.
 fn nested(section: &str, key: &str) -> String {
     match section {
         "account_jetstream" => format!("accounts {{ NAME {{ jetstream {{ {key} }} }} }}"),

@@ -1,8 +1,8 @@
-//! Byte counts as nats-server's configuration writes them: a whole number and an optional suffix.
+//! Parses byte counts in nats-server's syntax: an integer with an optional suffix.
 //!
 //! *Control path.* Pure. As in nats-server's `conf/parse.go`, a single letter is decimal, and a
-//! letter with `b`, `i` or `ib` is binary. A number that does not fit is refused; nats-server lets
-//! it wrap around.
+//! letter followed by `b`, `i` or `ib` is binary. A number that overflows is rejected, whereas
+//! nats-server lets it wrap.
 
 /// Reads a byte count: `k` = 1000, `kb` = `ki` = `kib` = 1024, and the same for `m g t p e`, in
 /// upper or lower case.
@@ -17,7 +17,7 @@ pub fn parse_size(text: &str) -> Option<i64> {
     number.checked_mul(multiplier(suffix.trim())?)
 }
 
-/// How to write a size with a fraction, such as `1.5MB`. `None` for any other text.
+/// Advice on how to rewrite a fractional size such as `1.5MB`. `None` for any other input.
 pub(super) fn advice_for_fraction(text: &str) -> Option<String> {
     let (whole, rest) = text.split_once('.')?;
     let digits = rest.bytes().take_while(u8::is_ascii_digit).count();

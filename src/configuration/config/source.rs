@@ -5,10 +5,10 @@
 /// A configuration file that the server has read.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConfigFile {
-    /// As the operator wrote it.
+    /// The path as the user gave it.
     pub path: String,
     /// nats-server's digest of the file's values.
     pub digest: String,
-    /// Settings of the file that have no effect, a line each. They do not make it invalid.
+    /// One line per setting that has no effect. These do not make the file invalid.
     pub notes: Vec<String>,
 }

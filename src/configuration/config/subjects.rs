@@ -1,7 +1,7 @@
-//! Checks whether a text is a subject or a pattern.
+//! Validates subjects and patterns in the configuration.
 //!
-//! *Control path.* Pure. `subject` does not check for white space, because clients cannot send any
-//! in a subject.
+//! *Control path.* Pure. This adds a check for whitespace, which `subject` omits because clients
+//! cannot send any in a subject.
 
 use trunkline_base::subject::{Pattern, has_white_space};
 
@@ -23,5 +23,5 @@ fn pattern(text: &str) -> Option<Pattern<'_>> {
     Pattern::new(text.as_bytes())
 }
 
-/// A longer subject does not fit a line of the protocol.
+/// Maximum subject length. A longer subject would not fit in a protocol line.
 const SUBJECT_BYTES_MAX: usize = 65_535;

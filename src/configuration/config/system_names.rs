@@ -1,14 +1,12 @@
-//! Users and groups of this machine: finds the number of a name in `/etc/passwd` and `/etc/group`.
+//! Resolves user and group names to IDs through `/etc/passwd` and `/etc/group`.
 //!
-//! *Control path.* Pure. A user that only a directory service knows can be configured by number.
+//! *Control path.* Pure. A user known only to a directory service can be configured by numeric ID.
 
-/// The file that lists the users.
 pub const USERS_FILE: &str = "/etc/passwd";
-/// The file that lists the groups.
 pub const GROUPS_FILE: &str = "/etc/group";
 
-/// Reads a number, or finds the number of a name in one of these files. The highest number is
-/// refused. The kernel uses it for unknown users, and for "do not change" where it sets one.
+/// Parses a numeric ID, or looks up a name in the contents of `file`. `u32::MAX` is rejected,
+/// because the kernel uses it for unknown users and for "do not change".
 pub fn number(text: &str, file: &[u8]) -> Option<u32> {
     let number = text.parse().ok().or_else(|| listed(text, file));
     number.filter(|number| *number != NOBODY)
@@ -16,7 +14,7 @@ pub fn number(text: &str, file: &[u8]) -> Option<u32> {
 
 const NOBODY: u32 = u32::MAX;
 
-/// A line of both files begins with a name, a password and a number, with colons between them.
+/// Looks up `name`. In both files, a line starts with `name:password:id`.
 fn listed(name: &str, file: &[u8]) -> Option<u32> {
     let mut lines = file.split(|byte| *byte == b'\n');
     lines.find_map(|line| {

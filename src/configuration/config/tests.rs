@@ -1,4 +1,4 @@
-//! Reading of the command line, and the checks of the finished options.
+//! Tests of command-line parsing and cross-option validation.
 
 use super::*;
 use crate::model::{Auth, Secret};
@@ -42,7 +42,7 @@ fn command(name: &str, words: &[&str]) -> Result<Action, String> {
     })
 }
 
-/// Without the program's name in front.
+/// The error message, without the program name prefix.
 fn error(words: &[&str]) -> String {
     let text = read(words).expect_err("a refusal");
     let text = text.strip_prefix("trunkline: ");

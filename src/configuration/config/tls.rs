@@ -1,54 +1,54 @@
-//! TLS as the configuration describes it: names of files, and what an operator can choose.
+//! TLS options: file paths and protocol settings.
 //!
-//! *Control path.* `runtime` reads the files, and `wire` speaks TLS. After nats-server's `opts.go`
-//! and Go's `crypto/tls`.
+//! *Control path.* `runtime` reads the files, and `wire` implements TLS. Modelled on nats-server's
+//! `opts.go` and Go's `crypto/tls`.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// TLS for the connections of one listener.
+/// The TLS settings of one listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tls {
-    /// At least one. A client gets the first one that fits it.
+    /// A listener has at least one. Each client gets the first one that is compatible with it.
     pub certificates: Vec<CertificateFiles>,
-    /// The authorities that client certificates must come from.
+    /// The certificate authorities that client certificates must chain to.
     pub ca_file: Option<PathBuf>,
-    /// Lists of the certificates that these authorities have revoked (PEM or DER).
+    /// Those authorities' certificate revocation lists (PEM or DER).
     pub crl_file: Option<PathBuf>,
-    /// The server reads the files again when they change, without a reload.
+    /// Whether to reread the files when they change, without a reload.
     pub watches_files: bool,
-    /// Clients must show a certificate.
+    /// Whether clients must present a certificate.
     pub verify: bool,
-    /// The client's certificate decides which user it is.
+    /// Whether client certificates are mapped to users.
     pub map: bool,
-    /// The time that a handshake may take.
+    /// The handshake timeout.
     pub timeout: Duration,
     pub handshake_first: HandshakeFirst,
     pub min_version: TlsVersion,
-    /// nats-server's names, the preferred one first. Empty means the default.
+    /// nats-server's names, in order of preference. Empty selects the default.
     pub cipher_suites: Vec<String>,
-    /// nats-server's names, the preferred one first. Empty means the default.
+    /// nats-server's names, in order of preference. Empty selects the default.
     pub curves: Vec<String>,
-    /// SHA-256 of the public keys that clients may have (DER, `SubjectPublicKeyInfo`). `None`
+    /// SHA-256 digests of the allowed client public keys (DER `SubjectPublicKeyInfo`). `None`
     /// allows any key.
     pub pinned_certs: Option<BTreeSet<[u8; 32]>>,
-    /// Handshakes per second.
+    /// Maximum number of handshakes per second.
     pub connection_rate_limit: Option<u32>,
-    /// Between servers: a certificate must name the host of a configured route.
+    /// Between servers: whether the peer's certificate must name the host of a configured route.
     pub checks_known_urls: bool,
-    /// Between servers: any certificate of a server that is dialled is accepted.
+    /// Between servers: whether to skip verifying the certificate of a dialled server.
     pub insecure: bool,
 }
 
-/// Whether Trunkline has a cipher suite or curve of nats-server.
+/// Whether Trunkline supports one of nats-server's cipher suites or curves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Availability {
     Available,
-    /// rustls does not have it, because it is rare or insecure.
+    /// Not implemented by rustls, because it is rare or insecure.
     Missing,
-    /// Go calls it insecure, and nats-server accepts it only with `allow_insecure_cipher_suites`.
-    /// rustls has none of these.
+    /// Classified as insecure by Go, so nats-server accepts it only with
+    /// `allow_insecure_cipher_suites`. rustls implements none of these.
     Insecure,
 }
 
@@ -125,7 +125,7 @@ pub const CURVES: &[(&str, Availability)] = &[
     ("SecP384r1MLKEM1024", Availability::Missing),
 ];
 
-/// The names that an operator can choose.
+/// The names of the supported entries in `list`.
 pub fn available(list: &'static [(&str, Availability)]) -> impl Iterator<Item = &'static str> {
     let available = list
         .iter()
@@ -148,7 +148,8 @@ impl Tls {
 }
 
 impl Default for Tls {
-    /// nats-server's defaults. There is no certificate, so no listener can use them as they are.
+    /// nats-server's defaults. They include no certificate, so a listener cannot use them as they
+    /// are.
     fn default() -> Tls {
         Tls {
             certificates: Vec::new(),
@@ -178,13 +179,13 @@ pub struct CertificateFiles {
     pub key: PathBuf,
 }
 
-/// Whether TLS begins before `INFO`.
+/// Whether the TLS handshake precedes `INFO`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum HandshakeFirst {
     #[default]
     No,
     Always,
-    /// The server sends `INFO` to clients that have not begun a handshake after this time.
+    /// Wait this long for the client to start a handshake, then fall back to sending `INFO`.
     Within(Duration),
 }
 

@@ -1,7 +1,7 @@
-//! How the server speaks WebSocket and HTTP with clients.
+//! WebSocket and HTTP gateway options.
 //!
-//! *Control path.* Pure. `config::file` reads the blocks; `wire::websocket` and `http` work by
-//! them.
+//! *Control path.* Pure. `config::file` parses the blocks, and `wire::websocket` and `http` use the
+//! result.
 
 use super::host_port::HostPort;
 use super::tls::Tls;
@@ -10,45 +10,46 @@ use http::Uri;
 use std::fmt;
 use std::time::Duration;
 
-/// The listener for WebSocket, and what holds for its clients only.
+/// The WebSocket listener, and the settings that apply only to its clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Websocket {
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
-    /// 0 lets the kernel choose. `None`: the server does not speak WebSocket.
+    /// 0 lets the kernel choose. `None` disables WebSocket.
     pub port: Option<u16>,
-    /// The address that other servers tell their clients.
+    /// The address that other servers advertise to their clients.
     pub advertise: Option<HostPort>,
     pub tls: Option<Tls>,
-    /// Works without `tls`. It says that the operator knows.
+    /// The operator's explicit permission to run without `tls`.
     pub no_tls: bool,
     /// Only pages from the address of the listener itself may connect.
     pub same_origin: bool,
     /// Only pages from these origins may connect. Empty for all.
     pub allowed_origins: Vec<Origin>,
-    /// Clients may ask for compressed messages.
+    /// Whether clients may negotiate compression.
     pub compression: bool,
-    /// Clients with TLS may ask for HTTP/2 (RFC 8441).
+    /// Whether TLS clients may negotiate HTTP/2 (RFC 8441).
     pub http2: bool,
-    /// How long TLS and the request may take together. Zero is the default.
+    /// The combined timeout for the TLS handshake and the upgrade request. Zero selects the
+    /// default.
     pub handshake_timeout: Duration,
-    /// Instead of the server's single user or token.
+    /// Overrides the server's single user or token.
     pub auth: Option<Auth>,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting.
     pub auth_timeout: Option<Duration>,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting.
     pub no_auth_user: Option<String>,
     pub cookies: CookieNames,
-    /// Additional header lines of the response that accepts a client.
+    /// Extra headers for the upgrade response.
     pub headers: Vec<(String, String)>,
-    /// Instead of the server's.
+    /// Overrides the server-wide setting.
     pub ping_interval: Option<Duration>,
 }
 
 /// The listener of the HTTP gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct HttpGateway {
-    /// An address or a name. Empty for all addresses.
+    /// The address or host name to listen on. Empty means all addresses.
     pub host: String,
     /// 0 lets the kernel choose.
     pub port: u16,
@@ -57,7 +58,7 @@ pub struct HttpGateway {
     pub allowed_origins: Vec<Origin>,
 }
 
-/// The cookies that have credentials. An empty name means none.
+/// The names of the cookies that carry credentials. An empty name means unset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CookieNames {
     pub jwt: String,
@@ -66,7 +67,7 @@ pub struct CookieNames {
     pub token: String,
 }
 
-/// What cookies say, for fields that `CONNECT` leaves empty.
+/// Credentials from cookies, used for the fields that `CONNECT` leaves empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CookieCredentials {
     pub jwt: Secret,
@@ -75,7 +76,7 @@ pub struct CookieCredentials {
     pub token: Secret,
 }
 
-/// Where a page in a browser comes from (RFC 6454).
+/// A web origin (RFC 6454).
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Origin {
     pub is_secure: bool,
@@ -90,7 +91,8 @@ impl Websocket {
         if self.tls.is_some() { "wss" } else { "ws" }
     }
 
-    /// How long TLS and the request may take together. The default leaves TLS all of its own time.
+    /// The effective combined timeout for TLS and the upgrade request. The default is never shorter
+    /// than the TLS timeout.
     pub fn handshake_time(&self) -> Duration {
         let of_tls = self.tls.as_ref().map_or(Duration::ZERO, |tls| tls.timeout);
         match self.handshake_timeout {
@@ -100,14 +102,15 @@ impl Websocket {
     }
 }
 
-/// A client that says nothing would keep its connection for ever. nats-server lets it.
+/// The default handshake timeout. Without one, a silent client could hold its connection forever,
+/// as it can with nats-server.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 impl Origin {
-    /// Reads `http://host:port` or `https://host`.
+    /// Parses `http://host:port` or `https://host`.
     ///
     /// # Errors
-    /// Why the text is no origin.
+    /// If `text` is not a valid origin.
     pub fn parse(text: &str) -> Result<Origin, &'static str> {
         let uri: Uri = text.parse().map_err(|_| "it is no URL")?;
         let is_secure = match uri.scheme_str() {
@@ -123,7 +126,7 @@ impl Origin {
         })
     }
 
-    /// The origin of pages that come from the server with this `Host`.
+    /// The origin of pages served under this `Host` header.
     pub fn of_host(host: &str, is_secure: bool) -> Option<Origin> {
         let scheme = if is_secure { "https" } else { "http" };
         Origin::parse(&format!("{scheme}://{host}")).ok()

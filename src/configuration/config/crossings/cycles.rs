@@ -1,12 +1,12 @@
-//! Finds imports that form a cycle.
+//! Detects import cycles.
 //!
 //! *Control path.* Pure.
 //!
-//! - An import closes a cycle if its messages come from an account that they have already passed.
-//!   The search follows subjects through their renaming, which nats-server does not do.
-//! - Imports are added in the order of the file. The fault is at the import that closes the cycle.
-//! - The search is bounded. It skips accounts that cannot be part of a cycle, whatever their
-//!   subjects are.
+//! - An import closes a cycle if its messages would come from an account that they have already
+//!   passed through. Unlike nats-server, the search follows subjects through their transforms.
+//! - Imports are added in file order. The error is reported at the import that closes the cycle.
+//! - The search is bounded. It skips accounts that cannot be part of a cycle regardless of
+//!   subjects.
 
 use super::patterns::{Effort, Exhausted, Patterns};
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,22 +27,22 @@ pub(super) struct Link {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cycle {
     Found,
-    /// The search reached its limit without an answer.
+    /// The search hit its depth or effort limit without a result.
     TooDeep,
 }
 
-/// The imports of one kind that were added so far.
+/// The graph of the stream or service imports added so far.
 #[derive(Debug)]
 pub(super) struct Cycles {
     /// Accounts that may be part of a cycle. `None` means all.
     suspects: Option<BTreeSet<AccountId>>,
-    /// By importer and local subject.
+    /// Keyed by importer, then by local subject.
     links: BTreeMap<AccountId, Patterns<Link>>,
     effort: Effort,
 }
 
 impl Default for Cycles {
-    /// For imports that are not known yet.
+    /// For use when the imports are not known in advance, so every account is a suspect.
     fn default() -> Cycles {
         Cycles {
             suspects: None,
@@ -61,7 +61,7 @@ impl Cycles {
         }
     }
 
-    /// Forgets the imports of an account. `effort` bounds the search for its new ones.
+    /// Removes an account's imports. `effort` bounds the search for its new imports.
     pub(super) fn forget(&mut self, importer: AccountId, effort: Effort) {
         self.links.remove(&importer);
         self.effort = effort;
@@ -70,9 +70,9 @@ impl Cycles {
     /// Adds an import.
     ///
     /// # Errors
-    /// If it closes a cycle. Then it is not added.
+    /// If the import closes a cycle, in which case it is not added.
     pub(super) fn add(&mut self, link: Link) -> Result<(), Cycle> {
-        // All accounts of a cycle are suspects.
+        // Every account in a cycle is a suspect, so other imports need no search.
         let is_suspect = |account| {
             self.suspects
                 .as_ref()
@@ -93,18 +93,18 @@ impl Cycles {
     }
 }
 
-/// One search, which begins at the exporter of a new import.
+/// A depth-first search that starts at the exporter of a new import.
 struct Search<'a> {
     links: &'a BTreeMap<AccountId, Patterns<Link>>,
     effort: &'a mut Effort,
-    /// The accounts from the importer to the current one.
+    /// The path of accounts from the importer to the current account.
     way: Vec<AccountId>,
     /// Subjects that were searched without finding a cycle.
     done: BTreeSet<(AccountId, Vec<u8>)>,
 }
 
 impl Search<'_> {
-    /// Searches where `subject` of `account` comes from. `way` has a limit, and so has the
+    /// Follows the imports that supply `subject` to `account`. The limit on `way` bounds the
     /// recursion.
     fn visit(&mut self, account: AccountId, subject: &[u8]) -> Result<(), Cycle> {
         if self.way.len() >= DEPTH_MAX {
@@ -122,7 +122,8 @@ impl Search<'_> {
                     return Err(Cycle::Found);
                 }
                 let remote = link.remote.as_bytes();
-                // If the import keeps subjects, only messages that match `subject` matter.
+                // If the import does not rename subjects, only messages that match `subject`
+                // matter.
                 let common = if link.local == link.remote {
                     intersection(remote, subject)
                 } else {
@@ -143,8 +144,8 @@ impl From<Exhausted> for Cycle {
     }
 }
 
-/// The accounts that may be part of a cycle: those that remain after accounts without importers,
-/// and accounts without imports, are removed again and again.
+/// The accounts that may be part of a cycle: those left after repeatedly removing accounts that
+/// have no importers or no imports.
 fn suspects(links: &[Link]) -> BTreeSet<AccountId> {
     let ways = [
         left_over(links, |link| (link.importer, link.exporter)),
@@ -153,7 +154,7 @@ fn suspects(links: &[Link]) -> BTreeSet<AccountId> {
     ways[0].intersection(&ways[1]).copied().collect()
 }
 
-/// The accounts that remain after those without an outgoing arrow are removed again and again.
+/// The accounts left after repeatedly removing those with no outgoing edge.
 fn left_over(
     links: &[Link],
     arrow: impl Fn(&Link) -> (AccountId, AccountId),
@@ -183,7 +184,8 @@ fn left_over(
     arrows.into_keys().collect()
 }
 
-/// Accounts in one chain of imports. The number is nats-server's.
+/// Maximum number of accounts in a chain of imports, as in nats-server.
 const DEPTH_MAX: usize = 1024;
-/// Bounds the time for all imports of one kind to some seconds. Real configurations stay far below.
+/// Limits the search over all imports of one kind to a few seconds. Real configurations stay far
+/// below it.
 const EFFORT: usize = 5_000_000;

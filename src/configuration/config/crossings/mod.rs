@@ -1,14 +1,13 @@
-//! Exports and imports between accounts: which imports are allowed, and what they mean for
-//! subjects.
+//! Validates exports and imports between accounts, and resolves the subjects of each import.
 //!
-//! *Control path.* Pure. Accounts of a configuration file and those of tokens pass the same checks.
+//! *Control path.* Pure. The same checks apply to accounts from a configuration file and from JWTs.
 //!
-//! - Every import in the options is allowed by its exporter, has subjects that fit each other, and
-//!   is not part of a cycle. No later code checks this again.
-//! - Exports of one account and kind have different subjects. Two with the same subject become one,
-//!   as in nats-server.
-//! - If an export has a list of accounts and a token position, an importer must satisfy both.
-//!   nats-server checks the token only.
+//! - Every import in the options is authorized by its exporter, has compatible subjects, and is not
+//!   part of a cycle. No later code checks this again.
+//! - Within one account and kind, exports have distinct subjects. Duplicates are merged, as in
+//!   nats-server.
+//! - If an export has both an account list and a token position, an importer must satisfy both.
+//!   nats-server checks only the token.
 
 mod cycles;
 mod patterns;
@@ -22,8 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{Transform, numbered, tokens, unnumbered};
 
-/// The exports of one account and kind, by subject. The values are positions in the account's list
-/// of exports.
+/// The exports of one account and kind, keyed by subject. Values are indices into the account's
+/// export list.
 type Exported = Patterns<usize>;
 
 /// The exports of all accounts, by kind.
@@ -31,27 +30,27 @@ type Exported = Patterns<usize>;
 pub struct Crossings {
     streams: BTreeMap<AccountId, Exported>,
     services: BTreeMap<AccountId, Exported>,
-    /// Bounds the search for the exports that decide about imports.
+    /// Bounds the work of matching imports to exports.
     effort: Effort,
     has_system_account: bool,
 }
 
-/// An import before it is checked.
+/// An import that has not been validated yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Wanted<'a> {
     pub importer: AccountId,
     pub exporter: AccountId,
     /// The subject in the exporting account.
     pub subject: &'a str,
-    /// The tokens before the subject of a stream. Then the kind's `to` is `None`.
+    /// The subject prefix of a stream import. If set, `to` in `kind` is `None`.
     pub prefix: Option<&'a str>,
     pub kind: &'a ImportKind,
     pub allow_trace: bool,
 }
 
 impl Wanted<'_> {
-    /// The subjects that it reaches in the exporting account. For a service, a token such as `$1`
-    /// is a wildcard.
+    /// The pattern that the import covers in the exporting account. For a service, a token such as
+    /// `$1` counts as a wildcard.
     fn reach(&self) -> String {
         match self.kind {
             ImportKind::Stream { .. } => self.subject.to_owned(),
@@ -60,7 +59,7 @@ impl Wanted<'_> {
     }
 }
 
-/// An import without faults of its own.
+/// An import that is valid on its own. Duplicates and cycles are checked later.
 #[derive(Debug)]
 pub struct Resolved {
     import: Import,
@@ -77,13 +76,13 @@ impl Crossings {
         }
     }
 
-    /// Forgets the exports of an account.
+    /// Removes the exports of an account.
     pub fn forget(&mut self, account: AccountId) {
         self.streams.remove(&account);
         self.services.remove(&account);
     }
 
-    /// Begins the work for another account, which must not pay for the one before.
+    /// Resets the effort budget, so that one account is not charged for the previous one.
     pub fn renew_effort(&mut self) {
         self.effort = Effort::new(EFFORT_OF_ACCOUNT);
     }
@@ -91,8 +90,8 @@ impl Crossings {
     /// Adds an export to its account.
     ///
     /// # Errors
-    /// nats-server's text. If the fault is in the latency measurements, the export is there without
-    /// them.
+    /// nats-server's error message. If only the latency settings are invalid, the export is still
+    /// added, without them.
     pub fn add_export(
         &mut self,
         accounts: &mut [Account],
@@ -132,8 +131,8 @@ impl Crossings {
         })
     }
 
-    /// The place of the export that decides about an import. If several fit, it is the most
-    /// specific one, token by token. nats-server takes any of them.
+    /// The index of the export that governs an import. If several match, the most specific one
+    /// wins, compared token by token. nats-server picks an arbitrary one.
     ///
     /// # Errors
     /// If there are too many exports to compare.
@@ -159,10 +158,10 @@ impl Crossings {
         Ok(places.first().copied())
     }
 
-    /// Checks an import.
+    /// Validates an import.
     ///
     /// # Errors
-    /// The reason why the account cannot have it.
+    /// If the import is not authorized, or its subjects are invalid.
     pub fn resolve(
         &mut self,
         accounts: &[Account],
@@ -198,8 +197,8 @@ impl Crossings {
     }
 }
 
-/// Stores imports in their accounts. Returns those that are duplicates or close a cycle, each with
-/// the reason.
+/// Adds imports to their accounts. Returns the rejected ones (duplicates and cycles), each with the
+/// reason.
 pub fn add_imports<T>(accounts: &mut [Account], resolved: Vec<(T, Resolved)>) -> Vec<(T, String)> {
     let links = |of_streams: bool| -> Vec<Link> {
         let all = resolved.iter().map(|(_, one)| one);
@@ -223,7 +222,7 @@ pub struct Imports {
 }
 
 impl Imports {
-    /// As [`add_imports`], for one account, whose former imports go.
+    /// Like [`add_imports`], but replaces the existing imports of one account.
     pub fn replace<T>(
         &mut self,
         accounts: &mut [Account],
@@ -247,7 +246,8 @@ impl Imports {
         for (origin, Resolved { import, link }) in resolved {
             let importer = link.importer;
             let is_stream = is_stream(&import);
-            // A stream can be imported once, and a service once for each subject.
+            // Streams are deduplicated by the exporter's subject, and services by the local
+            // subject.
             let name = if is_stream { &link.remote } else { &link.local };
             if !taken.insert((is_stream, importer, import.from, name.clone())) {
                 let reason = if is_stream {
@@ -284,7 +284,7 @@ pub fn what(kind: &ImportKind) -> &'static str {
     }
 }
 
-/// The token that names the importer must be a wildcard of the export.
+/// Checks that the token at `account_token_position` is a `*` in the export's subject.
 fn check_token(export: &Export) -> Result<(), &'static str> {
     let Some(place) = export.account_token_position.checked_sub(1) else {
         return Ok(());
@@ -330,8 +330,8 @@ fn merge(export: &mut Export, again: Export) {
     }
 }
 
-/// Latency can be measured if a service sends one response. The measurements must not be requests
-/// to the service itself.
+/// Checks an export's latency tracking. The service must send a single response, and the results
+/// subject must not itself be an exported service.
 fn check_latency(
     export: &Export,
     exported: &Exported,
@@ -378,7 +378,8 @@ fn allows(export: &Export, subject: &str, importer: AccountId, importer_name: &s
     is_listed && is_named
 }
 
-/// The subject in the importing account, as the options have it, and as a pattern.
+/// Computes the subject in the importing account, both as the `to` stored in the options and as a
+/// pattern.
 fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     let remote = wanted.subject;
     let local = match (wanted.prefix, wanted.kind) {
@@ -424,7 +425,7 @@ fn fit(wanted: &Wanted<'_>) -> Result<(Option<String>, String), String> {
     Ok((Some(local), pattern))
 }
 
-/// Replaces each wildcard of a pattern by what a subject has in its place.
+/// Replaces each wildcard in `pattern` with the corresponding tokens of `subject`.
 fn filled_in(pattern: &str, subject: &str) -> Option<String> {
     let given: Vec<&str> = subject.split('.').collect();
     let filled = pattern
@@ -439,8 +440,8 @@ fn filled_in(pattern: &str, subject: &str) -> Option<String> {
 }
 
 const TOO_MANY: &str = "there are too many exports with wildcards to compare";
-/// Bounds the time for all imports and latency settings to some seconds. Real configurations stay
-/// far below.
+/// Limits the checks of all imports and latency settings to a few seconds. Real configurations stay
+/// far below it.
 const EFFORT: usize = 5_000_000;
-/// The same for the token of one account, which changes while the server runs.
+/// The effort budget for a single account JWT, which can be updated while the server runs.
 const EFFORT_OF_ACCOUNT: usize = 500_000;

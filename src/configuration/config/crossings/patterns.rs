@@ -1,28 +1,28 @@
-//! Finds patterns that cover or overlap a given one, among thousands.
+//! A trie that finds the patterns that cover or overlap a given pattern, among thousands.
 //!
-//! Unlike the trie of JetStream, this one never loses a pattern and keeps its children sorted, so
-//! the same file always gives the same error.
+//! Unlike JetStream's trie, this one never removes a pattern and keeps children sorted, so a given
+//! file always produces the same error.
 //!
-//! *Control path.* Pure. Exports and imports use it, so that their checks take no longer than
-//! reading the file.
+//! *Control path.* Pure. It keeps the validation of exports and imports about as fast as parsing
+//! the file.
 //!
-//! - There is no recursion, because a pattern may have thousands of tokens.
-//! - A pattern with many wildcards may need to be compared with many others. [`Effort`] bounds the
-//!   cost of all searches together.
+//! - Nothing recurses, because a pattern may have thousands of tokens.
+//! - A pattern with many wildcards may have to be compared with many others. [`Effort`] bounds the
+//!   total cost of all searches.
 
 use std::collections::BTreeMap;
 use trunkline_base::subject::tokens;
 
-/// Values by pattern.
+/// A multimap from subject patterns to values.
 #[derive(Debug)]
 pub(super) struct Patterns<T> {
-    /// The first one is the root.
+    /// Node 0 is the root.
     nodes: Vec<Node<T>>,
 }
 
 #[derive(Debug)]
 struct Node<T> {
-    /// Indices of other nodes, by token.
+    /// Indices of child nodes, keyed by token.
     children: BTreeMap<Box<[u8]>, usize>,
     /// The values of the pattern that ends here.
     values: Vec<T>,
@@ -32,7 +32,7 @@ struct Node<T> {
 #[derive(Debug)]
 pub(super) struct Effort(usize);
 
-/// The searches have visited too many nodes.
+/// The error for a search that has used up its effort budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Exhausted;
 
@@ -91,15 +91,14 @@ impl<T> Patterns<T> {
         self.nodes[place].values.push(value);
     }
 
-    /// The values of a pattern that covers this one completely. If several do, it is the most
-    /// specific one, token by token.
+    /// The values of a pattern that fully covers `pattern`. If several do, the most specific one
+    /// wins, compared token by token.
     ///
     /// # Errors
-    /// If the effort is exhausted.
+    /// If the effort budget is exhausted.
     pub(super) fn covering(&self, pattern: &str, effort: &mut Effort) -> Result<&[T], Exhausted> {
         let words: Vec<&[u8]> = tokens(pattern.as_bytes()).collect();
-        // Nodes, each with the number of words before it. The last one is visited first. A `>`
-        // stands for all remaining words.
+        // A stack of `(node, tokens consumed)`. A `>` consumes all remaining tokens.
         let mut ahead = vec![(0, 0)];
         while let Some((place, taken)) = ahead.pop() {
             effort.spend()?;
@@ -124,10 +123,10 @@ impl<T> Patterns<T> {
         Ok(&[])
     }
 
-    /// The values of all patterns that match some subject that this pattern matches too.
+    /// The values of all patterns that share at least one matching subject with `pattern`.
     ///
     /// # Errors
-    /// If the effort is exhausted.
+    /// If the effort budget is exhausted.
     pub(super) fn overlapping(
         &self,
         pattern: &[u8],
@@ -140,7 +139,7 @@ impl<T> Patterns<T> {
             effort.spend()?;
             let node = &self.nodes[place];
             let word = words.get(taken).copied();
-            // The words end here, or the last one is a `>`, which stands for at least one token.
+            // Either `pattern` ends here, or its final `>` has matched at least one token.
             if taken >= words.len() {
                 found.extend(&node.values);
             }

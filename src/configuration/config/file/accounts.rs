@@ -1,5 +1,5 @@
-//! Reads `accounts`: names, limits and users. `exports`, `imports` and `mappings` have readers of
-//! their own.
+//! Parses `accounts`: names, limits and users. `exports`, `imports` and `mappings` have their own
+//! modules.
 //!
 //! *Control path.* Pure.
 
@@ -14,23 +14,24 @@ use crate::model::{Account, AccountLimits, MessageTrace, User};
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
-/// What belongs to an account of the file and is settled later.
+/// The parts of an account definition that are resolved after the whole file has been read.
 #[derive(Debug)]
 pub(super) struct Defined {
     pub(super) id: AccountId,
-    /// Without the account's default permissions, which may come later in the file.
+    /// The account's default permissions are not applied yet, because they may come later in the
+    /// file.
     pub(super) users: Vec<Placed<User>>,
     pub(super) exports: Vec<exports::Written>,
     pub(super) imports: Vec<imports::Written>,
 }
 
-/// `accounts`.
+/// Reads the `accounts` block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     match field.value() {
         Value::List(list) => names(reader, list),
         _ => {
             for (name, entry) in field.map().in_order() {
-                // Such a key is only a variable.
+                // A key that is referenced elsewhere defines a variable, not an account.
                 if entry.is_referred_to() {
                     continue;
                 }
@@ -45,7 +46,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `system_account`.
+/// Reads `system_account`.
 pub(super) fn system_account<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.system_account = Some(Placed {
         position: field.position(),
@@ -138,8 +139,8 @@ fn limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> AccountLimits {
     limits
 }
 
-/// Reads a limit. nats-server keeps it in an `int32`, and lets a larger number wrap around. It
-/// takes every number below -1 for "none allowed". Both are refused here.
+/// Reads a limit. nats-server stores it in an `int32`, letting larger numbers wrap, and treats any
+/// number below -1 as "none allowed". Both cases are rejected here.
 fn limit<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<u32> {
     if number == -1 {
         return None;
@@ -158,7 +159,7 @@ fn limit<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<
     fitting
 }
 
-/// Reads where sampled messages are traced to. `None`, with a warning, if there is no destination.
+/// Reads `msg_trace`. Returns `None` if there is no destination, and warns if sampling was set.
 fn message_trace<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<MessageTrace> {
     let mut destination = None;
     let mut sampling = None;
@@ -195,7 +196,7 @@ fn trace_destination<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
     text.to_owned()
 }
 
-/// Reads 1 to 100, as a number or as a text that may end with a percent sign.
+/// Reads a percentage from 1 to 100, as a number or as a string with an optional `%`.
 pub(super) fn percent<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u8> {
     let number = match field.value() {
         Value::Integer(number) => Some(*number),

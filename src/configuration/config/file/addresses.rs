@@ -1,4 +1,4 @@
-//! Reads the addresses in the blocks of listeners.
+//! Parses the addresses in listener blocks.
 //!
 //! *Control path.* Pure.
 
@@ -7,12 +7,12 @@ use crate::config::HostPort;
 use crate::config::language::Value;
 use crate::config::shown;
 
-/// `None` for an empty text.
+/// The field's string, or `None` if it is empty.
 pub(super) fn text(field: &Field<'_>) -> Option<String> {
     Some(field.text().to_owned()).filter(|text| !text.is_empty())
 }
 
-/// The address in one: a port alone, or `host:port`.
+/// Reads a `listen` value: a port, or `host:port`.
 pub(super) fn listen<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> (String, Option<u16>) {
     match super::values::address(field.key, field.value()) {
         Ok((host, number)) => (host.to_owned(), checked_port(reader, field, number)),
@@ -30,7 +30,7 @@ pub(super) fn port<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u16
     }
 }
 
-/// `None` for 0, which means no listener. -1 lets the kernel choose.
+/// Validates a port. 0 disables the listener and yields `None`. -1 lets the kernel choose.
 fn checked_port<'a>(reader: &mut Reader<'a>, field: &Field<'a>, number: i64) -> Option<u16> {
     let port = match number {
         0 => return None,

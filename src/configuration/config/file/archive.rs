@@ -1,6 +1,6 @@
-//! Reads the block `archive` of `jetstream`.
+//! Parses the `jetstream.archive` block.
 //!
-//! *Control path.* Pure. No error repeats a URL, because people put passwords there.
+//! *Control path.* Pure. Errors never quote a URL, because it may contain a password.
 
 use super::{Field, Reader};
 use crate::config::archive::{Addressing, Archive, CredentialSource};
@@ -119,13 +119,13 @@ fn set(archive: &mut Archive, part: &Field<'_>) -> Result<(), &'static str> {
     Ok(())
 }
 
-/// Such a name needs no escape in a URL, and cannot lead out of the prefix.
+/// Whether `text` is a path segment that needs no URL escaping and cannot escape the prefix.
 fn is_name(text: &str) -> bool {
     let is_plain = |it: char| it.is_ascii_alphanumeric() || "._-".contains(it);
     !["", ".", ".."].contains(&text) && text.chars().all(is_plain)
 }
 
-/// A duration of Go, or a number of days, within these seconds.
+/// Parses a Go duration or a number of days (`7d`), which must be from `min` to `max` seconds.
 fn span(text: &str, min: u64, max: u64) -> Option<Duration> {
     let span = match text.strip_suffix('d') {
         Some(days) => Duration::from_secs(days.parse::<u64>().ok()?.checked_mul(24 * HOUR)?),

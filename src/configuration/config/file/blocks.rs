@@ -1,4 +1,4 @@
-//! Connects the blocks of the table with the functions that read them.
+//! Dispatches each block in the option table to its parser.
 //!
 //! *Control path.* Pure.
 
@@ -8,7 +8,6 @@ use super::{
     tls, users, websocket,
 };
 
-/// Reads a block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let read = match field.row.name() {
         "accounts" => accounts::read,

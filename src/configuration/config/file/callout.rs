@@ -1,6 +1,6 @@
-//! Reads the auth callout.
+//! Parses the auth callout settings.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's.
+//! *Control path.* Pure. Error messages match nats-server's.
 
 use super::gathered::GLOBAL;
 use super::{Field, Placed, Reader};
@@ -10,21 +10,21 @@ use crate::model::Callout;
 use nkeys::{KeyPairType, XKey};
 use trunkline_base::ids::AccountId;
 
-/// Names of accounts, which the file may define later.
+/// Unresolved account names. The accounts may be defined later in the file.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     account: Option<Placed<String>>,
     allowed_accounts: Vec<Placed<String>>,
 }
 
-/// `authorization { auth_callout }`.
+/// Reads `authorization { auth_callout }`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut callout = Callout::default();
     for part in reader.parts("callout", field.map()) {
         match part.name() {
             "issuer" => {
                 part.text().clone_into(&mut callout.issuer);
-                // The text is not quoted: it may be the secret seed.
+                // Do not quote the value: it may be the private seed.
                 if !is_public_key(part.text(), &KeyPairType::Account) {
                     let reason = "Expected callout user to be a valid public account nkey";
                     reader.fault(part.position(), reason);
@@ -71,7 +71,7 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<String>> 
 }
 
 impl Reader<'_> {
-    /// Finds the accounts that the callout names.
+    /// Resolves the account names in the callout settings.
     pub(super) fn settle_callout(&mut self) {
         let written = std::mem::take(&mut self.gathered.callout);
         let mut find = |what: &str, name: Placed<String>| {

@@ -1,6 +1,6 @@
-//! Reads the block `cluster`.
+//! Parses the `cluster` block.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
 use super::{Field, Placed, Reader, permissions, tls};
@@ -15,11 +15,11 @@ use crate::model::{Permissions, Secret};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// A smaller limit would not hold one message of the usual `max_payload`.
+/// Valid range of `max_pending` and `max_interest`. A smaller limit could not hold one message of
+/// the default `max_payload`.
 pub(super) const LIMIT_BYTES: RangeInclusive<i64> = 1 << 20..=u32::MAX as i64;
 const COUNT: RangeInclusive<i64> = 0..=i32::MAX as i64;
 
-/// `cluster`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut cluster = Cluster::default();
     let mut own_port = None;
@@ -56,7 +56,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.cluster_port = own_port;
 }
 
-/// An integer in `range`, which `T` can hold.
+/// Reads an integer in `range`, which must fit in `T`.
 pub(super) fn number<'a, T: TryFrom<i64> + Default>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -73,7 +73,7 @@ pub(super) fn number<'a, T: TryFrom<i64> + Default>(
     T::try_from(*number).unwrap_or_default()
 }
 
-/// `None` for zero, which means the default.
+/// Reads a duration. Zero selects the default and yields `None`.
 pub(super) fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     Some(reader.part_span(field)).filter(|span| !span.is_zero())
 }
@@ -87,8 +87,8 @@ fn ping_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durat
     Some(interval.min(PING_INTERVAL_MAX))
 }
 
-/// All three values do the same here: a route that takes bytes stays, one that takes none is
-/// closed.
+/// Validates `write_timeout`. All three values behave the same here: a route stays open while it
+/// accepts bytes, and is closed when it accepts none.
 pub(super) fn write_timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if !matches!(field.text(), "default" | "close" | "retry") {
         let reason = "write_timeout must be 'default', 'close' or 'retry'";
@@ -117,7 +117,7 @@ fn is_negative(field: &Field<'_>) -> bool {
     matches!(field.value(), Value::Integer(..0))
 }
 
-/// 0 means the default, and a negative number no pool.
+/// Reads `pool_size`. 0 selects the default, and a negative number disables pooling.
 fn pool_size<'a>(reader: &mut Reader<'a>, field: &Field<'a>, default: u16) -> u16 {
     if is_negative(field) {
         return 0;
@@ -170,8 +170,8 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, cluster: &mut C
     cluster.login = login(reader, field, ("cluster_authorization", "Cluster"), other);
 }
 
-/// Reads the one user of a block `authorization` between servers. Faults begin with `noun`, and
-/// `other` reads the parts that are no credentials.
+/// Reads the single user in the `authorization` block of a server-to-server listener. Error
+/// messages start with `noun`. `other` handles the fields that are not credentials.
 pub(super) fn login<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -221,7 +221,7 @@ pub(super) fn mutual(tls: Tls) -> Tls {
     }
 }
 
-/// A switch, a mode, or a map with a mode and its thresholds. `on` is the mode of `true`.
+/// Reads a boolean, a mode name, or a map with a mode and thresholds. `true` selects the mode `on`.
 pub(super) fn compression<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -236,7 +236,7 @@ pub(super) fn compression<'a>(
     if matches!(&*name.to_ascii_lowercase(), "on" | "enabled" | "true") {
         return on;
     }
-    // Only `s2_auto` leads to frames without compression.
+    // Uncompressed framing cannot be configured; it results only from `s2_auto`.
     let mode = Compression::named(name).filter(|mode| *mode != Compression::Uncompressed);
     mode.unwrap_or_else(|| {
         let reason = format!("unsupported compression mode {}", shown(name));
@@ -250,7 +250,7 @@ fn compression_block<'a>(
     field: &Field<'a>,
     on: Compression,
 ) -> Compression {
-    // Without a mode, leaf nodes have `s2_auto` and routes `accept`.
+    // The default mode is `s2_auto` for leaf nodes and `accept` for routes.
     let usual = Some(on).filter(|on| *on == Compression::AUTO);
     let mut mode = usual.unwrap_or_default();
     let mut near = None;

@@ -1,5 +1,5 @@
-//! Exports and imports of the file: checks them when all accounts are known, and stores them in the
-//! accounts. `config::crossings` has the checks.
+//! Resolves the file's exports and imports once all accounts are known, and stores them in the
+//! accounts. The checks are in `config::crossings`.
 //!
 //! *Control path.* Pure.
 
@@ -53,7 +53,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The accounts that may use an export. `None` if one of them does not exist.
+    /// Resolves the accounts that may use an export. The outer `None` means that one of them does
+    /// not exist, and the inner `None` that the export is public.
     fn allowed_accounts(&mut self, written: &exports::Written) -> Option<Option<Vec<AccountId>>> {
         let Some(names) = &written.accounts else {
             return Some(None);

@@ -1,6 +1,6 @@
-//! Reads `default_js_domain`.
+//! Parses `default_js_domain`.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's.
+//! *Control path.* Pure. Error messages match nats-server's.
 
 use super::gathered::GLOBAL;
 use super::values::wrong_type;
@@ -11,7 +11,6 @@ use crate::config::shown;
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
-/// `default_js_domain`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (account, entry) in field.map().in_order() {
         match &entry.value {
@@ -25,7 +24,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 }
 
 impl Reader<'_> {
-    /// Checks the accounts and the domains. Must come after the system account is settled.
+    /// Validates the accounts and domains. Must run after the system account is resolved.
     pub(super) fn settle_default_domains(&mut self) {
         let Some(position) = self.place_of("default_js_domain") else {
             return;

@@ -1,7 +1,7 @@
-//! Reads the list of exports of an account.
+//! Parses an account's exports.
 //!
-//! *Control path.* Pure. Other accounts may be defined later in the file, so their names stay names
-//! here. `crossings` resolves them.
+//! *Control path.* Pure. Other accounts may be defined later in the file, so their names are left
+//! for `crossings` to resolve.
 
 use super::accounts::percent;
 use super::{Field, Placed, Reader, subjects};
@@ -11,7 +11,7 @@ use crate::config::shown;
 use crate::model::{ExportKind, RESPONSE_THRESHOLD, ResponseKind, Sampling, ServiceLatency};
 use std::time::Duration;
 
-/// An export as the file has it.
+/// An export as written in the file, with unresolved account names.
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) position: Position,
@@ -23,7 +23,7 @@ pub(super) struct Written {
     pub(super) allow_trace: bool,
 }
 
-/// Reads the exports in a field that takes a list.
+/// Reads a list of exports.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
     let maps = reader.maps(field.list(), "an export");
     maps.into_iter()
@@ -31,7 +31,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Writte
         .collect()
 }
 
-/// The parts of an export, before its kind is known.
+/// The fields of an export, collected before its kind is known.
 #[derive(Default)]
 struct Parts<'a> {
     stream: Option<&'a str>,
@@ -42,7 +42,7 @@ struct Parts<'a> {
     threshold: Option<Duration>,
     latency: Option<ServiceLatency>,
     allow_trace: bool,
-    /// The name and position of a part that only services have.
+    /// The name and position of a field that is valid only for services.
     of_services: Option<(&'static str, Position)>,
 }
 
@@ -162,7 +162,7 @@ fn responses<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<ResponseK
     known.map(|(_, responses)| *responses)
 }
 
-/// `None` for zero, which means the default.
+/// Reads the response threshold. Zero selects the default and yields `None`.
 fn threshold<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let text = field.text();
     let has_unit = text == "0" || text.ends_with(char::is_alphabetic);

@@ -1,4 +1,4 @@
-//! Reads `feature_flags`.
+//! Parses `feature_flags`.
 //!
 //! *Control path.* Pure.
 
@@ -6,8 +6,8 @@ use super::values::wrong_type;
 use super::{Field, Reader};
 use crate::config::language::Value;
 
-/// `feature_flags`. Its other flags are for nats-server's own replication, and nats-server ignores
-/// unknown ones.
+/// Only `js_ack_fc_v2` has an effect. The other flags concern nats-server's own replication, and
+/// nats-server ignores unknown flags.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut has_effect = false;
     for (flag, entry) in field.map().in_order() {

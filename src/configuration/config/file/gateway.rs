@@ -1,6 +1,6 @@
-//! Reads the block `gateway`.
+//! Parses the `gateway` block.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port};
 use super::cluster::{connect_retries, login, mutual, span, write_timeout};
@@ -10,7 +10,6 @@ use crate::config::cluster::RouteUrl;
 use crate::config::gateway::{GATEWAY_PORT, Gateway, RemoteGateway};
 use crate::config::shown;
 
-/// `gateway`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(why) = why_without_effect("gateway", field.value()) {
         return reader.note_no_effect(field.position(), field.key, why);
@@ -67,7 +66,7 @@ fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>, gateway: &mut G
     gateway.login = login(reader, field, ("gateway_authorization", "Gateway"), other);
 }
 
-/// Of two entries with one name the last counts, as in nats-server.
+/// Reads the remote gateways. If a name is repeated, the last entry wins, as in nats-server.
 fn remotes<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<RemoteGateway> {
     let mut remotes: Vec<RemoteGateway> = Vec::new();
     let maps = reader.maps(field.list(), "a gateway");

@@ -1,9 +1,9 @@
-//! Keeps what the blocks of a file say, and settles what depends on several of them.
+//! Collects the contents of a file's blocks, then resolves the settings that span several blocks.
 //!
 //! *Control path.* Pure.
 //!
-//! - A name keeps its [`AccountId`] over reloads: the known accounts come first, with their
-//!   numbers.
+//! - An account keeps its [`AccountId`] across reloads, because the existing accounts are
+//!   registered first.
 //! - The order of blocks in a file does not matter.
 
 use super::accounts::Defined;
@@ -22,24 +22,24 @@ pub(super) struct Gathered {
     pub(super) default_permissions: Option<Placed<Permissions>>,
     /// `system_account`.
     pub(super) system_account: Option<Placed<String>>,
-    /// By [`AccountId`]: first the known accounts, then the new ones.
+    /// Indexed by [`AccountId`]: first the existing accounts, then the new ones.
     pub(super) accounts: Vec<Account>,
     ids: BTreeMap<String, AccountId>,
-    /// The accounts that the file defines, in its order.
+    /// The accounts that the file defines, in file order.
     pub(super) defined: Vec<Defined>,
     defined_ids: BTreeSet<AccountId>,
-    /// Operators, and the tokens of their accounts.
+    /// Operators and their account JWTs.
     pub(super) trust: operators::Written,
     pub(super) callout: callout::Written,
     pub(super) oidc: super::oidc::Written,
     pub(super) leafnodes: leafnodes::Written,
 }
 
-/// `$G` and `$SYS` exist without being defined.
+/// The number of accounts that exist without being defined: `$G` and `$SYS`.
 const PREDEFINED: usize = 2;
 
 impl Gathered {
-    /// `known` are the accounts that the server has already, by number.
+    /// `known` holds the server's existing accounts, indexed by ID.
     pub(super) fn new(known: &[Account]) -> Gathered {
         let mut gathered = Gathered {
             users: None,
@@ -66,7 +66,7 @@ impl Gathered {
         gathered
     }
 
-    /// Gives a number to an account of the file.
+    /// Assigns an ID to an account that the file defines.
     ///
     /// # Errors
     /// If the name is reserved or already used, or if there are too many accounts.
@@ -88,13 +88,13 @@ impl Gathered {
         Ok(id)
     }
 
-    /// Stores an account that was defined.
+    /// Stores the definition of an account.
     pub(super) fn add(&mut self, account: Account, defined: Defined) {
         self.accounts[defined.id.index()] = account;
         self.defined.push(defined);
     }
 
-    /// The number of an account that the file defines.
+    /// The ID of an account that the file defines.
     pub(super) fn find(&self, name: &str) -> Option<AccountId> {
         let id = self.ids.get(name)?;
         self.defined_ids.contains(id).then_some(*id)
@@ -118,9 +118,9 @@ impl Gathered {
 }
 
 impl Reader<'_> {
-    /// Settles what depends on several blocks, and stores it in the options.
+    /// Resolves the settings that span several blocks, and stores them in the options.
     pub(super) fn settle(&mut self) {
-        // If a user had a fault, a missing user is not reported too.
+        // If a user was rejected, do not also report that there are no users.
         let is_sound = self.faults.is_empty();
         self.settle_oidc();
         let users = self.settle_users();
@@ -137,7 +137,7 @@ impl Reader<'_> {
         self.settle_default_domains();
         self.settle_websocket(!users.is_empty());
         self.settle_mqtt(!users.is_empty());
-        // As in nats-server, exports and imports are compared only if there is no other fault.
+        // As in nats-server, imports are matched with exports only if there are no other errors.
         if self.faults.is_empty() {
             self.settle_crossings();
         }
@@ -145,8 +145,8 @@ impl Reader<'_> {
         self.draft.options.accounts = std::mem::take(&mut self.gathered.accounts);
     }
 
-    /// All users with the permissions that apply to them: first those of the authorization block,
-    /// then those of the accounts.
+    /// Returns all users with their effective permissions: first the users of the `authorization`
+    /// block, then those of the accounts.
     fn settle_users(&mut self) -> Vec<Placed<User>> {
         let mut all = Vec::new();
         let defaults = self.gathered.default_permissions.take();
@@ -186,7 +186,7 @@ impl Reader<'_> {
         all
     }
 
-    /// Settings for the users of the authorization block need such users.
+    /// Reports an empty user list, and a `proxy_required` that applies to no user.
     fn check_lists(&mut self, users: &[Placed<User>]) {
         let is_single = !self.draft.user.is_empty() || !self.draft.token.is_empty();
         if let Some(list) = &self.gathered.users
@@ -212,7 +212,7 @@ impl Reader<'_> {
         }
     }
 
-    /// A single user or a token excludes a list of users, even an empty one.
+    /// A single user or a token is incompatible with a user list, even an empty one.
     fn check_single_user(&mut self, users: &[Placed<User>]) {
         let has_user = !self.draft.user.is_empty();
         let has_token = !self.draft.token.is_empty();
@@ -271,14 +271,15 @@ impl Reader<'_> {
         };
         self.draft.options.system_account = system;
         self.draft.options.no_system_account = false;
-        // A configuration that defines only the system account protects that one. Other clients may
-        // still connect.
+        // A configuration that defines only the system account protects just that account. Other
+        // clients may still connect without credentials.
         self.draft.opens_global_account = system != AccountId::GLOBAL
             && self.gathered.defined.len() == 1
             && !self.has_authorization_block();
     }
 
-    /// Notes settings that need JetStream, if the server has none. Must come after the flags.
+    /// Reports settings that have no effect because JetStream is disabled. Must run after the flags
+    /// are applied.
     pub(super) fn note_missing_jetstream(&mut self) {
         if self.draft.jetstream_on || self.draft.streaming.is_on {
             return;
@@ -286,7 +287,7 @@ impl Reader<'_> {
         let why = "the server has no JetStream; add a jetstream block at the top level, or -js";
         let accounts = self.draft.options.accounts.iter();
         let mut enabled = accounts.filter(|account| account.jetstream.is_some());
-        // With the hint, the accounts use the JetStream of a hub.
+        // With `extension_hint: will_extend`, the accounts use the hub's JetStream.
         if !self.draft.jetstream.will_extend
             && let (Some(first), Some(position)) = (enabled.next(), self.place_of("accounts"))
         {
@@ -308,7 +309,7 @@ impl Reader<'_> {
             .any(|(key, _)| key.eq_ignore_ascii_case("authorization"))
     }
 
-    /// The position of the option with this name.
+    /// The position at which the named option was last set.
     pub(super) fn place_of(&self, name: &str) -> Option<Position> {
         let set = self.seen.iter().rev().find(|(row, _)| row.name() == name);
         set.map(|(_, position)| *position)
@@ -329,5 +330,6 @@ fn with_defaults(
 
 pub(super) const GLOBAL: &str = "$G";
 pub(super) const SYSTEM: &str = "$SYS";
-/// Accounts of configuration files. Accounts of other origin may have higher numbers.
+/// Maximum number of accounts from configuration files. Accounts from other sources may have higher
+/// IDs.
 const ACCOUNTS_MAX: usize = 1 << 16;

@@ -1,4 +1,5 @@
-//! Reads the grants in permissions: `streams`, `buckets` and `object_stores`. *Control path.* Pure.
+//! Parses the grants in permissions: `streams`, `buckets` and `object_stores`. *Control path.*
+//! Pure.
 
 use super::values::wrong_type;
 use super::{Field, Placed, Reader};
@@ -6,7 +7,7 @@ use crate::config::language::{MapEntry, Value};
 use crate::model::{AssetGrant, AssetKind, Right};
 use std::collections::BTreeMap;
 
-/// Reads one of the three maps, and notes where its entries stand.
+/// Reads one of the three maps, and records the location of each entry in `places`.
 pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -52,7 +53,7 @@ pub(super) fn read<'a>(
     grants
 }
 
-/// The names of rights, each with the patterns that narrow it.
+/// Reads the rights of one entry, each with the patterns that restrict it.
 fn rights<'a>(
     reader: &mut Reader<'a>,
     name: &str,
@@ -84,7 +85,7 @@ fn rights<'a>(
     rights
 }
 
-/// `None` if the right is not given.
+/// Reads the patterns that restrict a right. Returns `None` if the right is not granted.
 fn patterns<'a>(reader: &mut Reader<'a>, part: &Field<'a>) -> Option<Vec<String>> {
     if let Value::Boolean(is_given) = part.value() {
         return is_given.then(Vec::new);

@@ -1,26 +1,26 @@
-//! Reads the list of imports of an account.
+//! Parses an account's imports.
 //!
-//! *Control path.* Pure. Other accounts may be defined later in the file, so their names stay names
-//! here. `crossings` resolves them.
+//! *Control path.* Pure. Other accounts may be defined later in the file, so their names are left
+//! for `crossings` to resolve.
 
 use super::{Field, Placed, Reader};
 use crate::config::language::{Map, Position};
 use crate::model::ImportKind;
 
-/// An import as the file has it.
+/// An import as written in the file, with an unresolved account name.
 #[derive(Debug)]
 pub(super) struct Written {
     pub(super) position: Position,
     /// The exporting account.
     pub(super) from: String,
     pub(super) subject: String,
-    /// The tokens before the subject of a stream. Then the kind's `to` is `None`.
+    /// The subject prefix of a stream import. If set, `to` in `kind` is `None`.
     pub(super) prefix: Option<String>,
     pub(super) kind: ImportKind,
     pub(super) allow_trace: bool,
 }
 
-/// Reads the imports in a field that takes a list.
+/// Reads a list of imports.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Written> {
     let maps = reader.maps(field.list(), "an import");
     maps.into_iter()
@@ -45,7 +45,7 @@ fn import<'a>(reader: &mut Reader<'a>, position: Position, map: &'a Map) -> Opti
         match part.name() {
             "stream" => stream = Some(origin(reader, &part)),
             "service" => service = Some(origin(reader, &part)),
-            // As in nats-server, an empty text means unset.
+            // As in nats-server, an empty string means unset.
             "prefix" => {
                 prefix = Some(&part)
                     .filter(|part| !part.text().is_empty())

@@ -1,4 +1,4 @@
-//! Reads `jetstream`, of the server and of an account.
+//! Parses the `jetstream` blocks of the server and of accounts.
 //!
 //! *Control path.* Pure.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 const EMPTY_KEY: &str = "the encryption key of jetstream is empty, so it does NOT encrypt the \
                          store. If it comes from a variable, set that variable";
 
-/// The server's block. A file without `enabled` in the block means that JetStream is on.
+/// Reads the server's block. JetStream is enabled unless the block sets `enabled` to false.
 pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let is_on = match field.value() {
         Value::Map(map) => {
@@ -25,7 +25,7 @@ pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.turn_jetstream(is_on);
 }
 
-/// The block of an account. `None` if the account has no JetStream.
+/// Reads an account's block. Returns `None` if JetStream is disabled for the account.
 pub(super) fn of_account<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -36,7 +36,7 @@ pub(super) fn of_account<'a>(
     }
 }
 
-/// Reads a switch, which may be a text.
+/// Reads a boolean, or a string such as `enabled` or `disabled`.
 fn switch<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     let text = match field.value() {
         Value::Boolean(on) => return *on,
@@ -101,7 +101,8 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
             "durability" => settings.durability = durability(reader, &part),
             "consistent_reads" => settings.consistent_reads = part.switch(),
             "limits" => server_limits(reader, part.map(), &mut settings),
-            // Messages and requests wait in the outbox of the account's JetStream.
+            // Ignored: messages and requests are queued in the outbox of the account's JetStream
+            // instead.
             "max_buffered_size"
             | "max_buffered_msgs"
             | "request_queue_limit"
@@ -112,7 +113,8 @@ fn settings<'a>(reader: &mut Reader<'a>, map: &'a Map) -> (Jetstream, bool) {
     (settings, is_on)
 }
 
-/// Servers send four beats in a second, and some of them may be late.
+/// Reads a peer timeout. The minimum is 1 s, because servers send four heartbeats per second and
+/// some may be late.
 fn silence<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Duration {
     let time = reader.part_span(field);
     if time < Duration::from_secs(1) {
@@ -198,8 +200,8 @@ fn integer(field: &Field<'_>) -> i64 {
     }
 }
 
-/// Reads a size: a number, or one in quotes whose last letter is a binary unit. `None` for a
-/// negative one, which means the default.
+/// Reads a size: a number, or a quoted number with a binary unit suffix. A negative size selects
+/// the default and yields `None`.
 fn size<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u64> {
     let bytes = match field.value() {
         Value::Integer(number) => Some(*number),
@@ -216,7 +218,7 @@ fn size<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u64> {
     bytes.and_then(|bytes| u64::try_from(bytes).ok())
 }
 
-/// nats-server reads such a size by other rules than one without quotes.
+/// Parses a quoted size, for which nats-server has different rules than for an unquoted one.
 fn size_in_quotes(text: &str) -> Option<i64> {
     let Some(unit) = text.chars().next_back() else {
         return Some(0);
@@ -232,7 +234,7 @@ fn size_in_quotes(text: &str) -> Option<i64> {
     number.checked_mul(1 << power)
 }
 
-/// A domain is one token of a subject.
+/// Reads a domain, which must be a single subject token.
 fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
     let text = field.text();
     let is_forbidden = |letter: char| letter.is_whitespace() || ".*>".contains(letter);
@@ -255,7 +257,7 @@ fn durability<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Durabili
     durability
 }
 
-/// Whether `on_lost_majority` says `continue`.
+/// Whether `on_lost_majority` is set to `continue`.
 fn continues<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> bool {
     let policy = field.text().to_lowercase();
     if !["wait", "continue"].contains(&&*policy) {
@@ -276,11 +278,11 @@ fn sync_interval<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> SyncInterval
     }
 }
 
-/// nats-server takes this interval for 0.
+/// The interval that nats-server uses when `sync_interval` is 0.
 const SYNC_INTERVAL: Duration = Duration::from_secs(120);
 
 impl Reader<'_> {
-    /// The store directory stands at the top of a file or in the block, not in both.
+    /// Rejects a `store_dir` that is set both at the top level and in the `jetstream` block.
     pub(super) fn settle_jetstream(&mut self) {
         let is_in_both = self.draft.store_dir.is_some() && self.draft.jetstream.store_dir.is_some();
         if let Some(position) = self.place_of("store_dir").filter(|_| is_in_both) {

@@ -6,14 +6,14 @@ use super::values::wrong_type;
 use super::{Field, Reader};
 use crate::config::language::Value;
 
-/// `server_tags`.
+/// Reads `server_tags`.
 pub(super) fn tags<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for tag in reader.texts(field) {
         reader.draft.options.labels.add_tag(tag.value);
     }
 }
 
-/// `server_metadata`.
+/// Reads `server_metadata`.
 pub(super) fn metadata<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (name, entry) in field.map().in_order() {
         if let Value::Text(text) = &entry.value {

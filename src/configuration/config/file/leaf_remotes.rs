@@ -1,6 +1,6 @@
-//! Reads `remotes` in the block `leafnodes`.
+//! Parses `leafnodes.remotes`.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::cluster::{compression, span};
 use super::{Field, Placed, Reader, subjects, tls};
@@ -13,7 +13,7 @@ use nkeys::{KeyPair, KeyPairType};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `dial_timeout` is that of the block.
+/// Reads the remotes. `dial_timeout` is the default from the enclosing `leafnodes` block.
 pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -83,7 +83,8 @@ fn remote<'a>(reader: &mut Reader<'a>, map: &'a Map, dial_timeout: Option<Durati
             _ => part.misshapen(),
         }
     }
-    // As in nats-server, it turns S2 off, which would hide the frames from proxies that read them.
+    // As in nats-server, `ws_compression` disables S2, which would hide the frames from proxies
+    // that inspect them.
     if keeps_frames && remote.urls.iter().any(|url| url.is_websocket) {
         remote.compression = Compression::Off;
     }
@@ -135,7 +136,7 @@ fn proof<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> LeafProof {
     LeafProof::Seed(Secret::new(field.text()))
 }
 
-/// A path with the values of `$NAME`, `${NAME}` and a `~` at its start.
+/// Expands `$NAME`, `${NAME}` and a leading `~` in a path.
 fn expanded(path: &str, variable: impl Fn(&str) -> Option<String>) -> PathBuf {
     let home = path.strip_prefix('~');
     let path = home.map_or_else(|| path.to_owned(), |rest| format!("${{HOME}}{rest}"));

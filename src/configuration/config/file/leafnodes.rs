@@ -1,6 +1,6 @@
-//! Reads the block `leafnodes`, apart from its remotes.
+//! Parses the `leafnodes` block, except for its remotes.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port};
 use super::cluster::{LIMIT_BYTES, compression, number, span, write_timeout};
@@ -18,24 +18,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
-/// Older versions do not tell their version.
+/// The lowest allowed `min_version`. Older servers do not report their version.
 const MIN_VERSION_MIN: [u32; 3] = [2, 8, 0];
 
-/// The parts of the block that name accounts, which the file may define later.
+/// The settings that name accounts, which may be defined later in the file.
 #[derive(Debug, Default)]
 pub(super) struct Written {
-    /// Each with the name of its account.
+    /// Each user with the name of its account.
     users: Vec<(User, Placed<String>)>,
     account: Option<Placed<String>>,
     /// The local accounts of the remotes.
     pub(super) of_remotes: Vec<Placed<String>>,
 }
 
-/// `leafnodes`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let counts = (reader.faults.len(), reader.warnings.len());
     reader.draft.options.leafnodes = block(reader, field);
-    // Templates write blocks that make no connections. Mistakes in them do no harm.
+    // Configuration templates often emit a block that makes no connections. Errors in such a block
+    // are harmless, so discard them.
     if let Some(why) = why_without_effect("leafnodes", field.value()) {
         reader.faults.truncate(counts.0);
         reader.warnings.truncate(counts.1);
@@ -44,7 +44,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `None` without a port and without a list of remotes.
+/// Returns `None` if the block has neither a port nor a list of remotes.
 fn block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnodes> {
     let mut leaf = Leafnodes::default();
     let mut remotes = None;
@@ -75,7 +75,7 @@ fn block<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Leafnodes> {
     if let Some(remotes) = &remotes {
         leaf.remotes = leaf_remotes::read(reader, remotes, dial_timeout);
     }
-    // As in nats-server, the pinned keys of the block hold for dialled servers too.
+    // As in nats-server, the block's pinned certificates also apply to remotes.
     let pinned = leaf.tls.as_ref().and_then(|tls| tls.pinned_certs.as_ref());
     for tls in leaf.remotes.iter_mut().filter_map(|one| one.tls.as_mut()) {
         tls.pinned_certs = tls.pinned_certs.take().or_else(|| pinned.cloned());
@@ -105,7 +105,7 @@ fn min_version<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<[u32; 3
     None
 }
 
-/// Gathers the users of the block. Returns its `timeout`.
+/// Collects the users of the `authorization` block. Returns its `timeout`.
 fn authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let mut name = "";
     let mut password = "";
@@ -217,7 +217,7 @@ fn placed(position: Position, name: &str) -> Placed<String> {
 }
 
 impl Reader<'_> {
-    /// Finds the accounts that the block names. Must come after the system account is settled.
+    /// Resolves the account names in the block. Must run after the system account is resolved.
     pub(super) fn settle_leafnodes(&mut self) {
         let written = std::mem::take(&mut self.gathered.leafnodes);
         if self.draft.trust.is_some() {
@@ -268,7 +268,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The account with this name. `$G` after a fault.
+    /// Looks up an account by name. If it is unknown, reports an error and returns `$G`.
     fn local_account(&mut self, name: &Placed<String>, place: &str) -> AccountId {
         let options = &self.draft.options;
         let has_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;

@@ -1,6 +1,6 @@
-//! Reads mappings of subjects, of an account or of the server.
+//! Parses the subject mappings of an account or of the server.
 //!
-//! *Control path.* Pure. `subject::transform` knows the valid destinations.
+//! *Control path.* Pure. `subject::transform` defines which destinations are valid.
 
 use super::values::wrong_type;
 use super::{Field, Reader};
@@ -10,13 +10,13 @@ use crate::model::{Destination, Mapping};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{self, Mappings};
 
-/// `mappings` of the server: they belong to `$G`.
+/// Reads the top-level `mappings`, which belong to `$G`.
 pub(super) fn of_server<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mappings = read(reader, field);
     reader.gathered.accounts[AccountId::GLOBAL.index()].mappings = mappings;
 }
 
-/// Reads the mappings in a field that takes a map from subjects to destinations.
+/// Reads a map from source subjects to destinations.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Mapping> {
     let mut mappings = Vec::new();
     for (source, entry) in field.map().in_order() {
@@ -38,7 +38,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Mappin
     mappings
 }
 
-/// Reads a subject, a map, or a list of maps. `None` if there is a fault.
+/// Reads a subject, a map, or a list of maps. Returns `None` on error.
 fn destinations<'a>(
     reader: &mut Reader<'a>,
     source: &str,
@@ -58,7 +58,7 @@ fn destinations<'a>(
             let written = maps
                 .into_iter()
                 .map(|map| destination(reader, map.position, map.value));
-            // All destinations are read, so that all their faults are reported.
+            // Collect first, so that the errors of all destinations are reported.
             let written: Vec<Option<Destination>> = written.collect();
             let destinations: Option<Vec<Destination>> = written.into_iter().collect();
             destinations.filter(|_| is_complete)
@@ -99,7 +99,7 @@ fn destination<'a>(
     })
 }
 
-/// Reads 0 to 100, as a number or as a text that may end with a percent sign.
+/// Reads a weight from 0 to 100, as a number or as a string with an optional `%`.
 fn weight<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u8> {
     let (number, written) = match field.value() {
         Value::Integer(number) => (Some(*number), number.to_string()),

@@ -1,18 +1,18 @@
-//! Turns the values of a configuration file into options, by the table.
+//! Converts a parsed configuration file into options, driven by the option table.
 //!
-//! *Control path.* Pure: files and the environment come in through [`Surroundings`].
+//! *Control path.* Pure: files and environment variables are accessed through [`Surroundings`].
 //!
-//! - Flags win over the file, and the file wins over the defaults.
-//! - All mistakes of a file are reported at once, in the order of the file. Imports and exports are
-//!   compared only if everything else is right.
-//! - No key is ignored silently. An unknown key is a fault, with the nearest known key. A key that
-//!   Trunkline does not support yet is refused by name. Only keys that variables refer to need not
-//!   be options, as in nats-server.
-//! - A setting that nats-server starts with, and that has no effect here, gets a note: a warning
-//!   with which the file is still valid. An empty list that would allow everything is a fault.
-//! - Each type of block (users, accounts, …) has a reader in a file of its own. `Reader::parts`
-//!   gives it the known parts whose values have the right type. `gathered` keeps the results until
-//!   all blocks are read.
+//! - Flags override the file, and the file overrides the defaults.
+//! - All errors in a file are reported together, in file order. Imports are matched with exports
+//!   only if there are no other errors.
+//! - No key is silently ignored. An unknown key is an error that suggests the closest known key. A
+//!   key that Trunkline does not support yet is rejected by name. As in nats-server, the exception
+//!   is keys that are referenced as variables.
+//! - A setting that nats-server accepts, but that has no effect here, produces a *note*: a warning
+//!   that leaves the file valid. An empty list that would allow everything is an error.
+//! - Each type of block (users, accounts, …) is parsed in its own file. `Reader::parts` yields a
+//!   block's known, correctly typed fields. `gathered` holds the results until all blocks have been
+//!   read.
 
 mod accounts;
 mod addresses;
@@ -66,32 +66,34 @@ use values::wrong_type;
 
 pub use store_keys::{StoreCipher, StoreKeys};
 
-/// A configuration file, and the flags that win over it.
+/// A configuration file to load, and the flags that override it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileRequest {
-    /// As the operator wrote it.
+    /// The path as given on the command line.
     pub path: String,
     /// Only check whether the file is valid.
     pub check_only: bool,
-    /// The server has turned its own JetStream off, whatever the file says.
+    /// Whether the server has disabled its own JetStream in favour of the hub's, regardless of the
+    /// file.
     pub uses_jetstream_of_hub: bool,
     pub(super) flags: Flags,
-    /// A flag or the name of the program has turned streaming on.
+    /// Whether a flag or the program name has enabled streaming.
     pub(super) has_streaming: bool,
-    /// The file of `-sc`, if it is not `path`.
+    /// The file given with `-sc`, if it differs from `path`.
     pub(super) streaming_path: Option<String>,
 }
 
-/// The options of a configuration file.
+/// The result of loading a configuration file.
 #[derive(Debug)]
 pub struct Configured {
     pub options: Options,
-    /// Mistakes that nats-server reports and accepts, unless it only checks the file.
+    /// Problems that nats-server logs at startup, but treats as errors when it only checks the
+    /// file.
     pub warnings: Vec<Fault>,
 }
 
 impl FileRequest {
-    /// A file without flags.
+    /// A request to load `path` with no flags.
     pub fn of(path: &str) -> FileRequest {
         FileRequest {
             path: path.to_owned(),
@@ -103,20 +105,19 @@ impl FileRequest {
         }
     }
 
-    /// Reads the file at the start of a server.
+    /// Loads the file at server startup.
     ///
     /// # Errors
-    /// All mistakes in the file, warnings first. If the file is only checked, warnings are errors
-    /// too.
+    /// All problems in the file, warnings first. With `check_only`, warnings count as errors.
     pub fn configure(&self, surroundings: &dyn Surroundings) -> Result<Configured, Vec<Fault>> {
         self.configure_again(surroundings, &model::predefined())
     }
 
-    /// Reads the file for a server that has the accounts `known`. A known name keeps its number. An
-    /// account that is not in the file any more stays, without any contents.
+    /// Loads the file for a server that already has the accounts `known`. Existing accounts keep
+    /// their IDs. An account that is no longer in the file remains as an empty entry.
     ///
     /// # Errors
-    /// As [`FileRequest::configure`].
+    /// As for [`FileRequest::configure`].
     pub fn configure_again(
         &self,
         surroundings: &dyn Surroundings,
@@ -171,22 +172,22 @@ impl FileRequest {
     }
 }
 
-/// Reads the values of one document.
+/// The state of converting one document into options.
 #[derive(Debug)]
 pub struct Reader<'a> {
     document: &'a Document,
     machine: Machine<'a>,
     draft: Draft,
     gathered: Gathered,
-    /// The rows that have a value, each with the position of its key.
+    /// The table rows that have been set, each with the position of its key.
     seen: Vec<(&'static Row, Position)>,
     faults: Vec<Fault>,
     warnings: Vec<Fault>,
-    /// Settings without effect.
+    /// Reports of settings that have no effect. They do not make the file invalid.
     notes: Vec<Fault>,
 }
 
-/// The files of this machine.
+/// Access to the files of this machine.
 struct Machine<'a>(&'a dyn Surroundings);
 
 impl fmt::Debug for Machine<'_> {
@@ -196,7 +197,7 @@ impl fmt::Debug for Machine<'_> {
 }
 
 impl Machine<'_> {
-    /// The number of a user or group, by name or as text.
+    /// Resolves a user or group, given by name or number, using the database in `file`.
     fn number(&self, text: &str, file: &str) -> Option<u32> {
         let listed = self.0.read(file).unwrap_or_default();
         system_names::number(text, &listed)
@@ -208,16 +209,17 @@ impl Machine<'_> {
     }
 }
 
-/// A block, or a part of one, in the file. Its value has the type that its row asks for.
+/// A block, or a field of a block. Its value has already been checked against the type in its table
+/// row.
 pub struct Field<'a> {
     row: &'static Row,
-    /// As the operator wrote it.
+    /// The key as spelled in the file.
     key: &'a str,
     entry: &'a MapEntry,
 }
 
 impl<'a> Field<'a> {
-    /// The first key of the row, without its section.
+    /// The row's canonical key, without its section.
     fn name(&self) -> &'static str {
         let name = self.row.name();
         name.rsplit_once('.').map_or(name, |(_, name)| name)
@@ -231,7 +233,7 @@ impl<'a> Field<'a> {
         &self.entry.value
     }
 
-    /// The text of a field that takes a text.
+    /// The value of a string field.
     fn text(&self) -> &'a str {
         match self.value() {
             Value::Text(text) => text,
@@ -239,7 +241,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The value of a field that takes true or false.
+    /// The value of a boolean field.
     fn switch(&self) -> bool {
         match self.value() {
             Value::Boolean(on) => *on,
@@ -247,7 +249,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The map of a field that takes a map.
+    /// The value of a map field.
     fn map(&self) -> &'a Map {
         match self.value() {
             Value::Map(map) => map,
@@ -255,7 +257,7 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// The list of a field that takes a list.
+    /// The value of a list field.
     fn list(&self) -> &'a List {
         match self.value() {
             Value::List(list) => list,
@@ -263,21 +265,22 @@ impl<'a> Field<'a> {
         }
     }
 
-    /// For readers: the row has no reader, or takes values that the reader does not expect. A test
-    /// gives every row a value of every type.
+    /// Panics, because the table and a parser disagree: the row has no parser, or allows a type
+    /// that its parser does not expect. A test rules this out by giving every row a value of every
+    /// type.
     fn misshapen(&self) -> ! {
         unreachable!("{} is not what its row says", self.row.name())
     }
 }
 
 impl fmt::Debug for Field<'_> {
-    /// Without the value, which may be a password.
+    /// Omits the value, which may be a password.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.row.name())
     }
 }
 
-/// A value with its position.
+/// A value with its position in the file.
 #[derive(Debug)]
 struct Placed<T> {
     position: Position,
@@ -302,7 +305,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Reads entries of a map of options. `section` is empty for the top level.
+    /// Reads the entries of a map of options. `section` is empty at the top level.
     fn options_of(&mut self, section: &str, entries: Vec<(&'a str, &'a MapEntry)>) {
         for (key, entry) in entries {
             let path = path(section, key);
@@ -330,8 +333,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The parts of a block in the order of the file. Unknown parts, and parts with a value of the
-    /// wrong type, are faults and left out.
+    /// The fields of a block, in file order. Unknown and mistyped fields are reported as errors and
+    /// omitted.
     fn parts(&mut self, section: &str, map: &'a Map) -> Vec<Field<'a>> {
         self.parts_of(section, map.in_order())
     }
@@ -356,8 +359,8 @@ impl<'a> Reader<'a> {
         parts
     }
 
-    /// Refuses an empty password or token unless the file says `""`. An empty secret would let
-    /// every client in. Returns whether it has refused the value.
+    /// Rejects an empty password or token, unless it is written literally as `""`, because an empty
+    /// secret would admit every client. Returns `true` if the value was rejected.
     fn refuse_empty_secret(&mut self, row: &Row, key: &str, entry: &MapEntry) -> bool {
         let name = row.name();
         let is_secret = SECRETS.contains(&name.rsplit_once('.').map_or(name, |(_, name)| name));
@@ -374,7 +377,8 @@ impl<'a> Reader<'a> {
         true
     }
 
-    /// The maps of a list. Other elements are faults; `what` names the expected element.
+    /// The maps in a list. Any other element is an error, in which `what` describes the expected
+    /// element.
     fn maps(&mut self, list: &'a List, what: &str) -> Vec<Placed<&'a Map>> {
         let mut maps = Vec::with_capacity(list.elements.len());
         for (position, element) in &list.elements {
@@ -392,7 +396,8 @@ impl<'a> Reader<'a> {
         maps
     }
 
-    /// The texts of a field that takes one text or a list of texts. Other elements are faults.
+    /// The strings of a field that takes a string or a list of strings. Any other element is an
+    /// error.
     fn texts(&mut self, field: &Field<'a>) -> Vec<Placed<&'a str>> {
         let list = match field.value() {
             Value::Text(text) => {
@@ -419,7 +424,7 @@ impl<'a> Reader<'a> {
         texts
     }
 
-    /// The field, if its value has the right type. Otherwise a fault.
+    /// Returns the field if its value has the right type, and otherwise reports an error.
     fn shaped(
         &mut self,
         row: &'static Row,
@@ -435,7 +440,7 @@ impl<'a> Reader<'a> {
     }
 
     fn unknown(&mut self, section: &str, path: &str, key: &str, entry: &MapEntry) {
-        // The nearest key is not searched for faults that are not reported.
+        // Skip the search for a similar key if the error would not be reported anyway.
         if !entry.is_referred_to() && self.faults.len() <= FAULTS_MAX {
             self.fault(entry.position, unknown_field(key, path, section));
         }
@@ -472,7 +477,7 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Adds a fault. After the last one that is reported, it only adds that there are more.
+/// Records an error. After `FAULTS_MAX` errors, adds a single "and more" and drops the rest.
 fn push(faults: &mut Vec<Fault>, document: &Document, position: Position, reason: String) {
     if faults.len() < FAULTS_MAX {
         faults.push(document.fault(position, reason));
@@ -481,8 +486,8 @@ fn push(faults: &mut Vec<Fault>, document: &Document, position: Position, reason
     }
 }
 
-/// The key as rows have it: in lower case, with its section. A dot in the key itself names no
-/// section, so such a key has no row.
+/// Converts a key to its table form: lowercase and prefixed with its section. A dot in the key
+/// itself is not a section separator, so such a key matches no row.
 fn path(section: &str, key: &str) -> String {
     let key = key.to_lowercase().replace('.', " ");
     match section {
@@ -491,7 +496,7 @@ fn path(section: &str, key: &str) -> String {
     }
 }
 
-/// `None` for a date, which no option takes.
+/// The type of a value, or `None` for a date, which no option accepts.
 fn sort(value: &Value) -> Option<Sort> {
     Some(match value {
         Value::Text(_) => Sort::Text,
@@ -506,7 +511,7 @@ fn sort(value: &Value) -> Option<Sort> {
 
 fn unknown_field(key: &str, path: &str, section: &str) -> String {
     let mut text = format!("unknown field {}", shown(key));
-    // Unsupported keys are suggested too. Then they are refused by their right names.
+    // Suggest unsupported keys too, so that the next attempt gets a precise error.
     let in_section = |known: &&'static str| match known.rsplit_once('.') {
         Some((of, _)) => of == section,
         None => section.is_empty(),

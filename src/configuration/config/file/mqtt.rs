@@ -1,6 +1,6 @@
-//! Reads the block for MQTT.
+//! Parses the `mqtt` block.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{listen, port, text};
 use super::cluster::{number, span};
@@ -11,7 +11,6 @@ use crate::config::shown;
 use crate::config::subjects;
 use crate::model::Auth;
 
-/// `mqtt`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     if let Some(why) = why_without_effect("mqtt", field.value()) {
         return reader.note_no_effect(field.position(), field.key, why);
@@ -71,7 +70,7 @@ fn domain<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> String {
 }
 
 impl Reader<'_> {
-    /// Users in a list exclude a single user of this block, which would stand beside them.
+    /// Rejects a single user or token in the `mqtt` block if the server also has a user list.
     pub(super) fn settle_mqtt(&mut self, has_users: bool) {
         let auth = self
             .draft

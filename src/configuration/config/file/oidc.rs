@@ -1,4 +1,4 @@
-//! Reads the issuers of OpenID Connect, with their rules. *Control path.* Pure.
+//! Parses the OpenID Connect issuers and their rules. *Control path.* Pure.
 
 use super::gathered::GLOBAL;
 use super::values::wrong_type;
@@ -11,10 +11,10 @@ use crate::model::{
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
-/// For each rule in the order of the file, the name of its account. The file may define it later.
+/// The account name of each rule, in file order. The account may be defined later in the file.
 pub(super) type Written = Vec<Placed<String>>;
 
-/// `authorization { oidc }`.
+/// Reads `authorization { oidc }`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.oidc.clear();
     let mut issuers: Vec<OidcIssuer> = Vec::new();
@@ -135,7 +135,7 @@ fn check_keys_file(reader: &mut Reader<'_>, field: &Field<'_>, algorithms: &[Str
     }
 }
 
-/// Only the last value of a key counts, so a repeated one would drop a condition.
+/// Rejects repeated keys. Only the last value would count, which would silently drop a condition.
 fn refuse_repeats(reader: &mut Reader<'_>, map: &Map) {
     for (name, entry) in map.in_order().into_iter().filter(|it| it.1.is_repeated) {
         let reason = format!(
@@ -196,7 +196,8 @@ fn claims(reader: &mut Reader<'_>, map: &Map) -> Vec<(String, Vec<String>)> {
 }
 
 impl Reader<'_> {
-    /// Finds the accounts of the rules, and gives rules without permissions those of the account.
+    /// Resolves the account of each rule. A rule without permissions gets the account's default
+    /// permissions.
     pub(super) fn settle_oidc(&mut self) {
         let mut issuers = std::mem::take(&mut self.draft.options.oidc);
         let rules = issuers.iter_mut().flat_map(|issuer| &mut issuer.rules);

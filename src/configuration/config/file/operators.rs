@@ -1,7 +1,7 @@
-//! Reads operators, and where the tokens of their accounts are.
+//! Parses the operator mode settings: operators and the account resolver.
 //!
-//! *Control path.* Pure: files come in through `Surroundings`. `account_loader` makes accounts of
-//! the tokens.
+//! *Control path.* Pure: files are accessed through `Surroundings`. `account_loader` turns the JWTs
+//! into accounts.
 
 use super::{Field, Placed, Reader};
 use crate::claims::{Operator, Signed, TOKEN_PREFIX, Token, is_public_key, token_in};
@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// What the file says about operators. It is settled when the whole file is read.
+/// The operator settings as written. They are resolved after the whole file has been read.
 #[derive(Debug, Default)]
 pub(super) struct Written {
     operators: Vec<Signed<Operator>>,
@@ -36,7 +36,7 @@ impl Written {
     }
 }
 
-/// `operator`: tokens, or files with them.
+/// Reads `operator`: JWTs, or paths of files that contain them.
 pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
     for Placed { position, value } in reader.texts(field) {
@@ -62,7 +62,7 @@ pub(super) fn operators<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `trusted_keys`.
+/// Reads `trusted_keys`.
 pub(super) fn trusted_keys<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.position = Some(field.position());
     for Placed { position, value } in reader.texts(field) {
@@ -75,7 +75,7 @@ pub(super) fn trusted_keys<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `resolver`.
+/// Reads `resolver`.
 pub(super) fn resolver<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let resolver = match field.value() {
         Value::Text(text) => named_resolver(text.trim()),
@@ -85,7 +85,7 @@ pub(super) fn resolver<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.resolver = Some(resolver.unwrap_or_default());
 }
 
-/// `MEMORY` or `URL(…)`.
+/// Parses `MEMORY` or `URL(…)`.
 fn named_resolver(text: &str) -> Result<Resolver, &'static str> {
     if matches!(&*text.to_ascii_uppercase(), "MEM" | "MEMORY") {
         return Ok(Resolver::Memory);
@@ -180,7 +180,7 @@ fn directory_resolver<'a>(
     }
 }
 
-/// `None` for zero, and after a fault.
+/// Reads a duration. Returns `None` if it is zero or invalid.
 fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let span = parse_duration(field.text());
     if span.is_none() {
@@ -190,7 +190,7 @@ fn span<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     span.filter(|span| !span.is_zero())
 }
 
-/// `resolver_tls`.
+/// Reads `resolver_tls`.
 pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut tls = ResolverTls::default();
     let mut certificate = None;
@@ -214,7 +214,7 @@ pub(super) fn resolver_tls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.tls = tls;
 }
 
-/// `resolver_preload`: tokens of accounts by their public nkeys.
+/// Reads `resolver_preload`: account JWTs keyed by public nkey.
 pub(super) fn preload<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for (key, entry) in field.map().in_order() {
         let Value::Text(token) = &entry.value else {
@@ -236,7 +236,7 @@ pub(super) fn preload<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `resolver_pinned_accounts`.
+/// Reads `resolver_pinned_accounts`.
 pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut keys = BTreeSet::new();
     for Placed { position, value } in reader.texts(field) {
@@ -253,7 +253,7 @@ pub(super) fn pinned_accounts<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     });
 }
 
-/// `default_sentinel`.
+/// Reads `default_sentinel`.
 pub(super) fn sentinel<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.gathered.trust.sentinel = Some(Placed {
         position: field.position(),
@@ -262,8 +262,8 @@ pub(super) fn sentinel<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
 }
 
 impl Reader<'_> {
-    /// Settles which operators and accounts the server trusts. Must come before the system account
-    /// is looked up.
+    /// Resolves which operators and accounts the server trusts. Must run before the system account
+    /// is resolved.
     pub(super) fn settle_trust(&mut self) {
         let written = std::mem::take(&mut self.gathered.trust);
         let Some(position) = written.position else {
@@ -308,7 +308,7 @@ impl Reader<'_> {
         self.draft.trust = Some(trust);
     }
 
-    /// The resolver of the configuration, or the account server of a single operator.
+    /// The configured resolver. If there is none and a single operator, its account server is used.
     fn settle_resolver(&mut self, written: &Written, position: Position) -> Resolver {
         let of_operator = || match &written.operators[..] {
             [operator] => {
@@ -339,8 +339,8 @@ impl Reader<'_> {
         }
     }
 
-    /// Gives the system account its number. Its token may come later, unless all tokens are in the
-    /// configuration.
+    /// Assigns an ID to the system account. Its JWT may arrive later, except with the memory
+    /// resolver.
     fn reserve_system_account(&mut self, trust: &Trust, key: Option<&str>, position: Position) {
         let Some(key) = key else {
             if matches!(trust.resolver, Resolver::Cache { .. }) {
@@ -359,7 +359,8 @@ impl Reader<'_> {
         }
     }
 
-    /// With operators, only a token of a user lets a client in, as in nats-server.
+    /// Ignores a configured user or token. As in nats-server, only user JWTs are accepted in
+    /// operator mode.
     fn drop_single_login(&mut self) {
         for key in ["user", "token"] {
             if let Some(position) = self.place_of(&format!("authorization.{key}")) {
@@ -370,7 +371,7 @@ impl Reader<'_> {
         (self.draft.password, self.draft.token) = Default::default();
     }
 
-    /// Settles the options that need an operator, in a file without one.
+    /// Reports operator-only options in a file that has no operator.
     fn settle_without_operator(&mut self, written: &Written) {
         let keys = [
             "resolver",
@@ -390,8 +391,8 @@ impl Reader<'_> {
         }
     }
 
-    /// The system account is that of the configuration, or that of a single operator. Returns its
-    /// public nkey.
+    /// Returns the public nkey of the system account: the configured one, or else that of the only
+    /// operator.
     fn system_of_operators(
         &mut self,
         operators: &[Signed<Operator>],
@@ -426,7 +427,8 @@ impl Reader<'_> {
         Some(key)
     }
 
-    /// The token of clients that bring none must not need a signature.
+    /// Validates the default sentinel. It must be a bearer token, because clients that use it
+    /// cannot sign the nonce.
     fn settle_sentinel(&mut self, written: Option<Placed<String>>) -> Option<Arc<Sentinel>> {
         let Placed { position, value } = written.filter(|written| !written.value.is_empty())?;
         let Ok(user) = Token::user(&value) else {
@@ -434,7 +436,7 @@ impl Reader<'_> {
             return None;
         };
         let rights = &user.claims.rights;
-        // A signing key may say that its users are bearers.
+        // A scoped signing key may make its users bearers through its template.
         let is_scoped = !user.claims.issuer_account.is_empty() && *rights == Default::default();
         if !rights.bearer_token && !is_scoped {
             self.fault(position, "default sentinel must be a bearer token");
@@ -446,7 +448,7 @@ impl Reader<'_> {
     }
 }
 
-/// Whether the operator accepts this version of the server.
+/// Checks that this server's version meets the operator's minimum.
 fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
     let subject = &operator.base.subject;
     let expected = &operator.claims.assert_server_version;
@@ -466,5 +468,5 @@ fn check_version(operator: &Signed<Operator>) -> Result<(), String> {
     }
 }
 
-/// Files of a cache without a `limit` (nats-server).
+/// The default `limit` of a cache resolver, in files, as in nats-server.
 const CACHED_DEFAULT: usize = 1000;

@@ -1,8 +1,8 @@
-//! Reads permissions, with all of nats-server's names for their parts.
+//! Parses permissions, accepting all of nats-server's aliases for their fields.
 //!
-//! *Control path.* Pure. nats-server ignores an empty list of allowed subjects, so that everything
-//! is allowed. Here it is refused, because the operator may have meant the opposite, unless the
-//! rest of the permissions shows what is meant.
+//! *Control path.* Pure. nats-server ignores an empty allow list, and so allows everything. The
+//! operator may have meant the opposite, so it is rejected here unless the rest of the permissions
+//! makes the intent clear.
 
 use super::{Field, Placed, Reader, grants, subjects};
 use crate::config::duration::parse_duration;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// `authorization { default_permissions }`.
+/// Reads `authorization { default_permissions }`.
 pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let value = read(reader, field);
     reader.gathered.default_permissions = Some(Placed {
@@ -22,7 +22,7 @@ pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     });
 }
 
-/// Reads the permissions in a field that takes a map.
+/// Reads a map of permissions.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permissions {
     let mut permissions = Permissions::default();
     let mut places = BTreeMap::new();
@@ -47,7 +47,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
     if let Some(grants) = granted {
         return permissions.with_grants(grants);
     }
-    // Beside `allow_responses`, an empty list allows nothing in nats-server too.
+    // With `allow_responses`, an empty list allows nothing in nats-server too.
     if permissions.responses.is_none() {
         settle_empty_allow(reader, publish_at, &mut permissions.publish);
     }
@@ -59,7 +59,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Permission
     permissions
 }
 
-/// Judges an empty list of allowed subjects. `empty` is its key, if there is such a list.
+/// Handles an empty allow list. `empty` is its key, or `None` if there is no such list.
 fn settle_empty_allow(
     reader: &mut Reader<'_>,
     empty: Option<Placed<&str>>,
@@ -77,7 +77,7 @@ fn settle_empty_allow(
             format!("{key} is empty, which allows everything: leave it out, or deny \">\"");
         return reader.fault(position, reason);
     }
-    // Subjects are denied only where others are allowed.
+    // A deny list makes sense only if other subjects are allowed.
     rules.allow = None;
     reader.note_no_effect(
         position,
@@ -102,8 +102,8 @@ enum Queues {
     Refused,
 }
 
-/// Reads `publish` or `subscribe`, and notes where their rules stand. Also returns the key of
-/// an empty list of allowed subjects.
+/// Reads `publish` or `subscribe`, and records the location of each rule in `places`. Also returns
+/// the key of the allow list, if that list is empty.
 fn rules<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -157,7 +157,7 @@ fn subject_list<'a>(
     list
 }
 
-/// Checks a subject, or a subject and a queue group with one space between them.
+/// Validates a subject with an optional queue group, and normalizes the separator to one space.
 fn subject_rule(text: &str, queues: Queues) -> Result<String, String> {
     if subjects::is_pattern(text) {
         return Ok(text.to_owned());

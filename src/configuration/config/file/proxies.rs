@@ -5,7 +5,6 @@
 use super::{Field, Placed, Reader};
 use crate::config::language::Map;
 
-/// `proxies`.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     for part in reader.parts("proxies", field.map()) {
         match part.name() {

@@ -1,8 +1,8 @@
-//! Finds secrets that look like a variable in quotes, such as `key: "$ARCHIVE_KEY"`. The parser
-//! replaces no variable in quotes, so the secret is the variable's name, which is easy to guess.
+//! Detects secrets that look like a quoted variable, such as `key: "$ARCHIVE_KEY"`. The parser does
+//! not expand variables in quotes, so the secret is the variable's name, which is easy to guess.
 //!
-//! *Control path.* Pure. This is only a note, because stores and archives are encrypted with such
-//! texts. No note repeats the text, which may be a real password.
+//! *Control path.* Pure. This is a note rather than an error, because existing stores and archives
+//! are encrypted with such keys. The note never quotes the value, which may be a real password.
 
 use super::Reader;
 use crate::config::language::{Map, Position, Value};
@@ -59,7 +59,7 @@ fn login_of(url: &str) -> Option<&str> {
     Some(url.split_once("://")?.1.rsplit_once('@')?.0)
 }
 
-/// `$NAME` or `${NAME}`.
+/// Whether `text` is `$NAME` or `${NAME}`.
 fn is_variable(text: &str) -> bool {
     let Some(rest) = text.trim().strip_prefix('$') else {
         return false;

@@ -1,4 +1,4 @@
-//! The keys of an encrypted store, ours or nats-server's.
+//! The keys of an encrypted Trunkline or nats-server store.
 
 use crate::config::language::{Fault, Map, Surroundings, Value, parse};
 use crate::config::streaming::draft::StreamingDraft;
@@ -9,7 +9,7 @@ use std::fmt;
 pub struct StoreKeys {
     pub key: Option<String>,
     pub previous: Option<String>,
-    /// For new files.
+    /// The cipher for new files.
     pub cipher: StoreCipher,
 }
 
@@ -38,7 +38,8 @@ impl StoreCipher {
 }
 
 impl StoreKeys {
-    /// The keys in a file, whatever else it has: the commands for stores need nothing more.
+    /// Reads only the keys from a configuration file, without validating the rest. The store
+    /// commands need nothing else.
     ///
     /// # Errors
     /// If the file cannot be parsed.
@@ -74,7 +75,7 @@ impl StoreKeys {
     }
 }
 
-/// The values of a block at the top level, by their keys in lower case.
+/// The entries of a top-level block, with lowercased keys.
 fn values_in<'a>(root: &'a Map, block: &str) -> impl Iterator<Item = (String, &'a Value)> {
     let top = root.in_order().into_iter();
     let maps = top.filter_map(move |(name, entry)| match &entry.value {

@@ -1,6 +1,7 @@
-//! Reads the keys of NATS Streaming: in the block `streaming`, or at the top level of a file.
+//! Parses the NATS Streaming settings, from the `streaming` block or the top level of a file.
 //!
-//! *Control path.* Pure. The top level counts only where streaming is on and the file has no block.
+//! *Control path.* Pure. The top level is used only if streaming is enabled and the file has no
+//! such block.
 
 use super::values::wrong_type;
 use super::{Field, Reader, path};
@@ -12,14 +13,15 @@ use crate::config::table::{find_key, is_section};
 
 const BLOCK: &str = "streaming";
 
-/// `streaming`.
+/// Reads the `streaming` block, which also enables streaming.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.streaming.is_on = true;
     read_keys(reader, field.map().in_order());
 }
 
 fn read_keys<'a>(reader: &mut Reader<'a>, entries: Vec<(&'a str, &'a MapEntry)>) {
-    // Only the limits have parts. The rows of the other keys store their values themselves.
+    // Only `store_limits` has nested fields. The other keys are stored directly by their table
+    // rows.
     for limits in reader.parts_of(BLOCK, entries) {
         for patterns in reader.parts("store_limits", limits.map()) {
             for (pattern, entry) in patterns.map().in_order() {
@@ -45,7 +47,8 @@ fn read_channel<'a>(reader: &mut Reader<'a>, pattern: &str, entry: &'a MapEntry)
     channels.push((pattern.to_owned(), own));
 }
 
-/// A channel has the keys of the limits for all channels, whose rows store into one place.
+/// Reads the limits of one channel. They use the same table rows as the global limits, which store
+/// into one place, so the global values are swapped out meanwhile.
 fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> WrittenLimits {
     let (misplaced, entries): (Vec<_>, _) = map.in_order().into_iter().partition(|(key, _)| {
         let name = find_key(&path("store_limits", key)).map(|row| row.name());
@@ -63,7 +66,7 @@ fn read_channel_limits<'a>(reader: &mut Reader<'a>, map: &'a Map) -> WrittenLimi
 }
 
 impl<'a> Reader<'a> {
-    /// Reads the file that is for the server and for streaming.
+    /// Reads a single file that configures both the server and streaming.
     pub(super) fn read_shared_file(&mut self) {
         let entries = self.document.root.in_order();
         let is_flat = self.draft.streaming.is_on && !entries.iter().any(is_block);
@@ -74,7 +77,7 @@ impl<'a> Reader<'a> {
         read_keys(self, own);
     }
 
-    /// Reads the server's file, and then the one that is for streaming alone.
+    /// Reads the server's file, and then the separate streaming file.
     pub(super) fn read_separate_files(&mut self, of_streaming: &'a Document) {
         let entries = self.document.root.in_order();
         let (blocks, entries): (Vec<_>, _) = entries.into_iter().partition(is_block);
@@ -103,7 +106,8 @@ impl<'a> Reader<'a> {
         self.document = of_server;
     }
 
-    /// Notes a `dir` that JetStream does not take. Must come after the flags.
+    /// Reports a streaming `dir` that is overridden by `store_dir`. Must run after the flags are
+    /// applied.
     pub(super) fn note_unused_directory(&mut self) {
         let draft = &self.draft;
         let used = (draft.store_dir.as_ref()).or(draft.jetstream.store_dir.as_ref());
@@ -127,7 +131,8 @@ fn is_of_server(key: &str) -> bool {
     is_section(&path) || find_key(&path).is_some()
 }
 
-/// The server has `tls` and `cluster` too. Their keys tell which of the two is meant.
+/// Whether a top-level key belongs to streaming. The server also has `tls` and `cluster` blocks, so
+/// those are distinguished by the keys inside them.
 fn is_only_of_streaming(key: &str, entry: &MapEntry) -> bool {
     let is_telling = |(key, _): (&str, &MapEntry)| {
         let key = key.to_lowercase();

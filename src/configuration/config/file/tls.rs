@@ -1,6 +1,6 @@
-//! Reads the TLS block.
+//! Parses `tls` blocks.
 //!
-//! *Control path.* Pure. The block names files, which the supervisor reads later.
+//! *Control path.* Pure. A block only names files, which the supervisor reads later.
 
 use super::{Field, Placed, Reader};
 use crate::config::duration::parse_duration;
@@ -13,43 +13,44 @@ use crate::config::tls::{
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// `tls` of the port for clients.
+/// Reads the top-level `tls` block, for the client port.
 pub(super) fn of_clients<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let tls = read(reader, field);
     reader.draft.options.tls = Some(tls);
 }
 
-/// The files of a certificate, each with its position.
+/// The certificate and key paths, each with its position.
 #[derive(Default)]
 struct Pair<'a> {
     certificate: Option<Placed<&'a str>>,
     key: Option<Placed<&'a str>>,
 }
 
-/// Reads TLS for clients in a field that takes a map.
+/// Reads the `tls` block of a client-facing listener.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_with(reader, field, refuse_known_urls, HANDSHAKE_TIMEOUT)
 }
 
-/// The same for WebSocket. The timeout is zero if the block has none.
+/// Reads the `tls` block of the WebSocket listener. The timeout is zero if it is not set.
 pub(super) fn of_websocket<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_with(reader, field, refuse_known_urls, Duration::ZERO)
 }
 
-/// The same for connections between servers.
+/// Reads the `tls` block of a server-to-server listener.
 pub(super) fn between_servers<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_with(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
-/// Reads a block `tls` for dials, which need no certificate.
+/// Reads the `tls` block for outbound connections, which need no certificate.
 pub(super) fn for_dials<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Tls {
     read_parts(reader, field, |_, _| {}, HANDSHAKE_TIMEOUT)
 }
 
-/// nats-server starts without a certificate, but no client can connect.
+/// The error for a listener without a certificate. nats-server starts in that case, but no client
+/// can connect.
 pub(super) const NO_CERTIFICATE: &str = "missing 'cert_file' and 'key_file' in TLS configuration";
 
-/// Reads the block of a listener.
+/// Reads the `tls` block of a listener, which must have a certificate.
 fn read_with<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -64,7 +65,8 @@ fn read_with<'a>(
     tls
 }
 
-/// `check_known_urls` judges `verify_cert_and_check_known_urls`.
+/// Reads the fields of a `tls` block. `check_known_urls` validates
+/// `verify_cert_and_check_known_urls`.
 fn read_parts<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -123,7 +125,7 @@ fn read_parts<'a>(
     }
     tls.verify |= tls.map;
     tls.cipher_suites = cipher_suites(reader, suites, insecure_allowed);
-    // An empty list beside the two files has no meaning.
+    // An empty `certs` list is ignored if `cert_file` is set.
     if has_empty_list {
         match &certs {
             Some((position, _)) if pair.certificate.is_none() => {
@@ -143,7 +145,7 @@ fn read_parts<'a>(
     tls
 }
 
-/// `None` for an empty text, as in nats-server.
+/// The field's string with its position. An empty string means unset, as in nats-server.
 fn placed<'a>(field: &Field<'a>) -> Option<Placed<&'a str>> {
     let placed = Placed {
         position: field.position(),
@@ -210,7 +212,7 @@ fn refuse_known_urls<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `None` for zero, which means the default.
+/// Reads the handshake timeout. Zero selects the default and yields `None`.
 fn timeout<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<Duration> {
     let span = match reader.span(field.row, field.key, field.entry, field.value()) {
         Ok(Some(span)) if span <= TIMEOUT_MAX => span,
@@ -270,7 +272,7 @@ fn min_version<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> TlsVersion {
     TlsVersion::V1_3
 }
 
-/// The texts of a list. An empty list is a fault.
+/// The strings of a list, which must not be empty.
 fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<&'a str>> {
     let names = reader.texts(field);
     if names.is_empty() {
@@ -283,8 +285,8 @@ fn names<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Placed<&'a str>>
     names
 }
 
-/// Whether a list names something that can be used. Leaving out the rest then allows nothing that
-/// the list forbids.
+/// Whether `wanted` names at least one supported entry. If so, dropping the unsupported ones cannot
+/// allow anything that the list forbids.
 fn has_available(known: &[(&str, Availability)], wanted: &[Placed<&str>]) -> bool {
     let is_wanted = |name: &str| wanted.iter().any(|one| one.value == name);
     known.iter().any(|(name, availability)| {
@@ -381,7 +383,7 @@ fn pinned<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> BTreeSet<[u8; 32]> 
     pins
 }
 
-/// Reads 32 bytes in hexadecimal.
+/// Parses a hex-encoded 32-byte digest.
 fn digest(text: &str) -> Option<[u8; 32]> {
     let mut digest = [0; 32];
     if text.len() != 64 || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
@@ -393,7 +395,7 @@ fn digest(text: &str) -> Option<[u8; 32]> {
     Some(digest)
 }
 
-/// `None`, for no limit, if it is zero.
+/// Reads the connection rate limit. Zero means no limit and yields `None`.
 fn rate<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Option<u32> {
     let Value::Integer(number) = field.value() else {
         field.misshapen()

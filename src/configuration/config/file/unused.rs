@@ -1,11 +1,12 @@
-//! Tells whether a block, or an option that Trunkline does not have, asks for anything.
+//! Determines whether a block, or an option that Trunkline does not support, actually enables
+//! anything.
 //!
-//! *Control path.* Pure. Templates write blocks such as `leafnodes {}` for features that are off.
-//! A value that is not known to be off counts as a wish for the feature.
+//! *Control path.* Pure. Configuration templates emit blocks such as `leafnodes {}` for disabled
+//! features. Any value that is not known to mean "off" counts as a request for the feature.
 
 use crate::config::language::{Map, Value};
 
-/// Why this value of the option `name` has no effect. `None` if it has one in
+/// The reason why this value of the option `name` has no effect, or `None` if it has one in
 /// nats-server.
 pub(super) fn why_without_effect(name: &str, value: &Value) -> Option<&'static str> {
     let is_word = |value: &Value, word: &str| matches!(value, Value::Text(text) if text.eq_ignore_ascii_case(word));
@@ -26,7 +27,7 @@ pub(super) fn why_without_effect(name: &str, value: &Value) -> Option<&'static s
     }
 }
 
-/// Whether the map has the key, and the value fits however often the key is there.
+/// Whether the map contains `key`, and every occurrence of it satisfies `fits`.
 fn has(map: &Map, key: &str, fits: impl Fn(&Value) -> bool) -> bool {
     let entries = map.in_order();
     let named = entries
@@ -47,7 +48,7 @@ fn makes_no_connections(block: &Map) -> bool {
         })
 }
 
-/// Keys of `leafnodes`, `gateway` and `mqtt` that only say how their connections behave.
+/// Keys of `leafnodes`, `gateway` and `mqtt` that only tune connections, without enabling any.
 const SETTINGS: &str = "
     host net advertise leafnode_advertise no_advertise tls authorization authentication no_auth_user
     write_deadline write_timeout compression min_version minimum_version isolate

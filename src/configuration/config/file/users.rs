@@ -1,6 +1,6 @@
-//! Reads users, of the authorization block and of accounts.
+//! Parses the users of the `authorization` block and of accounts.
 //!
-//! *Control path.* Pure. `gathered` checks later that names and keys are unique.
+//! *Control path.* Pure. `gathered` later checks that names and keys are unique.
 
 use super::{Field, Placed, Reader, permissions};
 use crate::claims::is_public_key;
@@ -10,7 +10,7 @@ use crate::model::{ConnectionType, Credentials, PeerRule, Permissions, Secret, U
 use nkeys::KeyPairType;
 use trunkline_base::ids::AccountId;
 
-/// `authorization { users }`.
+/// Reads `authorization { users }`.
 pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let value = read(reader, field, AccountId::GLOBAL);
     reader.gathered.users = Some(Placed {
@@ -19,7 +19,7 @@ pub(super) fn of_authorization<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     });
 }
 
-/// Reads the users in a field that takes a list.
+/// Reads a list of users.
 pub(super) fn read<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -99,7 +99,7 @@ fn user<'a>(
 
 enum BadCredentials {
     Nkey,
-    /// The fields of the entry do not go together.
+    /// The entry has an invalid combination of fields.
     Combination(&'static str),
 }
 
@@ -137,7 +137,7 @@ fn credentials(
     }
 }
 
-/// The number of the Linux user or group that a field names.
+/// Resolves a field to a Linux user or group ID.
 fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<u32> {
     let found = match field.value() {
         Value::Integer(number) => u32::try_from(*number).ok(),
@@ -152,8 +152,8 @@ fn number<'a>(reader: &mut Reader<'a>, field: &Field<'a>, file: &str) -> Option<
     found
 }
 
-/// Reads the types of connections that a user may have. An empty list is refused, because
-/// nats-server would allow all types.
+/// Reads a user's allowed connection types. An empty list is rejected, because nats-server would
+/// treat it as allowing all types.
 pub(super) fn ways<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<ConnectionType> {
     let texts = reader.texts(field);
     if texts.is_empty() {

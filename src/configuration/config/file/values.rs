@@ -1,6 +1,6 @@
-//! Reads the values of options that have no parts.
+//! Parses the values of scalar options.
 //!
-//! *Control path.* Pure. Blocks have readers of their own, beside this file.
+//! *Control path.* Pure. Blocks are parsed by the sibling modules.
 
 use super::unused::why_without_effect;
 use super::{Field, Reader};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use trunkline_base::go_text::go_quote;
 
 impl Reader<'_> {
-    /// Reads one value of the option `row`. `key` is as the operator wrote it.
+    /// Reads a value of the option `row`. `key` is the spelling used in the file.
     pub(super) fn value(
         &mut self,
         row: &'static Row,
@@ -33,7 +33,8 @@ impl Reader<'_> {
                 set(draft, *on).map_err(ValueError::from)
             }
             (OptionKind::Switch(_), other) => return Err(wrong_type(key, "true or false", other)),
-            // A shorter limit refuses only lines that no client library writes.
+            // Clamp instead of failing: the lower limit rejects only lines that no client library
+            // writes.
             (OptionKind::Size(range, zero, set), Value::Integer(number))
                 if row.name() == "max_control_line" && number > range.end() =>
             {
@@ -123,7 +124,7 @@ impl Reader<'_> {
         })
     }
 
-    /// The time span of a part of a block. Zero after a fault.
+    /// Reads a duration field of a block. On error, reports it and returns zero.
     pub(super) fn part_span(&mut self, field: &Field<'_>) -> Duration {
         match self.span(field.row, field.key, field.entry, field.value()) {
             Ok(span) => span.unwrap_or_default(),
@@ -134,7 +135,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The time span of a value. `None` if a value of this type cannot name one.
+    /// Converts a value to a duration. Returns `None` if the value's type cannot express one.
     pub(super) fn span(
         &mut self,
         row: &Row,
@@ -192,7 +193,7 @@ impl Reader<'_> {
     }
 }
 
-/// Writes a number of seconds as a duration.
+/// Formats `seconds` as a suggested duration string, to append to a warning.
 fn suggestion(seconds: i64) -> String {
     let (number, unit) = match seconds {
         ..=0 => return String::new(),
@@ -203,7 +204,7 @@ fn suggestion(seconds: i64) -> String {
     format!(": \"{number}{unit}\"")
 }
 
-/// Reads `host:port` or a port alone, as Go's `net.SplitHostPort` does.
+/// Parses `host:port`, as Go's `net.SplitHostPort` does, or a bare port.
 pub(super) fn address<'a>(key: &str, value: &'a Value) -> Result<(&'a str, i64), String> {
     let text = match value {
         Value::Integer(port) => return Ok(("", *port)),
@@ -242,7 +243,8 @@ pub(super) fn wrong_type(key: &str, expected: &str, value: &Value) -> String {
     text
 }
 
-/// How to write a number that was read as a text. `None` if the text is not like a number.
+/// Advice on how to write a number that was parsed as a string, or `None` if `word` does not
+/// resemble a number.
 fn advice_for_number(word: &str) -> Option<String> {
     if parse_size(word).is_some() {
         return Some("leave out the quotes".to_owned());
@@ -254,7 +256,7 @@ fn advice_for_number(word: &str) -> Option<String> {
     advice_for_fraction(word)
 }
 
-/// A value of an option, for a text.
+/// Formats a value for an error message.
 fn shown_value(value: &Value) -> String {
     match value {
         Value::Text(text) => shown(text),

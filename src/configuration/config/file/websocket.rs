@@ -1,6 +1,6 @@
-//! Reads the blocks for WebSocket, the HTTP gateway and the console.
+//! Parses the WebSocket, HTTP gateway and console blocks.
 //!
-//! *Control path.* Pure. The texts of faults are nats-server's, where it has one.
+//! *Control path.* Pure. Error messages match nats-server's, where it has an equivalent.
 
 use super::addresses::{advertise, listen, port, text};
 use super::{Field, Placed, Reader, tls};
@@ -11,7 +11,7 @@ use crate::config::websocket::{HttpGateway, Origin, Websocket};
 use crate::model::{Auth, Secret};
 use std::time::Duration;
 
-/// `websocket`.
+/// Reads the `websocket` block.
 pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut websocket = Websocket::default();
     for part in reader.parts("websocket", field.map()) {
@@ -44,7 +44,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
             _ => part.misshapen(),
         }
     }
-    // As in nats-server, TLS may use all the time of the handshake, unless it has its own limit.
+    // As in nats-server, the TLS timeout defaults to the whole handshake timeout.
     let whole = websocket.handshake_time();
     if let Some(tls) = websocket.tls.as_mut().filter(|tls| tls.timeout.is_zero()) {
         tls.timeout = whole;
@@ -64,7 +64,7 @@ pub(super) fn read<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     reader.draft.options.websocket = Some(websocket).filter(|block| block.port.is_some());
 }
 
-/// `http_gateway`.
+/// Reads the `http_gateway` block.
 pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut gateway = HttpGateway::default();
     let mut port = None;
@@ -90,7 +90,7 @@ pub(super) fn gateway<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     }
 }
 
-/// `console`: an address, or a block.
+/// Reads `console`, which is an address or a block.
 pub(super) fn console<'a>(reader: &mut Reader<'a>, field: &Field<'a>) {
     let mut console = Console::default();
     let address = match field.value() {
@@ -130,7 +130,8 @@ fn origins<'a>(reader: &mut Reader<'a>, field: &Field<'a>) -> Vec<Origin> {
     origins
 }
 
-/// A single user or token for the clients of one listener, and their time to log in.
+/// Reads a listener's own `authorization` block: a single user or token, and the authentication
+/// timeout.
 pub(super) fn single_login<'a>(
     reader: &mut Reader<'a>,
     field: &Field<'a>,
@@ -199,7 +200,7 @@ fn headers<'a>(reader: &mut Reader<'a>, map: &'a Map) -> Vec<(String, String)> {
     headers
 }
 
-/// The server itself writes these headers.
+/// Response headers that the server sets itself, and that cannot be configured.
 const RESERVED_HEADERS: &[&str] = &[
     "host",
     "content-length",
@@ -209,7 +210,7 @@ const RESERVED_HEADERS: &[&str] = &[
 ];
 
 impl Reader<'_> {
-    /// Users in a list exclude a single user of the WebSocket block, which would stand beside them.
+    /// Rejects a single user or token in the `websocket` block if the server also has a user list.
     pub(super) fn settle_websocket(&mut self, has_users: bool) {
         let Some(position) = self.place_of("websocket") else {
             return;

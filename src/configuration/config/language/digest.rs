@@ -1,9 +1,8 @@
-//! nats-server's digest of a configuration.
+//! Computes nats-server's digest of a configuration.
 //!
-//! *Control path.* Pure. It is the SHA-256 of the values as Go's `encoding/json` writes them, with
-//! a line feed at the end: with sorted keys, and with escapes for characters that HTML treats
-//! specially. Comments, layout and the order of keys do not change it. So two servers with the same
-//! digest run the same configuration.
+//! *Control path.* Pure. The digest is the SHA-256 of the values as serialized by Go's
+//! `encoding/json` (sorted keys, HTML characters escaped), followed by a newline. Comments, layout
+//! and key order do not affect it, so two servers with the same digest run the same configuration.
 
 use super::value::{Map, Value};
 use sha2::{Digest, Sha256};
@@ -77,8 +76,8 @@ fn write_text(hasher: &mut Sha256, text: &str) {
     hasher.update(escaped);
 }
 
-/// The shortest decimal that reads back as the same number, with an exponent where Go's JSON has
-/// one.
+/// Formats the shortest decimal that round-trips, using an exponent wherever Go's JSON encoder
+/// does.
 fn float_text(number: f64) -> String {
     let size = number.abs();
     if size != 0.0 && !(1e-6..1e21).contains(&size) {

@@ -1,18 +1,18 @@
-//! Turns a text file, as an editor has saved it, into UTF-8.
+//! Converts a text file to UTF-8.
 //!
 //! *Control path.* Pure. Notepad and PowerShell write UTF-16 and byte order marks.
 
-/// The text of a file as UTF-8 without a byte order mark, in which lines end with a line feed.
-/// Bytes that are not in UTF-16 are not checked: a comment may be in any encoding.
+/// Converts a file's contents to UTF-8 with no byte order mark, and with lines that end in a line
+/// feed. Input other than UTF-16 is not validated, because a comment may be in any encoding.
 ///
 /// # Errors
-/// What is wrong with the encoding, to follow the name of the file.
+/// A description of the encoding problem, to be printed after the file name.
 pub fn as_utf8(bytes: Vec<u8>) -> Result<Vec<u8>, &'static str> {
     let mut text = match bytes[..] {
         [0xff, 0xfe, 0, 0, ..] | [0, 0, 0xfe, 0xff, ..] => {
             return Err("the file is in UTF-32: save it as UTF-8");
         }
-        // Without a mark, the first two characters tell: they are ASCII.
+        // Without a byte order mark, detect UTF-16 from the first two characters, which are ASCII.
         [0xff, 0xfe, ..] | [1..=127, 0, 1..=127, 0, ..] => from_utf16(&bytes, u16::from_le_bytes)?,
         [0xfe, 0xff, ..] | [0, 1..=127, 0, 1..=127, ..] => from_utf16(&bytes, u16::from_be_bytes)?,
         _ => bytes,

@@ -1,34 +1,34 @@
-//! Mistakes in a configuration, each with the line it is on.
+//! Configuration errors, each with an excerpt of the offending line.
 //!
-//! *Control path.* Pure. Faults go to terminals and logs, so they show neither control characters
-//! nor secrets. [`quotable`](super::quotable) decides what a fault may quote.
+//! *Control path.* Pure. Errors go to terminals and logs, so they must contain neither control
+//! characters nor secrets. [`quotable`](super::quotable) decides what an error may quote.
 
 use super::quotable::{Shown, hidden_at, shown_line, without_content};
 use super::value::Position;
 use std::fmt;
 use trunkline_base::visible::is_hidden;
 
-/// One mistake. Like nats-server's, its text begins with `file:line:column: reason`. The line and a
-/// caret follow.
+/// A configuration error. As in nats-server, the message starts with `file:line:column: reason`. It
+/// is followed by the source line and a caret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub place: Option<FaultPosition>,
     pub reason: String,
 }
 
-/// The position of a mistake.
+/// The location of an error.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FaultPosition {
     pub file: String,
     pub line: u32,
     pub column: u32,
-    /// The line as it may be shown, and the number of characters before the caret.
+    /// The redacted source line. `indent` is the whitespace that precedes the caret.
     excerpt: String,
     indent: String,
 }
 
 impl Fault {
-    /// A fault without a position.
+    /// An error without a position.
     pub fn general(reason: impl Into<String>) -> Fault {
         Fault {
             place: None,
@@ -36,7 +36,7 @@ impl Fault {
         }
     }
 
-    /// The position and the reason, without the line of the file. For the log.
+    /// The position and the reason, without the source excerpt, for the log.
     pub fn headline(&self) -> String {
         match &self.place {
             Some(at) => format!("{}:{}:{}: {}", at.file, at.line, at.column, self.reason),
@@ -44,7 +44,7 @@ impl Fault {
         }
     }
 
-    /// A fault at a position of the file `path` with the content `bytes`.
+    /// An error at `position` in the file `path`, whose contents are `bytes`.
     pub(super) fn at(
         path: &str,
         bytes: &[u8],
@@ -58,7 +58,7 @@ impl Fault {
             hides,
             seen,
         } = shown_line(bytes, line);
-        // Only the part that is shown is read: a line may have megabytes.
+        // Take only the part that is displayed, because a line may be megabytes long.
         let column = usize::try_from(position.column).unwrap_or(1).max(1) - 1;
         let before = column.min(SHOWN_BEFORE_MAX);
         let text = String::from_utf8_lossy(visible);
@@ -91,7 +91,7 @@ impl Fault {
                 excerpt: shown,
                 indent,
             }),
-            // The text may quote long names from the file.
+            // Truncate, because the reason may quote long names from the file.
             reason: without_users(&reason)
                 .chars()
                 .take(REASON_MAX)
@@ -129,8 +129,8 @@ fn printable(letter: char) -> char {
     }
 }
 
-/// Removes users and passwords of URLs from `text`. A URL that is cut off before its host is
-/// removed completely.
+/// Redacts the credentials of URLs in `text`. If a URL is cut off before its host, everything after
+/// the scheme is redacted.
 fn without_users(text: &str) -> String {
     let mut shown = String::new();
     let mut rest = text;

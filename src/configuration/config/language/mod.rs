@@ -1,13 +1,14 @@
-//! nats-server's configuration language: turns text into a tree of values with positions.
+//! Parses nats-server's configuration language into a tree of values with positions.
 //!
-//! *Control path.* Pure: files and the environment come in through [`Surroundings`].
+//! *Control path.* Pure: files and environment variables are accessed through [`Surroundings`].
 //!
 //! - The grammar is nats-server's (`conf/lex.go`, `conf/parse.go`): JSON with `=`, `:` or a space
-//!   after keys, comments, bare words, sizes, block texts, `include` and `$VARIABLE`.
+//!   after keys, comments, bare words, sizes, block strings, `include` and `$VARIABLE`.
 //!   `docs/reference/compatibility.md` lists the differences.
-//! - No input makes it panic, recurse without bound, or take more time and memory than the limits
-//!   below allow. A value counts each time that a variable or an include repeats it.
-//! - It does not know the options. Only a fault asks the table which values it may quote.
+//! - No input can cause a panic or unbounded recursion, or take more time and memory than the
+//!   limits below allow. A value is counted again each time a variable or an include repeats it.
+//! - The parser knows nothing about options. Only error reporting consults the option table, to
+//!   learn which values it may quote.
 
 mod digest;
 mod encoding;
@@ -26,15 +27,15 @@ pub use fault::{Fault, FaultPosition};
 pub use parser::parse;
 pub use value::{List, Map, MapEntry, Position, Value};
 
-/// What the language needs from outside.
+/// The parser's access to files and environment variables.
 pub trait Surroundings {
-    /// The bytes of a file. The parser needs at most [`FILES_BYTES_MAX`] bytes and one more.
+    /// Reads a file. The parser needs at most [`FILES_BYTES_MAX`] + 1 bytes of it.
     ///
     /// # Errors
-    /// The reason in Go's words, such as `open x.conf: no such file or directory`.
+    /// A message in Go's wording, such as `open x.conf: no such file or directory`.
     fn read(&self, path: &str) -> Result<Vec<u8>, String>;
 
-    /// The file to which `path` leads, if it is a symbolic link.
+    /// The target of `path`, if it is a symbolic link.
     fn link_target(&self, _path: &str) -> Option<String> {
         None
     }
@@ -43,38 +44,38 @@ pub trait Surroundings {
     fn variable(&self, name: &str) -> Option<String>;
 }
 
-/// A configuration file with all files that it includes. `Debug` shows only the path, because the
-/// values may be passwords.
+/// A parsed configuration file with all its includes. `Debug` shows only the path, because values
+/// may be passwords.
 pub struct Document {
-    /// As the operator wrote it.
+    /// The path as the user gave it.
     pub path: String,
     pub root: Map,
     sources: Vec<Source>,
     unwritten: BTreeMap<Position, Unwritten>,
 }
 
-/// Why a key has an empty text, if the file does not say `""`.
+/// The reason why a value is an empty string, when it is not a literal `""`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unwritten {
-    /// This variable is empty.
+    /// The value comes from this variable, which is empty.
     Variable(String),
-    /// There is no value behind the key.
+    /// The key has no value.
     Value,
 }
 
 impl Document {
-    /// Why the key at `position` has an empty text. `None` if the file says `""`.
+    /// Why the key at `position` has an empty value. `None` for a literal `""`.
     pub fn unwritten(&self, position: Position) -> Option<&Unwritten> {
         self.unwritten.get(&position)
     }
 
-    /// `file:line` of a position.
+    /// Formats a position as `file:line`.
     pub fn place(&self, position: Position) -> String {
         let source = &self.sources[usize::from(position.source)];
         format!("{}:{}", source.path, position.line)
     }
 
-    /// A fault at `position`, with its line.
+    /// Creates an error at `position`, with an excerpt of its line.
     pub fn fault(&self, position: Position, reason: impl Into<String>) -> Fault {
         let source = &self.sources[usize::from(position.source)];
         Fault::at(&source.path, &source.bytes, position, reason)
@@ -89,22 +90,22 @@ impl fmt::Debug for Document {
     }
 }
 
-/// A file that was read. Faults show its lines.
+/// A source file, kept so that errors can quote its lines.
 struct Source {
     path: String,
     bytes: Vec<u8>,
 }
 
-/// Bytes of all files together. nats-server has no limit, but a longer configuration must be a
+/// Maximum total size of all files. nats-server has no limit, but a larger configuration must be a
 /// mistake.
 pub const FILES_BYTES_MAX: usize = 8 << 20;
-/// Maps and lists inside each other, also through variables.
+/// Maximum nesting depth of maps and lists, including nesting through variables.
 pub const DEPTH_MAX: usize = 100;
-/// Files that include each other in a chain.
+/// Maximum length of a chain of includes.
 pub const INCLUDE_DEPTH_MAX: usize = 16;
-/// Includes in all files together.
+/// Maximum total number of includes.
 pub const INCLUDES_MAX: usize = 1000;
-/// Bytes of all values if every variable were replaced by its value.
+/// Maximum total size of all values after variables are expanded.
 pub const EXPANDED_BYTES_MAX: usize = 64 << 20;
 
 #[cfg(test)]

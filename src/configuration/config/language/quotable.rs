@@ -1,42 +1,42 @@
-//! Decides which parts of a file a fault may quote, so that no secret gets into logs and terminals.
+//! Decides which parts of a file an error may quote, so that no secret reaches a log or terminal.
 //!
 //! *Control path.* Pure.
 //!
-//! - A key is quoted if the table of options has it, or if a value, a map or a list follows it.
-//! - A value is quoted if its key is that of an option, and neither the value nor the option can be
-//!   a secret ([`may_be_quoted`]). Values under other keys (variables, misspelled keys) or without
-//!   a key are not quoted.
-//! - If a line hides something, the reason names only what the line shows: keys, names of
+//! - A key is quoted if it is in the option table, or if a value, a map or a list follows it.
+//! - A value is quoted if its key is an option, and neither the value nor the option can be a
+//!   secret ([`may_be_quoted`]). Values under other keys (variables, misspelled keys) or without a
+//!   key are redacted.
+//! - If part of a line is redacted, the error message may name only visible keys, names of
 //!   environment variables, and public nkeys.
 //!
-//! This module reads the file in a simpler way than the parser. The file may be broken, and the
-//! parser may have stopped in the middle. What this module does not understand is hidden.
+//! This module has its own simple scanner, because the file may be malformed and the parser may
+//! have stopped partway. Anything that the scanner does not understand is redacted.
 
 use crate::config::table::may_be_quoted;
 
-/// A line as a fault may show it.
+/// A source line after redaction.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Shown<'a> {
-    /// The part before the first hidden one.
+    /// The line up to the first redacted part.
     pub(super) visible: &'a [u8],
-    /// Whether something is hidden.
+    /// Whether part of the line is redacted.
     pub(super) is_cut: bool,
-    /// Whether something is hidden, or begins or ends on another line.
+    /// Whether part of the line is redacted, or a redacted value starts or ends on another line.
     pub(super) hides: bool,
-    /// The parts that may be quoted, also those behind a hidden one.
+    /// All quotable parts of the line, including those after a redacted part.
     pub(super) seen: String,
 }
 
 /// An open bracket, and whether its content may be quoted.
 #[derive(Clone, Copy, Debug)]
 enum Open {
-    /// With `true`, values under keys that are not options may be quoted too. The keys of mappings
-    /// are subjects.
+    /// With `true`, values under keys that are not options may also be quoted. This is for
+    /// mappings, whose keys are subjects.
     Map(bool),
     List(bool),
 }
 
-/// The line with this number, counted from 0.
+/// Redacts the line with the given zero-based number.
 pub(super) fn shown_line(bytes: &[u8], line: usize) -> Shown<'_> {
     let (from, to) = span(bytes, line);
     let mut scan = Scan {
@@ -66,7 +66,7 @@ pub(super) fn shown_line(bytes: &[u8], line: usize) -> Shown<'_> {
     }
 }
 
-/// What follows the first `visible` bytes of a line, for comparisons.
+/// The rest of a line after its first `visible` bytes. Used only for comparisons, never displayed.
 pub(super) fn hidden_at(bytes: &[u8], line: usize, visible: usize) -> String {
     let (from, to) = span(bytes, line);
     String::from_utf8_lossy(&bytes[from + visible..to]).into_owned()
@@ -88,7 +88,7 @@ struct Scan<'a> {
     bytes: &'a [u8],
     at: usize,
     open: Vec<Open>,
-    /// The last key has no value yet: whether that value may be quoted.
+    /// `Some` if the last key has no value yet, holding whether that value may be quoted.
     pending: Option<bool>,
     /// The end of the last value that may be quoted.
     shown_to: Option<usize>,
@@ -151,8 +151,8 @@ impl Scan<'_> {
         let known = may_be_quoted(&name);
         self.at = end;
         if known.is_none() && !is_followed {
-            // In a broken file, this may be a part of the value before it, if only spaces are
-            // between them.
+            // In a malformed file, this word may belong to the previous value, if only spaces
+            // separate them.
             let is_blank = |byte: &u8| matches!(byte, b' ' | b'\t');
             let belongs = |end: usize| self.bytes[end..start].iter().all(is_blank);
             return match self.shown_to {
@@ -174,7 +174,7 @@ impl Scan<'_> {
         self.pending = Some(known.unwrap_or(inherited));
     }
 
-    /// The position of a brace that follows at `at`, after one separator at most.
+    /// The position of an opening brace at `at`, skipping whitespace and separators.
     fn brace_after(&self, at: usize) -> Option<usize> {
         let rest = &self.bytes[at..];
         let skipped = rest.iter().take_while(|byte| b" \t\r\n:=".contains(byte));
@@ -193,7 +193,7 @@ impl Scan<'_> {
         }
     }
 
-    /// The end of a text in quotes. If the quotes are not closed, the end of the file.
+    /// The end of a quoted string, or the end of the file if the string is unterminated.
     fn quote_end(&self, start: usize, quote: u8) -> usize {
         let mut at = start + 1;
         while let Some(byte) = self.bytes.get(at) {
@@ -226,7 +226,7 @@ impl Scan<'_> {
         }
     }
 
-    /// Hides the part of the line from `start` to the current position.
+    /// Redacts the line from `start` to the current position.
     fn hide(&mut self, start: usize) {
         let (from, to) = self.line;
         if self.at > from && start < to {
@@ -235,15 +235,15 @@ impl Scan<'_> {
     }
 }
 
-/// Removes quotations of the file from `reason`. What may stay: parts in `seen`, signs of the
-/// language, and names of variables in `hidden`. A long number counts as a quotation.
+/// Redacts quotations of the file from `reason`. It keeps parts that are in `seen`, punctuation,
+/// and names of variables in `hidden`. A long number counts as a quotation.
 pub(super) fn without_content(reason: &str, seen: &str, hidden: &str) -> String {
     let mut told = String::with_capacity(reason.len());
     let mut rest = reason;
     while let Some(start) = rest.find(|one: char| is_quote(one) || one.is_ascii_digit()) {
         let (before, from) = rest.split_at(start);
         told.push_str(before);
-        // Our own texts name escapes too.
+        // Our own messages mention escape sequences such as `\"`.
         let is_escaped = before.ends_with('\\');
         let (content, len) = if is_escaped { ("", 1) } else { quotation(from) };
         let is_sign = |one: char| one == '…' || one.is_ascii_punctuation() && one != '$';
@@ -290,7 +290,7 @@ fn quotation(text: &str) -> (&str, usize) {
         match one {
             _ if is_escaped => is_escaped = false,
             '\\' => is_escaped = true,
-            // Three quotes in a row quote a quote.
+            // Three quotes in a row are a quoted quote character.
             one if one == quote && (at > 1 || !text[2..].starts_with(quote)) => {
                 return (&text[1..at], at + 1);
             }
@@ -300,9 +300,8 @@ fn quotation(text: &str) -> (&str, usize) {
     (&text[1..], text.len())
 }
 
-/// Whether `name` can be the name of a variable. A secret without quotes may begin with `$` too. So
-/// after a key that may hold a secret, only names in the usual style of environment variables
-/// count.
+/// Whether `name` may be shown as a variable name. An unquoted secret may also start with `$`, so
+/// after a key that may hold a secret, only conventional uppercase names qualify.
 fn is_variable(name: &str, seen: &str) -> bool {
     let seen = seen.to_lowercase();
     let is_secret = SOUNDS_SECRET.iter().any(|word| seen.contains(word));
@@ -317,9 +316,10 @@ fn is_variable(name: &str, seen: &str) -> bool {
 const SOUNDS_SECRET: &[&str] = &[
     "pas", "psw", "pwd", "pw", "tok", "seed", "secret", "cred", "key",
 ];
-/// Our own texts have only short numbers: lines and limits.
+/// Maximum number of digits in a number that is left unredacted. Our own messages contain only
+/// short numbers: line numbers and limits.
 const OWN_NUMBERS_MAX: usize = 4;
-/// Keys of maps with nothing but names, subjects and rights: mappings and grants.
+/// Keys of maps that contain only names, subjects and rights: mappings and grants.
 const MAPPINGS: &[&str] = &["mappings", "maps", "streams", "buckets", "object_stores"];
 
 #[cfg(test)]

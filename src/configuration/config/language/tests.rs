@@ -1,6 +1,6 @@
-//! The configuration language: values, refused texts, and bounds for hostile texts.
+//! Tests of the configuration language: values, syntax errors, and limits on hostile input.
 //!
-//! The digests come from `nats-server -t`.
+//! The expected digests come from `nats-server -t`.
 
 use super::*;
 use proptest::prelude::*;
@@ -108,7 +108,7 @@ fn keys_are_followed_by_a_sign_or_a_space() {
         "a\n1\nb\n:2",
         "# c\na: 1 # c\n// c\nb: 2 // c",
         "\u{feff}a: 1\nb: 2",
-        // nats-server does not miss the closing brace of the whole file, and accepts an extra one
+        // nats-server tolerates a missing closing brace around the whole file, and an extra one
         // after a value.
         "{ a: 1\n b: 2\n",
         "a: 1\nb: 2 }",
@@ -222,8 +222,7 @@ fn the_innermost_definition_of_a_variable_wins() {
     assert_eq!(referred, [true, false, false]);
 }
 
-/// The text of a variable has lines and columns of its own. They mean nothing to a reader of the
-/// file.
+/// Lines and columns within a variable's value would mean nothing to a reader of the file.
 #[test]
 fn faults_in_a_variable_point_to_its_reference() {
     let given = Given::file("a: 1\nb: $c").with("c", "{\n\n d: 2 }");

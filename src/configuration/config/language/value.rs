@@ -1,14 +1,16 @@
-//! Values and where they stand.
+//! Parsed values and their positions.
 //!
-//! *Control path.* Pure. A variable's value is shared, not copied: `weight` and `depth` let the
-//! parser charge for it as if it had been copied, so that what walks the tree later is bounded too.
+//! *Control path.* Pure. A variable's value is shared rather than copied. `weight` and `depth` let
+//! the parser charge for it as if it were copied, which also bounds the cost of any later walk of
+//! the tree.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 use trunkline_base::cold::SortCold;
 
-/// A place in one of the files: line and column count from 1, the column in characters.
+/// A position in one of the source files. Line and column are 1-based, and the column counts
+/// characters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position {
     pub(super) source: u16,
@@ -22,7 +24,7 @@ pub enum Value {
     Boolean(bool),
     Integer(i64),
     Float(f64),
-    /// `2006-01-02T15:04:05Z`, a date that exists.
+    /// A valid date of the form `2006-01-02T15:04:05Z`.
     Date(Rc<str>),
     List(Rc<List>),
     Map(Rc<Map>),
@@ -35,7 +37,7 @@ pub struct List {
     pub(super) depth: usize,
 }
 
-/// Entries by key. A key that comes twice keeps its last value, as in nats-server.
+/// Entries by key. If a key is repeated, the last value wins, as in nats-server.
 #[derive(Debug, Default)]
 pub struct Map {
     pub(super) entries: BTreeMap<Rc<str>, MapEntry>,
@@ -45,17 +47,17 @@ pub struct Map {
 
 #[derive(Debug)]
 pub struct MapEntry {
-    /// Where the key stands.
+    /// The position of the key.
     pub position: Position,
     pub value: Value,
-    /// It has replaced an earlier entry with the same key.
+    /// Whether this entry replaced an earlier one with the same key.
     pub is_repeated: bool,
-    /// Its value, or an element of it, is a number or a boolean that is typed in an unusual way,
+    /// Whether the value, or an element of it, is a number or boolean in a non-canonical spelling,
     /// such as `007`, `5k` or `NO`.
     pub is_respelled: bool,
-    /// When it was written, among all entries of the document.
+    /// The entry's index in source order, across the whole document.
     pub(super) order: usize,
-    /// Whether a `$NAME` refers to it. Such a key need not be an option.
+    /// Whether a `$NAME` refers to this entry. Such a key need not be an option.
     pub(super) is_referred_to: Cell<bool>,
 }
 
@@ -77,14 +79,14 @@ impl Map {
 }
 
 impl MapEntry {
-    /// Whether a `$NAME` refers to it.
+    /// Whether a `$NAME` refers to this entry.
     pub fn is_referred_to(&self) -> bool {
         self.is_referred_to.get()
     }
 }
 
 impl Value {
-    /// What kind of value it is, with its article.
+    /// The value's type for error messages, such as "a list".
     pub fn kind(&self) -> &'static str {
         match self {
             Value::Text(_) => "a text",
@@ -97,7 +99,7 @@ impl Value {
         }
     }
 
-    /// Whether it is a number or a boolean whose usual text is not `typed`.
+    /// Whether this is a number or boolean whose canonical spelling differs from `typed`.
     pub(super) fn is_respelling_of(&self, typed: &[u8]) -> bool {
         let usual = match self {
             Value::Boolean(is_set) => is_set.to_string(),
@@ -107,7 +109,7 @@ impl Value {
         !usual.as_bytes().eq_ignore_ascii_case(typed)
     }
 
-    /// What it would take if every variable in it were written out.
+    /// The approximate size in bytes with all variables expanded.
     pub(super) fn weight(&self) -> usize {
         VALUE_WEIGHT
             + match self {
@@ -118,7 +120,7 @@ impl Value {
             }
     }
 
-    /// Maps and lists inside each other, itself included.
+    /// The nesting depth of maps and lists, counting this value.
     pub(super) fn depth(&self) -> usize {
         match self {
             Value::List(list) => list.depth,
@@ -128,5 +130,6 @@ impl Value {
     }
 }
 
-/// What a value takes besides its text: about what its parts, its place and the allocator need.
+/// The approximate overhead of a value in bytes, besides its text: its fields, its position and the
+/// allocator's overhead.
 pub(super) const VALUE_WEIGHT: usize = 64;

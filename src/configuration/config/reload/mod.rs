@@ -1,15 +1,15 @@
-//! Which options a reload of the configuration file changes, and whether it may.
+//! Determines which options a reload changes, and whether those changes are allowed.
 //!
-//! *Control path.* Pure. Each row of the table says what a change of its option means
+//! *Control path.* Pure. Each table row defines how a change to its option is handled
 //! ([`super::table::Reload`]).
 
 use super::table::{Options, Row, TABLE};
 use trunkline_base::cold::SortCold;
 
-/// The changes from the old options to the new ones, as lines for the log.
+/// Compares the old and new options, and returns log lines that describe the changes.
 ///
 /// # Errors
-/// nats-server's text about the first option that cannot change while the server runs.
+/// nats-server's message for the first changed option that cannot be reloaded.
 pub fn changes(old: &Options, new: &Options) -> Result<Vec<String>, String> {
     let mut rows: Vec<(usize, &Row)> = TABLE
         .iter()
@@ -23,7 +23,7 @@ pub fn changes(old: &Options, new: &Options) -> Result<Vec<String>, String> {
     Ok(lines)
 }
 
-/// Whether accounts and users are all that has changed.
+/// Whether only accounts and users have changed.
 pub fn changes_accounts_only(old: &Options, new: &Options) -> bool {
     let with_old_accounts = Options {
         config_file: old.config_file.clone(),
@@ -34,15 +34,14 @@ pub fn changes_accounts_only(old: &Options, new: &Options) -> bool {
     with_old_accounts == *old
 }
 
-/// The place of a field in nats-server's `Options`. Fields that nats-server does not have come
-/// last.
+/// The index of a field in nats-server's `Options`. Fields that nats-server lacks sort last.
 fn place(field: &str) -> usize {
     let known = FIELDS.split_ascii_whitespace();
     known.take_while(|known| *known != field).count()
 }
 
-/// The fields of nats-server's `Options` in their order (2.15.1). nats-server reports changes in
-/// this order, and refuses the first one that it cannot apply.
+/// The fields of nats-server's `Options` (2.15.1), in declaration order. nats-server reports
+/// changes in this order, and fails on the first one that it cannot apply.
 const FIELDS: &str = "
     ConfigFile ServerName Host Port DontListen ClientAdvertise Trace Debug TraceVerbose
     TraceHeaders NoLog NoSigs NoSublistCache NoHeaderSupport DisableShortFirstPing Logtime

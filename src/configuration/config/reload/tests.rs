@@ -1,4 +1,4 @@
-//! What a reload reports and refuses, and with which texts.
+//! Tests of the changes that a reload reports or rejects, and of their messages.
 
 use super::*;
 use crate::config::language::Surroundings;

@@ -1,4 +1,4 @@
-//! The options of streaming while they are read, and what they ask of JetStream and the accounts.
+//! The streaming options during parsing, and their requirements on JetStream and accounts.
 //!
 //! *Control path.* Pure.
 
@@ -13,13 +13,13 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::covers;
 
-/// The variable of the environment that wins over `encryption_key`.
+/// The environment variable that overrides `encryption_key`.
 const KEY_VARIABLE: &str = "NATS_STREAMING_ENCRYPTION_KEY";
 
 #[derive(Debug, Default)]
 pub(in crate::config) struct StreamingDraft {
     pub is_on: bool,
-    /// Without the account and the directory, and without the limits of channels.
+    /// The settings so far. `finish` fills in the account, the directory and the channel limits.
     pub settings: Streaming,
     pub limits: WrittenLimits,
     pub channels: Vec<(String, WrittenLimits)>,
@@ -29,13 +29,13 @@ pub(in crate::config) struct StreamingDraft {
     pub encrypts: bool,
     pub key: Option<Secret>,
     pub cipher: Option<StoreCipher>,
-    /// Whether the operator has turned JetStream on or off.
+    /// `Some` if JetStream was explicitly enabled or disabled.
     pub asked_jetstream: Option<bool>,
-    /// The accounts for which the operator has turned it off.
+    /// The accounts for which JetStream was explicitly disabled.
     pub without_jetstream: Vec<String>,
 }
 
-/// `None` is inherited.
+/// Channel limits as configured. A limit that is `None` is inherited.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::config) struct WrittenLimits {
     pub max_subscriptions: Option<u64>,
@@ -67,10 +67,10 @@ impl StreamingDraft {
         }
     }
 
-    /// Gives JetStream the directory and the key. `port` is that for clients.
+    /// Passes the streaming directory and key on to JetStream. `port` is the client port.
     ///
     /// # Errors
-    /// If JetStream cannot keep the channels in the way that is asked for.
+    /// If JetStream cannot store the channels as configured.
     pub(in crate::config) fn prepare(
         &self,
         jetstream: &mut Jetstream,
@@ -87,7 +87,8 @@ impl StreamingDraft {
             return Err("streaming: the file store needs a directory: set dir, or --dir".into());
         }
         if !has_place {
-            // Several servers with memory stores may run on one machine.
+            // Use a directory per server, because several servers with memory stores may share a
+            // machine.
             let own = format!("streaming-{}-{port}", self.settings.cluster_id);
             jetstream.store_dir = Some(jetstream.directory().join(own));
         }
@@ -103,7 +104,7 @@ impl StreamingDraft {
         }
     }
 
-    /// Gives the key to a store that has none.
+    /// Copies the streaming key into `keys`, unless that already has one.
     pub(in crate::config) fn lend_key(&self, keys: &mut StoreKeys) {
         if let (Some(own), None) = (self.own_key(), &keys.key) {
             keys.key = Some(own.to_owned());
@@ -116,10 +117,11 @@ impl StreamingDraft {
         key.filter(|key| !key.is_empty())
     }
 
-    /// The finished settings. Their account has JetStream afterwards, unless it has a token.
+    /// Builds the final settings, and enables JetStream for the streaming account unless a JWT
+    /// defines it.
     ///
     /// # Errors
-    /// If they do not fit the other options.
+    /// If the settings conflict with other options.
     pub(in crate::config) fn finish(self, options: &mut Options) -> Result<Streaming, String> {
         let replicas = self.settings.replicas;
         if replicas > 1 && options.cluster.is_none() {
@@ -141,7 +143,7 @@ impl StreamingDraft {
         })
     }
 
-    /// Returns the name of the account.
+    /// Enables JetStream for the streaming account, and returns its name.
     fn enable_account(&self, options: &mut Options) -> Result<String, String> {
         let index = self.find_account(options)?;
         let account = &mut options.accounts[index];
@@ -177,7 +179,8 @@ impl StreamingDraft {
     }
 }
 
-/// Sorts the patterns from wide to narrow, and fills each from the narrowest one that covers it.
+/// Sorts the patterns from widest to narrowest. Each inherits its unset limits from the narrowest
+/// pattern that covers it.
 fn inherit(
     mut written: Vec<(String, WrittenLimits)>,
     global: ChannelLimits,
@@ -189,7 +192,8 @@ fn inherit(
         order.then_with(|| one.cmp(other))
     });
     let mut channels: Vec<(String, ChannelLimits)> = Vec::with_capacity(written.len());
-    // Only these can cover another pattern, and a file may list very many single channels.
+    // Track wildcard patterns separately: only they can cover another pattern, and a file may list
+    // very many literal channels.
     let mut with_wildcards = Vec::new();
     for (pattern, own) in written {
         let mut wider = with_wildcards.iter().rev().map(|at: &usize| &channels[*at]);

@@ -1,4 +1,4 @@
-//! How the server serves the clients of NATS Streaming.
+//! NATS Streaming options.
 //!
 //! *Control path.* Pure.
 
@@ -8,34 +8,35 @@ use std::path::PathBuf;
 use std::time::Duration;
 use trunkline_base::subject::matches;
 
-/// The block `streaming`. Its defaults are those of nats-streaming-server.
+/// The `streaming` block. Defaults match nats-streaming-server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Streaming {
     pub cluster_id: String,
     pub discover_prefix: String,
-    /// Begins the subjects of the channels' streams.
+    /// The prefix of the subjects of the channels' streams.
     pub subject_prefix: String,
-    /// The name of the account whose clients it serves.
+    /// The name of the account that streaming clients use.
     pub account: String,
     pub is_in_memory: bool,
-    /// `dir`, where nats-streaming-server may have its files. The store is JetStream's.
+    /// The `dir` setting, which may hold nats-streaming-server's files. Channels are stored in
+    /// JetStream.
     pub directory: Option<PathBuf>,
     pub replicas: u8,
     pub heartbeat_interval: Duration,
     pub heartbeat_timeout: Duration,
-    /// One more failure in a row closes the client.
+    /// Maximum number of consecutive missed heartbeats. The next one closes the client.
     pub heartbeat_failures_max: u32,
-    /// A duplicate durable closes the earlier subscription, and is not refused.
+    /// Whether a duplicate durable replaces the earlier subscription instead of being rejected.
     pub replaces_durables: bool,
     /// 0 is unlimited.
     pub max_channels: u64,
     pub limits: ChannelLimits,
-    /// Patterns of channels with limits of their own, in which nothing is left to inherit. Of those
-    /// that match a channel, the last one holds.
+    /// Per-pattern channel limits, with inheritance already applied. The last matching pattern
+    /// wins.
     pub channels: Vec<(String, ChannelLimits)>,
 }
 
-/// Of each, 0 is unlimited.
+/// The limits of a channel. 0 means unlimited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ChannelLimits {
     pub max_subscriptions: u64,

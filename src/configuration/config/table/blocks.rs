@@ -1,7 +1,7 @@
-//! The rows of the parts of blocks: users, permissions, accounts, TLS.
+//! The table rows for the fields of blocks: users, permissions, accounts, TLS.
 //!
-//! *Control path.* Pure. A section names a type of block, wherever such blocks may stand. If a part
-//! has several keys, readers and documentation use the first one.
+//! *Control path.* Pure. A section names a type of block, wherever such a block may appear. If a
+//! field has several keys, parsers and documentation use the first.
 
 use super::refused::{ignored, key, switch};
 use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, Seconds, Shape, Sort, of_kind};
@@ -142,7 +142,7 @@ impl Row {
         Row { seconds, ..self }
     }
 
-    /// A change refuses the reload. The row of the block compares the parts.
+    /// Marks the field as not reloadable. The enclosing block's row does the comparison.
     const fn refused(self) -> Row {
         Row {
             reload: Reload::Elsewhere(Effect::Refused),
@@ -151,7 +151,7 @@ impl Row {
     }
 }
 
-/// Headings of the documentation, in its order.
+/// The documentation's headings, in order.
 pub const HEADINGS: &[&str] = &[
     USER,
     PERMISSIONS,
@@ -200,7 +200,7 @@ const FLOW: &str = "Rate limits and slow consumers";
 const NO_CONSUMERS: &str = "MQTT sessions have no consumers";
 const NO_SNAPSHOTS: &str = "the catalog of streams compacts itself";
 
-/// Every part of a block.
+/// The fields of all blocks.
 #[rustfmt::skip] // As in the table.
 pub static BLOCKS: &[Row] = &[
     part(USER, &["user.user", "user.username"], TEXT, "Name"),

@@ -1,9 +1,9 @@
-//! Options whose changes take more to report than their old and new values.
+//! Reload comparisons for options that need more than an "old and new value" message.
 //!
 //! *Control path.* Pure. Each function is the [`Compare`](super::row::Compare) of a row.
 //!
-//! - The texts are nats-server's.
-//! - No text shows a secret.
+//! - Messages match nats-server's.
+//! - No message contains a secret.
 
 use super::Options;
 use super::row::not_supported;
@@ -39,7 +39,8 @@ pub(super) fn client_advertise(old: &Options, new: &Options) -> Lines {
     })
 }
 
-/// nats-server leaves the old file where it is, and says nothing when the option has gone.
+/// As in nats-server, the old file is left in place, and nothing is logged if the option was
+/// removed.
 pub(super) fn pid_file(old: &Options, new: &Options) -> Lines {
     let old = &old.pid_file;
     let new = &new.pid_file;
@@ -208,7 +209,7 @@ pub(super) fn jetstream(old: &Options, new: &Options) -> Lines {
     }
 }
 
-/// Only certificates can change: the files are read again, as for [`tls`].
+/// Only the certificates can change. Their files are reread, as for [`tls`].
 pub(super) fn websocket(old: &Options, new: &Options) -> Lines {
     let without_tls = |options: &Options| {
         let mut websocket = options.websocket.clone();
@@ -223,7 +224,7 @@ pub(super) fn websocket(old: &Options, new: &Options) -> Lines {
     Err("config reload not supported for Websocket".to_owned())
 }
 
-/// What concerns sessions holds for the next connections.
+/// Session settings can change, and apply to new connections.
 pub(super) fn mqtt(old: &Options, new: &Options) -> Lines {
     let lasting = |options: &Options| {
         let own = options.mqtt.clone()?;
@@ -333,8 +334,8 @@ pub(super) fn users(old: &Options, new: &Options) -> Lines {
     Ok(lines.collect())
 }
 
-/// The option may be removed together with its user. A user that the server has added does not
-/// count.
+/// The option cannot change, except to be removed together with its user. The implicit user added
+/// by the server is ignored.
 pub(super) fn no_auth_user(old: &Options, new: &Options) -> Lines {
     let configured = |options: &Options| {
         let name = options.no_auth_user.clone();
@@ -353,7 +354,7 @@ pub(super) fn no_auth_user(old: &Options, new: &Options) -> Lines {
     Err(not_supported("NoAuthUser", &was, &is))
 }
 
-/// The name of the system account. nats-server has none for the one that it makes itself.
+/// The name of the system account. As in nats-server, it is empty for the built-in one.
 pub(super) fn system_account(options: &Options) -> String {
     let id = options.system_account;
     let account = options.accounts.get(id.index());
@@ -361,7 +362,7 @@ pub(super) fn system_account(options: &Options) -> String {
     account.map_or_else(String::new, |account| account.name.clone())
 }
 
-/// As [`websocket`].
+/// Like [`websocket`], allows only the certificates to change.
 pub(super) fn http_gateway(old: &Options, new: &Options) -> Lines {
     let without_tls = |options: &Options| {
         let mut gateway = options.http_gateway.clone()?;
@@ -398,7 +399,7 @@ pub(super) fn auth_callout(old: &Options, new: &Options) -> Lines {
     }
 }
 
-/// A list as Go prints it, if it has changed.
+/// Rejects any change to a list, formatting the list as Go does.
 fn unchangeable(field: &str, old: &[String], new: &[String]) -> Lines {
     let shown = |list: &[String]| format!("[{}]", list.join(" "));
     if old == new {
@@ -408,7 +409,7 @@ fn unchangeable(field: &str, old: &[String], new: &[String]) -> Lines {
     }
 }
 
-/// The operators are shown by their public nkeys.
+/// Operators cannot change. The error lists their public nkeys.
 pub(super) fn operators(old: &Options, new: &Options) -> Lines {
     let of = |options| -> Vec<Signed<Operator>> {
         Options::trust(options).map_or_else(Vec::new, |trust| trust.operators.clone())
@@ -461,8 +462,8 @@ pub(super) fn proxies(old: &Options, new: &Options) -> Lines {
     Ok(lines.collect())
 }
 
-/// Certificates may have changed although the names of their files have not. So a reload reads the
-/// files again each time, and the log says so.
+/// Certificates may have changed even if their paths have not, so every reload rereads the files
+/// and logs that.
 pub(super) fn tls(old: &Options, new: &Options) -> Lines {
     let is_enabled = new.tls.is_some();
     if old.tls.is_none() && !is_enabled {
@@ -506,8 +507,8 @@ pub(super) fn tls(old: &Options, new: &Options) -> Lines {
     Ok(lines.concat())
 }
 
-/// The other servers know the name and the address of this one, and whether it has TLS.
-/// Everything else may change.
+/// The cluster's name, address and use of TLS cannot change, because other servers know them.
+/// Everything else can.
 pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
     let refuse = |what: &str| Err(format!("config reload not supported for Cluster{what}"));
     let keeps_name = old.cluster_name_without_port == new.cluster_name_without_port;
@@ -537,7 +538,7 @@ pub(super) fn cluster(old: &Options, new: &Options) -> Lines {
     Ok(lines.into_iter().flatten().map(str::to_owned).collect())
 }
 
-/// The other clusters know the name and the address of this one, and whether it has TLS.
+/// The gateway's name, address and use of TLS cannot change, because other clusters know them.
 pub(super) fn gateway(old: &Options, new: &Options) -> Lines {
     let fixed = |options: &Options| {
         let own = options.gateway.as_ref()?;
@@ -557,7 +558,8 @@ pub(super) fn gateway(old: &Options, new: &Options) -> Lines {
     })
 }
 
-/// The routes of a server with leaf nodes live on one shard, and a reload does not move them.
+/// A clustered server cannot gain leaf nodes by a reload: with leaf nodes, all routes live on one
+/// shard, and a reload does not move them.
 pub(super) fn leafnodes(old: &Options, new: &Options) -> Lines {
     let port = |options: &Options| {
         let own = options.leafnodes.as_ref()?;

@@ -1,19 +1,19 @@
-//! The macro that declares options: of one row it makes a field of `Options` and an entry of the
+//! The macro that declares options. Each row becomes a field of `Options` and an entry in the
 //! table.
 //!
 //! ```text
 //! Limits {                                                 // a heading of the help text
 //!     ping_max: u32 = integer(1..=INT32_MAX, Zero::Default) {    // field, type, kind of value
-//!         help: "Unanswered PINGs before …",                     // also the field's documentation
-//!         default: "2", keys: &["ping_max"],                     // fields of `Row`
+//!         help: "Unanswered PINGs before …",              // also the field's documentation
+//!         default: "2", keys: &["ping_max"],              // fields of `Row`
 //!     }
 //! }
 //! ```
 //!
-//! - The kind is a function of [`super::row`]. The macro adds its first argument: the function that
+//! - The kind is a function in [`super::row`]. The macro supplies its first argument, a setter that
 //!   stores the value in the field.
-//! - A row that does more than that has such a function of its own. If its value is not one field,
-//!   it has `_` instead of name and type.
+//! - A row that needs to do more provides its own setter. If its value is not a single field, it
+//!   has `_` in place of the name and type.
 
 macro_rules! options {
     (
@@ -29,7 +29,7 @@ macro_rules! options {
         })*
     ) => {
         $(#[$about])*
-        // Placeholders in help texts, such as `<pid>`, are no HTML.
+        // Placeholders in help texts, such as `<pid>`, are not HTML.
         #[allow(rustdoc::invalid_html_tags)]
         #[derive(Clone, Debug, PartialEq, Eq)]
         pub struct Options {
@@ -38,7 +38,7 @@ macro_rules! options {
         }
 
         impl Options {
-            /// Options without values. The defaults of the table are not in them.
+            /// Options with `Default` values, before the table's defaults are applied.
             fn blank() -> Options {
                 Options {
                     $($shared: Default::default(),)*
@@ -47,7 +47,7 @@ macro_rules! options {
             }
         }
 
-        /// Every option that works, in the order of the help text.
+        /// Every supported option, in the order of the help text.
         pub static TABLE: &[Row] = &[$($(
             Row {
                 group: Group::$group,
@@ -63,7 +63,7 @@ macro_rules! row {
     (_, $kind:ident($($argument:tt)*)) => {
         $kind($($argument)*)
     };
-    // The reader of a block stores its value.
+    // A block's parser stores its value.
     ($field:ident $type:ty, block($shape:ident)) => {
         block($shape)
     };

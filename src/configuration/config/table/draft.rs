@@ -1,6 +1,6 @@
-//! Options while they are read: rows and blocks store their values here.
+//! The options under construction, into which rows and blocks store their values.
 //!
-//! *Control path.* Pure. `config::finish` makes checked options of a draft.
+//! *Control path.* Pure. `config::finish` validates a draft and turns it into `Options`.
 
 use super::{Options, TABLE};
 use crate::config::cluster::{Cluster, split_url};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
-/// Options before the checks that look at more than one of them.
+/// A builder that holds the options before cross-option validation.
 #[derive(Debug)]
 pub struct Draft {
     pub(in crate::config) options: Options,
@@ -19,28 +19,27 @@ pub struct Draft {
     pub(in crate::config) password: Secret,
     pub(in crate::config) token: Secret,
     pub(in crate::config) users: Vec<User>,
-    /// Operator mode.
+    /// Set in operator mode.
     pub(in crate::config) trust: Option<Trust>,
-    /// All configured users belong to the system account. Then clients without credentials are let
-    /// into `$G`.
+    /// Set if all configured users belong to the system account, in which case clients without
+    /// credentials are admitted to `$G`.
     pub(in crate::config) opens_global_account: bool,
     /// `None` if it is not configured. The default depends on TLS.
     pub(in crate::config) auth_timeout: Option<Duration>,
     pub(in crate::config) tls_flags: TlsFlags,
     pub(in crate::config) jetstream_on: bool,
-    /// The settings of its block, also if JetStream is off.
+    /// The `jetstream` block's settings, even if JetStream is disabled.
     pub(in crate::config) jetstream: Jetstream,
-    /// From outside of that block, or from a flag.
+    /// The top-level `store_dir`, or its flag.
     pub(in crate::config) store_dir: Option<PathBuf>,
     pub(in crate::config) streaming: StreamingDraft,
-    /// The settings of its block and its flags, also without a port.
+    /// The settings from the `cluster` block and flags, even without a port.
     pub(in crate::config) cluster: Cluster,
-    /// `None`: the server is in no cluster.
+    /// `None` if the server is not clustered.
     pub(in crate::config) cluster_port: Option<u16>,
 }
 
-/// What the command line says about TLS. Any of it replaces the certificates of the file, as in
-/// nats-server.
+/// The TLS flags. As in nats-server, any of them replaces the file's certificate settings.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(in crate::config) struct TlsFlags {
     pub(in crate::config) on: Option<bool>,
@@ -56,8 +55,8 @@ impl Draft {
         self.streaming.asked_jetstream = Some(on);
     }
 
-    /// Takes the URL of `--cluster`. As in nats-server, it replaces the login of the file, and an
-    /// empty text turns the route port off.
+    /// Applies the URL of `--cluster`. As in nats-server, it replaces the file's credentials, and
+    /// an empty string disables the route port.
     pub(super) fn listen_for_routes(&mut self, url: &str) -> Result<(), &'static str> {
         if url.is_empty() {
             self.cluster_port = None;

@@ -1,12 +1,13 @@
-//! The table of options. One row has everything about an option: field, type, flags, keys, range,
-//! default, help text, and what a reload does.
+//! The option table. Each row fully describes an option: field, type, flags, keys, range, default,
+//! help text and reload behaviour.
 //!
 //! *Control path.* Pure.
 //!
-//! - A new option is a row here and the code that uses its field. `declare` explains the form.
-//! - The parts of blocks (users, accounts, TLS) have their rows in [`blocks`].
-//! - The keys and flags of NATS Streaming have theirs in `streaming`.
-//! - Options of nats-server that are refused or have no effect are in `refused`.
+//! - To add an option, add a row here and the code that uses its field. `declare` documents the
+//!   syntax.
+//! - The fields of blocks (users, accounts, TLS) have their rows in [`blocks`].
+//! - The keys and flags of NATS Streaming have their rows in `streaming`.
+//! - nats-server options that are rejected or ignored are in `refused`.
 
 pub mod blocks;
 mod compare;
@@ -64,36 +65,38 @@ pub(super) use row::{shown_range, shown_span};
 pub(super) use streaming::STREAMING;
 
 options! {
-    /// How the server runs. [`super::parse_command_line`] and [`super::FileRequest`] make checked
-    /// options. [`Options::default`] are nats-server's defaults.
+    /// The server's options. [`super::parse_command_line`] and [`super::FileRequest`] build
+    /// validated options. [`Options::default`] returns nats-server's defaults.
     pub struct Options {
-        // Several rows or blocks decide these fields.
+        // These fields are derived from several rows or blocks.
         /// The configuration file, if there is one.
         pub config_file: Option<ConfigFile>,
         /// Warnings about flags that have no effect.
         pub flag_notes: Vec<String>,
-        /// Whether to listen on a TCP port. Not if `host` is written as `unix:…`.
+        /// Whether to listen on a TCP port. `false` if the host was given as `unix:…`.
         pub listens_on_tcp: bool,
         pub labels: Labels,
         pub auth: Auth,
-        /// The address for monitoring. If it is empty, that for clients.
+        /// The host of the monitoring port. If empty, the client port's host is used.
         pub monitor_host: String,
-        /// The name of a cluster that has no port for routes. Clients see it, and mappings use it.
+        /// The cluster name, if there is no route port. It is reported to clients and used by
+        /// mappings.
         pub cluster_name_without_port: Option<String>,
-        /// The `domain` of a server without JetStream that has a remote for its system account. Its
-        /// clients use the JetStream of that domain.
+        /// The `domain` of a server that has no JetStream, but has a remote for its system account.
+        /// Its clients use that domain's JetStream.
         pub joined_domain: Option<String>,
-        /// A server without JetStream and without a domain has `extension_hint: will_extend`. It
-        /// sends the requests of its clients to a hub, through the system account.
+        /// Set if a server with neither JetStream nor a domain has `extension_hint: will_extend`.
+        /// It forwards its clients' JetStream requests to a hub through the system account.
         pub asks_hub: bool,
-        /// A reload has turned JetStream off in a cluster.
+        /// Whether a reload has disabled JetStream on a clustered server.
         pub was_replicated: bool,
-        /// `memory_limit`, or what the server has found at its start.
+        /// `memory_limit`, or the limit detected at startup.
         pub memory: MemoryBudget,
     }
 
     Server {
-        // An address or a name. nats-server listens on both IP families for `0.0.0.0` and for `::`.
+        // An address or a host name. nats-server listens on both IP families for `0.0.0.0` and for
+        // `::`.
         host: String = text(|draft, text| {
             if !text.is_empty() {
                 draft.options.host = without_brackets(text).to_owned();
@@ -243,7 +246,7 @@ options! {
             flags: &["V", "trace"], keys: &["trace"],
             reload: Applied("Trace"),
         }
-        // Never set without `trace`, like `trace_headers`.
+        // Implies `trace`, as does `trace_headers`.
         trace_verbose: bool = switch(|draft, on| {
             draft.options.trace = on;
 draft.options.trace_verbose = on;
@@ -305,7 +308,7 @@ draft.options.trace_headers = on;
             flags: &["log_format"], operand: "<format>", keys: &["log_format"], default: "text",
             reload: Applied("LogFormat"),
         }
-        // 0 shows all bytes.
+        // 0 means no limit.
         max_traced_msg_len: usize = integer(-1..=INT32_MAX, Zero::Itself) {
             help: "Maximum printable length for traced messages (default: unlimited)",
             flags: &["max_traced_msg_len"], operand: "<len>", keys: &["max_traced_msg_len"],
@@ -331,7 +334,7 @@ draft.options.trace_headers = on;
     }
 
     Streaming {
-        // `None` unless the clients of NATS Streaming are served.
+        // `None` unless NATS Streaming is enabled.
         streaming: Option<Arc<Streaming>> = block(MAP) {
             help: "Serves the clients of NATS Streaming, and turns JetStream on. So does each flag below, and the program name \
                    `nats-streaming-server`; then the keys may stand at the top level of a file without this block",
@@ -390,7 +393,7 @@ draft.options.trace_headers = on;
             help: "User of clients that connect without credentials",
             keys: &["no_auth_user"], reload: Compared("NoAuthUser", Effect::Refused, compare::no_auth_user),
         }
-        // By `AccountId`. `$G` and `$SYS` are always the first two.
+        // Indexed by `AccountId`. `$G` and `$SYS` are always the first two.
         accounts: Vec<Account> = block(LIST_OR_MAP) {
             help: "Accounts, each with subjects of its own: a map by name, or a list of names",
             keys: &["accounts"], reload: Compared("Accounts", Effect::Applied, compare::accounts),
@@ -539,7 +542,7 @@ draft.options.trace_headers = on;
             help: "A port for leaf nodes, and hubs to dial; its keys are below",
             keys: &["leafnodes", "leaf"], reload: Compared("LeafNode", Effect::Applied, compare::leafnodes),
         }
-        // By the name of the account.
+        // Keyed by account name.
         default_js_domains: BTreeMap<String, String> = block(MAP) {
             help: "For accounts without JetStream: the domain that gets their requests; an empty one lets requests pass leaf nodes",
             keys: &["default_js_domain"], reload: Compared("JsAccDefaultDomain", Effect::Refused, compare::default_js_domains),
@@ -547,7 +550,7 @@ draft.options.trace_headers = on;
     }
 
     Limits {
-        // Headers and payload together. At most `max_pending`.
+        // Includes the headers. At most `max_pending`.
         max_payload: u32 = size(1..=INT32_MAX, Zero::Default) {
             help: "Largest message",
             flags: &["max_payload"], operand: "<size>", keys: &["max_payload"], default: "1MB",
@@ -577,13 +580,13 @@ draft.options.trace_headers = on;
             reload: Applied("MaxConn"),
             shown: Some(|options| options.shown_max_connections().to_string()),
         }
-        // Without the payload.
+        // Excludes the payload.
         max_control_line: u32 = size(1..=CONTROL_LINE_MAX, Zero::Default) {
             help: "Longest protocol line",
             flags: &["max_control_line"], operand: "<size>", keys: &["max_control_line"], default: "4096",
             reload: Applied("MaxControlLine"),
         }
-        // 0 and -1 mean no limit, and the monitor shows them as they are.
+        // Both 0 and -1 mean no limit. Monitoring reports the value as configured.
         max_subscriptions: i64 = integer(-1..=COUNT_MAX, Zero::Itself) {
             help: "Subscriptions of one client (default: unlimited)",
             flags: &["max_subscriptions", "max_subs"], operand: "<number>", keys: &["max_subscriptions", "max_subs"],
@@ -621,7 +624,7 @@ draft.options.trace_headers = on;
     }
 
     Monitor {
-        // `None` is no HTTP. 0 lets the kernel choose.
+        // `None` disables HTTP monitoring. 0 lets the kernel choose.
         monitor_port: Option<u16> = integer(|draft, port| {
             draft.options.monitor_port = monitor_port(port);
             Ok(())
@@ -640,7 +643,7 @@ draft.options.trace_headers = on;
             keys: &["http"], reload: Refused("HTTPHost"),
             shown: Some(|options| options.monitor_host().to_owned()),
         }
-        // The server has HTTP or HTTPS, not both.
+        // Monitoring uses either HTTP or HTTPS, not both.
         monitor_https_port: Option<u16> = integer(|draft, port| {
             draft.options.monitor_https_port = monitor_port(port);
             Ok(())
@@ -658,7 +661,7 @@ draft.options.trace_headers = on;
             help: "Address and port for HTTPS monitoring in one",
             keys: &["https"], reload: Elsewhere(Effect::Refused),
         }
-        // As it was written, with or without slashes at its ends.
+        // As configured, with or without leading and trailing slashes.
         monitor_base_path: String = text() {
             help: "Where the pages of the monitoring port begin (default: /)",
             flags: &["http_base_path"], operand: "<path>", keys: &["http_base_path"],
@@ -734,30 +737,31 @@ draft.options.trace_headers = on;
     }
 }
 
-/// nats-server keeps these numbers in an `int32`.
+/// The upper bound of options that nats-server stores in an `int32`.
 const INT32_MAX: i64 = i32::MAX as i64;
 const PORTS: RangeInclusive<i64> = -1..=65_535;
 const COUNT_MAX: i64 = u32::MAX as i64;
-/// A year: long enough for any timer, and far from overflow.
+/// The upper bound of durations. A year is long enough for any timer, and far from overflowing.
 const SPAN_MAX: Duration = Duration::from_secs(365 * 24 * 3600);
 const MINUTE: Duration = Duration::from_secs(60);
-/// nats-server's configuration file refuses a shorter `lame_duck_duration`, and its command line
-/// has no such flag. Our flag takes less with a warning, so that tests need not wait.
+/// nats-server's minimum `lame_duck_duration` in a configuration file. It has no flag for it. Our
+/// flag accepts less, with a warning, so that tests need not wait.
 pub(super) const LAME_DUCK_DURATION_MIN: Duration = Duration::from_secs(30);
-/// The index and the lanes keep lengths of subjects and arguments in 16 bits (nats-server: 31).
+/// The upper bound of `max_control_line`. The index and the lanes store the lengths of subjects and
+/// arguments in 16 bits, where nats-server has 31.
 const CONTROL_LINE_MAX: i64 = SUBJECT_BYTES_MAX as i64;
-/// Each takes about 500 bytes.
+/// The upper bound of `max_closed_clients`. Each record takes about 500 bytes.
 const CLOSED_MAX: i64 = 1_000_000;
-/// A shard that spins longer keeps its core busy for nothing.
+/// The upper bound of `spin_us`. Spinning for longer only wastes the core.
 const SPIN_US_MAX: i64 = 10_000;
-/// Measured, like [`LINGER_US_DEFAULT`]: see `docs/internals/server-rules.md`.
+/// Chosen by measurement, like [`LINGER_US_DEFAULT`]: see docs/decisions/0006.
 const SPIN_US_DEFAULT: &str = "40";
 const LINGER_US_DEFAULT: &str = "400";
-/// With a longer time, messages fill the receive buffers.
+/// The upper bound of `linger_us`. With a longer delay, messages fill the receive buffers.
 const LINGER_US_MAX: i64 = 1_000;
 
-/// The server shows and compares IPv6 hosts without brackets. nats-server cannot listen on a host
-/// in brackets.
+/// Strips the brackets from an IPv6 host, since the server displays and compares hosts without
+/// them. nats-server cannot listen on a bracketed host.
 fn without_brackets(host: &str) -> &str {
     let inner = host
         .strip_prefix('[')
@@ -765,12 +769,12 @@ fn without_brackets(host: &str) -> &str {
     inner.filter(|inner| inner.contains(':')).unwrap_or(host)
 }
 
-/// 0 means no port, and -1 a free one, as in nats-server.
+/// Converts a configured port. As in nats-server, 0 means no port and -1 a free one.
 fn monitor_port(port: i64) -> Option<u16> {
     u16::try_from(port.max(0)).ok().filter(|_| port != 0)
 }
 
-/// The same, backwards.
+/// The inverse of `monitor_port`, as a string.
 fn shown_port(port: Option<u16>) -> String {
     match port {
         None => "0".to_owned(),
@@ -779,5 +783,6 @@ fn shown_port(port: Option<u16>) -> String {
     }
 }
 
-/// An idle server takes nearly this much. A lower number has probably lost its unit.
+/// The lower bound of `memory_limit`. An idle server needs nearly this much, so a lower value is
+/// probably missing its unit.
 const MEMORY_LIMIT_MIN: i64 = 16 << 20;

@@ -1,7 +1,6 @@
-//! Options of nats-server that Trunkline refuses by name, and those that it accepts although they
-//! change nothing.
+//! nats-server options that Trunkline rejects by name, or accepts but ignores.
 //!
-//! *Control path.* Pure. A refused option that gets supported moves to the table.
+//! *Control path.* Pure. When a rejected option becomes supported, its row moves to the main table.
 
 use super::row::{Effect, Expected, Group, OptionKind, Reload, Row, of_kind};
 
@@ -32,7 +31,7 @@ pub(super) static REFUSED: &[Row] = &[
 
 const NO_PROFILER: &str = "it is for the profiler of Go; profile this server with `perf`";
 
-/// A refused key.
+/// A key that is always rejected.
 pub(super) const fn key(keys: &'static [&'static str]) -> Row {
     Row {
         keys,
@@ -40,7 +39,7 @@ pub(super) const fn key(keys: &'static [&'static str]) -> Row {
     }
 }
 
-/// A key that is refused unless its value is `false`.
+/// A key that is rejected unless its value is `false`.
 pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
     Row {
         keys,
@@ -48,7 +47,7 @@ pub(super) const fn switch(keys: &'static [&'static str]) -> Row {
     }
 }
 
-/// A key that is accepted with a note. `why` follows "has no effect".
+/// A key that is accepted with a note. `why` is appended to "has no effect".
 pub(super) const fn ignored(
     keys: &'static [&'static str],
     expected: Expected,

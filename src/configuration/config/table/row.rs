@@ -1,10 +1,11 @@
-//! One row of the table of options: how its text is read, where the value goes, and what a reload
-//! does with a change.
+//! A row of the option table: how the value is parsed, where it is stored, and how a reload handles
+//! a change.
 //!
 //! *Control path.* Pure.
 //!
-//! - A zero means the default where nats-server says so ([`Zero::Default`]), and itself elsewhere.
-//! - A value that a row refuses changes nothing.
+//! - Zero selects the default wherever it does in nats-server ([`Zero::Default`]), and is taken
+//!   literally elsewhere.
+//! - A rejected value leaves the draft unchanged.
 
 use super::Options;
 use super::draft::Draft;
@@ -13,69 +14,69 @@ use crate::config::size::parse_size;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-/// One option.
+/// The description of one option.
 #[derive(Debug)]
 pub struct Row {
     pub group: Group,
     /// Flags without their dashes, in the order of the help text.
     pub flags: &'static [&'static str],
-    /// The flag's value in the help text. Empty for a switch.
+    /// The placeholder for the flag's value in the help text. Empty for a boolean flag.
     pub operand: &'static str,
     pub kind: OptionKind,
-    /// The default, in the form that an operator writes. Empty if the option is unset.
+    /// The default, written as in a configuration. Empty if the option is unset by default.
     pub default: &'static str,
     pub help: &'static str,
-    /// Keys in the configuration file, `section.key` inside a section. The documentation shows the
-    /// first one. Empty for flags that no file can replace.
+    /// The keys in the configuration file, as `section.key` inside a section. The first is the
+    /// canonical one. Empty for options that exist only as flags.
     pub keys: &'static [&'static str],
     pub seconds: Seconds,
     pub reload: Reload,
-    /// The value as nats-server's log shows it.
+    /// Formats the value as nats-server's log does.
     pub shown: Option<fn(&Options) -> String>,
 }
 
-/// How an option's text is read, and the function that stores the value.
+/// The type of an option's value, with the setter that stores it.
 pub enum OptionKind {
-    /// Any text. An empty one usually means unset.
+    /// Any string. An empty one usually means unset.
     Text(fn(&mut Draft, &str) -> Stored),
-    /// Go's booleans. A flag without a value means true.
+    /// A boolean in Go's syntax. A flag without a value means true.
     Switch(fn(&mut Draft, bool) -> Stored),
-    /// A whole number.
+    /// An integer.
     Integer(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
     /// A byte count, see [`parse_size`].
     Size(RangeInclusive<i64>, Zero, fn(&mut Draft, i64) -> Stored),
-    /// A time span, see [`parse_duration`]. Zero means the default, unless it is in the range.
+    /// A duration, see [`parse_duration`]. Zero selects the default, unless the range includes it.
     Span(RangeInclusive<Duration>, fn(&mut Draft, Duration) -> Stored),
-    /// An address to listen on, `host:port` or a port alone. Only in files.
+    /// A listen address: `host:port` or a bare port. Only in files.
     Address(RangeInclusive<i64>, fn(&mut Draft, &str, i64) -> Stored),
-    /// A flag that asks the program for something else than running a server.
+    /// A flag that requests an action instead of setting an option.
     Request(Request),
-    /// An option of nats-server that Trunkline does not have yet.
+    /// A nats-server option that Trunkline does not support yet.
     Unsupported { takes_value: bool },
-    /// An option of nats-streaming-server that is refused unless it is false or empty. The help
-    /// text says what to use instead.
+    /// A nats-streaming-server option that is rejected unless it is false or empty. The help text
+    /// names its replacement.
     Replaced { takes_value: bool },
-    /// An option that would change nothing here. The help text says why.
+    /// An option that has no effect in Trunkline. The help text explains why.
     Ignored(Expected),
-    /// A value that has parts. Only in files. `config::file` has a reader for it, and
-    /// [`super::blocks`] has the rows of the parts.
+    /// A structured value. Only in files. `config::file` has its parser, and [`super::blocks`] has
+    /// the rows of its fields.
     Block(Shape),
-    /// A part of a block.
+    /// A field of a block.
     Part(Shape),
 }
 
-/// `Err` says why the value is refused.
+/// The result of a setter. `Err` holds the reason for rejecting the value.
 pub(super) type Stored = Result<(), &'static str>;
 
-/// The types of values that a block or a part takes.
+/// The value types that a block or field accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shape {
     pub sorts: &'static [Sort],
-    /// With an article: it follows "must be".
+    /// A description for error messages, which follows "must be".
     pub shown: &'static str,
 }
 
-/// One type of values of the configuration language.
+/// A value type of the configuration language.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Sort {
     Text,
@@ -86,25 +87,26 @@ pub enum Sort {
     Map,
 }
 
-/// The type of an ignored option's value. The reader refuses other types.
+/// The type of an ignored option's value. Other types are still rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Expected {
     Boolean,
     Integer,
-    /// A number, or a text such as `"1M"`.
+    /// A number, or a string such as `"1M"`.
     Size,
     Text,
     Map,
 }
 
-/// What a number without a unit means for a time span in a file.
+/// How a duration option treats a bare number in a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Seconds {
-    /// Seconds, with a warning: it is nats-server's older form.
+    /// As seconds, with a warning, because this is nats-server's deprecated form.
     Warned,
-    /// Seconds, perhaps with a fraction. nats-server warns above a minute, which may be a mistake.
+    /// As seconds, which may be fractional. A value above `unwarned_max` may be a mistake and gets
+    /// a warning. nats-server warns above a minute.
     Plain { unwarned_max: Duration },
-    /// A fault. Files also have a minimum for such an option; flags have none.
+    /// As an error. `min` is the minimum in a file, and does not apply to flags.
     Refused { min: Duration },
 }
 
@@ -125,7 +127,7 @@ pub enum Request {
     Check,
 }
 
-/// Headings of the help text, in its order.
+/// The headings of the help text, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Group {
     Server,
@@ -142,53 +144,53 @@ pub enum Group {
     Unsupported,
     Replaced,
     Ignored,
-    /// The parts of a block, with the heading that the documentation has for them.
+    /// The fields of a block, with their heading in the documentation.
     Part(&'static str),
 }
 
-/// What a reload does if an option has changed. The text is the name of the option's field in
-/// nats-server's `Options`; an option that nats-server does not have has a name of the same style.
+/// How a reload handles a change to an option. The string is the option's field name in
+/// nats-server's `Options`, or a name in the same style if nats-server lacks the option.
 #[derive(Clone, Copy)]
 pub enum Reload {
     /// The row has no key, so no file can change it.
     Never,
-    /// The change takes effect, at once or for new connections. The log says `Reloaded: key =
-    /// value`.
+    /// The change takes effect, immediately or for new connections, and is logged as `Reloaded: key
+    /// = value`.
     Applied(&'static str),
-    /// The reload is refused.
+    /// The reload is rejected.
     Refused(&'static str),
-    /// A function compares the options.
+    /// A custom function compares the old and new options.
     Compared(&'static str, Effect, Compare),
-    /// The row of another option compares this one too.
+    /// Another row's comparison covers this option.
     Elsewhere(Effect),
 }
 
-/// Compares old and new options. It returns lines for the log, or the reason to refuse the reload.
+/// Compares the old and new options. Returns log lines, or the reason for rejecting the reload.
 pub(super) type Compare = fn(&Options, &Options) -> Result<Vec<String>, String>;
 
-/// What the documentation says about a reload.
+/// The reload behaviour shown in the documentation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     Applied,
     Refused,
 }
 
-/// Why a value is refused. The caller adds the name of the flag or key, as the operator wrote it.
+/// The reason a value was rejected. The caller adds the flag or key, as the user spelled it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ValueError {
     NotABoolean,
     /// The reason, to be shown after the value.
     Invalid(String),
     Unsupported,
-    /// The option is refused. The text names its replacement.
+    /// The option is not supported. The string names its replacement.
     Replaced(&'static str),
 }
 
 impl Row {
-    /// Reads `text` and stores the value in `draft`.
+    /// Parses `text` and stores the value in `draft`.
     ///
     /// # Errors
-    /// If the text is not a value of this option, or out of its range.
+    /// If `text` is not a valid value of this option, or is out of range.
     pub fn set(&self, draft: &mut Draft, text: &str) -> Result<(), ValueError> {
         let invalid = |reason: String| Err(ValueError::Invalid(reason));
         match &self.kind {
@@ -228,10 +230,10 @@ impl Row {
         }
     }
 
-    /// Stores a number that is in the range. Zero may mean the default.
+    /// Checks a number against `range` and stores it. Zero may select the default.
     ///
     /// # Errors
-    /// If the number is out of the range.
+    /// If the number is out of range.
     pub(in crate::config) fn set_number(
         &self,
         draft: &mut Draft,
@@ -250,10 +252,11 @@ impl Row {
         Ok(set(draft, value)?)
     }
 
-    /// Stores a time span that is in the range. A zero outside of it means the default.
+    /// Checks a duration against `range` and stores it. Zero selects the default, unless the range
+    /// includes it.
     ///
     /// # Errors
-    /// If the time span is out of the range.
+    /// If the duration is out of range.
     pub(in crate::config) fn set_span(
         &self,
         draft: &mut Draft,
@@ -268,7 +271,7 @@ impl Row {
                 self.set(draft, self.default)
             };
         }
-        // A shard's clock counts milliseconds.
+        // Round up, because a shard's clock has millisecond resolution.
         let value = value.max(MILLISECOND);
         if !range.contains(&value) {
             let reason = format!("must be {}", shown_span(range));
@@ -280,7 +283,7 @@ impl Row {
     /// Stores the row's default in `draft`.
     ///
     /// # Panics
-    /// If the row refuses its own default: then the table is wrong.
+    /// If the row rejects its own default, which is a bug in the table.
     pub fn apply_default(&self, draft: &mut Draft) {
         if self.default.is_empty() {
             return;
@@ -289,7 +292,7 @@ impl Row {
         assert!(stored.is_ok(), "default of {}: {stored:?}", self.name());
     }
 
-    /// The name that texts have for the option.
+    /// The option's canonical name: its first key, or else its first flag.
     pub fn name(&self) -> &'static str {
         match (self.keys, self.flags) {
             ([key, ..], _) | ([], [key, ..]) => key,
@@ -297,7 +300,7 @@ impl Row {
         }
     }
 
-    /// Whether the flag may stand without a value.
+    /// Whether the flag can be given without a value.
     pub fn is_switch(&self) -> bool {
         match &self.kind {
             OptionKind::Switch(_)
@@ -312,8 +315,8 @@ impl Row {
         }
     }
 
-    /// The name of the option's field in nats-server's `Options`. `None` if a reload compares
-    /// nothing by this row.
+    /// The option's field name in nats-server's `Options`, or `None` if this row does no comparison
+    /// on reload.
     pub fn field(&self) -> Option<&'static str> {
         match self.reload {
             Reload::Applied(field) | Reload::Refused(field) | Reload::Compared(field, ..) => {
@@ -323,10 +326,10 @@ impl Row {
         }
     }
 
-    /// What the log says about a change of this option.
+    /// Returns the log lines for a change to this option.
     ///
     /// # Errors
-    /// nats-server's text, if the option cannot change while the server runs.
+    /// nats-server's message, if the option has changed and cannot be reloaded.
     pub fn compare(&self, old: &Options, new: &Options) -> Result<Vec<String>, String> {
         if let Reload::Compared(.., compare) = self.reload {
             return compare(old, new);
@@ -360,7 +363,7 @@ impl From<&'static str> for ValueError {
     }
 }
 
-/// nats-server's text about an option that cannot change while the server runs.
+/// nats-server's message for an option that cannot be reloaded.
 pub(super) fn not_supported(field: &str, old: &str, new: &str) -> String {
     format!("config reload not supported for {field}: old={old}, new={new}")
 }
@@ -387,7 +390,7 @@ pub(in crate::config) fn shown_span(range: &RangeInclusive<Duration>) -> String 
     format!("{start} to {end}")
 }
 
-/// A row of this kind, on which a row of the table is based.
+/// A blank row of the given kind, to be completed with struct update syntax.
 pub(super) const fn of_kind(kind: OptionKind) -> Row {
     Row {
         group: Group::Unsupported,

@@ -1,4 +1,4 @@
-//! Finds rows by flag and by key, and tells what the values of keys may hold.
+//! Looks up rows by flag or key, and determines which values may be secrets.
 //!
 //! *Control path.* Pure.
 
@@ -9,7 +9,7 @@ use super::{STREAMING, TABLE};
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
-/// Every option: those that work, those that do not, and the parts of blocks.
+/// All rows: supported options, unsupported options, and the fields of blocks.
 pub fn rows() -> impl Iterator<Item = &'static Row> {
     TABLE.iter().chain(REFUSED).chain(BLOCKS).chain(STREAMING)
 }
@@ -19,9 +19,9 @@ pub fn find_flag(name: &str) -> Option<&'static Row> {
     rows().find(|row| row.flags.contains(&name))
 }
 
-/// The row of a key in lower case, `section.key` inside a section or block.
+/// Looks up a lowercase key, written as `section.key` inside a section or block.
 pub fn find_key(path: &str) -> Option<&'static Row> {
-    /// A file may have a hundred thousand keys.
+    /// An index, because a file may have a hundred thousand keys.
     static ROWS: LazyLock<BTreeMap<&str, &Row>> = LazyLock::new(|| {
         let keys_of = |row: &'static Row| row.keys.iter().map(move |key| (*key, row));
         rows().flat_map(keys_of).collect()
@@ -29,11 +29,11 @@ pub fn find_key(path: &str) -> Option<&'static Row> {
     ROWS.get(path).copied()
 }
 
-/// Whether a fault may quote the value of a key. The key is in lower case and without its section.
-/// `None` if there is no such key.
+/// Whether an error may quote the value of `key`, which is lowercase and has no section. Returns
+/// `None` for an unknown key.
 ///
-/// Values that may hold a secret are not quoted, nor those of unsupported options: their contents
-/// are unknown.
+/// Values that may hold a secret are not quoted. Neither are those of unsupported options, whose
+/// contents are unknown.
 pub fn may_be_quoted(key: &str) -> Option<bool> {
     static KEYS: LazyLock<BTreeMap<&str, bool>> = LazyLock::new(|| {
         let mut keys = BTreeMap::new();
@@ -62,8 +62,8 @@ pub fn may_be_quoted(key: &str) -> Option<bool> {
     KEYS.get(key).copied()
 }
 
-/// Parts of the names of keys that hold secrets, or lists of texts that may be secrets. Operators
-/// confuse a seed with its public key easily.
+/// Substrings of the keys whose values may be or contain secrets. Public keys are included, because
+/// a seed is easily pasted in place of one.
 const SECRETS: &[&str] = &[
     "pass",
     "token",
@@ -80,7 +80,8 @@ const SECRETS: &[&str] = &[
     "sql",
 ];
 
-/// Whether `path` is a map whose keys are options. A block is not: it has a reader of its own.
+/// Whether `path` is a section: a map whose keys are options. A block is not a section, because it
+/// has its own parser.
 pub fn is_section(path: &str) -> bool {
     let keys = TABLE.iter().chain(REFUSED).flat_map(|row| row.keys);
     keys.filter_map(|key| key.rsplit_once('.'))

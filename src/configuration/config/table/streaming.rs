@@ -1,8 +1,8 @@
-//! The rows of NATS Streaming: the keys of the block `streaming`, and the flags of
+//! The table rows for NATS Streaming: the keys of the `streaming` block, and the flags of
 //! nats-streaming-server.
 //!
-//! *Control path.* Pure. Each of these flags turns streaming on. `--max_subs` is not among them: on
-//! its own, it is the limit of one NATS client.
+//! *Control path.* Pure. Each of these flags enables streaming. `--max_subs` is not among them,
+//! because on its own it limits a NATS client.
 
 use super::blocks::MAP;
 use super::refused::ignored;
@@ -139,13 +139,13 @@ const USE_FILES: &str = "there is no SQL store; use the store \"file\" with a di
 const USE_REPLICAS: &str =
     "use a JetStream cluster, with streaming { store: file, replicas: 3 } on each server";
 
-/// In a channel's limits, nats-streaming-server means the same by -1 as by 0.
+/// The range of channel limits. nats-streaming-server treats -1 like 0.
 const LIMITS: RangeInclusive<i64> = -1..=i64::MAX;
-/// A hundred years fit the nanoseconds of a stream's configuration.
+/// The range of ages. A hundred years still fit the nanosecond fields of a stream's configuration.
 const AGES: RangeInclusive<Duration> = Duration::ZERO..=Duration::from_secs(100 * 365 * 24 * 3600);
 
 impl Row {
-    /// An option whose change a reload applies. The row of the block compares it.
+    /// Declares a reloadable option. The block's row does the comparison.
     const fn live(self, keys: Names, help: &'static str) -> Row {
         Row {
             group: Group::Streaming,
@@ -159,7 +159,7 @@ impl Row {
         }
     }
 
-    /// An option whose change refuses a reload.
+    /// Declares an option that cannot be reloaded.
     const fn fixed(self, keys: Names, help: &'static str) -> Row {
         Row {
             reload: Reload::Elsewhere(Effect::Refused),
@@ -175,7 +175,7 @@ impl Row {
         }
     }
 
-    /// The default, which a test compares with that of `Streaming`.
+    /// Sets the documented default, which a test compares with that of `Streaming`.
     const fn shows(self, default: &'static str) -> Row {
         Row { default, ..self }
     }
@@ -198,7 +198,8 @@ fn subject(field: &mut String, text: &str) -> Stored {
     }
 }
 
-/// A stream under such a prefix would store the protocol's own messages.
+/// Sets the subject prefix, rejecting any under which a stream would capture the protocol's own
+/// messages.
 fn subject_prefix(draft: &mut Draft, text: &str) -> Stored {
     let first = text.split('.').next().unwrap_or_default();
     if first.starts_with('$') || matches!(first, "_STAN" | "_INBOX") {

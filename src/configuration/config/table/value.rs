@@ -1,4 +1,4 @@
-//! The types that options have: how each takes a value, and how nats-server's log shows it.
+//! How each option type stores a value, and how it is formatted in nats-server's log.
 //!
 //! *Control path.* Pure.
 
@@ -12,19 +12,21 @@ use crate::config::placement::Placement;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// A field that takes a value of type `T`.
+/// A field that can be set from a value of type `T`.
 pub(super) trait Store<T> {
+    /// Validates and stores `value`.
+    ///
     /// # Errors
-    /// Why the value is refused. The field is unchanged then.
+    /// The reason for rejecting the value, in which case the field is unchanged.
     fn store(&mut self, value: T) -> Stored;
 }
 
-/// A value that nats-server's log can show.
+/// Formats a value as nats-server's log does.
 pub(super) trait Shown {
     fn shown(&self) -> String;
 }
 
-/// A value that is written as text.
+/// A value that is parsed from a string.
 trait Written: Sized {
     fn read(text: &str) -> Result<Self, &'static str>;
 }
@@ -43,7 +45,8 @@ impl Store<Duration> for Duration {
     }
 }
 
-/// Where a row's range begins with -1, nats-server means the same by it as by 0.
+/// Implements `Store` for unsigned integers. Where a row's range starts at -1, nats-server treats
+/// that like 0.
 macro_rules! numbers {
     ($($type:ty)*) => {$(
         impl Store<i64> for $type {
@@ -76,7 +79,7 @@ where
     }
 }
 
-/// An empty text means unset.
+/// An empty string means unset.
 impl<T: Written> Store<&str> for Option<T> {
     fn store(&mut self, text: &str) -> Stored {
         *self = match text {
@@ -147,7 +150,7 @@ impl Store<&str> for Placement {
     }
 }
 
-/// Types that show themselves as Go shows them.
+/// Implements `Shown` for types whose `Display` output matches Go's.
 macro_rules! as_displayed {
     ($($type:ty)*) => {$(
         impl Shown for $type {

@@ -523,7 +523,7 @@ fn a_plain_password_gives_a_warning() {
             .len(),
         2
     );
-    // With `no_auth_user`, every client without credentials is this user.
+    // With `no_auth_user`, every client without credentials becomes this user.
     assert!(!warned(
         "authorization { users: [{user: a}] }, no_auth_user: a"
     ));
@@ -579,7 +579,7 @@ fn an_account_keeps_its_number() {
         accounts.map(|account| account.is_former).collect()
     };
     assert_eq!(former(&second), [false, false, true, false, false]);
-    // An account that was removed from the file is undefined, although it keeps its number.
+    // An account that was removed from the file is undefined, although it keeps its ID.
     let gone = request().configure_again(
         &OneFile("system_account: A, accounts: [C]"),
         &second.accounts,
@@ -602,8 +602,8 @@ fn the_number_of_accounts_is_limited() {
     );
 }
 
-/// Gives each part of each block a value of each type. The readers must refuse or accept it without
-/// a panic.
+/// Gives every field of every block a value of each type. The parsers must accept or reject it
+/// without panicking.
 #[test]
 fn every_part_of_a_block_is_read() {
     for row in rows().filter(|row| matches!(row.kind, OptionKind::Part(_) | OptionKind::Block(..)))
@@ -639,7 +639,7 @@ const VALUES: &[&str] = &[
     "{}",
 ];
 
-/// The text of a block of this section, before and after one of its parts.
+/// The configuration text that goes before and after a field of `section`.
 fn around(section: &str) -> (&'static str, &'static str) {
     match section {
         "" => ("", ""),

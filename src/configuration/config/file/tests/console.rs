@@ -1,4 +1,4 @@
-//! The key `console`, and the flag that wins over it.
+//! The `console` key, and the flag that overrides it.
 
 use super::{configure, options, refused};
 use crate::config::reload::changes;

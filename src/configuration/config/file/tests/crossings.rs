@@ -452,7 +452,7 @@ fn import_cycles_are_refused() {
             import("C", "a"),
             import("A", "a")
         ));
-        // Different subjects form no cycle, nor do two ways to the same account.
+        // Neither different subjects nor two paths to the same account form a cycle.
         options(&format!(
             "accounts {{ A {{ {everything}, {} }}, B {{ {everything}, {} }} }}",
             import("B", "a"),

@@ -1,4 +1,4 @@
-//! `jetstream`, of the server and of accounts.
+//! The `jetstream` blocks of the server and of accounts.
 
 use super::{configure, options, refused};
 use crate::config::Jetstream;
@@ -168,7 +168,7 @@ fn the_system_account_has_no_jetstream() {
         refused(&format!("jetstream: enabled, {accounts}")),
         "Not allowed to enable JetStream on the system account"
     );
-    // nats-server says it only when it starts JetStream.
+    // nats-server reports this only when it starts JetStream.
     options(accounts);
 }
 

@@ -1,6 +1,7 @@
-//! Reading of configuration files: which keys there are, and which value wins.
+//! Tests of configuration files: which keys exist, and which value takes precedence.
 //!
-//! `tests/commands/config_files` compares verdicts on whole files with nats-server's.
+//! `tests/commands/config_files` checks that whole files are accepted or rejected as by
+//! nats-server.
 
 use super::*;
 use crate::config::{Action, Identity, parse_command_line};
@@ -52,7 +53,7 @@ pub(super) fn options(text: &str) -> Options {
     }
 }
 
-/// The notes of a file that a check finds valid.
+/// The notes for a file that passes `-t`.
 pub(super) fn noted(text: &str) -> String {
     let configured = configure(&["-t", "-c", "a.conf"], text).expect("a valid file");
     let file = configured.options.config_file.expect("a file");
@@ -310,8 +311,8 @@ fn every_row_has_the_flags_and_keys_that_its_kind_needs() {
     }
 }
 
-/// The keys of nats-server's `processConfigFileLine` and `parseAuthorization`. Each one works, is
-/// ignored for a reason, or is refused by name.
+/// Covers the keys of nats-server's `processConfigFileLine` and `parseAuthorization`. Each is
+/// supported, deliberately ignored, or rejected by name.
 #[test]
 fn every_key_of_nats_server_is_known() {
     for key in NATS_SERVER_KEYS.split_whitespace() {

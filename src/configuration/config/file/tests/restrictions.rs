@@ -1,4 +1,4 @@
-//! A setting that looks like a restriction is one, or is refused.
+//! A setting that looks like a restriction must either be enforced or be rejected.
 
 use super::configure;
 

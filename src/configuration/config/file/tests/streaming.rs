@@ -10,7 +10,7 @@ use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
-/// Files and variables, by their names.
+/// Fake files and environment variables, by name.
 struct Machine<'a>(&'a [(&'a str, &'a str)]);
 
 impl Surroundings for Machine<'_> {

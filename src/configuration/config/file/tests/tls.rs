@@ -263,8 +263,8 @@ fn tls_flags_replace_the_certificates_of_the_file() {
         .expect("options")
         .expect("TLS");
     assert_eq!(tls.certificates, [pair("x", "y")]);
-    // As in nats-server, the flags replace the settings of the certificates, and keep those of the
-    // connections.
+    // As in nats-server, the flags replace the certificate settings and keep the connection
+    // settings.
     assert!(!tls.verify && tls.ca_file.is_none() && tls.min_version == TlsVersion::V1_2);
     assert_eq!(
         (tls.timeout, tls.handshake_first),

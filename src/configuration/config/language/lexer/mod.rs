@@ -1,8 +1,8 @@
 //! Splits bytes into keys, scalars and punctuation.
 //!
-//! *Control path.* Pure. The parser decides what may come next, because the same bytes mean
-//! different things as a key, as a value and after a value. The lexer never panics, and each call
-//! reads at least one byte or fails.
+//! *Control path.* Pure. The parser drives the lexer, because the same bytes mean different things
+//! in a key, in a value and after a value. The lexer never panics, and each call consumes at least
+//! one byte or fails.
 
 mod scalar;
 mod typography;
@@ -13,25 +13,25 @@ use std::rc::Rc;
 
 pub(super) use typography::with_cause;
 
-/// Reads one file from its beginning to its end.
+/// The lexer for one file or environment variable.
 pub(super) struct Lexer<'a> {
     bytes: &'a [u8],
     at: usize,
     line: u32,
     column: u32,
     source: u16,
-    /// For the text of a variable: the position that refers to it.
+    /// When lexing the value of a variable, the position of the reference to it.
     referred_to_at: Option<Position>,
 }
 
-/// Why the bytes are not valid, and where.
+/// A syntax error and its position.
 #[derive(Debug)]
 pub(super) struct Mistake {
     pub(super) position: Position,
     pub(super) reason: String,
 }
 
-/// A value without parts, or the name of a variable.
+/// A scalar value or a variable reference.
 #[derive(Debug)]
 pub(super) enum Scalar {
     Value(Value),
@@ -53,7 +53,8 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Reads the text of a variable. All of it has the position that refers to the variable.
+    /// Creates a lexer for the value of a variable. All its tokens report the position of the
+    /// reference.
     pub(super) fn of_variable(text: &'a [u8], named_at: Position) -> Lexer<'a> {
         Lexer {
             referred_to_at: Some(named_at),
@@ -73,7 +74,7 @@ impl<'a> Lexer<'a> {
         mistake_at(self.position(), reason)
     }
 
-    /// The bytes that are not read yet.
+    /// The remaining input.
     pub(super) fn unread(&self) -> &'a [u8] {
         self.bytes.get(self.at..).unwrap_or_default()
     }
@@ -82,7 +83,7 @@ impl<'a> Lexer<'a> {
         self.bytes.get(self.at).copied()
     }
 
-    /// Takes the next byte if it is `wanted`.
+    /// Consumes the next byte if it is `wanted`.
     pub(super) fn take(&mut self, wanted: u8) -> bool {
         let found = self.peek() == Some(wanted);
         if found {
@@ -91,7 +92,7 @@ impl<'a> Lexer<'a> {
         found
     }
 
-    /// The next characters, for the text of a fault.
+    /// Describes the next character, for an error message.
     pub(super) fn found(&self) -> String {
         let rest = &self.bytes[self.at..];
         match rest.first() {
@@ -104,22 +105,22 @@ impl<'a> Lexer<'a> {
         }
     }
 
-    /// Skips white space, with line ends.
+    /// Skips whitespace, including newlines.
     pub(super) fn skip_spaces(&mut self) {
         while let Some(length) = self.space_length() {
             self.skip(length);
         }
     }
 
-    /// Skips white space within a line.
+    /// Skips whitespace within a line.
     pub(super) fn skip_blanks(&mut self) {
         while let Some(length) = self.blank_length() {
             self.skip(length);
         }
     }
 
-    /// The length of the blank that is next. In a file, a non-breaking space and its like are
-    /// blanks too.
+    /// The length in bytes of the next character, if it is a blank. In files, Unicode spaces such
+    /// as the no-break space also count.
     fn blank_length(&self) -> Option<usize> {
         match self.peek()? {
             b' ' | b'\t' => Some(1),
@@ -132,7 +133,7 @@ impl<'a> Lexer<'a> {
         self.referred_to_at.is_none()
     }
 
-    /// Whether a value outside of lists is missing. nats-server takes that for an empty text.
+    /// Whether the value of a key is missing. nats-server treats that as an empty string.
     pub(super) fn is_at_empty_value(&self) -> bool {
         matches!(self.peek(), None | Some(b',' | b';' | b'}'))
     }
@@ -149,8 +150,8 @@ impl<'a> Lexer<'a> {
         is_comment
     }
 
-    /// Reads a key with or without quotes. Returns true if it is the bare word `include` with a
-    /// space behind it.
+    /// Reads a quoted or bare key. The flag is `true` for the bare word `include` followed by
+    /// whitespace.
     pub(super) fn key(&mut self) -> Lexed<(Rc<str>, bool)> {
         let start = self.position();
         if let Some(quote @ (b'"' | b'\'')) = self.peek() {
@@ -163,7 +164,7 @@ impl<'a> Lexer<'a> {
         }
         let from = self.at;
         while !matches!(self.peek(), None | Some(b'=' | b':')) && self.space_length().is_none() {
-            // nats-server makes the brace a part of the key, and then reports an unknown field.
+            // nats-server makes the brace part of the key, and then reports an unknown field.
             if self.peek() == Some(b'{') && self.at > from {
                 return Err(self.mistake("a space is missing between the key and '{'"));
             }
@@ -175,7 +176,7 @@ impl<'a> Lexer<'a> {
         Ok((key.into(), is_include))
     }
 
-    /// Reads the path behind `include`.
+    /// Reads the path after `include`.
     pub(super) fn include_path(&mut self) -> Lexed<String> {
         self.skip_blanks();
         let start = self.position();
@@ -229,7 +230,7 @@ impl<'a> Lexer<'a> {
             let bytes = rest.get(..length)?;
             std::str::from_utf8(bytes).ok()?.chars().next()
         })?;
-        // Files that were joined have byte order marks in the middle.
+        // Concatenated files can have byte order marks in the middle.
         (letter.is_whitespace() || letter == '\u{feff}').then_some(letter.len_utf8())
     }
 
@@ -248,7 +249,7 @@ impl<'a> Lexer<'a> {
             self.line = self.line.saturating_add(1);
             self.column = 1;
         } else if byte & 0xC0 != 0x80 {
-            // Further bytes of a character do not count.
+            // UTF-8 continuation bytes do not advance the column.
             self.column = self.column.saturating_add(1);
         }
     }

@@ -1,7 +1,7 @@
-//! Reads scalars: texts in their four forms, booleans, numbers, sizes, dates, variables.
+//! Lexes scalars: the four forms of strings, booleans, numbers, sizes, dates and variables.
 //!
-//! *Control path.* Pure. Like nats-server's lexer, it decides by the first character. A digit or a
-//! minus begins a number, which may still turn out to be an address, a date or a word.
+//! *Control path.* Pure. Like nats-server's lexer, it dispatches on the first character. A digit or
+//! a minus sign starts a number, which may still turn out to be an address, a date or a bare word.
 
 use super::{Lexed, Lexer, Position, Scalar, Value, is_line_end, mistake_at, parse_size};
 use crate::config::size::advice_for_fraction;
@@ -32,7 +32,7 @@ impl Lexer<'_> {
         }
     }
 
-    /// Reads a text between double quotes. The first quote is next.
+    /// Reads a double-quoted string, starting at the opening quote.
     fn quoted(&mut self, start: Position) -> Lexed<Scalar> {
         self.bump();
         let mut bytes = Vec::new();
@@ -54,8 +54,8 @@ impl Lexer<'_> {
         }
     }
 
-    /// Reads a text between parentheses. The closing one has a line of its own, and the line end
-    /// before it belongs to the text.
+    /// Reads a block string in parentheses. The closing parenthesis is on a line of its own, and
+    /// the newline before it is part of the string.
     fn block(&mut self, start: Position) -> Lexed<Scalar> {
         self.bump();
         let from = self.at;
@@ -169,7 +169,7 @@ impl Lexer<'_> {
         Ok(Scalar::Value(Value::Date(text.into())))
     }
 
-    /// Reads the rest of a word without quotes. Its first bytes, from `from` on, have been read.
+    /// Reads the rest of a bare word that starts at `from`.
     fn bare(&mut self, start: Position, from: usize) -> Lexed<Scalar> {
         let mut bytes = self.bytes[from..self.at].to_vec();
         let mut is_word = true;
@@ -214,7 +214,7 @@ impl Lexer<'_> {
         })
     }
 
-    /// Reads an escape. Its backslash is next.
+    /// Reads an escape sequence, starting at the backslash.
     fn escape(&mut self, bytes: &mut Vec<u8>) -> Lexed<()> {
         let start = self.position();
         self.bump();
@@ -257,7 +257,7 @@ impl Lexer<'_> {
         self.at - from
     }
 
-    /// nats-server does not end a number at `]`, and so refuses `[1]`.
+    /// Unlike in nats-server, `]` ends a number. nats-server therefore rejects `[1]`.
     fn is_at_end_of_number(&self) -> bool {
         let is_end = |byte: u8| is_line_end(byte) || b"};,]".contains(&byte);
         self.peek().is_none_or(is_end) || self.blank_length().is_some()

@@ -1,13 +1,15 @@
-//! Names characters that word processors, chats and web pages put into a copied configuration.
+//! Diagnoses the typographic characters that word processors, chats and web pages insert into a
+//! copied configuration.
 //!
-//! *Control path.* Pure. nats-server makes them a part of a word, so that a password silently gets
-//! two more letters. Between straight quotes, and in the environment, any character is a letter.
+//! *Control path.* Pure. nats-server treats them as part of a word, so a password in curly quotes
+//! silently gains two characters. Inside straight quotes and in environment variables, any
+//! character is taken literally.
 
 use super::{Lexed, Lexer, Mistake, Position, mistake_at};
 use trunkline_base::visible::is_hidden;
 
 impl Lexer<'_> {
-    /// Checks a key or a value that has no quotes.
+    /// Rejects curly quotes and invisible characters in a bare key or value.
     pub(super) fn check_word(&self, start: Position, word: &str) -> Lexed<()> {
         if !self.is_in_file() {
             return Ok(());
@@ -26,8 +28,8 @@ impl Lexer<'_> {
     }
 }
 
-/// Adds the likely cause to a mistake in `file`: a text that begins with a straight quote and ends
-/// with a typographic one. Such a text runs on, so the mistake may show on a later line.
+/// Appends a likely cause to an error in `file`: a string that opens with a straight quote and
+/// closes with a curly one. Such a string does not end, so the error may appear on a later line.
 pub(in crate::config::language) fn with_cause(mut mistake: Mistake, file: &[u8]) -> Mistake {
     let is_mixed = |line: &[u8]| {
         let line = String::from_utf8_lossy(line);

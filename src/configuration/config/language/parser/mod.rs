@@ -1,12 +1,12 @@
-//! Builds the tree of keys and values, with includes and variables.
+//! Builds the tree of keys and values, resolving includes and variables.
 //!
-//! *Control path.* Pure. Maps and lists are on a stack in memory, not on that of the thread, so
-//! deep nesting cannot overflow it. Only an include calls the parser again, and chains of includes
-//! have a limit.
+//! *Control path.* Pure. Open maps and lists are kept on an explicit stack, so deep nesting cannot
+//! overflow the thread's stack. Only includes and environment variables re-enter the parser, and
+//! the length of their chains is limited.
 //!
-//! A variable is searched among the earlier keys of the maps around it, from the inside out, and
-//! then in the environment. The text of an environment variable is read as a value of this
-//! language. An included file does not see the keys of the file that includes it.
+//! A variable is looked up among the earlier keys of the enclosing maps, innermost first, and then
+//! in the environment. The value of an environment variable is itself parsed in this language. An
+//! included file cannot see the keys of the file that includes it.
 
 mod reference;
 
@@ -22,10 +22,11 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// Reads the file at `path` and all files that it includes.
+/// Parses the file at `path` and all files that it includes.
 ///
 /// # Errors
-/// The first fault. If a file cannot be read, the fault has no position, and its text is Go's.
+/// The first error found. If the file cannot be read, the error has no position and uses Go's
+/// wording.
 pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, Fault> {
     let mut reading = Reading {
         surroundings,
@@ -48,20 +49,20 @@ pub fn parse(path: &str, surroundings: &dyn Surroundings) -> Result<Document, Fa
     })
 }
 
-/// The state that all files of a document share.
+/// Parser state shared by all files of a document.
 struct Reading<'a> {
     surroundings: &'a dyn Surroundings,
     sources: Vec<Source>,
     bytes: usize,
-    /// The size of the values if every variable were replaced by its value.
+    /// The total size of the values so far, with variables expanded.
     expanded_bytes: usize,
     /// The number of entries in all maps so far.
     entries: usize,
-    /// The files that are being read, the outermost first.
+    /// The stack of files being parsed, outermost first.
     open_files: Vec<String>,
-    /// The environment variables that are being read, the outermost first.
+    /// The stack of environment variables being parsed, outermost first.
     open_variables: Vec<String>,
-    /// Keys with an empty text that no file contains, and the reason.
+    /// Keys whose value is empty without being a literal `""`, and the reason.
     unwritten: BTreeMap<Position, Unwritten>,
 }
 
@@ -100,7 +101,7 @@ impl Reading<'_> {
     }
 }
 
-/// A mistake in the current file, or a fault in an included one.
+/// An error in the current file, or an already located error from an included file.
 enum Trouble {
     Here(Mistake),
     Elsewhere(Fault),
@@ -112,25 +113,25 @@ impl From<Mistake> for Trouble {
     }
 }
 
-/// One file, or one environment variable.
+/// The parser for one file or environment variable.
 struct Parser<'a, 'b> {
     lexer: Lexer<'a>,
     reading: &'a mut Reading<'b>,
-    /// The open maps and lists. The first one is the file's own map.
+    /// The stack of open maps and lists. The first is the file's root map.
     open: Vec<Open>,
-    /// The number of open braces around the whole file. They make no map of their own.
+    /// The number of open braces around the whole file. They do not create a map.
     braces: usize,
-    /// For [`MapEntry::is_respelled`] of the next entry that ends.
+    /// The value of [`MapEntry::is_respelled`] for the entry being parsed.
     is_respelled: bool,
 }
 
 struct Open {
     container: Container,
-    /// The position of its beginning.
+    /// The position of the opening bracket.
     position: Position,
     weight: usize,
     depth: usize,
-    /// The key that waits for its value. Only maps have one.
+    /// In a map, the key whose value is being parsed.
     key: Option<(Rc<str>, Position)>,
 }
 
@@ -139,7 +140,7 @@ enum Container {
     List(Vec<(Position, Value)>),
 }
 
-/// What may come next.
+/// What the parser expects next.
 #[derive(Clone, Copy)]
 enum Next {
     Item,
@@ -221,8 +222,8 @@ impl<'a, 'b> Parser<'a, 'b> {
         self.value()
     }
 
-    /// Handles a key without a value. Outside of all maps, nats-server takes that for an empty
-    /// text. In a map, it does so only before a `;`.
+    /// Handles a key without a value. At the top level, nats-server treats it as an empty string.
+    /// Inside a map, it does so only before a `;`.
     fn empty_value(&mut self, position: Position, key: &str, has_separator: bool) -> Lexed<Next> {
         let is_root = self.open.len() == 1;
         let may_be_empty = match self.lexer.peek() {
@@ -280,7 +281,8 @@ impl<'a, 'b> Parser<'a, 'b> {
         Ok(Next::Item)
     }
 
-    /// Remembers a key whose variable is empty. For a secret, that is a serious mistake.
+    /// Records that the current key's value comes from an empty variable, which is a serious error
+    /// for a secret.
     fn note_if_empty(&mut self, variable: String, value: &Value) {
         let is_empty = matches!(value, Value::Text(text) if text.is_empty());
         if is_empty && let Some((_, position)) = self.innermost().key {
@@ -289,7 +291,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         }
     }
 
-    /// Reads what separates two values, or closes a map or a list.
+    /// Reads the separator after a value, or the bracket that closes a map or list.
     fn end_of_item(&mut self) -> Lexed<Next> {
         self.lexer.skip_blanks();
         if self.lexer.skip_comment() {
@@ -341,8 +343,8 @@ impl<'a, 'b> Parser<'a, 'b> {
         }
     }
 
-    /// Handles a `}` outside of all maps. nats-server accepts one behind a value even if no `{`
-    /// came before.
+    /// Handles a `}` at the top level. nats-server accepts one after a value even without a
+    /// matching `{`.
     fn close_brace(&mut self, position: Position) -> Lexed<Next> {
         self.lexer.take(b'}');
         match self.braces.checked_sub(1) {
@@ -358,7 +360,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         Ok(Next::Item)
     }
 
-    /// Closes the innermost map or list. Its closing sign is next.
+    /// Consumes the closing bracket of the innermost map or list.
     fn close(&mut self) -> Lexed<Next> {
         let _ = self.lexer.take(b'}') || self.lexer.take(b']');
         if let Some(open) = self.open.pop() {
@@ -382,7 +384,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         &mut self.open[last]
     }
 
-    /// Stores a value and counts its size.
+    /// Stores a value and charges its size against the limit.
     fn put(&mut self, position: Position, value: Value) -> Lexed<()> {
         self.check_depth(position, value.depth())?;
         self.charge(position, value.weight())?;
@@ -390,7 +392,7 @@ impl<'a, 'b> Parser<'a, 'b> {
         Ok(())
     }
 
-    /// Stores a value whose parts have been counted.
+    /// Stores a value whose contents have already been charged.
     fn put_closed(&mut self, position: Position, value: Value) {
         let order = self.reading.entries;
         let is_respelled = self.is_respelled;

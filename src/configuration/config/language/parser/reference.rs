@@ -1,7 +1,7 @@
-//! Resolves references to variables, environment variables and other files.
+//! Resolves variables, environment variables and includes.
 //!
-//! *Control path.* Pure. The value of a variable counts like a written one. An included file has a
-//! parser of its own, and does not see the keys of the file that includes it.
+//! *Control path.* Pure. A variable's value is charged as if it were written out. An included file
+//! gets its own parser, and cannot see the keys of the file that includes it.
 
 use super::super::quotable::without_content;
 use super::{
@@ -12,8 +12,8 @@ use trunkline_base::cold::SortCold;
 
 impl Parser<'_, '_> {
     pub(super) fn variable(&mut self, name: &str, position: Position) -> Lexed<Value> {
-        // As in nats-server, a bcrypt hash needs no quotes. Only hashes of the kind that
-        // nats-server makes are recognised.
+        // As in nats-server, a bcrypt hash needs no quotes. Only the `$2a$` variant that
+        // nats-server generates is recognized.
         if name.starts_with("2a$") {
             return Ok(Value::Text(format!("${name}").into()));
         }
@@ -77,8 +77,8 @@ impl Parser<'_, '_> {
                 }
                 None => Err(unusable("it is empty")),
             },
-            // The value may be a secret, so the reason does not quote it. Names of other variables
-            // may look like secrets too.
+            // The value may be a secret, so redact it from the reason. That includes names of other
+            // variables, which may really be secrets too.
             Err(
                 Trouble::Here(Mistake { reason, .. }) | Trouble::Elsewhere(Fault { reason, .. }),
             ) => Err(unusable(&without_content(&reason, UNSHOWN_KEY, ""))),
@@ -131,9 +131,10 @@ impl Parser<'_, '_> {
         Ok(Next::EndOfItem)
     }
 
-    /// An include lies beside the file that names it. If that file is a link, and nothing lies
-    /// beside the link, it may lie beside the target. A container engine puts a file mounted
-    /// at a link in the place of the target, so the server cannot tell which path its user meant.
+    /// Resolves an include relative to the including file. If that file is a symlink and the
+    /// include does not exist next to the link, the directory of the link's target is tried. A
+    /// container engine mounts a file over a symlink's target, so the server cannot tell which of
+    /// the two paths the user meant.
     fn locate_include(&self, name: &str) -> String {
         let surroundings = self.reading.surroundings;
         let from = self.reading.open_files.last().map_or("", String::as_str);
@@ -150,8 +151,8 @@ impl Parser<'_, '_> {
     }
 }
 
-/// The path relative to the folder of the file `from`, cleaned like Go's `filepath.Join`. An
-/// absolute path stays as it is, unlike in nats-server.
+/// Resolves `path` relative to the directory of the file `from`, normalized like Go's
+/// `filepath.Join`. Unlike in nats-server, an absolute path stays absolute.
 fn join(from: &str, path: &str) -> String {
     let folder = from.rsplit_once('/').map_or("", |(folder, _)| folder);
     let is_absolute = path.starts_with('/') || from.starts_with('/');
@@ -170,9 +171,9 @@ fn join(from: &str, path: &str) -> String {
     format!("{}{}", if is_absolute { "/" } else { "" }, parts.join("/"))
 }
 
-/// How Go words the error for a file that does not exist.
+/// Go's message for a file that does not exist.
 const ABSENT: &str = "no such file or directory";
-/// Stands before a value that may be a secret.
+/// A fake key, passed to the redaction so that it treats the value as a secret.
 const UNSHOWN_KEY: &str = "secret:";
-/// The key under which an environment variable is read.
+/// The synthetic key under which the value of an environment variable is parsed.
 const VALUE_KEY: &str = "pk";
