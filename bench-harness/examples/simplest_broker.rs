@@ -1,14 +1,13 @@
-//! The simplest broker that passes the scenarios without streams. It shows what waking up, TCP and
-//! copying cost by themselves, so that the figures of a real server can be compared with them:
-//! `simplest_broker PORT [MICROSECONDS]`. `servers.toml` has it as `simplest-broker`, and without
-//! the time as `simplest-broker-eager`.
+//! A minimal broker that passes the core NATS scenarios: `simplest_broker PORT [MICROSECONDS]`. It
+//! measures the bare cost of wakeups, TCP and copying, as a baseline for real servers.
+//! `servers.toml` lists it as `simplest-broker`, and without the delay as `simplest-broker-eager`.
 //!
-//! It looks up the subject of each message in a hash table. The members of a queue group take
-//! turns. After a round with one-way messages, it gathers more for the given time, as Trunkline
-//! does. It does not after a round with only requests and replies.
+//! Each message's subject is looked up in a hash table. Queue groups are served round-robin. After
+//! a round with one-way messages, the broker sleeps for the given time so that more can accumulate,
+//! as Trunkline does. It does not sleep after a round with only requests and replies.
 //!
-//! Subscriptions never end. Wildcards are matched once, at the first message of a subject without a
-//! subscription of its own.
+//! Subscriptions are never removed. Wildcards are matched once, on the first message to a subject
+//! that has no literal subscription.
 
 mod simplest;
 
@@ -25,11 +24,11 @@ struct Broker {
     subscriptions: HashMap<Vec<u8>, Vec<Group>, foldhash::fast::FixedState>,
     wildcards: BTreeSet<Vec<u8>>,
     gathering: Duration,
-    /// This round had a message without headers that is neither a request nor a reply.
+    /// Whether this round had a message without headers that is neither a request nor a reply.
     has_stream: bool,
 }
 
-/// A queue group. Another subscription is a group with one member and no name.
+/// A queue group. A plain subscription is an unnamed group with one member.
 #[derive(Clone)]
 struct Group {
     name: Vec<u8>,
@@ -91,7 +90,8 @@ impl Service for Broker {
 }
 
 impl Broker {
-    /// After its subscription id, a delivery has the bytes that follow the subject of the publish.
+    /// Delivers a message. Everything after the subject of the `PUB` is copied verbatim after the
+    /// SID.
     fn forward(&mut self, message: &Publish<'_>, outgoing: &mut [Vec<u8>]) {
         let Publish {
             has_header,
@@ -127,7 +127,8 @@ impl Broker {
     }
 }
 
-/// All reply subjects of a client have one key, which lacks their last token.
+/// Returns the lookup key. An inbox loses its last token, so all of a client's reply subjects share
+/// one key.
 fn key(subject: &[u8]) -> &[u8] {
     if subject.starts_with(INBOX) {
         &subject[..memchr::memrchr(b'.', subject).unwrap_or(0)]

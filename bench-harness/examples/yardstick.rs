@@ -1,8 +1,8 @@
-//! The speed and the cost of the load generator itself on this machine: `cargo run --release
-//! --example yardstick`.
+//! Measures the speed and overhead of the load generator itself: `cargo run --release --example
+//! yardstick`.
 //!
-//! Uses processor time where possible, because other programs hardly change it. The servers here
-//! are the sinks of this package. To measure a real one, use `trunkline-bench run`.
+//! Uses CPU time where possible, because other processes barely affect it. The servers are this
+//! package's sinks. To measure a real server, use `trunkline-bench run`.
 
 use bench_harness::Scenario;
 use bench_harness::load::{self, Measurement, Observer, Progress, Protocol, Settings, Target};
@@ -81,7 +81,8 @@ fn receiving(seconds: f64) -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
-/// In turns, because the speed of a machine changes. The medians are compared.
+/// Alternates between bare sockets and the generator, because machine speed drifts, and compares
+/// the medians.
 fn timing(seconds: f64) -> Result<(), Box<dyn Error>> {
     let rate = 2000.0;
     let sink = Sink::start(Manner::Echo, 0)?;

@@ -1,4 +1,4 @@
-//! Look-ups in one shard's index of subscriptions.
+//! Benchmarks lookups in one shard's subscription index.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -12,8 +12,8 @@ use trunkline::subject::Pattern;
 
 const SEED: u64 = 7;
 const SCOPE: Scope = Scope::published(AccountId::GLOBAL);
-/// Look-ups before the measurement, so that the cache does not grow during it: it has room for
-/// 3,584 answers then.
+/// Number of warm-up lookups. They grow the cache to a capacity of 3,584 results, so that it does
+/// not grow during the measurement.
 const WARM_UP: usize = 2_500;
 
 pub(crate) struct Asking {
@@ -43,7 +43,8 @@ fn wish(pattern: Pattern<'_>) -> NewSubscription<'_> {
 }
 
 impl Asking {
-    /// Looks up subjects that are not counted first, and then the counted ones.
+    /// Warms up the cache with the first `WARM_UP` subjects, and keeps the rest for the
+    /// measurement.
     fn new(interest: Interest, subjects: impl Iterator<Item = String>) -> Asking {
         let mut all: Vec<String> = subjects.take(WARM_UP + OPERATIONS).collect();
         let subjects = all.split_off(WARM_UP);
@@ -69,7 +70,7 @@ impl Asking {
     }
 }
 
-/// 1,000 subjects in turn: never in the last answer, always in the cache.
+/// Cycles through 1,000 subjects. Each lookup misses the last-result memo and hits the cache.
 fn cached() -> Asking {
     let interest = wanting(traffic::subjects(WARM_UP + OPERATIONS));
     let mut asking = Asking::new(interest, traffic::subjects(WARM_UP + OPERATIONS));
@@ -77,7 +78,7 @@ fn cached() -> Asking {
     asking
 }
 
-/// New subjects, each with one of 100,000 subscriptions.
+/// Uncached subjects, each matching one of 100,000 subscriptions.
 fn uncached() -> Asking {
     Asking::new(
         wanting(traffic::subjects(100_000)),
@@ -85,7 +86,7 @@ fn uncached() -> Asking {
     )
 }
 
-/// New subjects against 10,000 patterns; each matches one or two.
+/// Uncached subjects against 10,000 patterns; each matches one or two.
 fn wildcards() -> Asking {
     let patterns = (0..10_000).map(|number| match number % 4 {
         0 => format!("*.{number:06}.new"),

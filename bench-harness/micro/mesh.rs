@@ -1,5 +1,5 @@
-//! A message into a parcel, over a lane, and out again. A parcel is pushed after some messages, as
-//! at the end of a turn.
+//! Benchmarks moving a message into a parcel, over a lane, and out again. The parcel is pushed
+//! every `PUSH_EVERY` messages, as at the end of a turn.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -18,7 +18,7 @@ const LIMITS: Limits = Limits {
     payload: 1 << 20,
     headers: true,
 };
-/// Messages of one turn.
+/// Messages per turn.
 const PUSH_EVERY: usize = 50;
 
 pub(crate) struct Crossing {

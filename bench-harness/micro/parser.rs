@@ -1,5 +1,5 @@
-//! Bytes to operations. The benchmarks use some fields of each operation, so that the compiler
-//! cannot remove the work.
+//! Benchmarks the protocol parser. Each parsed operation is consumed, so that the compiler cannot
+//! optimize the work away.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -46,7 +46,7 @@ fn publish(bytes: Vec<u8>) -> Vec<u8> {
     bytes
 }
 
-/// SUB and UNSUB in turn. Each line is one operation.
+/// Alternating `SUB` and `UNSUB` lines. Each line is one operation.
 fn sub_and_unsub() -> Vec<u8> {
     let subjects: Vec<String> = traffic::subjects(OPERATIONS).collect();
     traffic::repeated(|number| match number % 2 {
@@ -75,7 +75,7 @@ fn connects() -> Vec<u8> {
     traffic::repeated(|_| traffic::CONNECT.as_bytes().to_vec())
 }
 
-// The line with its JSON.
+// Parses the `CONNECT` line, including its JSON.
 #[library_benchmark]
 #[bench::connect(setup = connects)]
 fn handshake(bytes: Vec<u8>) -> Vec<u8> {

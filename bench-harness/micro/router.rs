@@ -1,5 +1,5 @@
-//! A publish into outboxes, with the recipients known: appends the message to the open batch, and
-//! takes the batch as often as a busy shard sends.
+//! Benchmarks routing a publish into outboxes, with the recipients cached. Each message is appended
+//! to the open batch, which is taken as often as a busy shard would send.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;

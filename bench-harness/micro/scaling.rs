@@ -1,9 +1,9 @@
-//! The instructions of a message, a subscription and an idle turn with up to 64 shards, all counted
-//! together. The load is the same, so the counts show how the broker scales, also on a machine with
-//! two cores. They do not show what it costs to wake a core or to move a cache line.
+//! Counts the instructions for a message, a subscription and an idle turn, summed over up to 64
+//! shards. The load is constant, so the counts show how the broker scales, even on a two-core
+//! machine. They do not include the cost of waking a core or moving a cache line.
 //!
-//! A read has few messages, as at everyday rates. So the fixed costs of a turn and of a parcel
-//! show.
+//! Each read holds few messages, as at typical rates, which exposes the fixed costs per turn and
+//! per parcel.
 
 use crate::operations::OPERATIONS;
 use crate::shard::{Broker, subscription};
@@ -29,19 +29,19 @@ struct Publisher {
 }
 
 impl Load {
-    /// Sends the messages once without counting. There must be `deliveries` deliveries.
+    /// Warms up with an uncounted run, and asserts that it makes `deliveries` deliveries.
     fn warmed_up(broker: Broker, publishers: Vec<Publisher>, deliveries: usize) -> Load {
         let mut load = Load { broker, publishers };
         load.publish();
         load.broker.turns();
         load.broker.assert_routed(deliveries);
-        // Some messages of the last turn wait on lanes for the next one. With them at the beginning
-        // and at the end, the counted deliveries are complete.
+        // Some messages of the last turn stay on the lanes until the next turn. Starting and ending
+        // in that state makes the counted run include a full set of deliveries.
         load.publish();
         load
     }
 
-    /// The publishers send in turn, and every shard with clients has a turn after each round.
+    /// The publishers send round-robin. After each round, every shard with clients runs a turn.
     fn publish(&mut self) {
         let rounds = OPERATIONS / MESSAGES_PER_READ / self.publishers.len();
         for _ in 0..rounds {
@@ -105,7 +105,7 @@ fn messages(mut load: Load) -> Load {
     load
 }
 
-/// Every shard has a subscriber, and has told the others.
+/// Returns a broker in which every shard has a subscriber and has announced it to the others.
 fn settled(shards: u8) -> Broker {
     let mut broker = Broker::new(shards);
     for (shard, subject) in traffic::subjects(usize::from(shards)).enumerate() {
@@ -129,7 +129,7 @@ fn idle_turns(mut broker: Broker) -> Broker {
     broker
 }
 
-/// A client whose subscriptions begin and end. Each `SUB` and each `UNSUB` is an operation.
+/// A client that subscribes and unsubscribes. Each `SUB` and each `UNSUB` is an operation.
 pub(crate) struct Churn {
     broker: Broker,
     client: ConnectionId,

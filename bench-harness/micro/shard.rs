@@ -1,8 +1,8 @@
-//! The whole way of a message through real shards: from the bytes of a publisher to the batches for
-//! the kernel. Without the driver and its system calls.
+//! Benchmarks the full path of a message through real shards, from the publisher's bytes to the
+//! batches handed to the kernel. The driver and its system calls are excluded.
 //!
-//! Reads are as large as the runtime's receive buffers, so as many operations are cut in two as on
-//! a busy broker.
+//! Reads are as large as the runtime's receive buffers, so operations are split across reads as
+//! often as on a busy broker.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -25,7 +25,7 @@ const READ_BYTES: usize = 64 * 1024;
 
 pub(crate) struct Broker {
     shards: Vec<Shard>,
-    /// On the first shard.
+    /// Connected to the first shard.
     publisher: ConnectionId,
     sends: Vec<u8>,
     read_bytes: usize,
@@ -33,7 +33,7 @@ pub(crate) struct Broker {
 }
 
 impl Broker {
-    /// Shards, and a publisher on the first one.
+    /// Creates the shards, and connects a publisher to the first.
     pub(crate) fn new(shards: u8) -> Broker {
         keyed::make_repeatable();
         let ends = lanes::build(shards, LANE_PARCELS);
@@ -54,7 +54,7 @@ impl Broker {
         broker
     }
 
-    /// Connects a client and sends these lines.
+    /// Connects a client, which sends the protocol lines in `says`.
     pub(crate) fn client(&mut self, shard: usize, says: &str) -> ConnectionId {
         self.connected += 1;
         let address = SocketAddr::from((Ipv4Addr::LOCALHOST, 1));
@@ -65,7 +65,7 @@ impl Broker {
         id
     }
 
-    /// Sets the bytes of the publisher, and sends them once without counting. There must be
+    /// Sets the publisher's traffic, warms up with an uncounted run, and asserts that it makes
     /// `deliveries` deliveries.
     fn publishing(mut self, sends: Vec<u8>, deliveries: usize) -> Broker {
         self.sends = sends;
@@ -74,7 +74,7 @@ impl Broker {
         self
     }
 
-    /// Checks the messages since the start.
+    /// Asserts the total numbers of published and delivered messages.
     pub(crate) fn assert_routed(&self, deliveries: usize) {
         let routed = self.shards.iter().map(|shard| shard.snapshot().routed);
         let (published, delivered) = routed.fold((0, 0), |(published, delivered), routed| {
@@ -91,13 +91,14 @@ impl Broker {
         self.shards[shard].receive(connection, read);
     }
 
-    /// Whether the first shard's lanes have work for it. The runtime asks that in each turn.
+    /// Whether the first shard has work on its lanes. The runtime checks this in each turn.
     pub(crate) fn has_lane_work(&self) -> bool {
         let shard = black_box(&self.shards[0]);
         shard.has_arrivals() || shard.is_congested() || !shard.may_send()
     }
 
-    /// Sends everything in reads, with a turn of every shard after each.
+    /// Feeds the publisher's traffic in read-sized chunks, and runs a turn of every shard after
+    /// each.
     fn publish(&mut self) {
         let sends = std::mem::take(&mut self.sends);
         for read in sends.chunks(self.read_bytes) {
@@ -107,7 +108,7 @@ impl Broker {
         self.sends = sends;
     }
 
-    /// A turn as in the runtime. The kernel takes every batch at once.
+    /// Runs a turn of every shard, as the runtime would. Every send completes immediately.
     pub(crate) fn turns(&mut self) {
         self.turns_of_first(usize::MAX);
     }
@@ -182,7 +183,7 @@ fn one_to_one_with_headers(payload_bytes: usize) -> Broker {
     broker.publishing(sends, OPERATIONS)
 }
 
-/// 100 subjects in turn, with one subscription each.
+/// Cycles through 100 subjects, with one subscription each.
 fn one_to_one_of_many_subjects(payload_bytes: usize) -> Broker {
     let subjects: Vec<String> = traffic::subjects(100).collect();
     let lines = subjects.iter().zip(1..);

@@ -1,5 +1,5 @@
-//! The way of a message through a stream in memory, on one real shard: stored at a limit, or
-//! delivered and acknowledged. Only bytes of the protocol drive the shard.
+//! Benchmarks a memory stream on one real shard: storing a message at a limit, or delivering and
+//! acknowledging it. The shard is driven only through protocol bytes.
 
 use crate::operations::OPERATIONS;
 use crate::traffic;
@@ -19,7 +19,7 @@ use trunkline::protocol::info::ServerInfo;
 use trunkline::session::settings::Settings;
 use trunkline::shard::Shard;
 
-/// The messages of one read, and of one pull.
+/// Messages per read, and per pull request.
 const BATCH: usize = 100;
 const PAYLOAD_BYTES: usize = 128;
 
@@ -29,7 +29,7 @@ struct StreamBroker {
     client: ConnectionId,
     /// The reads that are counted.
     reads: Vec<String>,
-    /// A request to the API, and a part of the answer that it must get after those reads.
+    /// An API request, and a substring that its response must contain after the counted reads.
     outcome: (&'static str, String),
 }
 
@@ -80,7 +80,7 @@ impl StreamBroker {
         }
     }
 
-    /// Hands in one read, and runs turns until the shard is idle.
+    /// Feeds in one read, and runs turns until the shard is idle.
     fn exchange(&mut self, read: &str, mut hear: impl FnMut(&[u8])) {
         let shard = &mut self.shard;
         let mut rest = read.as_bytes();
@@ -126,7 +126,7 @@ fn publishes(count: usize) -> Vec<String> {
     vec![publish.repeat(BATCH); count / BATCH]
 }
 
-/// Pulls and their acks in turn, from the sequence `first` on.
+/// Alternating pull requests and their acks, starting at sequence `first`.
 fn pulls_and_acks(first: usize) -> Vec<String> {
     let pull = request("$JS.API.CONSUMER.MSG.NEXT.S.C", &BATCH.to_string());
     let ack = |sequence| {
@@ -138,7 +138,8 @@ fn pulls_and_acks(first: usize) -> Vec<String> {
         .collect()
 }
 
-/// Each publish removes the oldest message. A consumer never pulls, so it loses that message.
+/// Each publish evicts the oldest message. The consumer, if any, never pulls, so it loses that
+/// message.
 fn at_limit(retention: &str, has_consumer: bool) -> StreamBroker {
     let mut broker = StreamBroker::new(retention, OPERATIONS);
     if has_consumer {

@@ -13,7 +13,7 @@ pub(crate) fn publish(subject: &str, payload_bytes: usize) -> Vec<u8> {
     text
 }
 
-/// One `HPUB` of `payload_bytes` with a usual header.
+/// One `HPUB` of `payload_bytes` with a typical header.
 pub(crate) fn publish_with_headers(subject: &str, payload_bytes: usize) -> Vec<u8> {
     let headers = "NATS/1.0\r\nNats-Msg-Id: 7f3a9c\r\n\r\n";
     let total = headers.len() + payload_bytes;
@@ -28,12 +28,12 @@ pub(crate) fn subjects(count: usize) -> impl Iterator<Item = String> {
     (0..count).map(|number| format!("orders.{number:06}"))
 }
 
-/// The operations of a benchmark, made one by one.
+/// Concatenates `OPERATIONS` generated operations.
 pub(crate) fn repeated(operation: impl FnMut(usize) -> Vec<u8>) -> Vec<u8> {
     (0..OPERATIONS).flat_map(operation).collect()
 }
 
-/// The `CONNECT` of a usual client library.
+/// The `CONNECT` of a typical client library.
 pub(crate) const CONNECT: &str = concat!(
     r#"CONNECT {"verbose":false,"pedantic":false,"tls_required":false,"name":"orders","lang":"go","version":"1.48.0","#,
     r#""protocol":1,"echo":true,"headers":true,"no_responders":true}"#,

@@ -1,9 +1,10 @@
-//! Aligned columns for terminals: the first one to the left, the others to the right.
+//! Column alignment for terminal tables. The first column is left-aligned, and the others are
+//! right-aligned.
 
 /// A row of cells. Rows may have different lengths.
 pub(crate) type Row = Vec<String>;
 
-/// The rows as text, each after `indent`, with two spaces between columns.
+/// Formats the rows, each prefixed with `indent`, with two spaces between columns.
 pub(crate) fn align(rows: &[Row], indent: &str) -> String {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
     let widths: Vec<usize> = (0..columns)
@@ -32,7 +33,6 @@ pub(crate) fn align(rows: &[Row], indent: &str) -> String {
     text
 }
 
-/// A row of these cells.
 pub(crate) fn row<const COUNT: usize>(cells: [&str; COUNT]) -> Row {
     cells.iter().map(|cell| (*cell).to_owned()).collect()
 }

@@ -1,5 +1,5 @@
-//! How long the disk takes to make data durable. A server that acknowledges only what is durable
-//! cannot be faster for a client that waits for each acknowledgement.
+//! Measures the disk's fsync latency. If a server acknowledges only durable data, this is the lower
+//! bound for a client that waits for each ack.
 
 use crate::record::Disk;
 use std::fs::{self, File};
@@ -7,7 +7,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// Appends small blocks to a file in this directory, and flushes each one.
+/// Appends small blocks to a file in `directory`, and times an `fdatasync` after each.
 pub fn measure(directory: &Path) -> io::Result<Disk> {
     let path = directory.join("flush-time");
     let measured = flush_times(&path);

@@ -1,15 +1,15 @@
-//! Result files, written completely or not at all. They are opened before the measurement, so that
-//! an error comes early.
+//! Atomically written result files. They are opened before the measurement, so that a bad path
+//! fails early.
 //!
-//! A draft has another name in the same folder, and gets its real name when it is complete. Special
-//! files, such as `/dev/stdout` or a pipe, are written directly at the end.
+//! The content goes to a temporary file in the same directory, which is renamed when complete.
+//! Special files, such as `/dev/stdout` or a pipe, are written directly at the end.
 
 use std::ffi::OsString;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-/// A file without its final name yet. Dropping it removes it.
+/// A result file that has not been renamed into place yet. Dropping it removes the temporary file.
 #[derive(Debug)]
 pub(crate) struct Draft {
     place: PathBuf,
@@ -19,19 +19,21 @@ pub(crate) struct Draft {
 
 #[derive(Debug)]
 enum Content {
-    /// A new file, with this temporary name.
+    /// The path of the temporary file.
     Beside(PathBuf),
-    /// The special file itself.
+    /// Buffered content for a special file.
     Kept(Vec<u8>),
 }
 
 impl Draft {
+    /// Creates the temporary file for `path`, or opens the special file.
+    ///
     /// # Errors
-    /// The file or its folder is not writable.
+    /// The file or its directory is not writable.
     pub(crate) fn open(path: &Path) -> io::Result<Draft> {
         let place = real_place(path);
         if let Ok(existing) = fs::metadata(&place) {
-            // A read-only file could be replaced by a rename, but must be refused.
+            // A rename could replace a read-only file, so check that the file is writable.
             let file = OpenOptions::new().append(true).open(&place)?;
             if !existing.is_file() {
                 return Ok(Draft {
@@ -49,7 +51,7 @@ impl Draft {
         })
     }
 
-    /// The final path, with links followed.
+    /// The final path, with symbolic links resolved.
     pub(crate) fn place(&self) -> &Path {
         &self.place
     }
@@ -86,7 +88,7 @@ impl Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         if let Content::Beside(beside) = &self.content {
-            // After the rename, the draft does not exist any more.
+            // After a successful rename, the temporary file no longer exists.
             let _ = fs::remove_file(beside);
         }
     }
@@ -107,7 +109,7 @@ fn real_place(path: &Path) -> PathBuf {
         .unwrap_or_else(|| path.to_owned())
 }
 
-/// In the same folder, because a rename cannot cross file systems.
+/// Returns a temporary path in the same directory, because a rename cannot cross file systems.
 fn beside(place: &Path) -> io::Result<PathBuf> {
     let name = place
         .file_name()

@@ -1,9 +1,8 @@
-//! Histograms of latencies. Each load thread has its own; they are merged every second, and written
-//! in the file formats of HdrHistogram.
+//! Latency histograms. Each load thread has its own. They are merged every second, and written in
+//! HdrHistogram's file formats.
 //!
 //! - They cover one nanosecond to one hour with three significant digits, in about 300 KiB each.
-//! - Recording never allocates and never fails. Values of more than an hour count as an hour. *Hot
-//!   path.*
+//! - Recording never allocates and never fails. Values above an hour count as an hour. *Hot path.*
 //! - A `.hgrm` file has percentiles (in microseconds); a `.hlog` file is an interval log (in
 //!   nanoseconds).
 
@@ -22,9 +21,9 @@ use std::time::{Duration, SystemTime};
 /// The latencies of a run or of a thread.
 #[derive(Debug, Clone)]
 pub struct Histograms {
-    /// From the time at which the message should have been sent.
+    /// Measured from the time at which the message was scheduled to be sent.
     pub corrected: Histogram<u64>,
-    /// From the time at which it was written.
+    /// Measured from the time at which the message was actually written.
     pub service: Histogram<u64>,
 }
 
@@ -88,7 +87,7 @@ impl Histograms {
 }
 
 impl Distribution {
-    /// Decodes the whole histogram. The error is a reason in a few words.
+    /// Decodes the full histogram. The error is a short description.
     pub(crate) fn decode(&self) -> Result<Histogram<u64>, String> {
         let bytes = BASE64_STANDARD
             .decode(&self.histogram)
@@ -198,7 +197,7 @@ fn distribution(histogram: &Histogram<u64>) -> Distribution {
     }
 }
 
-/// In the format of the last field in an interval log.
+/// Encodes the histogram like the last field of an interval log line.
 fn text(histogram: &Histogram<u64>) -> String {
     let mut line = Vec::new();
     let mut serializer = V2DeflateSerializer::new();
@@ -218,7 +217,7 @@ fn histogram() -> Histogram<u64> {
 
 const HOUR_NS: u64 = 3_600_000_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
-/// The number that three significant digits need.
+/// The number of sub-buckets that three significant digits require.
 const SUB_BUCKETS: u32 = 2048;
 const TICKS_PER_HALF_DISTANCE: u32 = 5;
 

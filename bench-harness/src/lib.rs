@@ -1,35 +1,35 @@
 //! The load generator for NATS servers.
 //!
-//! | module | what is in it | start with |
+//! | module | contents | start with |
 //! |---|---|---|
-//! | `scenario` | the description of a load, and files of scenarios | [`Scenario`] |
+//! | `scenario` | load descriptions and scenario files | [`Scenario`] |
 //! | `cli` | the command line | [`cli::main`] |
 //! | `run` | one run: loads a server and measures it | [`run::Run`] |
-//! | `compare` | several servers in turns, and their ratios | [`compare::compare`] |
+//! | `compare` | alternating runs of several servers, and their ratios | [`compare::compare`] |
 //! | `sweep` | one scenario at several rates or shard counts | [`sweep::rates`] |
-//! | `merge` | the records of several processes as one | [`merge::merge`] |
-//! | `timeline` | what happened in each second of a run | [`timeline::Interval`] |
+//! | `merge` | merges the records of several processes | [`merge::merge`] |
+//! | `timeline` | per-second statistics of a run | [`timeline::Interval`] |
 //! | `thresholds` | whether a run meets its rate and its limits | [`thresholds::Thresholds`] |
-//! | `disk` | how long the disk takes to make data durable |
-//! | `cost` | processor time and memory of the server | [`cost::Watch`] |
-//! | `crash` | kills a server again and again, and compares what it has kept |
-//! | `trial` | interest storms and failover, with clusters in turns | [`trial::run`] |
+//! | `disk` | the disk's fsync latency |
+//! | `cost` | CPU time and memory of the server | [`cost::Watch`] |
+//! | `crash` | repeatedly kills a server, and verifies its data |
+//! | `trial` | interest storms and failover, on alternating clusters | [`trial::run`] |
 //! | `shares` | the busiest thread's share under each kind of load | [`shares::run`] |
 //! | `server` | servers that can be started | [`server::Started`] |
 //! | `load` | the load engine | [`load::run`] |
-//! | `wire` | the client side of the protocols, without sockets | [`wire::Wire`] |
-//! | `sink` | fast servers that measure the load generator itself | [`sink::Sink`] |
+//! | `wire` | sans-IO protocol clients | [`wire::Wire`] |
+//! | `sink` | fast servers for measuring the load generator itself | [`sink::Sink`] |
 //! | `stamp` | the stamp in each payload: publisher, times, checksum | [`stamp::Stamp`] |
-//! | `rng` | random numbers with a seed | [`rng::Rng`] |
-//! | `verification` | finds lost, duplicated and disordered messages | [`verification::Track`] |
+//! | `rng` | seeded random numbers | [`rng::Rng`] |
+//! | `verification` | finds lost, duplicated and reordered messages | [`verification::Track`] |
 //! | `latency` | latency histograms and their files | [`latency::Histograms`] |
-//! | `micro` | instruction counts of the broker's pure parts | [`micro::run`] |
-//! | `draft` | result files, written completely or not at all | `draft::Draft` |
+//! | `micro` | instruction counts of the broker's sans-IO parts | [`micro::run`] |
+//! | `draft` | atomically written result files | `draft::Draft` |
 //! | `record` | results as JSON files | [`Record`], [`Comparison`] |
 //! | `report` | results as Markdown and HTML | [`report::run`] |
 //!
-//! A run fails for its speed only if the user sets a threshold. This package shares no code with
-//! the broker, so an error of the broker cannot hide an error in the measurement.
+//! A run fails on performance only if the user sets a threshold. This package shares no code with
+//! the broker, so a bug in the broker cannot mask a bug in the measurement.
 
 pub mod cli;
 mod columns;

@@ -1,11 +1,11 @@
-//! The machine of a run. Figures of different machines must not be compared.
+//! Identifies the machine of a run. Results from different machines must not be compared.
 
 use crate::record::Machine;
 use std::fs;
 use std::thread;
 
 impl Machine {
-    /// This machine.
+    /// Describes the current machine.
     pub fn here() -> Machine {
         let kernel = rustix::system::uname();
         Machine {

@@ -1,8 +1,8 @@
-//! The program of the load generator. All code is in the library.
+//! The load generator's binary. All code is in the library.
 
 use std::process::ExitCode;
 
-// For tens of thousands of connections. The load itself allocates nothing.
+// For opening tens of thousands of connections. The load itself does not allocate.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 

@@ -13,7 +13,7 @@ use crate::scenario::{Exchange, Length, Rate, Scenario};
 use crate::timeline::{self, Interval};
 use crate::verification;
 
-/// Merges at least two records. The error is a sentence for the user.
+/// Merges at least two records. The error is a message for the user.
 pub fn merge(records: &[Record]) -> Result<Record, String> {
     check(records)?;
     let first = &records[0];
@@ -78,7 +78,8 @@ pub fn merge(records: &[Record]) -> Result<Record, String> {
             .reduce(|sum, next| Some(add_stored(sum?, next?)))
             .flatten(),
         part: None,
-        // Each process has divided the server's time by its own messages only.
+        // Each process divided the server's CPU time by only its own messages, so the costs cannot
+        // be combined.
         server_cost: None,
         disk: None,
         // The busiest generator is the one that may have limited the load.
@@ -139,7 +140,8 @@ fn merge_timelines(records: &[Record], measured_s: f64) -> Result<Vec<Interval>,
             }
         }
     }
-    // A record's last interval may be longer than a second, and overlap the next of another one.
+    // A record's last interval may be longer than a second, and overlap another record's next
+    // interval.
     let starts = merged.iter().skip(1).map(|interval| interval.start_s);
     let ends: Vec<f64> = starts.chain([measured_s]).collect();
     for (interval, end_s) in merged.iter_mut().zip(ends) {

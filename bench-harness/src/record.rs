@@ -1,9 +1,9 @@
-//! The JSON files with results: of a run ([`Record`]), a comparison ([`Comparison`]) or a sweep
-//! ([`Sweep`]). `docs/records.md` of this package describes the fields for other programs. `schema`
-//! is increased when a field changes its meaning.
+//! The JSON result files: a run ([`Record`]), a comparison ([`Comparison`]) or a sweep ([`Sweep`]).
+//! This package's `docs/records.md` documents the fields for other programs. `schema` is
+//! incremented when a field changes its meaning.
 //!
 //! Times are in nanoseconds unless the name says otherwise. "Messages in and out" counts a publish
-//! once, and each of its deliveries once. A figure that was not measured is absent, not zero.
+//! once, and each of its deliveries once. A value that was not measured is absent, not zero.
 
 use crate::load::Role;
 use crate::scenario::Scenario;
@@ -23,7 +23,7 @@ pub struct Record {
     pub machine: Machine,
     pub server: ServerIdentity,
     pub scenario: Scenario,
-    /// Ended by the user.
+    /// Whether the user interrupted the run.
     pub interrupted: bool,
     /// Why the run ended early or could not be verified. Its verdict is then incomplete.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -61,7 +61,7 @@ pub struct Record {
     /// The cores that the load threads were pinned to. Empty if the kernel selected them.
     #[serde(default)]
     pub generator_cores: Vec<usize>,
-    /// Why the figures may be misleading, as sentences.
+    /// Reasons why the results may be misleading.
     pub warnings: Vec<String>,
 }
 
@@ -115,9 +115,9 @@ pub struct Traffic {
 /// Latencies of the measured deliveries. For requests, of the round trips.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Latency {
-    /// From the time at which the message should have been sent: free of coordinated omission.
+    /// Measured from the message's scheduled send time, and therefore free of coordinated omission.
     pub corrected: Distribution,
-    /// From the time at which it was written.
+    /// Measured from the time at which the message was actually written.
     pub service: Distribution,
 }
 
@@ -136,7 +136,7 @@ pub struct Distribution {
     pub histogram: String,
 }
 
-/// The result of verification. If a number is above 0, the run has failed.
+/// The result of verification. Any nonzero count means that the run failed.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Verdict {
     pub lost: u64,
@@ -145,7 +145,7 @@ pub struct Verdict {
     pub damaged: u64,
     /// Deliveries that match no publish or no subscription.
     pub unexpected: u64,
-    /// Requests and publishes to streams that got no answer, an error or "no responders".
+    /// Requests and JetStream publishes that got no response, an error or "no responders".
     pub unanswered: u64,
     /// Deliveries that were missing or out of order in a run with a failover, where NATS does not
     /// promise them.
@@ -153,7 +153,7 @@ pub struct Verdict {
     pub uncertain: u64,
 }
 
-/// The server's process during the measurement. For a cluster, the sum of its servers.
+/// The server's resource usage during the measurement. For a cluster, the sum over its servers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ServerCost {
     pub user_ns: u64,
@@ -164,17 +164,17 @@ pub struct ServerCost {
     pub memory_peak_bytes: u64,
     pub voluntary_switches: u64,
     pub involuntary_switches: u64,
-    /// The busiest shard's share of the processor time of all shards, 0 to 1. Only for a single
-    /// server with several shards.
+    /// The busiest shard's share of the CPU time of all shards, 0 to 1. Only for a single server
+    /// with several shards.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_shard: Option<f64>,
-    /// The busiest thread's share of its server's processor time, 0 to 1. In a cluster, it is the
-    /// greatest share of any server.
+    /// The busiest thread's share of its server's CPU time, 0 to 1. In a cluster, the maximum over
+    /// all servers.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_thread: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub busiest_thread_name: Option<String>,
-    /// The threads of the server that has the busiest one, which comes first.
+    /// The threads of the server with the busiest thread, busiest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub threads: Vec<ThreadCost>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -193,10 +193,10 @@ pub struct ThreadCost {
     pub cpu_ns: u64,
 }
 
-/// The disk with the server's files, before the run.
+/// The fsync latency of the server's disk, measured before the run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Disk {
-    /// The time that a flush of 4 KiB takes: the median.
+    /// The median time to sync 4 KiB.
     pub flush_ns: u64,
     pub flush_slowest_ns: u64,
 }
@@ -207,13 +207,13 @@ pub struct GeneratorCost {
     pub user_ns: u64,
     pub system_ns: u64,
     pub ns_per_message: f64,
-    /// The share of the measured time that the busiest thread was on a processor, 0 to 1.
+    /// The fraction of the measured time that the busiest thread was on a CPU, 0 to 1.
     pub busiest_thread: f64,
-    /// The load generator was probably slower than the server. A warning says why.
+    /// Whether the load generator was probably slower than the server. A warning gives the reason.
     pub was_bottleneck: bool,
 }
 
-/// Several servers under the same scenarios, in turns.
+/// Several servers, run alternately under the same scenarios.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Comparison {
     pub schema: u32,
@@ -240,9 +240,9 @@ pub struct Finding {
     pub scenario: String,
     pub against: String,
     pub outcome: Outcome,
-    /// `--accept` names the scenario.
+    /// Whether `--accept` names the scenario.
     pub accepted: bool,
-    /// The figures that caused the outcome, in words.
+    /// Descriptions of the metrics that caused the outcome.
     pub details: Vec<String>,
 }
 
@@ -305,14 +305,14 @@ pub struct Point {
 pub struct Case {
     pub scenario: Scenario,
     pub rounds: Vec<Round>,
-    /// By the name of the other server. A ratio is the other server's figure divided by the first
+    /// Keyed by the other server's name. A ratio is the other server's value divided by the first
     /// server's; for throughput, the reverse. So a ratio above 1 means that the first server is
     /// better.
     pub ratios: BTreeMap<String, Ratios>,
 }
 
-/// Every server once. Every second round has the reverse order. A round that the gate has added has
-/// only the servers that it compares.
+/// One run of every server. Every second round is in reverse order. A round added by the gate has
+/// only the servers that the gate compares.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Round {
     pub records: Vec<Record>,
@@ -336,23 +336,24 @@ pub struct Ratios {
     pub system_calls_per_message: Option<Spread>,
 }
 
-/// The result of `storm` or `failover`: clusters of several servers, in turns.
+/// The result of a trial such as `storm` or `failover`, run alternately on clusters of several
+/// servers.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Trials {
     pub schema: u32,
     pub started: String,
     pub machine: Machine,
-    /// What was done, as a sentence.
+    /// A one-sentence description of the trial.
     pub about: String,
     pub cluster_size: u16,
     #[serde(default, skip_serializing_if = "Topology::is_routes")]
     pub topology: Topology,
     /// The first server is compared with the others.
     pub servers: Vec<String>,
-    /// The figures of each round, by the name of the server and of the figure.
+    /// The metrics of each round, keyed by server name and metric name.
     pub rounds: Vec<BTreeMap<String, BTreeMap<String, f64>>>,
-    /// By the name of the other server and of the figure: the other server's figure divided by the
-    /// first server's. So a ratio above 1 means that the first server is better.
+    /// The other server's value divided by the first server's, keyed by the other server's name and
+    /// the metric name. A ratio above 1 means that the first server is better.
     pub ratios: BTreeMap<String, BTreeMap<String, Spread>>,
 }
 
@@ -368,7 +369,7 @@ pub struct Shares {
     pub cases: Vec<ShareCase>,
 }
 
-/// One load with one number of shards. All maps are by the name of the server.
+/// One load with one shard count. All maps are keyed by server name.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct ShareCase {
     pub load: String,
@@ -377,7 +378,7 @@ pub struct ShareCase {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub goal: Option<f64>,
     pub rounds: Vec<BTreeMap<String, ShareSample>>,
-    /// The other server's processor time per message, divided by the first server's.
+    /// The other server's CPU time per message, divided by the first server's.
     pub ratios: BTreeMap<String, Spread>,
     /// Why a server is missing in the rounds.
     pub failures: BTreeMap<String, String>,
@@ -385,12 +386,12 @@ pub struct ShareCase {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ShareSample {
-    /// Deliveries, acknowledgements of streams, or connections.
+    /// Deliveries, publish acks or connections per second.
     pub per_s: f64,
     /// Absent at saturation.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offered_per_s: Option<f64>,
-    /// Of the servers under test.
+    /// The cost of the servers under test.
     pub server_cost: ServerCost,
 }
 

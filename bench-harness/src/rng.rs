@@ -1,4 +1,5 @@
-//! Random numbers with a seed: two runs of a scenario send the same load. Not for secrets.
+//! A seeded random number generator, so that two runs of a scenario send the same load. Not
+//! cryptographically secure.
 
 /// A Weyl sequence and a mixing function.
 #[derive(Debug, Clone)]
@@ -19,13 +20,13 @@ impl Rng {
         mixed ^ (mixed >> 31)
     }
 
-    /// Less than `bound`. The probabilities are equal up to one part in 2^32.
+    /// Returns a number in `0..bound`, uniform to within one part in 2^32.
     #[inline]
     pub fn below(&mut self, bound: u32) -> u32 {
         (((self.number() >> 32) * u64::from(bound)) >> 32) as u32
     }
 
-    /// From 0 to less than 1.
+    /// Returns a number in `0.0..1.0`.
     #[inline]
     #[expect(clippy::cast_precision_loss, reason = "53 bits fit exactly")]
     pub fn share(&mut self) -> f64 {

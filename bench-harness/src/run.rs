@@ -1,5 +1,5 @@
-//! One run: it loads a server, measures it, and makes a [`Record`]. It neither starts servers nor
-//! prints.
+//! One run: loads a server, measures it, and produces a [`Record`]. This module neither starts
+//! servers nor prints.
 
 use crate::cost::{CallCounter, Calls, Watch};
 use crate::disk;
@@ -21,7 +21,7 @@ pub struct Run<'a> {
     /// The run adds the version that the server reports.
     pub server: ServerIdentity,
     pub target: Target,
-    /// The processes of all servers. Empty if one is not known, or not on this machine.
+    /// The PIDs of all servers. Empty if any is unknown or not on this machine.
     pub pids: &'a [u32],
     /// The directory with the server's files, if it is known.
     pub directory: Option<&'a Path>,
@@ -98,7 +98,8 @@ impl Run<'_> {
         })
     }
 
-    /// Why the measured processes did not do the work of exactly this run's messages, if so.
+    /// Returns the reason, if any, why the measured CPU time does not correspond to exactly this
+    /// run's messages.
     fn why_cost_is_partial(&self, measurement: &Measurement) -> Option<&'static str> {
         let counts = timeline::totals(&measurement.timeline) + measurement.warm_up;
         let has_unnamed = measurement.cluster_size > self.target.servers().count();
@@ -117,7 +118,8 @@ impl Run<'_> {
         }
     }
 
-    /// The disk, if the scenario needs it, or why it is not known.
+    /// Measures the disk if the scenario uses file storage. Returns the result, or a warning if
+    /// that failed.
     fn disk(&self) -> (Option<Disk>, Option<String>) {
         let is_needed = |jetstream: &JetStream| jetstream.storage == Storage::File;
         let directory = match self.directory {
@@ -134,7 +136,7 @@ impl Run<'_> {
     }
 }
 
-/// The format of times in records.
+/// Returns the current time in the format used by records.
 pub(crate) fn now() -> String {
     let now = Timestamp::now();
     now.round(Unit::Second).unwrap_or(now).to_string()
@@ -156,12 +158,12 @@ impl Record {
     }
 }
 
-/// Measures the server's process at the right moments of a run.
+/// An `Observer` that samples the server processes at the phase boundaries of a run.
 struct Watcher<'a> {
     /// One for each server, or none.
     watches: Vec<Watch>,
     calls: Option<CallCounter>,
-    /// Why a figure is missing.
+    /// Warnings that explain why a metric is missing.
     complaints: Vec<String>,
     show: &'a mut dyn FnMut(&Progress<'_>),
 }
@@ -258,7 +260,7 @@ impl Observer for Watcher<'_> {
 }
 
 impl ServerIdentity {
-    /// Without the version, which the run adds.
+    /// Leaves the version empty, for the run to fill in.
     pub(crate) fn new(name: &str, target: &Target, command: Vec<String>) -> ServerIdentity {
         let address = |server: &Target| server.address.to_string();
         ServerIdentity {

@@ -1,8 +1,8 @@
-//! Servers that do almost nothing, to measure the load generator itself. One counts publishes, one
+//! Minimal servers for measuring the load generator itself. One counts publishes, and the other
 //! delivers them to all subscribers. They support only the parts of NATS that a load needs.
 //!
-//! A simple ping-pong is the reference for the generator's latencies: the same bytes through the
-//! same server, with only sockets, an epoll and a clock.
+//! A bare ping-pong is the reference for the generator's latencies: the same bytes through the same
+//! server, using only sockets, epoll and a clock.
 
 use crate::latency::Histograms;
 use crate::load::{Clock, Timer};
@@ -47,7 +47,7 @@ impl Shared {
 }
 
 impl Sink {
-    /// Listens. Port 0 is any free port.
+    /// Starts listening. Port 0 selects any free port.
     pub fn start(manner: Manner, port: u16) -> io::Result<Sink> {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port))?;
         let address = listener.local_addr()?;
@@ -126,7 +126,8 @@ pub fn ping_pong(
         timer.expired();
         let began_ns = clock.now_ns();
         mouth.write_all(&message)?;
-        // Set the timer for the next message before the answer is here: the schedule does not wait.
+        // Arm the timer for the next message before the response arrives, since the schedule does
+        // not wait.
         timer.wake_at((ordinal + 1) * interval_ns, &clock)?;
         let mut heard = 0;
         while heard < answer {
@@ -141,7 +142,7 @@ pub fn ping_pong(
     Ok(histogram)
 }
 
-/// A connection that has subscribed.
+/// Opens the subscribing connection.
 fn ears(address: SocketAddr) -> io::Result<mio::net::TcpStream> {
     let mut ears = TcpStream::connect(address)?;
     ears.write_all(b"SUB ping 1\r\nPING\r\n")?;
@@ -242,7 +243,7 @@ fn frame(received: &[u8]) -> Option<(usize, Frame<'_>)> {
 fn deliver(out: &mut Vec<u8>, subject: &[u8], payload: &[u8]) {
     out.extend_from_slice(b"MSG ");
     out.extend_from_slice(subject);
-    // A Vec takes every byte.
+    // Writing to a `Vec` cannot fail.
     let _ = write!(out, " 1 {}\r\n", payload.len());
     out.extend_from_slice(payload);
     out.extend_from_slice(b"\r\n");

@@ -1,19 +1,19 @@
 //! The stamp in the first 16 bytes of a payload: publisher, sequence, times, and a checksum of the
 //! payload.
 //!
-//! | bytes | what |
+//! | bytes | contents |
 //! |---|---|
-//! | 0–4 | intended time of sending: nanoseconds of Unix time, modulo 2^40 (18 minutes) |
-//! | 5–7 | how much later it was written: a float, exact up to 0.5 ms, then to 2 millionths |
+//! | 0–4 | intended send time: nanoseconds of Unix time, modulo 2^40 (18 minutes) |
+//! | 5–7 | delay until the write: a float, exact up to 0.5 ms, then to 2 millionths |
 //! | 8–11 | sequence of this publisher and class, wrapping |
 //! | 12–13 | publisher |
 //! | 14–15 | checksum |
 //!
-//! - Writing and reading it takes a few nanoseconds: two words of eight bytes each. *Hot path.*
+//! - A stamp is two 8-byte words, so writing and reading it takes a few nanoseconds. *Hot path.*
 //! - The checksum multiplies and rotates eight bytes at a time. Each step is reversible, so a
-//!   change within one word always changes the 64-bit state. After folding to 16 bits, 1 of 65,536
-//!   changes is not noticed. A CRC over the usual 14 bytes takes five times as long.
-//! - Times wrap: a latency of more than 9 minutes would look negative. No run has such latencies.
+//!   change within one word always changes the 64-bit state. After folding to 16 bits, 1 in 65,536
+//!   changes goes undetected. A CRC over the usual 14 bytes takes five times as long.
+//! - Times wrap, so a latency above 9 minutes would look negative. No run has such latencies.
 
 /// The content of a stamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -28,10 +28,10 @@ pub struct Stamp {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Damaged;
 
-/// A shorter payload has no room for a stamp.
+/// Size of a stamp. Shorter payloads cannot be stamped.
 pub const LENGTH: usize = 16;
 
-/// A delay from this value on has wrapped around: the message arrived before its send time.
+/// Delays at or above this value have wrapped around: the message arrived before its send time.
 pub const NEGATIVE_NS: u64 = 1 << (TIME_BITS - 1);
 
 impl Stamp {
@@ -104,7 +104,7 @@ fn stamp(first: u64, second: u64) -> Stamp {
     }
 }
 
-/// A float with 24 bits: 5 for the exponent, 19 for the number.
+/// Encodes a delay as a 24-bit float: 5 bits of exponent and 19 of mantissa.
 #[inline]
 fn shortened(lag_ns: u64) -> u32 {
     let exponent = (64 - lag_ns.leading_zeros()).saturating_sub(NUMBER_BITS);
@@ -131,7 +131,7 @@ fn checksum(first: u64, second: u64, rest: &[u8]) -> u16 {
     folded
 }
 
-/// Four independent sums, so that the processor can multiply for all of them at once.
+/// Hashes the payload after the stamp. Four independent sums let the CPU multiply in parallel.
 fn body(bytes: &[u8]) -> u64 {
     let mut sums = [1, 2, 3, 4];
     let (blocks, tail) = bytes.as_chunks::<32>();
@@ -151,7 +151,7 @@ fn body(bytes: &[u8]) -> u64 {
     mix(sum, u64::from_le_bytes(word))
 }
 
-/// Reversible for a given word, and for a given sum. So different words give different sums.
+/// One checksum step. It is a bijection in each argument, so different words give different sums.
 #[inline]
 fn mix(sum: u64, word: u64) -> u64 {
     (sum ^ word).wrapping_mul(FACTOR).rotate_left(29)
@@ -193,7 +193,7 @@ mod tests {
             prop_assert_eq!(service, 0);
         }
 
-        /// 1 of 65,536 changes may not be noticed, so 1 of 3 positions may fail.
+        /// 1 in 65,536 changes goes undetected, so one of the three positions may be missed.
         #[test]
         fn notices_a_changed_bit(length in 16_usize..200, place: prop::sample::Index, bit in 0_u8..8) {
             let stamp = Stamp { publisher: 3, sequence: 9, intended_ns: 7, written_ns: 8 };

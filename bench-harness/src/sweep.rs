@@ -9,12 +9,12 @@ use crate::thresholds::Thresholds;
 
 /// Without given rates, the sweep takes this many equal steps up to the saturation rate.
 const STEPS: u32 = 10;
-/// Each halving of the gap around the highest rate costs one more run.
+/// Number of bisection steps around the highest rate. Each costs one more run.
 const REFINEMENTS: u32 = 3;
 /// How often the rate is halved if even the first step misses the limit.
 const HALVINGS: u32 = 5;
 
-/// Performs one run. `Ok(None)` means that the user has interrupted the sweep.
+/// The result of one run. `Ok(None)` means that the user interrupted the sweep.
 pub type Attempt = Result<Option<Record>, String>;
 
 /// Measures the given rates, or searches for the highest rate that meets `max_p99_ns`. The points
@@ -205,7 +205,7 @@ impl Point {
         self.rate_per_s.unwrap_or_default()
     }
 
-    /// The median over the runs that have the figure.
+    /// Returns the median of a metric, over the runs that have it.
     pub fn median(&self, figure: impl Fn(&Record) -> Option<f64>) -> Option<f64> {
         let values: Vec<f64> = self.records.iter().filter_map(figure).collect();
         Spread::of(&values).map(|spread| spread.median)

@@ -5,10 +5,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// The beginning of the names of all temporary directories.
 pub(crate) const DIRECTORY_PREFIX: &str = "trunkline-bench-";
 
-/// Dropping it removes the directory and its content.
+/// A directory that is removed, with its contents, on drop.
 #[derive(Debug)]
 pub(crate) struct TemporaryDirectory {
     path: PathBuf,
@@ -29,14 +28,14 @@ impl TemporaryDirectory {
                         is_kept: false,
                     });
                 }
-                // An earlier process with the same id has left its directory.
+                // An earlier process with the same PID left its directory behind.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(error) => return Err(error),
             }
         }
     }
 
-    /// Dropping it does not remove the directory any more.
+    /// Prevents the directory from being removed on drop.
     pub(crate) fn keep(&mut self) {
         self.is_kept = true;
     }

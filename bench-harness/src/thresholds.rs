@@ -1,6 +1,6 @@
-//! Judges a run's figures: whether it reached its rate, and whether it meets the user's limits.
+//! Checks whether a run reached its rate, and whether it meets the user's limits.
 //!
-//! A figure that was not measured never meets a limit.
+//! A metric that was not measured never meets a limit.
 
 use crate::load::Role;
 use crate::record::{Record, Verdict};
@@ -22,7 +22,7 @@ pub struct Thresholds {
     pub min_per_s: Option<f64>,
     pub max_p99_ns: Option<f64>,
     pub max_server_ns_per_message: Option<f64>,
-    /// Tolerates unanswered and uncertain messages, as a failover causes them.
+    /// Number of unanswered and uncertain messages to tolerate, such as those caused by a failover.
     pub max_errors: Option<Allowance>,
 }
 
@@ -56,7 +56,7 @@ pub(crate) fn percentage(text: &str) -> Result<f64, String> {
 }
 
 impl Thresholds {
-    /// Why the run fails, as sentences. Empty if it passes.
+    /// Describes each violated threshold. Empty if the run passes.
     pub fn violations(&self, record: &Record) -> Vec<String> {
         let mut violations = Vec::from_iter(self.verdict_violation(record));
         // Messages that were never sent are missing from the latencies, which flatters them.
@@ -73,7 +73,8 @@ impl Thresholds {
                 rate(min)
             ));
         }
-        // Messages without a reply have no latency. From 1 % on, they decide the p99.
+        // Messages without a reply have no latency. Above 1 % they determine the p99, which is then
+        // unknown.
         let has_p99 = record.verdict.unanswered <= record.published.messages / 100;
         let latency = record.latency.as_ref().filter(|_| has_p99);
         let p99_ns = latency.map(|it| it.corrected.p99_ns as f64);
@@ -110,7 +111,7 @@ fn above(name: &str, value_ns: Option<f64>, max_ns: Option<f64>) -> Option<Strin
 }
 
 impl Verdict {
-    /// Whether the server broke a promise. Unanswered and uncertain messages are no such fault.
+    /// Whether the server violated a guarantee. Unanswered and uncertain messages do not count.
     pub fn has_faults(&self) -> bool {
         let faults = Verdict {
             unanswered: 0,
@@ -143,7 +144,7 @@ impl Record {
         self.part.as_ref().map(|part| part.role)
     }
 
-    /// A sentence if the run had a fixed rate and did not reach it.
+    /// Describes the shortfall, if the run had a fixed rate and did not reach it.
     pub fn missed_rate(&self) -> Option<String> {
         let Rate::PerSecond(offered) = self.scenario.rate else {
             return None;

@@ -1,15 +1,17 @@
-//! Verifies sequences: whether each receiver got all messages of each publisher, once and in order.
+//! Verifies that each receiver got all messages of each publisher, once and in order.
 //!
 //! - [`Track`] verifies one publisher at one subscriber that gets all messages of its class. Its
 //!   result is exact.
-//! - [`GroupTrack`] verifies one publisher at one member of a queue group. The members are added up
-//!   at the end. Losses or duplicates are exact. If there are both, it finds at least one of each.
-//! - [`OpenRequests`] verifies the answers to one requester. Its result is exact.
+//! - [`GroupTrack`] verifies one publisher at one member of a queue group. The members are summed
+//!   at the end. Losses alone or duplicates alone are counted exactly. If there are both, it finds
+//!   at least one of each.
+//! - [`OpenRequests`] verifies the responses to one requester. Its result is exact.
 //!
-//! Sequences have 32 bits and wrap. Memory grows only with gaps, up to a limit. `note` is a *hot
+//! Sequences are 32 bits and wrap. Memory grows only with gaps, up to a limit. `note` is a *hot
 //! path*.
 //!
-//! The sequence of a damaged delivery is not known. It is missing here, and the caller counts it.
+//! The sequence of a damaged delivery is unknown, so it appears here as missing, and the caller
+//! accounts for it.
 
 use crate::record::Verdict;
 use crate::sequence_set::SequenceSet;
@@ -17,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
-/// One publisher at one subscriber.
+/// Tracks the sequences from one publisher at one subscriber.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Track {
     /// The next sequence in order, without wrapping.
@@ -27,9 +29,9 @@ pub struct Track {
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 struct Trouble {
-    /// Skipped sequences: the first of each gap, and the one after its last.
+    /// The skipped sequences, as half-open ranges from key to value.
     gaps: BTreeMap<u64, u64>,
-    /// In gaps that were removed because of the limit.
+    /// Messages in gaps that were evicted because of `GAPS_MAX`.
     lost: u64,
     duplicated: u64,
     disordered: u64,
@@ -106,7 +108,7 @@ impl Trouble {
         }
     }
 
-    /// A sequence before the next one: it belongs to a gap, or is a duplicate.
+    /// Handles a sequence below the expected one, which either fills a gap or is a duplicate.
     fn come_late(&mut self, sequence: u64) {
         let gap = self.gaps.range(..=sequence).next_back();
         let Some((first, end)) = gap
@@ -127,7 +129,8 @@ impl Trouble {
     }
 }
 
-/// One publisher at one member of a queue group, or at several members together.
+/// Tracks the sequences from one publisher at one queue group member, or at several members
+/// combined.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupTrack {
     /// One more than the highest sequence so far, without wrapping.
@@ -220,15 +223,15 @@ fn sums(count: u64) -> (u64, u64) {
     (low(sum), low(squares))
 }
 
-/// The requests of one requester without an answer.
+/// Tracks one requester's unanswered requests.
 #[derive(Debug, Clone, Default)]
 pub struct OpenRequests {
-    /// The oldest one. All before it are answered.
+    /// The oldest unanswered request. All earlier ones are answered.
     first: u64,
-    /// Whether each one has no answer yet, beginning with `first`.
+    /// For each request from `first` on, whether it is still unanswered.
     waits: VecDeque<bool>,
     count: u64,
-    /// Second answers, and answers to requests that do not exist.
+    /// Repeated responses, and responses to requests that do not exist.
     duplicated: u64,
     unexpected: u64,
 }
@@ -240,7 +243,7 @@ impl OpenRequests {
         self.count += 1;
     }
 
-    /// Notes an answer. Returns whether it was the first one to its request.
+    /// Records a response. Returns whether it was the first for its request.
     pub fn answer(&mut self, sequence: u32) -> bool {
         let place = unwrapped(self.first, sequence);
         let Some(place) = place.and_then(|sequence| sequence.checked_sub(self.first)) else {
@@ -295,7 +298,8 @@ impl OpenRequests {
     }
 }
 
-/// Adds the results of another receiver. Records come from files, and may hold any numbers.
+/// Adds another receiver's results. Saturates, because records come from files and may hold any
+/// numbers.
 pub fn add(whole: &mut Verdict, part: &Verdict) {
     let Verdict {
         lost,
@@ -323,7 +327,7 @@ fn unwrapped(near: u64, sequence: u32) -> Option<u64> {
     near.checked_add_signed(i64::from(distance))
 }
 
-/// The greatest number of gaps in one track.
+/// Maximum number of gaps remembered per track.
 const GAPS_MAX: usize = 65_536;
 
 #[cfg(test)]

@@ -1,8 +1,8 @@
-//! The sockets and the parser of the two simplest servers.
+//! The event loop and protocol parser shared by the two minimal reference servers.
 //!
-//! One thread waits with epoll, reads each socket that has bytes, hands its operations to a
-//! [`Service`], and writes once to each recipient. It trusts its clients: it has no limits and no
-//! users, and a client that does not read stops the whole server.
+//! A single thread waits on epoll, reads each readable socket, passes the operations to a
+//! [`Service`], and writes once to each recipient. Clients are trusted: there are no limits and no
+//! authentication, and a client that does not read blocks the whole server.
 
 use rustix::event::{Timespec, epoll};
 use rustix::io::Errno;
@@ -19,15 +19,15 @@ const RECEIVED_MAX: usize = 1 << 18;
 /// The epoll data of the listening socket.
 const LISTENER: u64 = u64::MAX;
 
-/// The part in which the servers differ. Connections have numbers, and `outgoing` has the bytes
-/// that each one gets at the end of the round.
+/// The server-specific logic. Connections are identified by index, and `outgoing` holds the bytes
+/// to write to each connection at the end of the round.
 pub(crate) trait Service {
     /// `words` is the rest of the line after `SUB`.
     fn subscribe(&mut self, connection: usize, words: &[u8]);
 
     fn publish(&mut self, connection: usize, message: &Publish<'_>, outgoing: &mut [Vec<u8>]);
 
-    /// Whether the round goes on as long as a socket has bytes.
+    /// Whether to extend the round for as long as any socket is readable.
     fn wants_more(&self) -> bool {
         false
     }
@@ -36,7 +36,8 @@ pub(crate) trait Service {
         Ok(())
     }
 
-    /// `may_pause`: a socket was read to its end, and no client has waited for a PONG.
+    /// Called at the end of a round. `may_pause` is set if a socket was drained and no client was
+    /// waiting for a PONG.
     fn after_writing(&mut self, _may_pause: bool) {}
 }
 
@@ -46,7 +47,7 @@ pub(crate) struct Publish<'a> {
     pub(crate) subject: &'a [u8],
     /// The reply subject and the length of the headers, each with a space before it, if present.
     pub(crate) options: &'a [u8],
-    /// All that follows the subject, up to the line end behind the payload.
+    /// Everything after the subject, including the CRLF that follows the payload.
     pub(crate) rest: &'a [u8],
     /// The length of headers and payload.
     #[allow(dead_code, reason = "only one of the servers looks into messages")]
@@ -56,7 +57,7 @@ pub(crate) struct Publish<'a> {
 struct Client {
     socket: TcpStream,
     received: Box<[u8]>,
-    /// Bytes of an unfinished operation, at the start of `received`.
+    /// Length of the incomplete operation at the start of `received`.
     kept: usize,
 }
 
@@ -66,7 +67,7 @@ struct Server<S> {
     has_ping: bool,
 }
 
-/// Serves the clients of this port of 127.0.0.1. Returns only after an error.
+/// Serves clients on `port` of 127.0.0.1. Returns only on error.
 pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Error>> {
     let listener = TcpListener::bind(("127.0.0.1", port))?;
     let poll = epoll::create(epoll::CreateFlags::CLOEXEC)?;
@@ -89,7 +90,7 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
         let timeout = server.service.wants_more().then(Timespec::default);
         let room = rustix::buffer::spare_capacity(&mut events);
         match epoll::wait(&poll, room, timeout.as_ref()) {
-            // A tracer has attached itself, or the process was stopped.
+            // A tracer attached, or the process was stopped.
             Err(Errno::INTR) => continue,
             waited => waited?,
         };
@@ -123,7 +124,7 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
                     is_drained |= end < RECEIVED_MAX;
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // Dropping the socket ends its registration, too.
+                // Dropping the socket also removes it from the epoll set.
                 Ok(0) | Err(_) => clients[number] = None,
             }
         }
@@ -135,7 +136,7 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
             if let Some(client) = client
                 && !outgoing.is_empty()
             {
-                // An error shows with the next read, too.
+                // The next read will report the error again.
                 let _ = client.socket.write_all(outgoing);
             }
             outgoing.clear();
@@ -146,7 +147,7 @@ pub(crate) fn serve(port: u16, service: impl Service) -> Result<(), Box<dyn Erro
 }
 
 impl<S: Service> Server<S> {
-    /// Handles all complete operations. Gives how many bytes they take.
+    /// Handles all complete operations. Returns the number of bytes consumed.
     fn handle(&mut self, number: usize, received: &[u8]) -> usize {
         let mut taken = 0;
         while let Some(end) = memchr::memchr(b'\n', &received[taken..]) {

@@ -1,5 +1,5 @@
-//! The JetStream API, as far as the load generator uses it. Answers have only the fields that it
-//! reads.
+//! The subset of the JetStream API that the load generator uses. Responses contain only the fields
+//! that the generator reads.
 
 use crate::consumer::Consumer;
 use crate::simplest::decimal;

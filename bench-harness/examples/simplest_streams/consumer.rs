@@ -8,22 +8,22 @@ use serde_json::Value;
 use std::collections::VecDeque;
 
 pub(crate) struct Consumer {
-    /// The names of stream and consumer, with a dot between them.
+    /// `STREAM.CONSUMER`.
     pub(crate) name: Vec<u8>,
     pub(crate) stream: usize,
-    /// The reply subject of a delivery up to its stream sequence.
+    /// The prefix of a delivery's reply subject, up to the stream sequence.
     pub(crate) ack_front: Vec<u8>,
     filter: Option<Vec<u8>>,
-    /// The sequences that it has yet to deliver, up to the stream's sequence `seen`.
+    /// Undelivered sequences, up to stream sequence `seen`.
     backlog: VecDeque<usize>,
     seen: usize,
     delivered: usize,
     wants_acks: bool,
-    /// Whether each of the last deliveries waits for its acknowledgement.
+    /// For each recent delivery, whether its ack is still pending.
     waits: VecDeque<bool>,
-    /// The connection of each pull request, and the number of messages that it still wants.
+    /// The connection and the remaining batch size of each pull request.
     requests: VecDeque<(usize, usize)>,
-    /// The time of the last delivered message, and its digits between two dots.
+    /// The timestamp of the last delivered message, and its cached encoding `.DIGITS.`.
     time: (u64, Vec<u8>),
 }
 
@@ -44,7 +44,7 @@ impl Consumer {
         }
     }
 
-    /// The messages that are not delivered, and those that are not acknowledged.
+    /// Returns the numbers of undelivered and unacknowledged messages.
     pub(crate) fn pending(&self) -> (usize, usize) {
         (
             self.backlog.len(),
@@ -56,7 +56,7 @@ impl Consumer {
         self.requests.push_back((connection, batch));
     }
 
-    /// Notes the stream's new messages, and serves the pull requests in their order.
+    /// Adds the stream's new messages to the backlog, and serves pull requests in FIFO order.
     pub(crate) fn deliver(
         &mut self,
         stream: &Stream,

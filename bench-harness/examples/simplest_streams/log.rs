@@ -1,7 +1,7 @@
-//! The messages of all streams in the order of their arrival: in memory, and perhaps in a file.
+//! An append-only log shared by all streams, held in memory and optionally backed by a file.
 //!
-//! The file is written straight from that memory, with `O_DIRECT` and `O_DSYNC`. So a flush is one
-//! system call, and the kernel copies nothing.
+//! The file is written directly from that memory with `O_DIRECT` and `O_DSYNC`, so a flush is one
+//! system call and the kernel copies nothing.
 
 use rustix::fs::{FallocateFlags, OFlags, fallocate, fcntl_setfl};
 use std::fs::{File, OpenOptions};
@@ -9,22 +9,22 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
-/// Direct writes begin and end at multiples of this, in memory and in the file.
+/// Alignment of direct writes, both in memory and in the file.
 const BLOCK: usize = 4096;
-/// The log grows by so many bytes at a time. No record crosses the end of a segment.
+/// The log grows in segments of this size. Records never span segments.
 const SEGMENT: usize = 64 << 20;
-/// A write into new blocks must flush the file system's own records, too. So a write of less than
-/// `SMALL` bytes that reaches new blocks also fills the next `AHEAD` bytes with zeros.
+/// Writing to fresh blocks also has to sync file system metadata. So a write of less than `SMALL`
+/// bytes that reaches fresh blocks also zero-fills the next `AHEAD` bytes.
 const SMALL: usize = 32 << 10;
 const AHEAD: usize = 1 << 20;
-/// The time, and three lengths of 32 bits. The subject and the body follow.
+/// Size of a record header: the timestamp and three 32-bit lengths. The subject and body follow.
 const HEAD: usize = 20;
 
 pub(crate) struct Message<'a> {
     pub(crate) time_ns: u64,
     pub(crate) subject: &'a [u8],
     pub(crate) header_length: usize,
-    /// The headers, the payload and a line end.
+    /// The headers, the payload and the trailing CRLF.
     pub(crate) body: &'a [u8],
 }
 
@@ -34,7 +34,7 @@ pub(crate) struct Log {
     end: usize,
     file: Option<File>,
     flushed: usize,
-    /// The file has written blocks up to here, and reserved ones up to `allocated`.
+    /// The file's blocks are initialized up to this offset, and preallocated up to `allocated`.
     written: usize,
     allocated: usize,
 }
@@ -46,7 +46,7 @@ impl Log {
         let file = options
             .custom_flags(OFlags::DSYNC.bits().cast_signed())
             .open(path)?;
-        // Where the file system refuses this, the writes go through the page cache.
+        // If the file system rejects `O_DIRECT`, writes go through the page cache.
         let _ = fcntl_setfl(&file, OFlags::DIRECT);
         Ok(Log {
             file: Some(file),
@@ -116,7 +116,7 @@ impl Log {
             let begin = self.flushed / BLOCK * BLOCK;
             let limit = (begin / SEGMENT + 1) * SEGMENT;
             if self.allocated < limit {
-                // The writes work without it, too.
+                // Preallocation is only an optimization.
                 let _ = fallocate(file, FallocateFlags::empty(), begin as u64, SEGMENT as u64);
                 self.allocated = limit;
             }

@@ -1,22 +1,21 @@
-//! The simplest server that passes the scenarios with streams on one server. It shows what the
-//! kernel and JetStream's protocol cost by themselves, so that the figures of a real server can be
-//! compared with them: `simplest_streams PORT DIRECTORY`. `servers.toml` has it as
-//! `simplest-streams`.
+//! A minimal server that passes the single-server JetStream scenarios: `simplest_streams PORT
+//! DIRECTORY`. It measures the bare cost of the kernel and the JetStream protocol, as a baseline
+//! for real servers. `servers.toml` lists it as `simplest-streams`.
 //!
-//! In each round, it reads until no socket has bytes, appends the messages of all streams to one
-//! log, and writes and flushes the log once. Only then does it send acknowledgements and
-//! deliveries, which have the same form as those of a real server.
+//! Each round reads until no socket is readable, appends the messages of all streams to one log,
+//! and writes and syncs the log once. Only then are acks and deliveries sent, in the same format as
+//! a real server's.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `log` | the messages, in memory and in a file |
 //! | `stream` | sequences, message ids, and the values of a bucket |
 //! | `consumer` | pull requests, deliveries and their acknowledgements |
 //! | `api` | the requests that the load generator makes before and after a run |
 //!
-//! It leaves out all that these scenarios do not notice. It has no checksums, no limits and no
-//! timers, does not store consumers, never frees a message, and never reads its file. It answers on
-//! the connection that has asked, with the id of that connection's last subscription.
+//! Everything that these scenarios cannot observe is omitted. There are no checksums, limits or
+//! timers, consumers are not persisted, messages are never freed, and the file is never read.
+//! Responses go to the requesting connection, with the SID of its last subscription.
 
 mod api;
 mod consumer;
@@ -34,28 +33,28 @@ use std::io;
 use std::path::PathBuf;
 use stream::Stream;
 
-/// A round ends when so many bytes wait for their flush.
+/// Maximum number of unflushed bytes. Reaching it ends the round.
 const ROUND_BYTES_MAX: usize = 4 << 20;
 
 type Map<K, V> = HashMap<K, V, foldhash::fast::FixedState>;
 
 struct Streams {
-    /// The log of the streams in memory, and that of the others.
+    /// One log for memory streams, and one for file streams.
     logs: [Log; 2],
     streams: Vec<Stream>,
-    /// The number of each stream, by its subject without the wildcard.
+    /// Stream indexes, keyed by the stream's subject without its wildcard.
     fronts: Map<Vec<u8>, usize>,
     consumers: Vec<Consumer>,
-    /// The stream and the consumer that were used last.
+    /// The most recently used stream and consumer.
     last_stream: usize,
     last_consumer: usize,
     /// The subscription id of each connection, between two spaces.
     ids: Vec<Vec<u8>>,
-    /// The time of this round's messages, once it has one.
+    /// The timestamp of this round's messages, set by the first message.
     now_ns: Option<u64>,
 }
 
-/// The place for an answer.
+/// The destination of a response.
 struct Reply<'a> {
     subject: &'a [u8],
     /// The subscription id, between two spaces.

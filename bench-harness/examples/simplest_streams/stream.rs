@@ -7,16 +7,16 @@ use jiff::fmt::temporal::DateTimePrinter;
 use serde_json::Value;
 use std::hash::BuildHasher;
 
-/// The position of a message that is removed.
+/// Sentinel position of a removed message.
 const REMOVED: usize = usize::MAX;
-/// The load generator has no other header before this one.
+/// The load generator always sends `Nats-Msg-Id` as the first header.
 const ID_FRONT: &[u8] = b"NATS/1.0\r\nNats-Msg-Id: ";
 
 pub(crate) struct Stream {
     pub(crate) name: String,
-    /// The beginning of its subjects.
+    /// The common prefix of the stream's subjects.
     pub(crate) front: Vec<u8>,
-    /// 0 in memory, 1 with a file.
+    /// Index of the log: 0 for memory storage, 1 for file storage.
     pub(crate) log: usize,
     pub(crate) is_work_queue: bool,
     /// The position of each message, by its sequence minus one.
@@ -26,9 +26,9 @@ pub(crate) struct Stream {
     values: Option<Map<Box<[u8]>, usize>>,
     /// The sequence of each message with an id, by a hash of its headers.
     ids: Map<u64, usize>,
-    /// An acknowledgement up to its sequence.
+    /// The prefix of a publish ack, up to the sequence.
     ack_front: Vec<u8>,
-    /// Room for the headers of a value.
+    /// Scratch buffer for the headers of a direct get response.
     header: Vec<u8>,
 }
 
@@ -69,7 +69,7 @@ impl Stream {
         self.removed += 1;
     }
 
-    /// Appends the message and its acknowledgement, which leaves after the round's flush.
+    /// Appends the message and queues its ack, which is sent after the round's flush.
     #[inline]
     pub(crate) fn store(&mut self, log: &mut Log, message: &Message<'_>, reply: Reply<'_>) {
         let sequence = self.positions.len() + 1;
@@ -115,7 +115,7 @@ impl Stream {
             );
             put_number(header, sequence, b"\r\nNats-Time-Stamp: ");
             let time = Timestamp::from_nanosecond(message.time_ns.into()).unwrap_or_default();
-            // A Vec takes every byte.
+            // Writing to a `Vec` cannot fail.
             let _ = DateTimePrinter::new().print_timestamp(&time, &mut *header);
             payload = &message.body[message.header_length..];
         } else {

@@ -1,10 +1,9 @@
-//! How long a shard works on one piece of a monitor's query. Messages wait for one piece at most,
-//! however large the page is. `cargo run --release --example pieces [CONNECTIONS]`, by default with
-//! 50,000.
+//! Measures how long a shard spends on one chunk of a monitoring query. Messages are delayed by at
+//! most one chunk, however large the page is. Run with `cargo run --release --example pieces
+//! [CONNECTIONS]`; the default is 50,000.
 //!
-//! The shard is real but has no sockets, so the limit of file descriptors does not matter. Each
-//! connection has one subscription. Every query runs several times from its first piece to its
-//! last.
+//! The shard is real but has no sockets, so the file descriptor limit does not matter. Each
+//! connection has one subscription. Every query runs to completion several times.
 
 use std::error::Error;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -76,7 +75,7 @@ fn shard_with(connections: u64) -> Result<Shard, Box<dyn Error>> {
     Ok(shard)
 }
 
-/// Runs the query until its last piece, many times.
+/// Runs the query to completion `WALKS` times, and prints the time per chunk.
 fn report(what: &str, shard: &Shard, first: SurveyQuery) {
     let mut times = Vec::new();
     for _ in 0..WALKS {
@@ -91,7 +90,7 @@ fn report(what: &str, shard: &Shard, first: SurveyQuery) {
     print(what, times);
 }
 
-/// All connections with all fields, as for `/connz`.
+/// Times fetching all fields of all connections, as `/connz` does.
 fn report_records(shard: &Shard, first: SurveyQuery) {
     let mut found = Vec::new();
     let mut survey_query = Some(first);
@@ -115,7 +114,7 @@ fn report_records(shard: &Shard, first: SurveyQuery) {
     print("connections in full", times);
 }
 
-/// The query for the next piece.
+/// Returns the query for the next chunk, if any.
 fn after(asked: SurveyQuery, piece: &SurveyPage) -> Option<SurveyQuery> {
     match (asked, piece) {
         (SurveyQuery::Sums { .. }, SurveyPage::Sums { next, .. }) => {

@@ -1,4 +1,4 @@
-//! Options for the servers that a command starts, and for their programs.
+//! Options that select which servers a command starts, and their binaries.
 
 use super::{Failure, failure};
 use crate::scenario::Scenario;
@@ -30,7 +30,7 @@ pub(super) struct Choice {
 }
 
 impl Choice {
-    /// The table of servers with these options.
+    /// Returns the server table with these options applied.
     pub(super) fn table(&self) -> Result<ServerTable, Failure> {
         let mut table = ServerTable::built_in();
         if let Some(file) = &self.servers {
@@ -53,7 +53,7 @@ impl Choice {
         Ok(table)
     }
 
-    /// The servers of a comparison. Fails before the first run if one cannot be started.
+    /// Returns the servers to compare. Fails before the first run if any of them cannot be started.
     pub(super) fn sides(
         &self,
         first: &String,
@@ -74,7 +74,7 @@ impl Choice {
     }
 }
 
-/// Rejects a comparison that has one server twice.
+/// Rejects a comparison that names the same server twice.
 pub(super) fn check_distinct<'a>(mut names: impl Iterator<Item = &'a str>) -> Result<(), Failure> {
     let mut seen = BTreeSet::new();
     match names.find(|name| !seen.insert(*name)) {
@@ -107,7 +107,7 @@ impl Links {
         }
     }
 
-    /// The number of servers that these options or `--cluster` ask for.
+    /// The number of servers requested by these options or by `--cluster`.
     pub(super) fn size(&self, cluster: Option<u16>) -> Option<u16> {
         if self.leaf || self.gateway {
             Some(2)
@@ -116,7 +116,8 @@ impl Links {
         }
     }
 
-    /// The two servers would have a JetStream each, and their clients would see different streams.
+    /// Rejects JetStream scenarios: each server would have its own JetStream, so their clients
+    /// would see different streams.
     pub(super) fn check(&self, scenario: &Scenario) -> Result<(), Failure> {
         if scenario.jetstream.is_some() && !self.topology().is_routes() {
             Err(failure(format!(
@@ -129,17 +130,17 @@ impl Links {
     }
 }
 
-/// Parses the number of `--cluster`.
+/// Returns the value parser for `--cluster`.
 pub(super) fn cluster_size(least: i64) -> RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(least..=CLUSTER_SIZE_MAX)
 }
 
-/// Parses the number of `--replicas`.
+/// Returns the value parser for `--replicas`.
 pub(super) fn replicas(least: i64) -> RangedI64ValueParser<u16> {
     clap::value_parser!(u16).range(least..=i64::from(REPLICAS_MAX))
 }
 
-/// The number of servers to start: that of `--cluster`, or one for each replica.
+/// Returns the number of servers to start: the value of `--cluster`, or else one per replica.
 pub(super) fn servers_for(cluster: Option<u16>, replicas: u16) -> Result<u16, Failure> {
     match cluster {
         Some(size) if size < replicas => Err(failure(format!(
@@ -149,7 +150,7 @@ pub(super) fn servers_for(cluster: Option<u16>, replicas: u16) -> Result<u16, Fa
     }
 }
 
-/// All servers run on this machine.
+/// Maximum value of `--cluster`. All servers run on this machine.
 const CLUSTER_SIZE_MAX: i64 = 100;
 
 fn pair<'a>(option: &str, text: &'a str) -> Result<(&'a str, &'a str), Failure> {

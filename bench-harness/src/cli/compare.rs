@@ -1,4 +1,5 @@
-//! `compare`: several servers in turns. A server that it starts gets a new process for each run.
+//! `compare`: benchmarks several servers in alternating runs. A server that the command starts gets
+//! a fresh process for each run.
 
 use super::choice::{Choice, Links, check_distinct, cluster_size, replicas, servers_for};
 use super::endpoint::Endpoint;
@@ -25,13 +26,13 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// The group of `--quick`: about three minutes for two servers.
+/// The scenario group that `--quick` selects. It takes about three minutes for two servers.
 const QUICK: &str = "quick";
 const QUICK_DURATION_S: f64 = 1.0;
 const QUICK_WARM_UP_S: f64 = 0.3;
-/// The built-in scenarios for clusters.
+/// The default scenario group for clusters.
 const ROUTED: &str = "routed";
-/// The built-in scenarios for `--replicas`.
+/// The default scenario group for `--replicas`.
 const REPLICATED: &str = "replicated";
 /// The name of the server that `--baseline` adds.
 const BASELINE: &str = "baseline";
@@ -171,7 +172,8 @@ impl Arguments {
         self.links.size(self.cluster)
     }
 
-    /// A server that the kernel moves on and off the generator's cores is too noisy for the gate.
+    /// Returns the cores to pin the servers to. The regression gate pins by default: a server that
+    /// the kernel migrates on and off the generator's cores is too noisy.
     fn server_cores(&self) -> Vec<usize> {
         let has_chosen = !self.choice.pin_server.is_empty() || self.generator.has_cores();
         if self.max_regression.is_some() && !has_chosen {
@@ -194,7 +196,7 @@ impl Arguments {
         self.running.iter().map(find).collect()
     }
 
-    /// The least and the greatest number of rounds.
+    /// Returns the minimum and maximum number of rounds.
     fn rounds(&self) -> Result<(usize, usize), Failure> {
         let rounds = self.pairs.unwrap_or(PAIRS_MIN);
         let default_max = match self.max_regression {
@@ -216,7 +218,8 @@ impl Arguments {
         Ok((rounds, rounds_max))
     }
 
-    /// The first server, then the others. Fails before the first run if one cannot be started.
+    /// Returns the first server, followed by the others. Fails before the first run if any of them
+    /// cannot be started.
     fn servers(&self, running: &[(String, Target)], size: u16) -> Result<Vec<Server>, Failure> {
         let running_names = || running.iter().map(|(name, _)| name.as_str());
         let first = self.first.as_deref().or_else(|| running_names().next());
@@ -339,7 +342,8 @@ impl Arguments {
     }
 }
 
-/// Starts a new process for each run, so that no run influences the next.
+/// The `Runner` of `compare`. It starts fresh servers for each run, so that no run influences the
+/// next.
 struct Sites<'a> {
     arguments: &'a Arguments,
     running: Vec<(String, Target)>,

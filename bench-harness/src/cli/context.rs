@@ -5,7 +5,7 @@ use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// The CLI writes an empty string for each setting that is not used.
+/// The contents of a context file. The CLI writes an empty string for each unused setting.
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Context {
@@ -29,7 +29,8 @@ pub(super) struct Context {
 }
 
 impl Context {
-    /// `name` is what `nats context ls` shows, or the path of a context file.
+    /// Reads a context. `name` is a name listed by `nats context ls`, or the path of a context
+    /// file.
     pub(super) fn read(name: &str) -> Result<Context, Failure> {
         let path = if name.contains('/') || Path::new(name).is_file() {
             PathBuf::from(name)
@@ -61,12 +62,12 @@ fn home() -> PathBuf {
     env::home_dir().unwrap_or_default()
 }
 
-/// A context's setting, if it is used.
+/// Returns the setting, or `None` if it is empty.
 pub(super) fn text(setting: &str) -> Option<String> {
     (!setting.is_empty()).then(|| setting.to_owned())
 }
 
-/// A context's file. Like the CLI, this expands `~` and environment variables.
+/// Returns a setting as a path. Like the CLI, this expands `~` and environment variables.
 pub(super) fn file(setting: &str) -> Option<PathBuf> {
     let expand = |part: &str| match part.strip_prefix('$') {
         Some(name) => env::var_os(name.trim_matches(['{', '}'])).map(PathBuf::from),

@@ -1,4 +1,4 @@
-//! `crash`: kills a server again and again, and verifies that it keeps what it has acknowledged.
+//! `crash`: repeatedly kills a server, and verifies that no acknowledged message is lost.
 
 use super::choice::{Choice, replicas};
 use super::{FAILED, Failure, INTERRUPTED, print, signals};
@@ -61,7 +61,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     let mut show = |report: &Report| {
         if arguments.progress && shown.elapsed() > PROGRESS_EVERY {
             shown = Instant::now();
-            // Ignored: a run does not fail because of its progress.
+            // A failure to print progress must not fail the run.
             let _ = writeln!(
                 io::stderr(),
                 "killed {} times, {} messages acknowledged",

@@ -70,7 +70,7 @@ impl Speech {
 }
 
 impl Endpoint {
-    /// `servers` is a list of URLs with commas, or `context:NAME`.
+    /// `servers` is a comma-separated list of URLs, or `context:NAME`.
     pub(super) fn new(servers: &str, login: &Login) -> Endpoint {
         let context = servers.strip_prefix("context:").map(str::to_owned);
         let urls = servers.split(',').filter(|_| context.is_none());
@@ -82,13 +82,13 @@ impl Endpoint {
         }
     }
 
-    /// The login for a server that the generator starts.
+    /// Returns the credentials for a server that the generator starts.
     pub(super) fn credentials(&self) -> Result<Credentials, Failure> {
         self.login.credentials(None, Protocol::Nats)
     }
 
-    /// Finds the running servers. With `is_spread` or a context's URLs, any of them will do, so
-    /// those that are down are left out with a warning.
+    /// Resolves and probes the running servers. With `is_spread` or a context's URLs, any subset
+    /// will do, so unreachable servers are skipped with a warning.
     pub(super) fn target(&self, is_spread: bool) -> Result<Target, Failure> {
         let context = match &self.context {
             Some(name) => Context::read(name)?,
@@ -111,7 +111,7 @@ impl Endpoint {
             }
         }
         if servers.is_empty() {
-            // The run reports why it cannot connect.
+            // Keep the unreachable servers, so that the run reports why it cannot connect.
             servers.append(&mut down);
         }
         for Target { address, .. } in &down {
@@ -139,7 +139,7 @@ struct Url<'a> {
     /// The host, with its port if the URL has one.
     authority: &'a str,
     websocket_path: Option<&'a str>,
-    /// At least one.
+    /// Never empty.
     addresses: Vec<Address>,
 }
 
@@ -150,7 +150,7 @@ impl<'a> Url<'a> {
                 protocol: chosen.unwrap_or(Speech::Nats).protocol(),
                 is_secure: false,
                 userinfo: None,
-                // For the name in the server's certificate.
+                // The name to verify in the server's certificate.
                 authority: "localhost",
                 websocket_path: None,
                 addresses: vec![Address::Unix(path.trim_start_matches("//").into())],

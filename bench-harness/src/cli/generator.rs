@@ -72,9 +72,9 @@ impl Generator {
         self.pin.is_some()
     }
 
-    /// `default_cores` apply without `--pin`. A server that the generator has started
-    /// (`is_started`) has no reason to close a connection, so by default its clients do not
-    /// reconnect.
+    /// Builds the generator's settings. `default_cores` applies without `--pin`. A server started
+    /// by the generator (`is_started`) has no reason to close a connection, so its clients do not
+    /// reconnect by default.
     pub(super) fn settings(&self, is_started: bool, default_cores: Vec<usize>) -> Settings {
         let defaults = Settings::default();
         let reconnect = self

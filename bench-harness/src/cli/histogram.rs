@@ -1,10 +1,10 @@
-//! A histogram of latencies as bars for a terminal. Its rows have a logarithmic scale.
+//! Renders a latency histogram as a bar chart for the terminal, with logarithmically spaced rows.
 
 use crate::columns::{align, row};
 use crate::report::quantity::{count, time};
 use hdrhistogram::Histogram;
 
-/// Draws a row for each range from the least to the greatest latency.
+/// Draws a row for each bucket from the minimum to the maximum latency.
 pub(super) fn text(title: &str, histogram: &Histogram<u64>) -> String {
     let buckets = buckets(histogram);
     let Some(fullest) = buckets.iter().map(|bucket| bucket.count).max() else {
@@ -25,7 +25,7 @@ pub(super) fn text(title: &str, histogram: &Histogram<u64>) -> String {
     align(&rows, "  ").lines().zip(bars).map(line).collect()
 }
 
-/// The latencies from the limit of the bucket before to `below_ns`.
+/// Counts the latencies from the previous bucket's upper bound to `below_ns`.
 struct Bucket {
     below_ns: u64,
     count: u64,
@@ -60,7 +60,7 @@ fn bar(count: u64, fullest: u64) -> String {
     "█".repeat(eighths / 8) + EIGHTHS[eighths % 8]
 }
 
-/// The limits of the first decade, in nanoseconds. Each is about 1.5 times the one before.
+/// Bucket bounds of the first decade, in nanoseconds. Each is about 1.5 times the previous one.
 const STEPS: [u64; 6] = [10, 15, 20, 30, 45, 70];
 const DECADES: u32 = 13;
 const ROWS_MAX: usize = 16;

@@ -44,7 +44,7 @@ pub(super) struct Login {
 }
 
 impl Login {
-    /// Takes from the context what the command line does not set.
+    /// Fills in unset options from the context.
     pub(super) fn with_context(&self, context: &Context) -> Login {
         let mut login = self.clone();
         let has_name = self.user.is_some() || self.token.is_some();

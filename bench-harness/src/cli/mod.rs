@@ -1,11 +1,11 @@
-//! The command line: arguments, output and exit codes. Other modules measure.
+//! The command line: arguments, output and exit codes. The measuring is done in other modules.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `run` | `run` and `merge`: one scenario against one server, and its thresholds |
-//! | `compare` | `compare`: several servers in turns |
+//! | `compare` | `compare`: several servers in alternating runs |
 //! | `sweep` | `sweep`: one scenario at several rates or shard counts |
-//! | `crash` | `crash`: a server that is killed again and again |
+//! | `crash` | `crash`: repeatedly kills a server under load |
 //! | `trial` | `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order` |
 //! | `shares` | `shares`: the busiest thread's share under each kind of load |
 //! | `listing` | `scenarios` and `servers` |
@@ -15,12 +15,12 @@
 //! | `site` | the servers of one run |
 //! | `output` | result files |
 //! | `outcome` | the result of a run as text |
-//! | `histogram` | the latencies of a run as bars |
-//! | `progress` | the line that tells how far a run is |
+//! | `histogram` | the latencies of a run as a bar chart |
+//! | `progress` | the progress line |
 //! | `signals` | Ctrl-C |
 //!
 //! Exit codes: 0 for success, 1 if verification or a threshold failed, 2 if the command could not
-//! run to its end, 130 if the user ended it.
+//! complete, 130 if the user interrupted it.
 
 mod choice;
 mod compare;
@@ -54,7 +54,7 @@ const FAILED: u8 = 1;
 const CANNOT: u8 = 2;
 const INTERRUPTED: u8 = 130;
 
-/// The hidden commands.
+/// The `--help` footer that lists the hidden commands.
 const EXPERIMENTS: &str = "Experiments of the Trunkline project (see `trunkline-bench help NAME`):
   crash, failover, idle, leaves, micro, mqtt, order, outage, shares, storm, streaming";
 
@@ -161,7 +161,7 @@ fn failure(text: impl Into<String>) -> Failure {
     Failure { text: text.into() }
 }
 
-/// Opens a result file before the run, so that an error comes early.
+/// Opens a result file before the run, so that a bad path fails early.
 fn open_draft(path: &Path) -> Result<Draft, Failure> {
     Draft::open(path).map_err(|error| {
         failure(format!(
@@ -179,7 +179,7 @@ fn publish(mut draft: Draft, content: &[u8]) -> Result<(), Failure> {
         .map_err(|error| failure(format!("cannot write {place}: {error}")))
 }
 
-/// Runs the command of this process.
+/// Parses the command line and runs the command.
 pub fn main() -> ExitCode {
     let command_line = CommandLine::parse();
     let done = match command_line.command {
@@ -218,7 +218,7 @@ pub fn main() -> ExitCode {
     })
 }
 
-/// Prints to standard output. A closed pipe is no error.
+/// Prints to standard output, ignoring a broken pipe.
 fn print(text: &str) -> Result<(), Failure> {
     let mut output = io::stdout().lock();
     match output

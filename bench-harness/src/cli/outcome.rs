@@ -8,8 +8,8 @@ use crate::report::quantity::{bytes, cores, count, plain, rate, seconds, time};
 use crate::report::{threads, timeline};
 use crate::scenario::{Exchange, Work};
 
-/// The whole result. `pids` are the processes of the servers. `is_tolerated` says that the
-/// verdict is within the user's limit.
+/// Formats the full result. `pids` are the server processes. `is_tolerated` is set if the verdict
+/// is within the user's error limit.
 pub(super) fn text(
     record: &Record,
     histograms: Option<&Histograms>,
@@ -185,7 +185,7 @@ fn verdict(record: &Record, is_tolerated: bool) -> String {
     }
 }
 
-/// The result of a load on streams.
+/// Formats the verification result of a JetStream load.
 fn stored(record: &Record, work: Work) -> String {
     let many = count(record.delivered.messages);
     match (record.scenario.verify, work) {

@@ -43,7 +43,7 @@ pub(super) struct Drafts {
     hlog: Option<Draft>,
 }
 
-/// The target of a result.
+/// The destination of a result.
 pub(super) enum Place {
     Nowhere,
     StandardOutput,
@@ -71,7 +71,7 @@ impl Place {
     }
 }
 
-/// Rejects two options that name one file.
+/// Rejects two options that name the same file.
 pub(super) fn check_distinct(files: &[(&str, &Option<PathBuf>)]) -> Result<(), Failure> {
     for (index, (option, path)) in files.iter().enumerate() {
         if path.is_some()
@@ -85,7 +85,8 @@ pub(super) fn check_distinct(files: &[(&str, &Option<PathBuf>)]) -> Result<(), F
     Ok(())
 }
 
-/// Prints the text for people. It goes to standard error if a result takes standard output.
+/// Prints the human-readable text: to standard output, or to standard error if a result is written
+/// to standard output.
 pub(super) fn print_beside(text: &str, places: &[&Place]) -> Result<(), Failure> {
     if places.iter().any(|it| matches!(it, Place::StandardOutput)) {
         eprint!("{text}");

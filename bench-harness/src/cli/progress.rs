@@ -1,5 +1,5 @@
 //! The progress line, which shows the last interval of the timeline. On a terminal it is rewritten
-//! in place. Otherwise there is one line a second, if the user asks for it.
+//! in place. Otherwise one line per second is printed, if requested.
 
 use crate::load::{Phase, Progress};
 use crate::report::{quantity, timeline};
@@ -9,7 +9,7 @@ use std::io::{self, IsTerminal, Write};
 #[derive(Debug)]
 pub(super) struct ProgressLine {
     style: Style,
-    /// The beginning of the line, such as which run of a comparison this is.
+    /// Printed at the start of the line, for example to identify a run within a comparison.
     prefix: String,
     is_showing: bool,
 }
@@ -35,7 +35,7 @@ impl ProgressLine {
         }
     }
 
-    /// Begins another run.
+    /// Sets the prefix for the next run.
     pub(super) fn begin(&mut self, prefix: String) {
         self.prefix = prefix;
     }
@@ -45,7 +45,7 @@ impl ProgressLine {
             return;
         }
         let text = format!("{}{}", self.prefix, line(progress));
-        // Ignored: a run does not fail because of its progress line.
+        // A failure to print progress must not fail the run.
         let mut out = io::stderr().lock();
         if self.style == Style::InPlace {
             let _ = write!(out, "\r\x1b[K{text}");

@@ -1,5 +1,5 @@
-//! `run`: one scenario against one server or cluster. `merge` ends the same way, with the combined
-//! record of several runs.
+//! `run`: one scenario against one server or cluster. Also `merge`, which reports the combined
+//! record of several runs in the same way.
 
 use super::output::{Drafts, Output};
 use super::progress::ProgressLine;
@@ -133,7 +133,7 @@ impl Limits {
         thresholds.violations(record).is_empty()
     }
 
-    /// Prints each threshold that the run misses, and returns the exit code.
+    /// Prints each violated threshold, and returns the exit code.
     fn judge(&self, record: &Record) -> ExitCode {
         if record.interrupted && self.tolerates(record) {
             return ExitCode::from(INTERRUPTED);

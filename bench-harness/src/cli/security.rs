@@ -29,7 +29,7 @@ pub(super) struct Security {
 }
 
 impl Security {
-    /// Takes from the context what the command line does not set.
+    /// Fills in unset options from the context.
     pub(super) fn with_context(&self, context: &Context) -> Security {
         let either =
             |own: &Option<PathBuf>, setting| own.clone().or_else(|| context::file(setting));
@@ -42,7 +42,8 @@ impl Security {
         }
     }
 
-    /// `is_secure`: the address asks for TLS. `place` is the host, with or without its port.
+    /// Returns the TLS configuration, if the options or the URL scheme (`is_secure`) request TLS.
+    /// `place` is the host, with or without its port.
     pub(super) fn wanted(&self, is_secure: bool, place: &str) -> Result<Option<Tls>, Failure> {
         let is_wanted = is_secure
             || self.tls

@@ -75,7 +75,7 @@ struct Load {
 impl Setup {
     pub(super) fn scenario(&self) -> Result<Scenario, Failure> {
         let form = self.load.form()?;
-        // A scenario with another duration keeps its name.
+        // Changing only the length or warm-up does not rename the scenario.
         let shape = Form {
             duration: None,
             messages: None,

@@ -20,7 +20,7 @@ use std::time::Duration;
 
 const CLIENTS_MAX: u32 = 60_000;
 const RATE_MAX: u32 = 100_000_000;
-/// No load but that of TLS has more connections.
+/// Maximum number of connections of any load except the TLS load.
 const CONNECTIONS: u32 = 1000;
 
 #[derive(Debug, clap::Args)]
@@ -79,7 +79,7 @@ pub(super) fn run(arguments: &Arguments) -> Result<ExitCode, Failure> {
     } else {
         CONNECTIONS
     };
-    // Before the servers start, because they inherit the limit.
+    // Raise the limit before starting the servers, which inherit it.
     allow_files(connections.into(), OTHER_FILES)?;
     let json = Place::open(arguments.json.as_deref())?;
     let stop = signals::stop_flag()?;
@@ -134,7 +134,7 @@ impl Arguments {
     }
 
     fn servers(&self) -> Result<Vec<Server>, Failure> {
-        // A server that can be a hub has the arguments for a configuration file.
+        // Any server that can be a hub has the arguments for passing a configuration file.
         let mut servers = self
             .choice
             .sides(&self.first, &self.against, 1, Topology::Leaf)?;

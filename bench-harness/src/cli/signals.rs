@@ -1,5 +1,5 @@
-//! Ctrl-C: the first one ends the run and shows the results so far. The second one ends the program
-//! and its servers at once.
+//! Ctrl-C handling. The first signal ends the run and shows the results so far. The second
+//! immediately ends the program and its servers.
 
 use super::INTERRUPTED;
 use crate::server::process::abandon_all;
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 
-/// The first signal sets this flag.
+/// Installs the signal handler, and returns the flag that the first signal sets.
 pub(super) fn stop_flag() -> io::Result<Arc<AtomicBool>> {
     let stop = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&stop);

@@ -1,4 +1,4 @@
-//! The servers of one run, whether the generator has started them or they were running.
+//! The servers of one run, whether started by the generator or already running.
 
 use super::progress::ProgressLine;
 use super::{Failure, failure};
@@ -12,10 +12,11 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::sync::atomic::AtomicBool;
 
-/// Any other process that listens may be a proxy, such as `docker-proxy` or `kubectl`.
+/// Process names that identify a server. Any other listening process may be a proxy, such as
+/// `docker-proxy` or `kubectl`.
 const SERVER_PROGRAMS: [&str; 5] = ["trunkline", "nats", "redis", "valkey", "mosquitto"];
 
-/// Dropping it stops the servers that were started.
+/// The servers under test. Dropping a `Site` stops any servers that were started for it.
 pub(super) struct Site {
     identity: ServerIdentity,
     pub(super) target: Target,
@@ -95,7 +96,8 @@ impl Site {
     }
 }
 
-/// The local processes of all servers, or none, because a part of a cluster's cost would mislead.
+/// Returns the local PIDs of all servers. Returns none if any is missing, because the cost of a
+/// partial cluster would be misleading.
 pub(super) fn server_processes(target: &Target) -> Vec<u32> {
     let is_server = |pid: &u32| {
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();

@@ -23,7 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// The default scenario of `--shards`. It has enough connections to keep 32 shards busy.
 const SHARDS_SCENARIO: &str = "pairs-64";
-/// Without `--duration`, a step takes at most this long.
+/// Maximum duration of a step, unless `--duration` is given.
 const STEP_S: f64 = 3.0;
 
 #[derive(Debug, clap::Args)]

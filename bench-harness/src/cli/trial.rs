@@ -1,5 +1,5 @@
-//! `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and `order`: servers in
-//! turns, new ones for each trial.
+//! The trial commands: `storm`, `failover`, `idle`, `leaves`, `outage`, `mqtt`, `streaming` and
+//! `order`. The servers under comparison alternate, and each trial gets fresh processes.
 
 use super::choice::{Choice, Links, cluster_size, replicas};
 use super::output::Place;
@@ -19,19 +19,20 @@ use std::process::ExitCode;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// The generator needs some 60 bytes for each.
+/// Maximum of `--subscriptions`. The generator needs about 60 bytes per subscription.
 const SUBSCRIPTIONS_MAX: u32 = 100_000_000;
-/// The generator needs some 10 bytes for each.
+/// Maximum of `--missed`. The generator needs about 10 bytes per message.
 const MISSED_MAX: u32 = 100_000_000;
 const STREAMS_MAX: u32 = 1_000_000;
-/// Each needs a port of its own on 127.0.0.1.
+/// Maximum of `--leaves`. Each leaf node needs its own port on 127.0.0.1.
 const LEAVES_MAX: u32 = 25_000;
 const MQTT_COUNT_MAX: u32 = 1_000_000;
-/// A channel keeps a million messages by default, and the trial adds two.
+/// Maximum of `streaming --count`. A channel keeps a million messages by default, and the trial
+/// adds two.
 const STREAMING_COUNT_MAX: u32 = 999_000;
-/// The generator needs some 30 bytes for each message, and 80 for each key.
+/// Maximum of the counts of `order`. The generator needs about 30 bytes per message and 80 per key.
 const ORDER_COUNT_MAX: u32 = 10_000_000;
-/// The files of the generator, or of a server, that are not devices.
+/// File descriptors that the generator or a server needs in addition to one per device.
 pub(super) const OTHER_FILES: u64 = 256;
 
 #[derive(Debug, clap::Args)]
@@ -291,7 +292,7 @@ pub(super) fn mqtt(arguments: &MqttArguments) -> Result<ExitCode, Failure> {
         }
     }
     if matches!(trial, MqttTrial::Idle | MqttTrial::Sessions) {
-        // Before the servers start, because they inherit the limit.
+        // Raise the limit before starting the servers, which inherit it.
         allow_files(count.into(), OTHER_FILES)?;
     }
     let trial: &dyn Trial = match trial {

@@ -1,17 +1,16 @@
 //! The regression gate: decides from a case's rounds whether the first server has become slower.
 //!
-//! Each figure is judged by its ratios so far, and an undecided figure asks for another round:
+//! Each metric is judged by its ratios so far. An undecided metric triggers another round:
 //!
-//! | the figure is | if |
+//! | the metric is | if |
 //! |---|---|
 //! | regressed | its estimate is beyond the threshold, and differs from 1 at 99.99 % confidence |
-//! | within the threshold | its whole 95 % interval is |
+//! | within the threshold | its entire 95 % interval is within the threshold |
 //! | undecided | otherwise |
 //!
-//! The first level is so strict because a job checks dozens of figures after each of many rounds,
-//! and every one of those checks could raise a false alarm. After the last round there is only one
-//! more check, so a figure whose whole 99 % interval is beyond the threshold has then regressed
-//! too.
+//! The first level is strict because a job checks dozens of metrics after each of many rounds, and
+//! any of those checks could raise a false alarm. After the last round only one check remains, so a
+//! metric whose entire 99 % interval is beyond the threshold then also counts as regressed.
 
 use super::ratios::each_round;
 use super::statistics::{Estimate, REPORTED};
@@ -20,7 +19,8 @@ use crate::report::difference::{COUNTS, CPU_PER_MESSAGE, Difference, Figure, THR
 
 const REGRESSED_CONFIDENCE: f64 = 0.9999;
 const WITHIN_CONFIDENCE: f64 = 0.95;
-/// System calls and context switches that are rarer per message than this cost next to nothing.
+/// System calls and context switches are ignored below this count per message, where their cost is
+/// negligible.
 const COUNT_MIN: f64 = 0.1;
 
 /// The settings of the gate.
@@ -73,8 +73,8 @@ impl Gate {
         }
     }
 
-    /// Throughput and CPU time always count. System calls and context switches can only show a
-    /// regression, and only where they are steadier than the throughput.
+    /// Judges each metric. Throughput and CPU time always count. System calls and context switches
+    /// can only show a regression, and only if they are less noisy than the throughput.
     fn judge_figures(
         &self,
         rounds: &[Round],
@@ -122,7 +122,7 @@ impl Gate {
 }
 
 impl Finding {
-    /// Whether this case fails the gate. A case that could not be compared does.
+    /// Whether this case fails the gate. A case that could not be compared fails too.
     pub fn fails(&self) -> bool {
         matches!(self.outcome, Outcome::Regressed | Outcome::Unknown) && !self.accepted
     }

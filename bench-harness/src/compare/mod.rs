@@ -1,7 +1,7 @@
-//! Compares servers: they run the same scenarios in turns on one machine. So their ratios are
-//! meaningful, even if the figures of the machine are not.
+//! Compares servers by running the same scenarios against each in turn on one machine. The ratios
+//! are therefore meaningful even if the machine's absolute numbers are not.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `schedule` | the order of servers, and a rate that all can sustain |
 //! | `ratios` | the ratios over the rounds |
@@ -9,11 +9,11 @@
 //! | `gate` | whether the first server has regressed |
 //! | `table` | the result as text |
 //!
-//! - A round runs every server once. Every second round has the reverse order. Incomplete rounds
-//!   are left out. A case gets more rounds while its result is unclear, up to a limit.
+//! - A round runs every server once. Every second round runs in reverse order. Incomplete rounds
+//!   are discarded. A case gets more rounds while its result is inconclusive, up to a limit.
 //! - A server has no ratios in a scenario that it does not support, or in which it failed or lost
-//!   messages. A warning says why.
-//! - A [`Runner`] runs the servers: nothing here starts a process or reads a clock.
+//!   messages. A warning gives the reason.
+//! - A [`Runner`] runs the servers. This module starts no process and reads no clock.
 
 mod gate;
 pub(crate) mod ratios;
@@ -33,9 +33,10 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub use gate::Gate;
 pub use table::text;
 
-/// With fewer rounds, the confidence intervals are too wide to say much.
+/// Minimum number of rounds for useful confidence intervals.
 pub const PAIRS_MIN: usize = 5;
-/// Without a gate, a result is clear once it is significant, or known to be within this factor.
+/// Without a gate, a result is conclusive once it is significant, or known to be within this
+/// factor.
 const PRECISION: f64 = 1.05;
 
 /// The settings of a comparison.
@@ -54,13 +55,13 @@ pub struct Plan {
 /// The load of a case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
-    /// Each server as fast as it can.
+    /// Each server runs at its maximum rate.
     Saturation,
     /// A rate that all servers can sustain.
     Rate,
 }
 
-/// Runs a scenario with a new process of the server.
+/// Runs a scenario against a fresh process of the server.
 pub trait Runner {
     fn run(&mut self, server: &Server, scenario: &Scenario, place: Place)
     -> Result<Record, String>;
@@ -69,7 +70,7 @@ pub trait Runner {
 /// The position of a run in the comparison, for the progress line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Place {
-    /// Counts from 1. It is 0 for a run that only finds a rate.
+    /// One-based. 0 marks a probe run that only determines a rate.
     pub round: usize,
     pub rounds: usize,
 }
@@ -81,7 +82,7 @@ pub struct Compared {
     pub is_sound: bool,
 }
 
-/// Runs the plan. If `stop` is set, returns the complete cases and rounds so far.
+/// Runs the plan. If `stop` is set, returns the cases and rounds completed so far.
 pub fn compare(
     plan: &Plan,
     started: String,
@@ -165,7 +166,8 @@ impl Work<'_> {
         } else {
             self.probe(scenario, able)
         };
-        // Subscribers read stored messages as fast as they can.
+        // Without publishers there is no rate: subscribers read stored messages as fast as they
+        // can.
         let has_rate = scenario.publishers > 0;
         if !self.plan.at.contains(&At::Rate) || !has_rate || self.is_stopped() {
             return;
@@ -189,7 +191,8 @@ impl Work<'_> {
         }
     }
 
-    /// The servers that support the scenario. Empty if the first one does not.
+    /// Returns the indexes of the servers that support the scenario, or none if the first server
+    /// does not.
     fn able(&mut self, scenario: &Scenario) -> Vec<usize> {
         let mut able = Vec::new();
         for (index, server) in self.plan.servers.iter().enumerate() {
@@ -247,7 +250,8 @@ impl Work<'_> {
         published
     }
 
-    /// The servers for one more round, starting with the first. Fewer than two if none is needed.
+    /// Returns the servers that need another round, starting with the first server. Returns fewer
+    /// than two if no round is needed.
     fn needing_more(&self, rounds: &[Round], able: &[usize]) -> Vec<usize> {
         let name = |index: usize| self.plan.servers[index].name.as_str();
         let mut wanted = able.to_vec();
@@ -293,7 +297,7 @@ impl Work<'_> {
             let server = &self.plan.servers[index];
             match self.runner.run(server, scenario, place) {
                 Ok(record) => records.push(record),
-                // Ctrl-C has ended the wait for a cluster, which is not the server's fault.
+                // Ctrl-C interrupted the wait for a cluster. The server is not at fault.
                 Err(_) if self.is_stopped() => break,
                 Err(reason) => {
                     self.warnings.push(format!(
@@ -376,7 +380,7 @@ impl Work<'_> {
     }
 }
 
-/// Whether throughput or CPU time may or may not differ by more than [`PRECISION`].
+/// Whether it is still unknown if throughput or CPU time differ by more than [`PRECISION`].
 fn is_unclear(rounds: &[Round], first: &str, other: &str) -> bool {
     let ratios = ratios::ratios(rounds, first, other);
     let figures = [ratios.delivered_per_s, ratios.server_ns_per_message];
@@ -393,7 +397,7 @@ impl GateResult {
         self.findings.iter().any(Finding::fails)
     }
 
-    /// `The regression gate passed: …`.
+    /// Returns a one-line summary, such as `The regression gate passed: …`.
     pub fn sentence(&self) -> String {
         let limit = format!(
             "{} %",

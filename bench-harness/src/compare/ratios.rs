@@ -1,5 +1,5 @@
-//! The ratios of a case: their median and range over the rounds. The servers of a round ran within
-//! seconds of each other, so a slow moment of the machine hardly changes a ratio.
+//! The ratios of a case: their median and range over the rounds. The servers of a round run within
+//! seconds of each other, so a temporary slowdown of the machine barely affects a ratio.
 
 use crate::record::{Ratios, Record, Round, Spread};
 use crate::report::difference::{
@@ -7,7 +7,7 @@ use crate::report::difference::{
     THROUGHPUT,
 };
 
-/// The ratios over the rounds that have both servers.
+/// Computes the ratios over the rounds that include both servers.
 pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
     let spread = |figure| Spread::of_ratios(&each_round(rounds, first, other, &figure));
     Ratios {
@@ -21,7 +21,8 @@ pub(crate) fn ratios(rounds: &[Round], first: &str, other: &str) -> Ratios {
     }
 }
 
-/// A figure's ratio in each round that has it for both servers. Above 1, the first one is better.
+/// Returns a metric's ratio for each round in which both servers have it. Above 1, the first server
+/// is better.
 pub(super) fn each_round(rounds: &[Round], first: &str, other: &str, figure: &Figure) -> Vec<f64> {
     let ratio = |round| {
         let value = |name| (figure.value)(of(round, name)?).filter(|value| *value > 0.0);
@@ -43,7 +44,7 @@ fn of<'a>(round: &'a Round, name: &str) -> Option<&'a Record> {
 }
 
 impl Spread {
-    /// `None` without values.
+    /// Returns `None` if `figures` is empty.
     pub fn of(figures: &[f64]) -> Option<Spread> {
         let mut sorted = figures.to_vec();
         sorted.sort_by(f64::total_cmp);

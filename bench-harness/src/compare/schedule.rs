@@ -1,7 +1,7 @@
 //! The order of servers in a round, and the rate at which they are compared.
 
-/// The servers of one round. Every second round has the reverse order (A B, B A, …), so that a
-/// machine that becomes slower or faster favours no server.
+/// Returns the order of the servers in a round. Every second round is reversed (A B, B A, …), so
+/// that drift in the machine's speed favours no server.
 pub(crate) fn turns(round: usize, servers: &[usize]) -> Vec<usize> {
     let mut order = servers.to_vec();
     if round % 2 == 1 {
@@ -10,7 +10,8 @@ pub(crate) fn turns(round: usize, servers: &[usize]) -> Vec<usize> {
     order
 }
 
-/// Half of what the slowest server published at saturation, rounded down to two digits.
+/// Returns half of the slowest server's publish rate at saturation, rounded down to two significant
+/// digits.
 pub(crate) fn shared_rate(saturation_per_s: impl IntoIterator<Item = f64>) -> Option<f64> {
     let slowest = saturation_per_s.into_iter().reduce(f64::min)?;
     let half = slowest / 2.0;

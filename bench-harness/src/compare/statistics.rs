@@ -22,7 +22,7 @@ pub(crate) struct Estimate {
 }
 
 impl Estimate {
-    /// `None` for fewer than two ratios, which must be positive.
+    /// Returns `None` for fewer than two ratios. The ratios must be positive.
     pub(crate) fn of(ratios: &[f64]) -> Option<Estimate> {
         if ratios.len() < 2 {
             return None;
@@ -84,8 +84,8 @@ pub(super) mod tests {
     use super::*;
     use crate::rng::Rng;
 
-    /// A factor near 1 with a standard deviation of `sigma`. One in twenty is three times as far
-    /// off.
+    /// Returns a random factor near 1 with standard deviation `sigma`. One in twenty is an outlier
+    /// with three times the deviation.
     pub(in crate::compare) fn noise(rng: &mut Rng, sigma: f64) -> f64 {
         let normal = (0..12).map(|_| rng.below(1000) as f64 / 999.0).sum::<f64>() - 6.0;
         let scale = if rng.below(20) == 0 { 3.0 } else { 1.0 };

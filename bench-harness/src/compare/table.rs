@@ -1,4 +1,4 @@
-//! A comparison as text for a terminal: the figures of each case, then a summary.
+//! Formats a comparison for the terminal: the metrics of each case, then a summary.
 
 use crate::columns::{Row, align, row};
 use crate::record::{Case, Comparison, Finding, Ratios, Record, Spread};
@@ -7,7 +7,7 @@ use crate::report::quantity;
 use crate::scenario::{Exchange, Rate};
 use std::iter::once;
 
-/// The whole result.
+/// Formats the full result.
 pub fn text(comparison: &Comparison) -> String {
     let first = comparison.servers.first().map_or("", String::as_str);
     let machine = &comparison.machine;
@@ -46,14 +46,14 @@ pub fn text(comparison: &Comparison) -> String {
     text
 }
 
-/// The size of the clusters. It is the same in all runs.
+/// Describes the cluster size, which is the same in all runs.
 fn cluster_note(comparison: &Comparison) -> String {
     let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
     let record = rounds.flat_map(|round| &round.records).next();
     record.map_or_else(String::new, |record| record.server.cluster_note())
 }
 
-/// Where the load generator ran. It is the same in all runs.
+/// Describes the load generator's pinning, which is the same in all runs.
 fn generator(comparison: &Comparison) -> String {
     let rounds = comparison.cases.iter().flat_map(|case| &case.rounds);
     let pinned = rounds
@@ -99,7 +99,7 @@ fn one_case(case: &Case, servers: &[String]) -> String {
     )
 }
 
-/// How long the disk took, if the scenario needs it: the median of all runs.
+/// Describes the disk's fsync latency, as the median of all runs, if the scenario uses the disk.
 fn flush(case: &Case) -> String {
     let records = case.rounds.iter().flat_map(|round| &round.records);
     let flushes: Vec<f64> = records
@@ -113,7 +113,7 @@ fn flush(case: &Case) -> String {
     })
 }
 
-/// `fan-out-8, at saturation`.
+/// Returns a title such as `fan-out-8, at saturation`.
 fn title(case: &Case) -> String {
     let name = case.scenario.title();
     match case.scenario.rate {
@@ -122,7 +122,7 @@ fn title(case: &Case) -> String {
     }
 }
 
-/// The first warning of one server's runs: most runs have the same ones.
+/// Formats only the first warning of a server's runs, since most runs have the same warnings.
 fn note(case: &Case, server: &str) -> Option<String> {
     let records = of(case, server);
     let warned: Vec<String> = records
@@ -167,7 +167,7 @@ fn median(records: &[&Record], figure: &Figure) -> String {
     )
 }
 
-/// How the first server's figures differ, and the confidence intervals.
+/// Returns two rows: how the first server's metrics differ, and the confidence intervals.
 fn ratio_rows(first: &str, ratios: &Ratios) -> [Row; 2] {
     let row = |name: String, cell: fn(&Difference) -> String| {
         let cells = FIGURES.iter().map(|figure| {
@@ -186,8 +186,8 @@ fn ratio_rows(first: &str, ratios: &Ratios) -> [Row; 2] {
     ]
 }
 
-/// A line for each case: the first server's processor time and latencies, and how they differ from
-/// those of the other server.
+/// Formats one line per case: the first server's CPU time and latencies, and how they differ from
+/// the other server's.
 fn summary(cases: &[Case], first: &str, other: &str) -> String {
     let mut rows = vec![row(["", "CPU", "", "p50 latency", "", "p99 latency", ""])];
     for case in cases {

@@ -7,7 +7,7 @@ use crate::scenario::{Exchange, Sharing};
 use crate::server::{Ability, ServerTable};
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Returns results from a table, and remembers the runs.
+/// Returns results from a table, and records the runs.
 struct Fake<'a> {
     /// For each server: messages per second, and nanoseconds per message.
     strength: &'a [(&'a str, f64, f64)],
@@ -335,7 +335,8 @@ fn the_text_has_the_warnings_of_the_runs() {
     assert_eq!(text.matches("warning").count(), 1, "{text}");
 }
 
-/// The first server is `slowdown` times slower than the others, and each figure has its own noise.
+/// Makes the first server `slowdown` times slower than the others, with independent noise on each
+/// metric.
 struct Noisy {
     rng: Rng,
     sigma: f64,
@@ -371,7 +372,7 @@ fn compared_with_noise(plan: &Plan, runner: &mut dyn Runner) -> Comparison {
     compare(plan, String::new(), runner, &AtomicBool::new(false)).comparison
 }
 
-/// How many of 100 jobs fail the gate, if each has this many cases.
+/// Returns how many of 100 jobs with `cases` cases each fail the gate.
 fn failed_jobs(cases: usize, slowdown: f64) -> usize {
     let mut plan = gated(&["trunkline", "nats-server"], &[]);
     plan.scenarios = vec![Scenario::default(); cases];

@@ -1,8 +1,8 @@
-//! The system calls of a process, and the bytes of each receive and send.
+//! Counts the system calls of a process, and the bytes per receive and send.
 //!
-//! `perf stat` counts them with tracepoints of the kernel, including operations of an io_uring.
-//! This takes some hundred nanoseconds of the server's time per call, and needs root. The bytes are
-//! those that `ss` reports for the server's connections, without the headers of TCP.
+//! `perf stat` counts them with kernel tracepoints, which include io_uring operations. This costs
+//! the server a few hundred nanoseconds per call, and needs root. Byte counts are what `ss` reports
+//! for the server's connections, excluding TCP headers.
 
 use crate::temporary::TemporaryDirectory;
 use rustix::fs::{CWD, Mode, OFlags, mkfifoat};
@@ -19,16 +19,16 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 const SYSTEM_CALLS: &str = "raw_syscalls:sys_enter";
 const RECEIVES: &str = "sock:sock_recv_length";
 const SENDS: &str = "sock:sock_send_length";
-/// Without calls that moved no bytes.
+/// Tracepoint filter that excludes calls that moved no bytes.
 const MOVED_BYTES: &str = "ret > 0";
 
-/// The counts of the measured time.
+/// The counts during the measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Calls {
     pub system_calls: u64,
     pub receives: u64,
     pub sends: u64,
-    /// Absent without `ss`, and on a Unix socket.
+    /// `None` if `ss` is not installed, or the server uses a Unix socket.
     pub bytes: Option<Bytes>,
 }
 
@@ -60,14 +60,14 @@ pub struct CallCounter {
     control: File,
     answers: File,
     directory: TemporaryDirectory,
-    /// Absent if the server has a Unix socket: `ss` has no bytes for it.
+    /// `None` if the server uses a Unix socket, for which `ss` reports no bytes.
     port: Option<u16>,
     bytes_before: Option<Bytes>,
     bytes: Option<Bytes>,
 }
 
 impl CallCounter {
-    /// Prepares counting, disabled at first. An error says what is missing.
+    /// Starts `perf` with counting disabled. An error explains what is missing.
     pub fn new(pid: u32, port: Option<u16>) -> Result<CallCounter, String> {
         let directory = TemporaryDirectory::create().map_err(|error| error.to_string())?;
         let pipe = |name: &str| make_pipe(&directory.path().join(name));
@@ -124,7 +124,7 @@ impl CallCounter {
         })
     }
 
-    /// Sends a command and waits until it is done.
+    /// Sends a control command to `perf` and waits for its ack.
     fn tell(&mut self, command: &str) -> io::Result<()> {
         self.control.write_all(command.as_bytes())?;
         self.control.write_all(b"\n")?;
@@ -174,8 +174,8 @@ impl Drop for CallCounter {
     }
 }
 
-/// Opened for reading and writing, so that opening does not wait for the other side, and
-/// non-blocking, for a time-out.
+/// Creates a FIFO. It is opened read-write so that `open` does not wait for the other side, and
+/// non-blocking so that reads can time out.
 fn make_pipe(path: &Path) -> io::Result<File> {
     mkfifoat(CWD, path, Mode::RUSR | Mode::WUSR)?;
     OpenOptions::new()
@@ -230,7 +230,7 @@ fn connection_bytes(port: u16) -> Option<Bytes> {
     })
 }
 
-/// `ss` leaves out the field for connections without bytes.
+/// Sums a field over all connections. `ss` omits the field for connections that moved no bytes.
 fn sum_of(text: &str, name: &str) -> u64 {
     text.split_whitespace()
         .filter_map(|word| word.strip_prefix(name)?.parse::<u64>().ok())

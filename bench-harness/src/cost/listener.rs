@@ -1,4 +1,4 @@
-//! Finds the process that serves an address, if it is on this machine and we may see it.
+//! Finds the process that serves an address, if it is local and visible to us.
 
 use crate::load::Address;
 use rustix::net::sockopt::socket_peercred;
@@ -15,7 +15,7 @@ pub fn process_listening_at(address: &Address) -> Option<u32> {
     }
 }
 
-/// The kernel tells a client which process has opened the socket.
+/// Gets the listener's PID from `SO_PEERCRED`.
 fn listening_at_file(path: &Path) -> Option<u32> {
     let server = socket_peercred(UnixStream::connect(path).ok()?).ok()?;
     u32::try_from(server.pid.as_raw_nonzero().get()).ok()
@@ -41,7 +41,8 @@ fn listening_at_port(address: SocketAddr) -> Option<u32> {
         .map(|(_, pid)| pid)
 }
 
-/// Another machine's address may have the port of a server on this machine. That is not the server.
+/// Whether the address is local. A remote server must not be confused with a local process that
+/// listens on the same port.
 fn is_here(address: IpAddr) -> bool {
     UdpSocket::bind((address, 0)).is_ok()
 }
@@ -107,7 +108,7 @@ mod tests {
     #[test]
     fn the_port_of_another_machine_is_not_looked_up_here() {
         let listener = TcpListener::bind("0.0.0.0:0").unwrap();
-        // An address for documentation, which no machine has.
+        // An address reserved for documentation, which no machine has.
         let elsewhere = SocketAddr::new(
             "192.0.2.1".parse().unwrap(),
             listener.local_addr().unwrap().port(),

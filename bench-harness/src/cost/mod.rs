@@ -1,10 +1,10 @@
-//! The server's processor time, memory and context switches, from `/proc`; and its system calls
-//! (`calls`), if the user wants them.
+//! Measures the server's CPU time, memory and context switches through `/proc`, and optionally its
+//! system calls (`calls`).
 //!
-//! - It reads some small files, three times in a run. While messages are measured, it does nothing.
-//! - Memory counts from before the first connection of the load; everything else from the first
+//! - A few small files are read three times per run, and nothing while messages are being measured.
+//! - Memory is measured from before the load's first connection; everything else from the first
 //!   measured message.
-//! - Figures that the kernel does not report are absent.
+//! - Metrics that the kernel does not report are absent.
 
 mod calls;
 mod listener;
@@ -25,7 +25,7 @@ use crate::record::{ServerCost, ThreadCost};
 pub struct Watch {
     directory: PathBuf,
     memory_before_bytes: u64,
-    /// The kernel's peak value was reset, so it is from this run.
+    /// Whether the kernel's peak RSS was reset, so that it belongs to this run.
     is_peak_ours: bool,
     peak_bytes: u64,
     begun: Option<Usage>,
@@ -33,7 +33,7 @@ pub struct Watch {
 }
 
 impl Watch {
-    /// Call it before the load connects.
+    /// Starts monitoring `pid`. Call this before the load connects.
     pub fn new(pid: u32) -> io::Result<Watch> {
         let directory = PathBuf::from(format!("/proc/{pid}"));
         // Fails early if the process cannot be read.
@@ -107,7 +107,7 @@ impl Watch {
 }
 
 impl ServerCost {
-    /// The cost of all servers for the same messages. `None` if the cost of one is not known.
+    /// Sums the costs of all servers for the same messages. Returns `None` if any cost is unknown.
     pub(crate) fn sum(costs: impl IntoIterator<Item = Option<ServerCost>>) -> Option<ServerCost> {
         let costs = costs.into_iter();
         costs.reduce(|sum, cost| Some(sum?.plus(&cost?))).flatten()
@@ -141,10 +141,10 @@ impl ServerCost {
     }
 }
 
-/// What a process has used since its start.
+/// A process's resource usage since it started.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Usage {
-    /// In clock ticks (usually of 10 ms), with threads that have ended.
+    /// In clock ticks (usually 10 ms), including threads that have exited.
     user_ticks: u64,
     system_ticks: u64,
     threads: BTreeMap<u32, Thread>,
@@ -188,8 +188,9 @@ impl Usage {
         })
     }
 
-    /// The exact sum of the threads' clocks, divided into user and system time in the proportion of
-    /// the ticks. If a thread has ended, its clock is missing, and the ticks are used alone.
+    /// Returns the usage since `begun`. The exact sum of the thread clocks is split into user and
+    /// system time in proportion to the ticks. If a thread has exited, its clock is gone, and only
+    /// the ticks are used.
     fn since(&self, begun: &Usage) -> Spent {
         let user_ns = ticks_to_ns(self.user_ticks.saturating_sub(begun.user_ticks));
         let system_ns = ticks_to_ns(self.system_ticks.saturating_sub(begun.system_ticks));
@@ -215,8 +216,8 @@ impl Usage {
         }
     }
 
-    /// The time of each thread since `begun`, the busiest one first. A thread that has ended is
-    /// missing. `None` if the kernel has no clocks of threads.
+    /// Returns each thread's CPU time since `begun`, busiest first, omitting threads that have
+    /// exited. Returns `None` if the kernel has no per-thread clocks.
     fn thread_costs(&self, begun: &Usage) -> Option<Vec<ThreadCost>> {
         let cost = |(id, thread): (&u32, &Thread)| {
             let before = begun.threads.get(id).map_or(Some(0), |it| it.run_ns)?;
@@ -231,7 +232,7 @@ impl Usage {
     }
 }
 
-/// The share of the busiest one among the threads that count.
+/// Returns the busiest thread's share of the CPU time of the threads selected by `counts`.
 fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Option<f64> {
     let counted = threads.iter().filter(|thread| counts(thread));
     let spent_ns: Vec<u64> = counted.map(|thread| thread.cpu_ns).collect();
@@ -240,7 +241,7 @@ fn busiest_share(threads: &[ThreadCost], counts: fn(&ThreadCost) -> bool) -> Opt
     (spent_ns.len() > 1 && sum_ns > 0).then(|| most_ns as f64 / sum_ns as f64)
 }
 
-/// Its name says that it is a shard of Trunkline.
+/// Whether the thread's name identifies it as a Trunkline shard.
 fn is_shard(thread: &ThreadCost) -> bool {
     thread.name.starts_with("shard-")
 }
@@ -261,8 +262,8 @@ impl Thread {
     }
 }
 
-/// Fields 14 and 15 of a `stat` file. The second field is the program's name in brackets, which may
-/// contain brackets and spaces.
+/// Parses fields 14 and 15 (`utime` and `stime`) of a `stat` file. The second field is the program
+/// name in parentheses, and may itself contain parentheses and spaces.
 pub(crate) fn ticks(stat: &str) -> Option<(u64, u64)> {
     let (_, after_name) = stat.rsplit_once(')')?;
     let mut fields = after_name.split_whitespace().skip(11);
@@ -274,7 +275,7 @@ fn ticks_to_ns(ticks: u64) -> u64 {
     ticks * (1_000_000_000 / per_s)
 }
 
-/// Divides a total in the proportion of two numbers, or in half if both are 0.
+/// Splits `total` in the ratio `one : other`, or in half if both are 0.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,
@@ -289,8 +290,8 @@ fn split(total: u64, one: u64, other: u64) -> (u64, u64) {
     (first, total.saturating_sub(first))
 }
 
-/// From `smaps_rollup` if the kernel has it: the counters in `status` may be wrong by some pages
-/// per processor.
+/// Returns the RSS, preferably from `smaps_rollup`: the counters in `status` may be off by some
+/// pages per CPU.
 fn resident_bytes(directory: &Path) -> io::Result<u64> {
     let exact = fs::read_to_string(directory.join("smaps_rollup")).ok();
     match exact.and_then(|text| kib_field(&text, "Rss")) {
@@ -444,7 +445,7 @@ mod tests {
 
     #[test]
     fn a_missing_process_is_refused() {
-        // More than the greatest process id of Linux.
+        // Above the maximum PID of Linux.
         assert!(Watch::new(1 << 30).is_err());
     }
 }

@@ -1,4 +1,5 @@
-//! What a publisher has sent and the server has acknowledged, and whether the stream still has it.
+//! Records what each publisher sent and the server acknowledged, and checks the stream against that
+//! record.
 
 use crate::load::jetstream::Stored;
 use crate::record::Verdict;
@@ -9,7 +10,7 @@ use crate::stamp::Stamp;
 pub(crate) struct Ledger {
     /// The number of the first message in `sequences`.
     first: u64,
-    /// The sequence that the server has acknowledged for each message. 0: none yet.
+    /// The acknowledged stream sequence of each message, or 0 if it has no ack yet.
     sequences: Vec<u64>,
     /// The number of the first message without an acknowledgement.
     open: u64,
@@ -37,7 +38,7 @@ impl Ledger {
         self.sequence(number).is_some_and(|sequence| sequence > 0)
     }
 
-    /// Notes an acknowledgement. Returns what is wrong with it.
+    /// Records an ack. Returns a description of the problem if the ack is invalid.
     pub(crate) fn acknowledge(&mut self, number: u64, sequence: u64) -> Option<String> {
         let place = self.place(number);
         let Some(known) = place.and_then(|place| self.sequences.get_mut(place)) else {
@@ -56,7 +57,7 @@ impl Ledger {
         None
     }
 
-    /// Forgets all messages, because they have been compared.
+    /// Drops all messages, once they have been compared.
     fn forget(&mut self) {
         self.first = self.end();
         self.open = self.first;
@@ -75,11 +76,12 @@ impl Ledger {
 /// Compares a whole stream with the ledgers of all publishers.
 pub(crate) struct Comparison<'a, 'b> {
     ledgers: &'a mut [&'b mut Ledger],
-    /// Which messages the stream has.
+    /// Per publisher, which messages were found in the stream.
     found: Vec<Vec<bool>>,
-    /// The highest number so far, and one more.
+    /// Per publisher, one past the highest index found so far.
     above: Vec<usize>,
-    /// A message may come after a later one that is fewer than so many numbers ahead.
+    /// Reordering tolerance: a message may follow a later one that is fewer than this many numbers
+    /// ahead.
     overtaking: usize,
     verdict: Verdict,
     examples: Vec<String>,
@@ -100,8 +102,8 @@ impl<'a, 'b> Comparison<'a, 'b> {
         }
     }
 
-    /// A cluster may drop a message and store the next one. So the order holds only for messages
-    /// that were not in the publisher's `window` together.
+    /// Tolerates reordering within the publisher's `window`. A cluster may drop a message and store
+    /// the next one, so order is only guaranteed between messages that were not in flight together.
     pub(crate) fn with_overtaking(self, window: usize) -> Comparison<'a, 'b> {
         Comparison {
             overtaking: window,
@@ -109,7 +111,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
         }
     }
 
-    /// The messages must come in the order of the stream.
+    /// Checks one stored message. Messages must be passed in stream order.
     pub(crate) fn note(&mut self, stored: &Stored<'_>) {
         let sequence = stored.sequence;
         let Ok(stamp) = Stamp::read(stored.payload) else {
@@ -118,7 +120,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
         };
         let publisher = usize::from(stamp.publisher);
         let place = self.ledgers.get(publisher).and_then(|ledger| {
-            // The stamp has the last 32 bits of the number.
+            // The stamp holds the low 32 bits of the number.
             #[expect(clippy::cast_possible_truncation, reason = "wraps as the stamp does")]
             let place = stamp.sequence.wrapping_sub(ledger.first as u32) as usize;
             (place < ledger.sequences.len()).then_some(place)
@@ -156,7 +158,7 @@ impl<'a, 'b> Comparison<'a, 'b> {
         }
     }
 
-    /// The result, with some examples. The ledgers are empty afterwards.
+    /// Returns the verdict with some example errors, and clears the ledgers.
     pub(crate) fn finish(mut self) -> (Verdict, Vec<String>) {
         let mut lost = Vec::new();
         for (publisher, (ledger, found)) in self.ledgers.iter().zip(&self.found).enumerate() {
@@ -240,7 +242,7 @@ mod tests {
         );
         ledger.add();
         assert_eq!((ledger.open(), ledger.end()), (3, 4));
-        // It was sent, but may be lost without an acknowledgement.
+        // A message that was sent but not acknowledged may be lost.
         assert_eq!(verdict(&mut ledger, &[]), Verdict::default());
     }
 

@@ -1,16 +1,18 @@
-//! Kills a server again and again while clients publish to a stream, and verifies that it keeps
-//! what it has acknowledged.
+//! Repeatedly kills a server while clients publish to a stream, and verifies that no acknowledged
+//! message is lost.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | `ledger` | what was acknowledged, and its comparison with the stream |
-//! | `publisher` | a client that sends unacknowledged messages again |
+//! | `ledger` | the acknowledged messages, and their comparison with the stream |
+//! | `publisher` | a client that resends unacknowledged messages |
 //!
-//! - After each restart, the stream must have no gap, and the last acknowledged message.
-//! - From time to time and at the end, the whole stream is read and compared. Then it is purged, so
-//!   a long run needs little memory and disk.
-//! - In a cluster, the kills hit the leader, a follower and all servers in turn. The next kill does
-//!   not wait until a server has caught up. At each comparison, all must have as many messages.
+//! - After each restart, the stream must have no gap, and must contain the last acknowledged
+//!   message.
+//! - Periodically and at the end, the whole stream is read and compared. It is then purged, so a
+//!   long run needs little memory and disk.
+//! - In a cluster, the kills cycle through the leader, a follower and all servers. The next kill
+//!   does not wait for a server to catch up. At each comparison, all servers must have the same
+//!   number of messages.
 
 pub(crate) mod ledger;
 mod publisher;
@@ -38,15 +40,15 @@ use std::time::{Duration, Instant};
 /// The settings of a run.
 #[derive(Debug)]
 pub struct Plan {
-    /// With the arguments for JetStream.
+    /// The server, including its JetStream arguments.
     pub server: Server,
-    /// The server's cores. Empty: all.
+    /// The cores to pin the server to. Empty means all.
     pub cores: Vec<usize>,
-    /// Of the stream. So many servers are started.
+    /// The stream's replica count, and the number of servers started.
     pub replicas: u16,
     pub kills: u32,
     pub publishers: u16,
-    /// Messages without an acknowledgement, for each publisher.
+    /// Maximum number of unacknowledged messages per publisher.
     pub window: u32,
     pub payload_bytes: usize,
     /// Determines when the server is killed.
@@ -61,16 +63,16 @@ pub struct Report {
     pub early_kills: u32,
     /// The other kills: of the leader, of a follower, and of all servers.
     pub victims: [u32; 3],
-    /// Messages.
+    /// Number of acknowledged messages.
     pub acknowledged: u64,
     /// Comparisons of the whole stream.
     pub comparisons: u32,
     /// How long the stream took to be usable after each restart.
     pub ready_ns: Vec<u64>,
     pub verdict: Verdict,
-    /// What is wrong, as sentences.
+    /// Descriptions of the errors found.
     pub faults: Vec<String>,
-    /// The files of each server, if something is wrong.
+    /// Each server's directory, kept if errors were found.
     pub kept: Vec<PathBuf>,
 }
 
@@ -86,7 +88,7 @@ impl Victim {
     const IN_TURN: [Victim; 3] = [Victim::Leader, Victim::Follower, Victim::All];
 }
 
-/// Why there was no run.
+/// The reason that a run could not start.
 #[derive(Debug)]
 pub enum CrashError {
     Start(StartError),
@@ -116,8 +118,8 @@ impl From<LoadError> for CrashError {
     }
 }
 
-/// Kills the server as often as the plan says. Ends early if it finds a fault, or if `stop` is set.
-/// Calls `show` after each kill.
+/// Kills the server `plan.kills` times, calling `show` after each kill. Ends early on the first
+/// error found, or if `stop` is set.
 pub fn run(
     plan: &Plan,
     show: &mut dyn FnMut(&Report),
@@ -161,7 +163,7 @@ pub fn run(
     })
 }
 
-/// Ends the publishers also after an error.
+/// Stops the publishers on drop, so that they also end after an error.
 struct EndOnDrop<'a>(&'a AtomicBool);
 
 impl Drop for EndOnDrop<'_> {
@@ -172,12 +174,12 @@ impl Drop for EndOnDrop<'_> {
 
 struct Killer<'a> {
     plan: &'a Plan,
-    /// That of the plan, with more time to start.
+    /// The plan's server, with a longer startup timeout.
     server: Server,
     shared: &'a Shared,
     cluster: Cluster,
     rng: Rng,
-    /// Messages that were compared, in all comparisons.
+    /// Total number of messages compared so far.
     compared: u64,
     report: Report,
 }
@@ -214,7 +216,7 @@ impl Killer<'_> {
         }
     }
 
-    /// Waits until messages are acknowledged again, and some time more.
+    /// Waits until acks resume, and then for a random time.
     fn load_for_a_while(&mut self) {
         let before = self.acknowledged();
         let begun = Instant::now();
@@ -233,7 +235,7 @@ impl Killer<'_> {
         )));
     }
 
-    /// Sometimes, the servers are killed again while they start.
+    /// Kills and restarts the next victim. Sometimes it is killed again during startup.
     fn kill_and_restart(&mut self) -> Result<(), Box<dyn Error>> {
         let victim = self.next_victim();
         let positions = self.positions(victim)?;
@@ -241,7 +243,8 @@ impl Killer<'_> {
         self.report.kills += 1;
         self.report.victims[victim as usize] += 1;
         let has_majority = 2 * positions.len() < usize::from(self.plan.replicas);
-        // In the other half, the server comes back during the election.
+        // Half of the time, the load resumes first. Otherwise the server returns during the
+        // election.
         if has_majority && self.rng.below(2) == 0 {
             self.load_for_a_while();
         }
@@ -287,7 +290,8 @@ impl Killer<'_> {
         positions.iter().try_for_each(spawn)
     }
 
-    /// A cluster goes on without a server that has ended by itself, so no other check would notice.
+    /// Reports servers that exited on their own. The cluster keeps working without them, so no
+    /// other check would notice.
     fn check_alive(&mut self) {
         for (position, server) in self.cluster.servers.iter_mut().enumerate() {
             if let Some(status) = server.ended() {
@@ -299,10 +303,10 @@ impl Killer<'_> {
         }
     }
 
-    /// The stream must have no gap, and the last acknowledged message.
+    /// Checks that the stream has no gap and contains the last acknowledged message.
     fn check_quickly(&mut self) {
         let begun = Instant::now();
-        // Read before the stream: later acknowledgements do not matter.
+        // Read this before the stream's state, so that later acks do not matter.
         let highest = self.highest();
         loop {
             match self.quick_faults(highest) {
@@ -315,12 +319,12 @@ impl Killer<'_> {
                     }
                     return;
                 }
-                // A server that is still reading its files must not say that the stream is gone:
-                // clients would make a new one.
+                // A server that is still recovering must not report the stream as missing: clients
+                // would create a new one.
                 Err(error) if replicas::is_gone(&error) || begun.elapsed() > ANSWER_WITHIN => {
                     return self.blame(error.to_string());
                 }
-                // The server may still be reading its files.
+                // The server may still be recovering.
                 Err(_) => thread::sleep(TICK),
             }
         }
@@ -333,7 +337,7 @@ impl Killer<'_> {
         }
         let ask = format!("STREAM.INFO.{STREAM}");
         let info = api.request(&ask, &json!({}))?;
-        // Without a leader, a follower may answer with what it has.
+        // Without a leader, a follower may respond with its local state.
         if self.plan.replicas > 1 && replicas::leader(&info).is_none() {
             return Err(api.refused(&ask, replicas::NO_LEADER));
         }
@@ -436,7 +440,7 @@ impl Killer<'_> {
         })
     }
 
-    /// All messages since the run began.
+    /// Returns the number of messages acknowledged since the run began.
     fn acknowledged(&mut self) -> u64 {
         let open = (0..self.shared.ledgers.len()).map(|index| self.shared.ledger(index).open());
         let sum: u64 = open.sum();
@@ -454,7 +458,7 @@ impl Killer<'_> {
     }
 }
 
-/// Whether the answer to a `MSG.GET` has an undamaged message of ours.
+/// Whether a `MSG.GET` response contains an intact, stamped message.
 fn is_sound(answer: &Value) -> bool {
     let data = answer["message"]["data"].as_str().unwrap_or_default();
     let payload = STANDARD.decode(data).unwrap_or_default();
@@ -463,23 +467,24 @@ fn is_sound(answer: &Value) -> bool {
 
 fn config(replicas: u16) -> Value {
     let mut config = replicas::config(STREAM, replicas);
-    // Longer than the server is away, so that no message is stored twice.
+    // Longer than any downtime, so that no message is stored twice.
     config["duplicate_window"] = json!(120_000_000_000_u64);
     config
 }
 
-/// After Ctrl-C, the stream is still compared.
+/// A stop flag that is never set, so that the stream is still compared after Ctrl-C.
 static NEVER: AtomicBool = AtomicBool::new(false);
 
 const STREAM: &str = "CRASH";
-/// The longest time of load before a kill.
+/// Maximum time under load before a kill.
 const LOAD_US_MAX: u32 = 200_000;
-/// The longest time that a server has to start before it is killed again.
+/// Maximum time between a restart and a kill during startup.
 const START_US_MAX: u32 = 40_000;
-/// After so many messages, the whole stream is compared.
+/// Number of acknowledged messages that triggers a comparison of the whole stream.
 const COMPARED_AT_ONCE: u64 = 1_000_000;
-/// Long enough for a machine that is busy with other things.
+/// Timeout for the server to start or respond. Generous, for machines that are busy with other
+/// work.
 const ANSWER_WITHIN: Duration = Duration::from_secs(120);
-/// A request during an election may get no answer.
+/// Request timeout in a cluster, where a request sent during an election may get no response.
 const ELECTION_TIMEOUT: Duration = Duration::from_secs(2);
 const TICK: Duration = Duration::from_millis(2);

@@ -1,8 +1,7 @@
-//! A client that publishes to a server that is killed again and again.
+//! The publisher of the crash test.
 //!
-//! It does what a careful client does: each message has an id, and messages without an
-//! acknowledgement are sent again after the connection was lost. In a cluster, it then connects to
-//! the next server.
+//! It behaves like a careful client: each message has an id, and unacknowledged messages are resent
+//! after the connection is lost. In a cluster, it reconnects to the next server.
 
 use super::ledger::Ledger;
 use crate::load::jetstream::{Answer, Api};
@@ -13,19 +12,19 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// What the publishers and the thread that kills the server share.
+/// State shared by the publishers and the thread that kills the server.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) target: Target,
     pub(super) subject: String,
     pub(super) window: u64,
     pub(super) payload_bytes: usize,
-    /// By publisher.
+    /// One per publisher.
     pub(super) ledgers: Vec<Mutex<Ledger>>,
-    /// Send no new messages, but go on until all are acknowledged.
+    /// While set, publishers send no new messages, but keep retrying until all are acknowledged.
     pub(super) is_paused: AtomicBool,
     pub(super) is_over: AtomicBool,
-    /// What was wrong with acknowledgements.
+    /// Descriptions of invalid acks.
     pub(super) faults: Mutex<Vec<String>>,
 }
 
@@ -45,13 +44,13 @@ impl Shared {
         };
         let in_turn = servers.iter().cycle().skip(publisher);
         for server in in_turn.take_while(|_| !self.is_over.load(Relaxed)) {
-            // An error means that the server was killed, or is not there yet.
+            // An error means that the server was killed, or is not up yet.
             let _ = self.talk(publisher, server, silence_max);
             thread::sleep(retry_after);
         }
     }
 
-    /// Publishes on one connection, until it is lost or does not answer any more.
+    /// Publishes on one connection until it breaks or stops responding.
     fn talk(
         &self,
         publisher: usize,
@@ -125,6 +124,6 @@ const RETRY_AFTER: Duration = Duration::from_millis(5);
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 /// An election can take seconds.
 const CLUSTER_RETRY_AFTER: Duration = Duration::from_millis(25);
-/// If the leader dies, the connection to another server stays open, but answers are missing.
+/// If the leader dies, a connection to another server stays open, but gets no responses.
 const CLUSTER_SILENCE_MAX: Duration = Duration::from_secs(1);
 const TICK: Duration = Duration::from_millis(50);

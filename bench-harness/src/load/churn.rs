@@ -1,4 +1,4 @@
-//! A connection that subscribes and unsubscribes all the time, to subjects without messages.
+//! A connection that continuously subscribes to and unsubscribes from subjects without traffic.
 //!
 //! Each SUB is followed by its UNSUB, so the server's index changes twice and does not grow.
 
@@ -10,9 +10,9 @@ pub(super) struct Churn {
     names: Names,
     per_s: f64,
     begin_ns: u64,
-    /// Pairs of SUB and UNSUB in this phase.
+    /// Number of SUB/UNSUB pairs sent in this phase.
     done: u64,
-    /// Ids are unique in the whole run.
+    /// The last SID used. SIDs are unique across the run.
     last_id: u64,
 }
 
@@ -56,7 +56,7 @@ impl Churn {
         }
     }
 
-    /// The share of due pairs that were made.
+    /// Returns the fraction of the scheduled pairs that were sent.
     #[expect(clippy::cast_precision_loss, reason = "a share for a warning")]
     pub(super) fn kept_up(&self, now_ns: u64) -> f64 {
         let due = now_ns.saturating_sub(self.begin_ns) as f64 / 1e9 * self.per_s;

@@ -1,4 +1,4 @@
-//! One connection of a load thread, in its role. *Hot path.*
+//! A load thread's connection, together with its role. *Hot path.*
 
 use super::LoadError;
 use super::churn::Churn;
@@ -25,14 +25,14 @@ pub(super) struct Client<W> {
     pub(super) server: usize,
     /// Set while the client is reconnecting. It then counts as blocked.
     pub(super) outage: Option<Box<Outage>>,
-    /// Whether the worker's lists have this client.
+    /// Whether the client is on the worker's readable and runnable lists.
     pub(super) is_readable_listed: bool,
     pub(super) is_runnable_listed: bool,
-    /// The socket is full.
+    /// Whether the socket's send buffer is full.
     pub(super) is_blocked: bool,
-    /// A flush has been sent and not been answered.
+    /// Whether a flush is awaiting its response.
     pub(super) is_flushing: bool,
-    /// A publisher that has flushed the phase's last message.
+    /// Whether a publisher has sent the flush that follows the phase's last message.
     pub(super) is_done: bool,
 }
 
@@ -61,12 +61,13 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Whether the server must read some answers before this client reads more requests.
+    /// Whether this client must stop reading requests until the server has drained some of its
+    /// replies.
     pub(super) fn has_full_outbox(&self) -> bool {
         self.is_blocked && self.connection.out.length() > OUTBOX_BYTES_MAX
     }
 
-    /// Reads once, and sends answers. Returns the number of flushes that were answered.
+    /// Reads once, and sends any replies. Returns the number of completed flushes.
     pub(super) fn receive(
         &mut self,
         buffer: &mut [u8],
@@ -101,7 +102,7 @@ impl<W: Wire> Client<W> {
         publisher.budget() > 0 || !self.is_done && publisher.is_finished()
     }
 
-    /// Sends one batch. Returns whether there may be more to send at once.
+    /// Sends one batch. Returns whether more may be ready immediately.
     pub(super) fn send(
         &mut self,
         now_ns: u64,
@@ -137,7 +138,8 @@ impl<W: Wire> Client<W> {
         Ok(has_more)
     }
 
-    /// Gives up the replies and deliveries that the broken connection was waiting for.
+    /// Enters an outage, and abandons the replies and deliveries that were pending on the broken
+    /// connection.
     pub(super) fn disconnect(&mut self, outage: Outage, counters: &mut Counters) {
         counters.counts.disconnects += 1;
         self.outage = Some(Box::new(outage));
@@ -150,7 +152,7 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Continues on the new connection. A flush that was pending is sent again.
+    /// Resumes on the new connection, and resends a pending flush.
     pub(super) fn resume(&mut self, counters: &mut Counters) {
         let outage = self.outage.take().expect("the client was reconnecting");
         counters.counts.reconnects += 1;
@@ -174,7 +176,7 @@ impl<W: Wire> Client<W> {
         }
     }
 
-    /// Asks the server to answer once it has handled everything so far.
+    /// Sends a flush, to which the server responds once it has processed all earlier operations.
     pub(super) fn flush(&mut self) -> Result<(), LoadError> {
         self.is_flushing = true;
         if self.outage.is_some() {
@@ -189,12 +191,12 @@ impl<W: Wire> Client<W> {
     }
 }
 
-/// The phase, as a client needs to know it.
+/// The state of the current phase, as seen by a client.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum PhaseState {
     None,
     Open,
-    /// Its time is over. Messages that are due may still be sent.
+    /// The phase's time is up. Overdue messages may still be sent.
     Closed,
 }
 
@@ -235,8 +237,8 @@ pub(super) fn roles<W: Wire>(context: &RunContext, plan: &ThreadPlan, wire: &W) 
     plan.purposes.iter().zip(&plan.specs).map(role).collect()
 }
 
-/// The bytes that a publisher writes at once. All stamps of a batch have one time of writing, so
-/// batches with stamps are smaller.
+/// Returns the size of a publisher's writes. All stamps in a batch share one write time, so batches
+/// with stamps are smaller.
 fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
     let most = if scenario.verify || scenario.latency {
         32 << 10
@@ -246,7 +248,7 @@ fn batch_bytes(scenario: &Scenario, publishers: usize) -> usize {
     (BATCHES_BYTES_MAX / publishers.max(1)).clamp(4 << 10, most)
 }
 
-/// Of all publishers of a thread together.
+/// Maximum total batch size of all publishers on a thread.
 const BATCHES_BYTES_MAX: usize = 4 << 20;
-/// With more waiting answers, a client that cannot send does not read either.
+/// Maximum size of unsent replies. Beyond it, a blocked client also stops reading.
 const OUTBOX_BYTES_MAX: usize = 1 << 20;

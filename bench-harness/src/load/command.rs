@@ -1,4 +1,4 @@
-//! What the coordinator and the load threads tell each other.
+//! The messages between the coordinator and the load threads.
 
 use super::cost::Spent;
 use super::counters::{Counters, Slice};
@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// What every load thread knows from its start.
+/// The configuration that every load thread gets at startup.
 #[derive(Debug, Clone)]
 pub(super) struct RunContext {
     pub(super) scenario: Arc<Scenario>,
@@ -25,7 +25,7 @@ pub(super) struct RunContext {
     pub(super) timeout: Duration,
     pub(super) names: Names,
     pub(super) clock: Clock,
-    /// The thread has a core of its own, and may spin instead of sleeping.
+    /// Whether the thread has a dedicated core, and may spin instead of sleeping.
     pub(super) may_spin: bool,
     pub(super) stop: Arc<AtomicBool>,
 }
@@ -41,17 +41,17 @@ pub(super) enum Command {
     End,
 }
 
-/// When to publish in one phase, and how much.
+/// The schedule and volume of one phase.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct PhasePlan {
     pub(super) begin_ns: u64,
     /// No message is due after this time.
     pub(super) end_ns: u64,
-    /// After this time, messages that are overdue are not sent any more.
+    /// Overdue messages are no longer sent after this time.
     pub(super) give_up_ns: u64,
-    /// Messages of all publishers.
+    /// Total number of messages, across all publishers.
     pub(super) quota: u64,
-    /// `None`: as fast as the server takes them.
+    /// `None` means as fast as the server accepts them.
     pub(super) rate_per_s: Option<f64>,
 }
 
@@ -82,10 +82,10 @@ pub(super) struct ThreadResult {
     pub(super) findings: Vec<Findings>,
     /// Why the first of the thread's connections broke.
     pub(super) disconnect: Option<String>,
-    /// Since the last phase began.
+    /// CPU time since the last phase began.
     pub(super) spent: Spent,
-    /// The share of time that the thread was on a processor, until its last delivery.
+    /// The fraction of time that the thread was on a CPU, up to its last delivery.
     pub(super) busy: f64,
-    /// The share of subscription changes that were done in time.
+    /// The fraction of subscription changes that were made on time.
     pub(super) churn_kept_up: f64,
 }

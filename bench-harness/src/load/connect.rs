@@ -1,5 +1,4 @@
-//! Opens the connections of a run: several at a time, but not more than the server's accept queue
-//! holds.
+//! Opens the connections of a run concurrently, without overflowing the server's accept queue.
 
 use super::connection::Connection;
 use super::counters::Counters;
@@ -20,15 +19,15 @@ pub(super) struct Spec {
     pub(super) name: String,
     pub(super) patterns: Arc<Vec<String>>,
     pub(super) group: Option<String>,
-    /// The local address. `None`: the kernel selects it.
+    /// The local address. With `None`, the kernel selects it.
     pub(super) source: Option<Ipv4Addr>,
-    /// The position of its server in [`Target::servers`].
+    /// The index of the connection's server in [`Target::servers`].
     pub(super) server: usize,
     pub(super) mqtt: Option<mqtt::Options>,
 }
 
 impl Spec {
-    /// A connection to the first server, which is not a part of the load.
+    /// An auxiliary connection to the first server, which is not part of the load.
     pub(super) fn single(name: &str, patterns: Arc<Vec<String>>) -> Spec {
         Spec {
             name: format!("trunkline-bench-{name}"),
@@ -48,7 +47,8 @@ pub(super) struct Opened<W> {
     pub(super) greeting: Option<Greeting>,
 }
 
-/// Opens all connections. The token of each is its index. `None` if `stop` was set.
+/// Opens all connections, using each one's index as its poll token. Returns `None` if `stop` was
+/// set.
 pub(super) fn open_all<W: Wire>(
     poll: &mut Poll,
     target: &Target,
@@ -143,7 +143,7 @@ impl<'a, W: Wire> Batch<'a, W> {
         Ok(())
     }
 
-    /// Continues with one connection until it has to wait.
+    /// Drives one connection's handshake until it would block.
     fn advance(&mut self, index: usize, is_ending: bool) -> Result<(), LoadError> {
         let target = self.server_of(index);
         let Opening { connection, opener } = &mut self.opening[index];
@@ -194,7 +194,8 @@ impl<'a, W: Wire> Batch<'a, W> {
     }
 }
 
-/// Sockets can hold some 100,000 subscriptions. The server is silent until it has read them all.
+/// Returns the progress timeout, which grows with the number of subscriptions. Socket buffers can
+/// hold about 100,000 subscriptions, and the server is silent until it has read them all.
 fn timeout_s(specs: &[Spec]) -> u64 {
     let most = specs.iter().map(|spec| spec.patterns.len()).max();
     let least_s = if specs.iter().any(|spec| spec.mqtt.is_some()) {
@@ -210,12 +211,13 @@ pub(super) fn machine(what: &'static str) -> impl Fn(io::Error) -> LoadError {
 }
 
 const AT_A_TIME: usize = 128;
-/// The accept queue of Mosquitto holds 100. A connection beyond them waits for a second.
+/// Maximum number of concurrent MQTT handshakes. Mosquitto's accept queue holds 100, and any
+/// further connection is delayed by a second.
 const MQTT_AT_A_TIME: usize = 64;
 const BUFFER_BYTES: usize = 64 << 10;
 const TICK: Duration = Duration::from_millis(50);
 const TIMEOUT_S: u64 = 5;
-/// An MQTT server may store each session and each subscription before it answers.
+/// An MQTT server may persist each session and subscription before it responds.
 const STORING_TIMEOUT_S: u64 = 60;
 const SUBSCRIBING_S_MAX: u64 = 100;
 

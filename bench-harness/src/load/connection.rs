@@ -1,10 +1,10 @@
-//! One connection: a socket, its protocol driver, and the bytes in both directions. *Hot path.*
+//! One connection: a socket, its protocol driver, and its buffers. *Hot path.*
 //!
-//! - All connections of a thread read into one buffer. A connection keeps only an incomplete frame,
-//!   so ten thousand idle connections need no buffers.
-//! - epoll is edge-triggered. A read that would block, or does not fill the buffer, has emptied the
+//! - All connections of a thread read into one shared buffer. A connection keeps only an incomplete
+//!   frame, so ten thousand idle connections need no buffers.
+//! - epoll is edge-triggered. A read that would block, or does not fill the buffer, has drained the
 //!   socket.
-//! - The clock is read once for each read. All messages of a read have the same time of arrival.
+//! - The clock is read once per read, so all messages of a read have the same arrival time.
 
 use super::counters::Counters;
 use super::pacing::Clock;
@@ -38,7 +38,7 @@ pub(super) trait Listener<W> {
         out: &mut Vec<u8>,
     );
 
-    /// The server has acknowledged so many publishes of MQTT.
+    /// Called when the server has acknowledged `count` MQTT publishes.
     #[inline]
     fn acknowledged(&mut self, _count: u64, _counters: &mut Counters) {}
 }
@@ -56,7 +56,7 @@ impl<W: Wire> Connection<W> {
         }
     }
 
-    /// Reads once and handles the frames. Returns the number of flushes that were answered.
+    /// Reads once and handles the frames. Returns the number of completed flushes.
     pub(super) fn receive(
         &mut self,
         buffer: &mut [u8],
@@ -90,8 +90,8 @@ impl<W: Wire> Connection<W> {
             if frame.is_empty() {
                 break;
             }
-            // By reference: moving a message would store single words and load pairs of them, which
-            // stalls the processor.
+            // Match by reference: moving a message would store single words and load them in pairs,
+            // which stalls the CPU.
             let parsed = wire.parse(frame);
             let (length, event) = match &parsed {
                 Parsed::Event(length, event) => (*length, event),
@@ -161,8 +161,8 @@ impl<W: Wire> Connection<W> {
         }
     }
 
-    /// A server may send an error and close the connection. Then the write fails first, and the
-    /// server's text can still be read.
+    /// Classifies a failed write. If the server sent an error and closed the connection, the write
+    /// fails first, but the server's error can still be read.
     fn write_error(&mut self, error: io::Error) -> LoadError {
         let mut piece = [0; 4096];
         if let Ok(read) = self.pipe.read(&mut piece)
@@ -194,7 +194,7 @@ pub(super) fn wrong_protocol<W: Wire>(address: &Address, said: &[u8]) -> LoadErr
     }
 }
 
-/// Bytes that wait to be written.
+/// Bytes waiting to be written.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     pub(super) bytes: Vec<u8>,
@@ -210,7 +210,7 @@ impl Outbox {
         self.bytes.len() - self.written
     }
 
-    /// Frees the memory that opening the connection needed.
+    /// Frees the buffer that the handshake used.
     pub(super) fn shrink(&mut self) {
         if self.is_empty() {
             self.bytes = Vec::new();
@@ -227,9 +227,9 @@ impl Outbox {
     }
 }
 
-/// The beginning of a frame. A short one is copied to the front of the shared buffer before the
-/// next read. A long one stays here, and the next read appends to it, because copying a long frame
-/// at each read would be slow.
+/// A partially received frame. A short one is copied to the front of the shared buffer before the
+/// next read. A long one stays here and the next read appends to it, because copying it on every
+/// read would be slow.
 #[derive(Debug, Default)]
 struct Rest {
     /// Only the first `filled` bytes are used.
@@ -238,7 +238,7 @@ struct Rest {
 }
 
 impl Rest {
-    /// Where to read: the length of the frame so far, and the buffer that begins with it.
+    /// Returns the length of the partial frame, and the read buffer, which starts with that frame.
     fn room<'a>(&'a mut self, buffer: &'a mut [u8]) -> (usize, &'a mut [u8]) {
         if self.filled > SHORT {
             if self.bytes.len() < self.filled + buffer.len() {
@@ -250,7 +250,7 @@ impl Rest {
         (self.filled, buffer)
     }
 
-    /// Keeps the bytes from `taken` to `filled` of the buffer that [`room`](Self::room) gave.
+    /// Keeps the range `taken..filled` of the buffer returned by [`room`](Self::room).
     fn keep(&mut self, buffer: &[u8], filled: usize, taken: usize) {
         if self.filled > SHORT {
             self.bytes.copy_within(taken..filled, 0);
@@ -265,5 +265,5 @@ impl Rest {
     }
 }
 
-/// Up to this length, a frame is copied. The shared buffer is much longer.
+/// Maximum length of a partial frame that is copied. The shared buffer is much larger.
 const SHORT: usize = 16 << 10;

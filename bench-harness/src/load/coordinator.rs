@@ -1,9 +1,9 @@
-//! The thread that called [`run`]: it starts the load threads, begins and ends the phases, and
-//! collects the results.
+//! The coordinator runs on the thread that called [`run`]. It starts the load threads, starts and
+//! ends the phases, and collects the results.
 //!
-//! - It sends no load to the server, and sleeps nearly all the time.
+//! - It generates no load, and sleeps nearly all the time.
 //! - A phase is over when all messages are delivered, or when none has arrived for a while.
-//! - Once the measurement has begun, a lost server ends the run but does not discard its record.
+//! - Once the measurement has started, losing the server ends the run but keeps its record.
 
 use super::command::{Command, PhasePlan, Report, RunContext};
 use super::counters::Totals;
@@ -41,7 +41,7 @@ pub(super) fn run<W: Wire>(
     preflight::check_payloads(scenario, target, &greeting)?;
     let names = Names::new(scenario, &tag_for(scenario, settings))
         .with_prefixes(&target.inbox_prefix, &target.api_prefix);
-    // A new route gets the existing subscriptions in any order, so the routes must be there first.
+    // A new route receives existing subscriptions in arbitrary order, so wait for the routes first.
     propagation::wait(target, &marker(&names, "routes"), ROUTES_WITHIN, stop)?;
     let streams = match &scenario.jetstream {
         Some(jetstream) => {
@@ -90,8 +90,8 @@ pub(super) fn run<W: Wire>(
     })
 }
 
-/// The two processes of a split run need the same subjects, so their tag follows from the settings
-/// that they share. Any other run gets a random one.
+/// Returns the run's subject tag. The two processes of a split run need the same subjects, so their
+/// tag is derived from their shared settings. Any other run gets a random tag.
 fn tag_for(scenario: &Scenario, settings: &Settings) -> String {
     match (settings.role, settings.start_at) {
         (Some(_), Some(start)) => {
@@ -112,7 +112,7 @@ struct Coordinator<'a> {
     settings: &'a Settings,
     context: &'a RunContext,
     threads: LoadThreads,
-    /// After the threads, so that they end before the streams are deleted.
+    /// Declared after `threads`, so that the threads end before the streams are deleted.
     streams: Option<Streams<'a>>,
     observer: &'a mut dyn Observer,
     stop: &'a AtomicBool,
@@ -120,7 +120,7 @@ struct Coordinator<'a> {
     /// The plan and the timeline of the current phase.
     plan: Option<PhasePlan>,
     recorder: Recorder,
-    /// Set if the server made no progress for this long, which ended a phase.
+    /// The timeout that expired, if a phase ended because the server made no progress.
     stalled_ns: Option<u64>,
 }
 
@@ -140,7 +140,7 @@ enum Until {
     Delivered,
     /// The clock reaches this time.
     Time(u64),
-    /// Nothing: only the timeout ends the wait.
+    /// No condition: only the timeout ends the wait.
     Quiet,
 }
 
@@ -217,8 +217,8 @@ impl Coordinator<'_> {
         }
         let length = Length::Seconds(self.scenario.warm_up_s);
         let mut waited = self.run_phase(Phase::WarmUp, length, self.scheduled_ns(0))?;
-        // All threads end the warm-up before one publishes again. A late thread would otherwise
-        // count measured deliveries for the warm-up.
+        // All threads must end the warm-up before any publishes again. Otherwise a late thread
+        // would attribute measured deliveries to the warm-up.
         self.threads.send(Command::EndWarmUp);
         if waited != Waited::Stopped {
             waited = self.wait(Until::Reported, FOREVER)?;
@@ -232,7 +232,8 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Stored messages can be read only once, so none are left for a warm-up.
+    /// Whether the run has a warm-up. Pre-stored messages can be read only once, so a run that
+    /// reads them has none.
     fn has_warm_up(&self) -> bool {
         self.scenario.warm_up_s > 0.0 && self.stored() == 0
     }
@@ -247,7 +248,7 @@ impl Coordinator<'_> {
         Some(unix_ns(self.settings.start_at?) + offset_ns)
     }
 
-    /// One phase, from its first publish to its last delivery.
+    /// Runs one phase, from its first publish to its last delivery.
     fn run_phase(
         &mut self,
         phase: Phase,
@@ -278,7 +279,7 @@ impl Coordinator<'_> {
         if self.stalled_ns.is_some() {
             return Ok(Waited::Stalled);
         }
-        // A duplicate would arrive before the answer to a flush.
+        // Any duplicate would arrive before the response to a flush.
         self.threads.send(Command::Flush);
         self.wait(Until::Reported, DRAIN_NS)
     }
@@ -303,8 +304,8 @@ impl Coordinator<'_> {
         } else {
             self.wait(Until::Delivered, DRAIN_NS)?
         };
-        // A failover pauses a consumer, and redeliveries inflate the count. Only the server knows
-        // then whether more will come.
+        // A failover pauses a consumer, and redeliveries inflate the count. In that case only the
+        // server knows whether more messages will come.
         let is_in_doubt = waited == Waited::Stalled || self.threads.totals().failovers > 0;
         if is_warm_up || waited == Waited::Stopped || !is_in_doubt {
             return Ok(waited);
@@ -321,8 +322,8 @@ impl Coordinator<'_> {
         Ok(waited)
     }
 
-    /// The end of the measured time. Normally that is the last delivery, but an outage or a run of
-    /// rejections at the end must not shorten the time by which the counts are divided.
+    /// Returns the end of the measured time. This is normally the last delivery, but an outage or a
+    /// series of rejections at the end must not shorten the time used to compute rates.
     fn end_ns(&self, warm_up: Counts, is_complete: bool) -> u64 {
         let now_ns = self.threads.clock.now_ns();
         let totals = self.threads.totals();
@@ -380,7 +381,7 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Returns `true` if the report says that a thread is connected or done.
+    /// Handles a thread's report. Returns `true` for `Connected` and `Done`.
     fn handle_report(&mut self, report: Report) -> Result<bool, LoadError> {
         match report {
             Report::Connected | Report::Done => Ok(true),
@@ -416,7 +417,7 @@ impl Coordinator<'_> {
         }
     }
 
-    /// Messages that were stored before the run.
+    /// The number of messages stored before the run for it to read.
     fn stored(&self) -> u64 {
         let jetstream = self.scenario.jetstream.as_ref();
         let reading = jetstream.filter(|jetstream| jetstream.work.is_reading());
@@ -472,17 +473,17 @@ fn nanoseconds(seconds: f64) -> u64 {
 const FOREVER: u64 = u64::MAX;
 /// Time for the threads to wake up before the first message is due.
 const LEAD_NS: u64 = 1_000_000;
-/// If no message was sent or delivered for this time, the server hangs.
+/// If no message is sent or delivered for this long, the server is considered hung.
 const STALL_NS: u64 = 10_000_000_000;
-/// After the last publish, a delivery that takes longer is lost.
+/// After the last publish, outstanding messages count as lost if nothing arrives for this long.
 const DRAIN_NS: u64 = 2_000_000_000;
-/// The least time for overdue messages after the end of a phase.
+/// Minimum time allowed for sending overdue messages after the end of a phase.
 const GRACE_NS: u64 = 1_000_000_000;
 /// With `--start-at`, the pause between warm-up and measurement. Subscribers in another process
-/// switch phases in its middle.
+/// switch phases halfway through it.
 const WARM_UP_PAUSE_NS: u64 = 1_000_000_000;
 const BACKLOG_POLL_NS: u64 = 100_000_000;
-/// The servers of a cluster that is already running have their routes.
+/// Timeout for the routes to come up. It is short, because a running cluster already has them.
 const ROUTES_WITHIN: Duration = Duration::from_secs(5);
 const TICK: Duration = Duration::from_millis(20);
 const SHORT_TICK: Duration = Duration::from_millis(1);

@@ -1,9 +1,9 @@
-//! The cores of the load threads.
+//! Selects the cores for the load threads.
 
 use super::LoadError;
 
-/// Half of the cores of this process, for load beside a server on the same machine: the last ones,
-/// without those of the server, if it is pinned. Empty if there is no core to spare.
+/// Returns the cores for generating load next to a local server: the last half of this process's
+/// cores, excluding those the server is pinned to. Empty if there is no core to spare.
 pub fn spare_cores(of_server: &[usize]) -> Vec<usize> {
     spare(&allowed().unwrap_or_default(), of_server)
 }
@@ -16,7 +16,7 @@ pub fn server_cores() -> Vec<usize> {
     cores
 }
 
-/// Refuses cores that this process may not use.
+/// Rejects cores outside this process's affinity mask.
 pub(super) fn check(pin: &[usize]) -> Result<(), LoadError> {
     let Some(allowed) = allowed().filter(|_| !pin.is_empty()) else {
         return Ok(());

@@ -1,7 +1,7 @@
-//! The processor time of a load thread.
+//! Measures the CPU time of a load thread.
 //!
 //! The thread clock is exact, but does not distinguish user and system time. `/proc` does, in ticks
-//! of 10 ms. So the exact time is divided in the proportion of the ticks.
+//! of 10 ms. So the exact time is split in proportion to the ticks.
 
 use crate::cost::ticks;
 use rustix::time::{ClockId, clock_gettime};

@@ -1,7 +1,8 @@
-//! The counters of a load thread, and the copy that the coordinator reads.
+//! The counters of a load thread, and the shared copy that the coordinator reads.
 //!
-//! A thread counts in plain integers. Once per turn it copies a few of them to atomics, which tell
-//! the coordinator when a phase is over. Once per second it cuts a [`Slice`] for the timeline.
+//! A thread counts in plain integers. Once per turn it copies a few of them to atomics, from which
+//! the coordinator detects the end of a phase. Once per second it cuts a [`Slice`] for the
+//! timeline.
 
 use crate::latency::Histograms;
 use crate::timeline::Counts;
@@ -20,7 +21,7 @@ pub(super) struct Counters {
     pub(super) last_activity_ns: u64,
     /// Latencies since the last slice, if the scenario records them.
     pub(super) latency: Option<Histograms>,
-    /// How late messages were written although the socket had room. The generator causes this
+    /// How late messages were written while the socket was writable. The generator causes this
     /// delay, not the server.
     pub(super) lag: Histogram<u64>,
 }
@@ -152,8 +153,8 @@ impl Totals {
         sum
     }
 
-    /// Whether the run has advanced since `earlier`. Messages that are only sent to replace others
-    /// that timed out are no progress. Reconnecting is, because it has a time limit of its own.
+    /// Whether the run has made progress since `earlier`. Messages sent only to replace timed-out
+    /// ones do not count. Reconnecting does, because it has its own time limit.
     pub(super) fn has_advanced(&self, earlier: &Totals) -> bool {
         let is_active = self.last_activity_ns != earlier.last_activity_ns;
         self.delivered != earlier.delivered

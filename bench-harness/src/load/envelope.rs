@@ -1,7 +1,8 @@
-//! The headers and reply subjects of one-way messages, and the ids of stored ones. *Hot path.*
+//! Generates the headers and reply subjects of one-way messages, and the ids of stored messages.
+//! *Hot path.*
 //!
-//! Both depend only on the publisher, the class and the sequence of a message. So a subscriber can
-//! make them again from the stamp, and notices one that is changed, missing or added.
+//! These depend only on a message's publisher, class and sequence. A subscriber can therefore
+//! regenerate them from the stamp, and detect any that were changed, dropped or added.
 
 use crate::rng::Rng;
 use crate::scenario::Scenario;
@@ -15,18 +16,18 @@ pub(super) struct Envelope<'a> {
     pub(super) reply: Option<&'a [u8]>,
 }
 
-/// Makes the envelopes of a run.
+/// Generates the envelopes of a run.
 #[derive(Debug, Clone)]
 pub(super) struct Envelopes {
-    /// The shares, as parts of 2^32.
+    /// The fractions of messages with headers, a reply subject and an id, scaled to 2^32.
     header_share: u64,
     reply_share: u64,
     id_share: u64,
-    /// The headers of a stored message. The id is overwritten for each message.
+    /// Header template for stored messages. The id is overwritten for each message.
     id: Vec<u8>,
-    /// One for each content type. Their ids are overwritten for each message.
+    /// One header template per content type. The trace ids are overwritten for each message.
     headers: [Vec<u8>; 2],
-    /// Its publisher and token are overwritten for each message.
+    /// Reply subject template. The publisher and token are overwritten for each message.
     reply: Vec<u8>,
 }
 
@@ -64,7 +65,7 @@ impl Envelopes {
             envelope.header = header;
         }
         if lot >> 32 < self.id_share {
-            // The first part makes ids look random, and the others make them differ.
+            // The first part makes ids look random, and the other parts make them unique.
             let id = &mut self.id[ID_FRONT.len()..][..ID_LENGTH];
             spell::<6>(&mut id[..8], lot);
             spell::<6>(&mut id[8..11], publisher.into());
@@ -103,12 +104,12 @@ fn parts(share: f64) -> u64 {
     (share * 4_294_967_296.0) as u64
 }
 
-/// The trace id follows, in the form of W3C Trace Context.
+/// The start of the header block. A W3C Trace Context trace id follows.
 const HEADER_FRONT: &str = "NATS/1.0\r\ntraceparent: 00-";
 const ID_FRONT: &str = "NATS/1.0\r\nNats-Msg-Id: ";
-/// As long as the NUIDs of client libraries.
+/// The same length as the NUIDs of client libraries.
 const ID_LENGTH: usize = 22;
-/// The length of the longest headers. They count toward a server's limit for payloads.
+/// Maximum length of generated headers. They count toward the server's payload limit.
 pub(super) const HEADER_BYTES_MAX: u64 = 120;
 
 #[cfg(test)]

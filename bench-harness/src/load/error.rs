@@ -1,4 +1,4 @@
-//! Why a run failed: what happened, at which server, and what to do.
+//! The errors of a run. Each message says what happened, at which server, and what to do.
 
 use super::Address;
 use crate::wire::Protocol;
@@ -7,15 +7,15 @@ use std::{fmt, io};
 
 #[derive(Debug)]
 pub enum LoadError {
-    /// No connection to the address.
+    /// Connecting to the address failed.
     Unreachable { address: Address, source: io::Error },
-    /// The answer is not in this protocol.
+    /// The server's response is not valid in this protocol.
     WrongProtocol {
         address: Address,
         protocol: Protocol,
         said: String,
     },
-    /// The server accepts connections, but does not answer.
+    /// The server accepts connections, but does not respond.
     Silent {
         address: Address,
         protocol: Protocol,
@@ -29,7 +29,7 @@ pub enum LoadError {
         protocol: Protocol,
         source: Option<io::Error>,
     },
-    /// The server refused the connection, with this text.
+    /// The server rejected the connection with the message `said`.
     Refused { address: Address, said: String },
     /// The server needs something that the driver does not support.
     Unable { address: Address, what: String },
@@ -40,15 +40,15 @@ pub enum LoadError {
     },
     /// A client could not reconnect in time. `last` is the error of its last attempt.
     NoReconnect { waited_s: f64, last: String },
-    /// The server sent an error, with this text.
+    /// The server sent the error message `said`.
     ServerError { address: Address, said: String },
-    /// The server did not do what a request to the JetStream API asked for.
+    /// A JetStream API request failed.
     JetStream {
         address: Address,
         asked: String,
         said: String,
     },
-    /// The servers of a cluster did not do in time what they should.
+    /// The cluster did not reach an expected state in time.
     Overdue { what: &'static str, waited_s: u64 },
     /// The protocol lacks something that the scenario needs.
     Unsupported {
@@ -60,7 +60,7 @@ pub enum LoadError {
         bytes: u64,
         bytes_max: u64,
     },
-    /// More connections than the limit of open files allows.
+    /// The scenario needs more connections than the file descriptor limit allows.
     TooManyConnections { wanted: u64, allowed: u64 },
     /// Invalid settings.
     Settings(String),

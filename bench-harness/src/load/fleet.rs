@@ -1,4 +1,4 @@
-//! Many connections outside of the load threads. Their caller decides when they send and read.
+//! A group of connections outside the load threads. The caller drives their sends and reads.
 
 use super::connect::{self, Spec, machine};
 use super::connection::{Connection, Listener};
@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Gets each message, with the number of its device.
+/// A callback that receives each message, with the index of its device.
 type Each<'a> = &'a mut dyn FnMut(usize, &Message<'_>);
 
 pub(crate) struct Fleet<'a, W = Mqtt> {
@@ -25,14 +25,14 @@ pub(crate) struct Fleet<'a, W = Mqtt> {
     clock: Clock,
     counters: Counters,
     buffer: Vec<u8>,
-    /// Publishes of all devices that the server has acknowledged.
+    /// Total number of acknowledged publishes, across all devices.
     acknowledged: u64,
     stop: &'a AtomicBool,
 }
 
 impl<'a> Fleet<'a> {
-    /// Connects devices with these patterns. Returns once the server has all subscriptions. The id
-    /// of a device is that of `options` with its number.
+    /// Connects one device per list of patterns, and returns once the server has all subscriptions.
+    /// Each client id is the one in `options` plus the device's index.
     pub(crate) fn open(
         target: &Target,
         options: &Options,
@@ -51,8 +51,8 @@ impl<'a> Fleet<'a> {
         Fleet::connect(target, &specs, stop)
     }
 
-    /// The first device publishes to these subjects with QoS 1 or 2, and waits for all
-    /// acknowledgements. Each payload is its subject, filled up with spaces.
+    /// Publishes to `subjects` from the first device with QoS 1 or 2, and waits for all acks. Each
+    /// payload is the subject, padded with spaces.
     pub(crate) fn publish_all(
         &mut self,
         mut subjects: impl ExactSizeIterator<Item = String>,
@@ -80,7 +80,7 @@ impl<'a> Fleet<'a> {
         Ok(())
     }
 
-    /// All devices say goodbye and close their connections.
+    /// Sends `DISCONNECT` on all devices, and closes their connections.
     pub(crate) fn leave(mut self) -> Result<(), LoadError> {
         (0..self.connections.len())
             .try_for_each(|device| self.send(device, |_, out| Mqtt::disconnect(out)))
@@ -102,7 +102,7 @@ impl<'a> Fleet<'a, Nats> {
         Fleet::connect(target, &specs, stop)
     }
 
-    /// The first client publishes to these subjects. Each payload is its subject, filled up with
+    /// Publishes to `subjects` from the first client. Each payload is the subject, padded with
     /// spaces.
     pub(crate) fn publish_each(
         &mut self,
@@ -147,9 +147,9 @@ impl<'a, W: Wire> Fleet<'a, W> {
         connection.send().map(drop)
     }
 
-    /// Waits for one message to each of so many numbers. `number` gives that of a message, from its
-    /// device and its subject, or `None` if it is not wanted. The messages must be those of a
-    /// fleet.
+    /// Waits for exactly one message for each index in `0..count`. `number` maps a message's device
+    /// and subject to its index, or to `None` if the message is unexpected. The messages must have
+    /// been published by a `Fleet`.
     pub(crate) fn expect(
         &mut self,
         count: usize,
@@ -182,7 +182,7 @@ impl<'a, W: Wire> Fleet<'a, W> {
         Ok(())
     }
 
-    /// Waits at most `wait` for something to read, and reads all of it.
+    /// Waits up to `wait` for readable connections, and drains them.
     pub(crate) fn turn(&mut self, wait: Duration, each: Each<'_>) -> Result<(), Box<dyn Error>> {
         if self.stop.load(Relaxed) {
             return Err(INTERRUPTED.into());
@@ -216,7 +216,7 @@ fn payload(subject: &str) -> String {
     format!("{subject:PAYLOAD_BYTES$}")
 }
 
-/// The subject in the payload, if it is that of the message.
+/// Returns the subject stored in the payload, if it matches the message's subject.
 fn subject_of<'a, W: Wire>(message: &Message<'a>) -> Option<&'a str> {
     let subject = str::from_utf8(message.payload).ok()?.trim_end();
     let is_whole = message.payload.len() == PAYLOAD_BYTES;
@@ -251,5 +251,5 @@ const BUFFER_BYTES: usize = 256 << 10;
 const PAYLOAD_BYTES: usize = 128;
 const WINDOW: u64 = 256;
 const TICK: Duration = Duration::from_millis(50);
-/// Without progress for so long, the server has failed.
+/// If nothing progresses for this long, the server is considered to have failed.
 const PATIENCE: Duration = Duration::from_secs(60);

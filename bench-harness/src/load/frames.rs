@@ -1,8 +1,8 @@
-//! Rendered publish operations. *Hot path.*
+//! Pre-rendered publish operations. *Hot path.*
 //!
-//! If all payloads have the same length, and there are no headers or reply subjects, the publish of
-//! each subject is rendered once. Sending copies it and writes the stamp into the copy. Otherwise
-//! only the names of the subjects are kept, if they fit a cache.
+//! If all payloads have the same length, and there are no headers or reply subjects, each subject's
+//! publish is rendered once. Sending copies it and writes the stamp into the copy. Otherwise only
+//! the subject names are cached, provided that they fit in a CPU cache.
 
 use super::envelope::Envelope;
 use crate::rng::Rng;
@@ -22,7 +22,8 @@ pub(super) struct Frames {
 
 #[derive(Debug)]
 enum Kept {
-    /// The bytes of all, the range of each, and where its payload begins in this range.
+    /// The concatenated operations, with each one's byte range and its payload's offset in that
+    /// range.
     Publishes(Vec<u8>, Vec<(Range<usize>, usize)>),
     Names(Vec<u8>, Vec<Range<usize>>),
     Nothing,
@@ -38,7 +39,7 @@ impl Frames {
         };
         let count = scenario.subjects.count;
         let is_small = |each: usize, limit: usize| (count as usize).saturating_mul(each) <= limit;
-        // A reply subject is different in each message, so only the names can be kept.
+        // The reply subject differs for each message, so only the names can be cached.
         let is_answered = scenario.exchange != Exchange::Publish || scenario.jetstream.is_some();
         let is_bare = scenario.header_share == 0.0 && scenario.reply_share == 0.0;
         let is_fixed = scenario.size.fixed().is_some() && !is_answered && is_bare;
@@ -75,7 +76,7 @@ impl Frames {
         self.kept = Kept::Names(bytes, places);
     }
 
-    /// Appends a publish operation. Returns where its payload begins.
+    /// Appends a publish operation. Returns the offset of its payload in `out`.
     #[inline]
     pub(super) fn append<W: Wire>(
         &self,
@@ -110,14 +111,14 @@ impl Frames {
     }
 }
 
-/// Random letters, so that compression on the way would save little.
+/// Random letters, so that compression in transit would save little.
 fn filler(length: usize) -> Vec<u8> {
     let mut rng = Rng::new(1);
     let letter = |_| b'a' + u8::try_from(rng.below(26)).unwrap_or(0);
     (0..length).map(letter).collect()
 }
 
-/// About the length of a subject and of the operation around it.
+/// Estimated length of a subject plus the protocol framing around it.
 const NAME_LENGTH: usize = 48;
-/// Fits the second-level cache of a core, or at least the third.
+/// Maximum size of the pre-rendered data. It fits in a core's L2 cache, or at least in L3.
 const KEPT_BYTES_MAX: usize = 8 << 20;

@@ -1,5 +1,9 @@
-//! Brings one connection up without blocking: TCP, TLS, the protocol's handshake, and
-//! subscriptions. The first connect and each reconnect use the same steps.
+//! Brings up one connection without blocking: TCP, TLS, the protocol handshake, and subscriptions.
+//! The first connect and each reconnect use the same steps.
+//!
+//! ```text
+//! Connecting -> [[Greeting ->] Tls ->] Handshake -> Subscribing -> [Flushing ->] Finished
+//! ```
 
 use super::connect::{Spec, machine};
 use super::connection::{Connection, wrong_protocol};
@@ -248,7 +252,8 @@ impl<W: Wire> Attempt<'_, W> {
         Ok(Stage::Flushing)
     }
 
-    /// Reads until the socket is empty or a flush is answered. Returns `true` in the second case.
+    /// Discards input until the socket is drained or a flush completes. Returns `true` in the
+    /// second case.
     fn discard_input(&mut self) -> Result<bool, LoadError> {
         let clock = Clock::start();
         while self.connection.is_readable {

@@ -1,35 +1,35 @@
-//! The load engine: it runs a scenario against a server, and measures.
+//! The load engine, which runs a scenario against a server and measures the result.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | `coordinator` | the calling thread: begins and ends the phases, collects the results |
+//! | `coordinator` | the calling thread: starts and ends the phases, collects the results |
 //! | `threads`, `command` | the load threads, and the messages to and from them |
 //! | `worker` | a load thread: an epoll loop over its connections |
-//! | `client` | a connection in its role |
+//! | `client` | a connection together with its role |
 //! | `publisher`, `subscriber`, `churn` | the roles |
-//! | `requests` | core requests that wait for their responses |
+//! | `requests` | core requests that are waiting for a response |
 //! | `connection` | a socket, its protocol driver and its buffers |
 //! | `pipe` | a socket, with or without TLS |
-//! | `websocket` | frames of a WebSocket |
-//! | `socket` | the address of a server, and sockets of TCP and Unix |
+//! | `websocket` | WebSocket framing |
+//! | `socket` | server addresses, and TCP and Unix sockets |
 //! | `preflight` | checks before a run |
-//! | `connect`, `handshake`, `reconnect` | open connections, and open them again |
-//! | `single` | one connection outside of the load threads |
-//! | `fleet` | many connections outside of the load threads |
-//! | `propagation` | waits until the servers of a cluster know each other's subscriptions |
-//! | `frames` | rendered publish operations |
+//! | `connect`, `handshake`, `reconnect` | connecting and reconnecting |
+//! | `single` | one connection outside the load threads |
+//! | `fleet` | many connections outside the load threads |
+//! | `propagation` | waits for subscriptions to propagate through a cluster |
+//! | `frames` | pre-rendered publish operations |
 //! | `envelope` | the headers and reply subjects of one-way messages |
-//! | `jetstream` | streams: their answers, and what they have stored |
+//! | `jetstream` | streams: their acks, and verification of their contents |
 //! | `counters`, `recorder` | the counters of a thread, and the timeline of all threads |
-//! | `summary`, `verdict` | the results of all threads together |
+//! | `summary`, `verdict` | the combined results of all threads |
 //! | `pacing` | the schedule for a rate, and the timer |
 //! | `plan` | the number of threads, and their connections |
 //! | `cores` | the cores of the threads |
-//! | `cost` | the processor time of the generator |
+//! | `cost` | the CPU time of the generator |
 //!
 //! A run has three phases: connect and subscribe, warm-up, measurement. The last two end when all
-//! messages are delivered, or when none has arrived for a while. So the measurement has no messages
-//! of the warm-up, and all of its own.
+//! messages are delivered, or when none has arrived for a while. So the measurement includes all of
+//! its own messages and none from the warm-up.
 
 mod churn;
 mod client;
@@ -96,9 +96,9 @@ pub struct Target {
     pub address: Address,
     pub protocol: Protocol,
     pub credentials: Credentials,
-    /// `None`: without TLS.
+    /// `None` for plaintext.
     pub tls: Option<Tls>,
-    /// The protocol travels in a WebSocket.
+    /// Whether the protocol is carried over a WebSocket.
     pub is_websocket: bool,
     /// Host and path for the WebSocket's upgrade request. By default, the address and `/`.
     pub websocket_url: Option<WebSocketUrl>,
@@ -109,9 +109,9 @@ pub struct Target {
     /// The other servers of its cluster. If there are any, only the publishers connect to this
     /// server, so each message crosses a route.
     pub others: Vec<Target>,
-    /// If there are any, publisher `i` and subscriber `i` connect as pair `i` says, in turn. Then
-    /// the `others` may also be other accounts or ports of one server. Either all publishers are
-    /// leaf nodes, or none.
+    /// Explicit placement. If not empty, publisher `i` and subscriber `i` connect as specified by
+    /// pair `i` (modulo the length), and `others` may also be other accounts or ports of one
+    /// server. Either all publishers are leaf nodes, or none.
     pub pairs: Vec<Pair>,
 }
 
@@ -122,7 +122,7 @@ pub struct WebSocketUrl {
     pub path: String,
 }
 
-/// Where a publisher and its subscriber connect, as positions in [`Target::servers`].
+/// The servers that a publisher and its subscriber connect to, as indexes into [`Target::servers`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Pair {
     pub from: usize,
@@ -155,7 +155,8 @@ impl Target {
         }
     }
 
-    /// Applies a scenario's inbox prefix to all servers. The default one leaves the user's own.
+    /// Applies a scenario's inbox prefix to all servers. The default prefix does not override the
+    /// user's.
     fn with_inbox_prefix(&self, prefix: &str) -> Target {
         let mut target = self.clone();
         if prefix != INBOX_PREFIX {
@@ -198,13 +199,13 @@ impl Target {
 /// Settings of the generator, which depend on the machine and not on the scenario.
 #[derive(Debug, Clone)]
 pub struct Settings {
-    /// Load threads. By default half of the processors, or as many as `connections_per_thread`
-    /// needs.
+    /// Number of load threads. Defaults to half of the CPUs, or as many as `connections_per_thread`
+    /// requires.
     pub threads: Option<u32>,
     pub connections_per_thread: Option<u32>,
-    /// The core of each load thread; if there are too few, they are used in turn. Without any, the
-    /// kernel selects cores. A thread with a core of its own spins for the last microseconds before
-    /// a message is due.
+    /// The core of each load thread, reused cyclically if there are too few. If empty, threads are
+    /// not pinned. A thread with a dedicated core spins for the last microseconds before a message
+    /// is due.
     pub pin: Vec<usize>,
     /// Distribute all clients evenly over the servers, as client libraries do.
     pub is_spread: bool,
@@ -243,13 +244,14 @@ pub enum Role {
     Subscribers,
 }
 
-/// Watches a run, on the thread that called [`run`].
+/// Receives progress events of a run, on the thread that called [`run`].
 pub trait Observer {
-    /// All messages of the warm-up are delivered, and no measured one is sent yet.
+    /// Called after all warm-up messages are delivered, and before the first measured message is
+    /// sent.
     fn measuring_begins(&mut self);
     /// Called at the start of each phase, and after each interval.
     fn progress(&mut self, progress: Progress<'_>);
-    /// The last measured delivery has arrived, or has not come for a while.
+    /// Called when the last measured delivery has arrived, or the wait for it has timed out.
     fn measuring_ends(&mut self);
 }
 
@@ -268,7 +270,7 @@ pub enum Phase {
     Connecting,
     WarmUp,
     Measuring,
-    /// Everything is published, and the last deliveries arrive.
+    /// Everything is published, and the last deliveries are arriving.
     Draining,
 }
 
@@ -283,14 +285,14 @@ pub struct Measurement {
     pub began: SystemTime,
     /// Why the run ended early or could not be verified.
     pub aborted: Option<String>,
-    /// Ended by `stop`. Messages that were still on their way do not count as lost.
+    /// Whether `stop` ended the run. Messages that were still in flight then do not count as lost.
     pub interrupted: bool,
     /// From the first measured publish to the last measured delivery.
     pub measured_s: f64,
     pub published: Traffic,
     /// Deliveries to subscribers. For requests, the replies.
     pub delivered: Traffic,
-    /// If the scenario records it, and a message was delivered.
+    /// Present if the scenario records latency and a message was delivered.
     pub latency: Option<Histograms>,
     pub timeline: Vec<Interval>,
     pub warm_up: Counts,
@@ -303,10 +305,11 @@ pub struct Measurement {
     pub warnings: Vec<String>,
 }
 
-/// Runs a scenario, which must be valid, against a server. `stop` ends the run, with the results so
+/// Runs a valid scenario against a server. Setting `stop` ends the run early, with the results so
 /// far.
 ///
-/// Lost messages are no error: the verdict reports them. An error means that there was no run.
+/// Lost messages are reported in the verdict, not as an error. An error means that no run took
+/// place.
 pub fn run(
     scenario: &Scenario,
     target: &Target,

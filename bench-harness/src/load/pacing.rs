@@ -1,11 +1,11 @@
-//! The times at which messages should be sent: the clock of a run, the schedule for a rate, and a
-//! timer.
+//! Message pacing: the clock of a run, the send schedule for a rate, and a timer.
 //!
-//! - The schedule depends only on its beginning and the rate. A slow server does not delay it, so
+//! - The schedule depends only on its start time and the rate. A slow server does not delay it, so
 //!   the corrected latency is free of coordinated omission.
 //! - Publishers take turns: message `m` is due at `begin + m / rate`, and belongs to publisher `m`
 //!   modulo their number.
-//! - The time-out of epoll has milliseconds, which would make bursts. A timerfd has nanoseconds.
+//! - The epoll timeout has millisecond resolution, which would cause bursts. A timerfd has
+//!   nanosecond resolution.
 
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
@@ -75,7 +75,7 @@ impl Schedule {
         }
     }
 
-    /// When a publisher should send its message with this number, counted from 0.
+    /// Returns the scheduled time of a publisher's message. `ordinal` counts from 0.
     #[inline]
     #[expect(
         clippy::cast_precision_loss,
@@ -103,11 +103,11 @@ impl Schedule {
     }
 }
 
-/// The schedule of one thread's publishers, in the order of time.
+/// Iterates over the schedule of one thread's publishers in time order.
 #[derive(Debug)]
 pub(super) struct Pacer {
     schedule: Schedule,
-    /// Ascending, each with its index in the caller's list.
+    /// Publisher ids in ascending order, each with its index in the caller's list.
     publishers: Vec<(u32, usize)>,
     next: usize,
     ordinal: u64,

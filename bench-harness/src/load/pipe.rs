@@ -10,7 +10,7 @@ use rustls::{ClientConfig, ClientConnection};
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
-/// How to speak TLS with the server.
+/// The client's TLS settings.
 #[derive(Debug, Clone)]
 pub struct Tls {
     pub config: Arc<ClientConfig>,
@@ -39,7 +39,7 @@ impl Pipe {
         self.transport.tls.is_none() && self.websocket.is_none()
     }
 
-    /// Sends what is left of frames and records. Returns whether that is all sent.
+    /// Sends buffered WebSocket frames and TLS records. Returns `true` if nothing remains.
     pub(super) fn finish(&mut self) -> io::Result<bool> {
         while let Some(websocket) = self.websocket.as_mut().filter(|own| !own.unsent.is_empty()) {
             match self.transport.write(&websocket.unsent) {
@@ -82,7 +82,7 @@ impl Write for Pipe {
     }
 }
 
-/// The socket with its TLS.
+/// The socket with its optional TLS session.
 #[derive(Debug)]
 pub(super) struct Transport {
     pub(super) socket: Socket,
@@ -90,14 +90,14 @@ pub(super) struct Transport {
 }
 
 impl Transport {
-    /// Uses TLS from now on.
+    /// Starts TLS on the socket.
     pub(super) fn secure(&mut self, tls: &Tls) -> io::Result<()> {
         let connection = ClientConnection::new(Arc::clone(&tls.config), tls.name.clone());
         self.tls = Some(Box::new(connection.map_err(io::Error::other)?));
         Ok(())
     }
 
-    /// Continues the handshake. Returns whether it is over.
+    /// Drives the TLS handshake. Returns `true` once it is complete.
     pub(super) fn handshake(&mut self) -> io::Result<bool> {
         loop {
             self.finish()?;

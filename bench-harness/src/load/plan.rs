@@ -1,10 +1,11 @@
-//! The number of load threads, and their connections.
+//! Chooses the number of load threads, and assigns connections to them.
 //!
-//! Threads get connections in turn: first publishers, then subscribers, then idle connections. So
-//! with two threads, one publisher and one subscriber have a thread each.
+//! Connections are assigned round-robin: first publishers, then subscribers, then idle connections.
+//! So with two threads, one publisher and one subscriber get a thread each.
 //!
-//! In a cluster, the publishers connect to the first server. The other servers get the other
-//! connections in turn. [`Target::pairs`] and [`Settings::is_spread`] replace this rule.
+//! In a cluster, the publishers connect to the first server, and the other connections go
+//! round-robin to the other servers. [`Target::pairs`] and [`Settings::is_spread`] override this
+//! rule.
 
 use super::connect::Spec;
 use super::socket::source_of;
@@ -115,9 +116,9 @@ struct Planner<'a> {
     plans: Vec<ThreadPlan>,
     is_spread: bool,
     count: u32,
-    /// The connections so far that are not publishers.
+    /// Number of non-publisher connections planned so far.
     others: usize,
-    /// Makes the client ids of MQTT differ from those of other runs.
+    /// Makes the MQTT client ids unique to this run.
     tag: String,
 }
 
@@ -157,8 +158,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Pairs connect in a random order. Otherwise a server that deals connections out to its
-    /// threads would put both ends of each pair on one thread.
+    /// Returns the order in which subscribers connect, which is shuffled for pairs. Otherwise a
+    /// server that assigns connections round-robin would put both ends of each pair on one thread.
     fn subscribers_in_order(&self) -> Vec<u32> {
         let mut subscribers: Vec<u32> = (0..self.scenario.subscribers).collect();
         if !self.target.pairs.is_empty() {
@@ -212,7 +213,7 @@ fn busy_connections(scenario: &Scenario) -> u32 {
     scenario.publishers + scenario.subscribers + u32::from(scenario.churn_per_s > 0.0)
 }
 
-/// Half of the processors. The others are for a server on the same machine.
+/// Half of the CPUs. The rest are left for a server on the same machine.
 fn default_threads() -> u32 {
     let processors = thread::available_parallelism().map_or(1, usize::from);
     u32::try_from(processors / 2).unwrap_or(1).max(1)

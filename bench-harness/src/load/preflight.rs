@@ -1,4 +1,5 @@
-//! Checks before a run: the scenario against the protocol, the server's limits and this process's.
+//! Checks before a run that the protocol, the server's limits and this process's limits allow the
+//! scenario.
 
 use super::connect::{self, Spec, machine};
 use super::envelope::HEADER_BYTES_MAX;
@@ -38,7 +39,7 @@ pub(super) fn check_protocol<W: Wire>(
         (Some(jetstream), Protocol::Resp) if jetstream.work != Work::Publish => {
             return lacks("JetStream consumers or buckets");
         }
-        // The key of such a stream could be one of the user's, and it is deleted after the run.
+        // The stream's Redis key could be one of the user's, and would be deleted after the run.
         (Some(_), Protocol::Resp) if scenario.subjects.name.is_some() => {
             return lacks("streams for a fixed subject");
         }
@@ -104,8 +105,7 @@ pub(super) fn check_payloads(
     }
 }
 
-/// Raises the limit of open files to the hard limit, if it is too low for the connections and some
-/// other files.
+/// Raises the file descriptor limit to the hard limit, if it is below `connections + others`.
 pub(crate) fn allow_files(connections: u64, others: u64) -> Result<(), LoadError> {
     let limit = getrlimit(Resource::Nofile);
     let wanted = connections + others;

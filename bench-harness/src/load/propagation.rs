@@ -1,8 +1,8 @@
-//! Waits until the servers of a cluster know each other's subscriptions.
+//! Waits for subscriptions to propagate between the servers of a cluster.
 //!
 //! A PONG only shows that the client's own server has a subscription. But a server announces its
-//! subscriptions in order. So if another server delivers to a new subscription, that server knows
-//! the older ones too.
+//! subscriptions in order, so once another server delivers to a new subscription, it knows the
+//! older ones too.
 
 use super::{LoadError, Pair, SingleClient, Target};
 use std::collections::BTreeSet;
@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Long enough for millions of subscriptions on a busy machine.
+/// Propagation timeout. Long enough for millions of subscriptions on a busy machine.
 pub(crate) const WITHIN: Duration = Duration::from_secs(120);
 
 /// Returns once each server has delivered to a new subscription on each other server, or `stop` is
@@ -66,11 +66,11 @@ fn wait_for_all(
     })
 }
 
-/// Calls `is_reached` until it returns true, or `stop` is set. `overdue` says what is wrong if this
-/// takes longer than `within`.
+/// Polls `is_reached` until it returns true, or `stop` is set. Fails with the message `overdue`
+/// after `within`.
 ///
-/// The pauses are a hundredth of the time so far. So a short wait is measured exactly, and a long
-/// one costs the servers little.
+/// Each pause is 1 % of the elapsed time, so a short wait is measured precisely, and a long one
+/// costs the servers little.
 pub(crate) fn repeat(
     overdue: &'static str,
     within: Duration,

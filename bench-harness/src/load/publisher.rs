@@ -1,9 +1,9 @@
-//! A connection that publishes, or sends requests and reads the answers. *Hot path.*
+//! A connection that publishes, or sends requests and reads the responses. *Hot path.*
 //!
-//! - Messages that are due are only counted, not stored. The schedule tells when each was due.
-//! - Every class of subjects has its own sequence, so a subscriber of one class sees no gaps.
-//! - A batch is rendered after the one before is written. So the time of writing in a stamp is
-//!   wrong by at most the time that one batch takes.
+//! - Due messages are only counted, not queued. Their due times follow from the schedule.
+//! - Each subject class has its own sequence, so a subscriber of one class sees no gaps.
+//! - A batch is rendered only after the previous one is written, so the write time in a stamp is
+//!   off by at most the duration of one batch.
 
 use super::connection::Listener;
 use super::counters::Counters;
@@ -30,34 +30,34 @@ pub(super) struct Publisher {
     sizes: Sizes,
     frames: Arc<Frames>,
     envelopes: Option<Box<Envelopes>>,
-    /// Messages of the whole run, by class.
+    /// Messages sent in the whole run, by class.
     sent_of_class: Vec<u64>,
     is_stamped: bool,
     batch_bytes: usize,
     answers: Answers,
     unexpected: u64,
-    /// Only with a rate.
+    /// `None` at saturation.
     schedule: Option<Schedule>,
-    /// Messages of this phase that are due by now, including those that are sent.
+    /// Number of messages in this phase that are due by now, including those already sent.
     due: u64,
     sent: u64,
-    /// The messages of the whole phase.
+    /// Number of messages to send in this phase.
     quota: u64,
     /// No message of this phase is scheduled at or after this time.
     end_ns: u64,
     /// The messages of this phase below this ordinal were sent in time, or counted as late.
     checked: u64,
     timeout_ns: u64,
-    /// The socket was full, or too few messages were answered. Then a late batch is not the
-    /// generator's fault.
+    /// Set if the socket or the window was full, in which case a late batch is not the generator's
+    /// fault.
     pub(super) was_blocked: bool,
 }
 
-/// Who answers the messages.
+/// The source of responses to the published messages.
 #[derive(Debug)]
 enum Answers {
     None,
-    /// A subscriber, with the same payload.
+    /// A subscriber, which echoes the payload.
     Subscriber(Requests),
     Stream(Asks),
     /// An MQTT server, with QoS 1 or 2.
@@ -95,12 +95,12 @@ impl Publisher {
                 Answers::Subscriber(Requests::new(scenario, in_flight, inbox))
             }
         };
-        // A requester gets the answers of all classes.
+        // A requester receives the responses of all classes.
         let classes = match answers {
             Answers::Subscriber(_) => 1,
             Answers::None | Answers::Stream(_) | Answers::Server(_) => subjects::classes(scenario),
         };
-        // A request for a value has no payload.
+        // A KV get has no payload.
         let is_get = |jetstream: &JetStream| jetstream.work == Work::Get;
         let is_empty = scenario.jetstream.as_ref().is_some_and(is_get);
         let size = if is_empty {
@@ -195,7 +195,7 @@ impl Publisher {
         self.checked = self.checked.max(ordinal);
     }
 
-    /// Lets no more messages become due.
+    /// Stops further messages from becoming due.
     pub(super) fn close_schedule(&mut self) {
         self.quota = self.due;
     }
@@ -238,7 +238,7 @@ impl Publisher {
         }
         counters.counts.sent += count;
         counters.last_activity_ns = now_ns;
-        // The rest waits for answers. This delay is the server's.
+        // The remaining messages are waiting for window space, a delay caused by the server.
         self.was_blocked = count == budget && self.due > self.sent;
     }
 
@@ -350,7 +350,7 @@ pub(super) struct Sent {
     pub(super) publisher: u16,
     pub(super) of_class: Vec<u64>,
     pub(super) verdict: Verdict,
-    /// Only from streams. Its verdict is a part of the one above.
+    /// Only filled for streams. Its verdict is included in `verdict`.
     pub(super) answered: Answered,
 }
 
@@ -386,7 +386,7 @@ impl<W: Wire> Listener<W> for Publisher {
 }
 
 impl Window {
-    /// Messages without an acknowledgement.
+    /// Returns the number of unacknowledged messages.
     fn open(&self) -> u64 {
         self.sent.saturating_sub(self.acknowledged)
     }
@@ -398,7 +398,7 @@ mod tests {
     use crate::wire::Credentials;
     use crate::wire::nats::Nats;
 
-    /// With a window of one message, the second one waits for the first answer.
+    /// With a window of one message, the second message waits for the first ack.
     #[test]
     fn waiting_for_a_stream_is_no_delay_of_the_generator() {
         let jetstream = JetStream::default();

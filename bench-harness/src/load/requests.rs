@@ -1,7 +1,7 @@
-//! The core NATS requests of one connection that wait for their responses. *Hot path.*
+//! Tracks one connection's core NATS requests that are waiting for a response. *Hot path.*
 //!
-//! A response echoes its request's stamp, so nothing is stored per request for latencies. Timeouts
-//! come from checkpoints instead, which record how many requests had been sent at each tick.
+//! A response echoes its request's stamp, so latencies need no per-request state. Timeouts are
+//! derived from checkpoints, which record how many requests had been sent at each tick.
 
 use super::counters::Counters;
 use crate::record::Verdict;
@@ -52,7 +52,7 @@ impl Requests {
         }
     }
 
-    /// How many requests may be sent now.
+    /// Returns the number of free slots in the window.
     pub(super) fn room(&self) -> u64 {
         match self.in_flight_max {
             Some(max) => max.saturating_sub(self.in_flight),

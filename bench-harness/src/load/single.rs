@@ -1,4 +1,4 @@
-//! One connection outside of the load threads. Its caller decides when it sends and reads.
+//! A single connection outside the load threads. The caller drives its sends and reads.
 
 use super::connect::{self, Spec, machine};
 use super::connection::{Connection, Listener};
@@ -56,7 +56,7 @@ impl<W: Wire> SingleClient<W> {
         })
     }
 
-    /// Publishes with the next [`turn`](Self::turn).
+    /// Queues a publish for the next [`turn`](Self::turn).
     pub(crate) fn publish(&mut self, subject: &[u8], reply: Option<&str>, payload: &[u8]) {
         let Connection { wire, out, .. } = &mut self.connection;
         wire.publish(&mut out.bytes, subject, reply.map(str::as_bytes), payload);
@@ -67,7 +67,7 @@ impl<W: Wire> SingleClient<W> {
         &mut self.connection.out.bytes
     }
 
-    /// Sends what waits, and reads once. Waits at most `wait` if there is nothing to read.
+    /// Sends pending output, and reads once. Waits at most `wait` if there is nothing to read.
     pub(crate) fn turn(
         &mut self,
         wait: Duration,

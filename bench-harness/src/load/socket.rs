@@ -1,4 +1,4 @@
-//! Where a server listens, and non-blocking sockets to it. *Hot path.*
+//! Server addresses, and non-blocking TCP and Unix sockets. *Hot path.*
 
 use mio::event::Source;
 use mio::net::{TcpStream, UnixStream};
@@ -13,7 +13,7 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Address {
     Port(SocketAddr),
-    /// The file of a Unix socket.
+    /// The path of a Unix socket.
     Unix(PathBuf),
 }
 
@@ -57,7 +57,7 @@ impl Socket {
         }
     }
 
-    /// Whether the connection is open. An error says why it failed.
+    /// Whether the connection is established. Returns the socket's error if connecting failed.
     pub(super) fn is_connected(&self) -> io::Result<bool> {
         let (error, is_connected) = match self {
             Socket::Tcp(socket) => (socket.take_error()?, socket.peer_addr().is_ok()),
@@ -69,7 +69,8 @@ impl Socket {
         }
     }
 
-    /// Turns off Nagle's algorithm, which would delay small messages. Only TCP has it.
+    /// Sets `TCP_NODELAY`, since Nagle's algorithm would delay small messages. Does nothing on a
+    /// Unix socket.
     pub(super) fn send_at_once(&self) -> io::Result<()> {
         match self {
             Socket::Tcp(socket) => socket.set_nodelay(true),
@@ -146,9 +147,9 @@ fn connect_from(source: Ipv4Addr, address: SocketAddrV4) -> io::Result<TcpStream
     Ok(TcpStream::from_std(socket.into()))
 }
 
-/// The local address of a connection on the loopback network. A single address has too few ports
-/// for many connections, but the network has many addresses. In other networks, the kernel selects
-/// it.
+/// Picks the source address of a loopback connection. One address has too few ephemeral ports for
+/// many connections, but the loopback network has many addresses. On other networks, the kernel
+/// picks it.
 pub(super) fn source_of(connection: u32, target: &Address) -> Option<Ipv4Addr> {
     let Address::Port(SocketAddr::V4(address)) = target else {
         return None;
@@ -157,7 +158,8 @@ pub(super) fn source_of(connection: u32, target: &Address) -> Option<Ipv4Addr> {
     (address.ip().is_loopback() && block > 0).then(|| Ipv4Addr::new(127, 0, 1, block))
 }
 
-/// Linux has 28,232 by default, and searches slowly for a free one once half of them are in use.
+/// Connections per source address. Linux has 28,232 ephemeral ports by default, and is slow to find
+/// a free one once half are in use.
 const PORTS_PER_ADDRESS: u32 = 10_000;
 
 #[cfg(test)]

@@ -1,5 +1,4 @@
-//! A connection that subscribes: it counts messages, verifies them if the scenario wants that, or
-//! answers them. *Hot path.*
+//! The subscriber roles: count messages and optionally verify them, or respond to them. *Hot path.*
 
 use super::connection::Listener;
 use super::counters::Counters;
@@ -24,12 +23,12 @@ pub(super) struct Subscriber {
 /// Verifies each delivery.
 #[derive(Debug)]
 struct Verifier {
-    /// All subjects of this class begin with it, in the protocol's spelling.
+    /// The prefix of all subjects in this class, in the protocol's syntax.
     prefix: Vec<u8>,
     /// The highest subscription id.
     subscriptions: u64,
     envelopes: Option<Box<Envelopes>>,
-    /// Then the reply subject of a delivery is the server's.
+    /// Whether messages come from a stream, in which case the server sets the reply subject.
     is_stored: bool,
     tracks: Tracks,
     /// See [`Findings::received`].
@@ -87,7 +86,8 @@ impl Subscriber {
                 damaged: 0,
                 unexpected: 0,
             }),
-            // Stored messages have waited for their reader.
+            // Without publishers, the messages were stored in advance, and their latency is
+            // meaningless.
             is_timed: scenario.latency && scenario.publishers > 0,
         }
     }
@@ -178,7 +178,7 @@ impl Verifier {
     }
 }
 
-/// Answers each request with its own payload.
+/// Responds to each request by echoing its payload.
 #[derive(Debug)]
 pub(super) struct Responder;
 

@@ -1,4 +1,4 @@
-//! The results of a run: figures, the verdict, and warnings.
+//! Computes the results of a run: metrics, the verdict, and warnings.
 
 use super::command::ThreadResult;
 use super::jetstream::Streams;
@@ -64,7 +64,8 @@ impl Summary<'_> {
                 &evidence,
                 self.aborted.is_some() || self.stalled_ns.is_some(),
             );
-            // Both the subscribers and the audit miss a message that a stream has lost.
+            // A message lost by a stream is reported by both the subscribers and the audit. Count
+            // it once.
             let lost = verdict.lost.max(findings.verdict.lost);
             verification::add(&mut verdict, &findings.verdict);
             verdict.lost = lost;
@@ -221,8 +222,8 @@ fn lag_p99_ns(results: &[ThreadResult]) -> u64 {
     results.iter().map(of).max().unwrap_or(0)
 }
 
-/// Whether the generator's delay changes the figures. Some ten microseconds are normal: a thread
-/// takes them to wake up.
+/// Whether the generator's own lag affects the results. Tens of microseconds are normal: a thread
+/// takes that long to wake up.
 fn is_lag_material(lag_ns: u64, latency: Option<&Histograms>) -> bool {
     let whole_ns = latency.map_or(0, |latency| latency.corrected.value_at_quantile(0.99));
     lag_ns > LAG_NS && lag_ns > whole_ns / 4

@@ -1,7 +1,6 @@
-//! The load threads of a run, as the coordinator uses them.
+//! The coordinator's handle to the load threads of a run.
 //!
-//! Dropping [`LoadThreads`] ends all threads and waits for them, so no load continues after an
-//! error.
+//! Dropping [`LoadThreads`] stops and joins all threads, so no load continues after an error.
 
 use super::command::{Command, Report, RunContext, ThreadResult};
 use super::connect::machine;
@@ -119,9 +118,9 @@ impl LoadThreads {
         Totals::of(self.threads.iter().map(|thread| &*thread.counters))
     }
 
-    /// Ends the threads. `is_complete`: all deliveries had the time to arrive, so the missing ones
-    /// are lost.
-    /// The threads' last reports remain in [`reports`](Self::reports).
+    /// Stops the threads and returns their results. `is_complete` means that all deliveries had
+    /// time to arrive, so missing ones count as lost. The threads' last reports remain in
+    /// [`reports`](Self::reports).
     pub(super) fn results(&mut self, is_complete: bool) -> Vec<ThreadResult> {
         self.is_complete.store(is_complete, Relaxed);
         self.end().into_iter().filter_map(unwrapped).collect()
@@ -136,7 +135,7 @@ impl LoadThreads {
     }
 }
 
-/// Passes the panic of a thread on: results without those of one thread would be wrong.
+/// Propagates a thread's panic, because results that lack one thread would be wrong.
 fn unwrapped(result: thread::Result<Option<ThreadResult>>) -> Option<ThreadResult> {
     result.unwrap_or_else(|panic| resume_unwind(panic))
 }

@@ -1,11 +1,11 @@
 //! Decides whether messages were lost, duplicated, out of order, damaged or unexpected.
 //!
-//! - The scenario (`scenario::subjects`) says which subscriber must get which messages.
-//! - A damaged delivery does not say which message it was, so it replaces a lost one.
+//! - The scenario (`scenario::subjects`) determines which subscriber must get which messages.
+//! - A damaged delivery cannot be identified, so it offsets one lost message.
 //! - A message that its stream never acknowledged may or may not be delivered.
-//! - Without verification, only the sums of all messages are compared.
+//! - Without verification, only the total message counts are compared.
 //!
-//! After a failover, only what NATS still promises is held against the server:
+//! After a failover, the server is only held to what NATS still guarantees:
 //!
 //! | load | missing | duplicated | out of order |
 //! |---|---|---|---|
@@ -31,7 +31,7 @@ pub(super) struct Evidence {
     pub(super) sent: Vec<Sent>,
     pub(super) findings: Vec<Findings>,
     pub(super) counts: Counts,
-    /// All deliveries had the time to arrive, so the missing ones are lost.
+    /// Whether all deliveries had time to arrive, so that missing ones count as lost.
     pub(super) is_complete: bool,
 }
 
@@ -130,7 +130,7 @@ impl Evidence {
     }
 }
 
-/// The members of a queue group, or the workers of one consumer, together.
+/// The combined results of a queue group's members, or of one consumer's workers.
 #[derive(Default)]
 struct Group {
     /// The same for all members.

@@ -1,7 +1,7 @@
-//! The client's side of a WebSocket, as a stream of bytes (RFC 6455). *Hot path.*
+//! A WebSocket client that presents a byte stream (RFC 6455). *Hot path.*
 //!
-//! Frames are masked, so that the server has the work that real clients cause. The mask is always
-//! the same: it protects caching proxies from scripts, and there are neither here.
+//! Frames are masked, so that the server does the same work as for real clients. The mask is
+//! constant: masking protects caching proxies from scripts, and neither exists here.
 
 use super::Target;
 use std::io;
@@ -13,12 +13,12 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024;
 
 #[derive(Debug, Default)]
 pub(super) struct WebSocket {
-    /// The request, and later a frame, as far as it is not sent.
+    /// The unsent part of the upgrade request, and later of the current frame.
     pub(super) unsent: Vec<u8>,
     is_open: bool,
-    /// The response, and later the head of a frame, as far as it has come.
+    /// The partially received upgrade response, and later the partially received frame header.
     head: Vec<u8>,
-    /// Bytes of the current frame that have not come, and whether it has data.
+    /// The number of bytes remaining in the current frame, and whether it is a data frame.
     left: usize,
     is_data: bool,
 }
@@ -39,7 +39,7 @@ impl WebSocket {
         }
     }
 
-    /// Makes a frame of the first bytes. Returns how many it has taken.
+    /// Frames a prefix of `bytes`. Returns the number of bytes consumed.
     pub(super) fn frame(&mut self, bytes: &[u8]) -> usize {
         let len = u16::try_from(bytes.len()).unwrap_or(u16::MAX);
         match len.to_be_bytes() {
@@ -59,8 +59,8 @@ impl WebSocket {
         len.into()
     }
 
-    /// Moves the data in received bytes to their beginning. Returns its length. Control frames are
-    /// skipped: NATS servers send no pings, and close the socket after a close frame.
+    /// Strips the framing from `bytes` in place, and returns the length of the data. Control frames
+    /// are skipped: NATS servers send no pings, and close the socket after a close frame.
     pub(super) fn unframe(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
         let mut at = 0;
         let mut kept = 0;

@@ -1,11 +1,12 @@
 //! A load thread: an epoll loop over its connections. *Hot path.*
 //!
-//! - Each turn reads once from every connection with data, and writes one batch for every publisher
-//!   with messages to send. So a connection waits for at most one read or batch of each other one.
-//! - A publisher with a full socket waits for the socket; the others go on.
-//! - The thread knows nothing of the other threads. The coordinator begins and ends the phases.
-//! - An event belongs to the interval in which the thread handles it. So the thread cuts the
-//!   previous interval before it handles the events of a turn.
+//! - Each turn reads once from every readable connection, and writes one batch for every publisher
+//!   with messages to send. So a connection waits for at most one read or batch of each other
+//!   connection.
+//! - A publisher with a full socket waits until it is writable, without blocking the others.
+//! - Load threads are independent of each other. The coordinator starts and ends the phases.
+//! - An event belongs to the interval in which the thread handles it, so the thread closes the
+//!   previous interval before it handles a turn's events.
 
 use super::LoadError;
 use super::client::{Client, PhaseState, Role, roles};
@@ -32,7 +33,7 @@ pub(super) struct Worker<W> {
     timer: Timer,
     timer_token: Token,
     clients: Vec<Client<W>>,
-    /// How to open each client's connection again.
+    /// Each client's connection spec, for reconnecting.
     specs: Vec<Spec>,
     /// Publishers and pullers, which have timeouts.
     timed: Vec<usize>,
@@ -43,14 +44,14 @@ pub(super) struct Worker<W> {
     counters: Counters,
     shared_counters: Arc<SharedCounters>,
     buffer: Vec<u8>,
-    /// Clients whose sockets have something to read.
+    /// Clients whose sockets are readable.
     readable: Vec<usize>,
     /// Clients that may have something to send.
     runnable: Vec<usize>,
-    /// The client whose subscriptions come and go.
+    /// The index of the subscription churn client.
     churn: Option<usize>,
     phase: Option<Phase>,
-    /// Flushes that have not been answered yet.
+    /// Number of flushes awaiting a response.
     pending_flushes: usize,
     reports: Sender<Report>,
     began: (u64, ThreadTime),
@@ -132,8 +133,8 @@ impl<W: Wire> Worker<W> {
         Ok(Some(worker))
     }
 
-    /// Works until [`Command::End`], or until an error, which it reports. At the end,
-    /// `is_complete` says whether all deliveries had the time to arrive.
+    /// Runs until [`Command::End`], or until an error, which is reported to the coordinator. At the
+    /// end, `is_complete` indicates whether all deliveries had time to arrive.
     pub(super) fn run(
         mut self,
         commands: &Receiver<Command>,
@@ -370,7 +371,7 @@ impl<W: Wire> Worker<W> {
         Ok(())
     }
 
-    /// Sends one batch. Returns whether there may be more to send at once.
+    /// Sends one batch. Returns whether more may be ready immediately.
     fn send_from(&mut self, index: usize) -> Result<bool, LoadError> {
         let now_ns = self.context.clock.now_ns();
         let phase = match &self.phase {
@@ -389,14 +390,14 @@ impl<W: Wire> Worker<W> {
             Ok(has_more) => has_more,
             Err(error) => return self.disconnect(index, error).map(|()| false),
         };
-        // With a full outbox, the client did not read. Now it may.
+        // Reading may have been suspended by a full outbox. Resume it.
         if client.connection.is_readable {
             self.list_readable(index);
         }
         Ok(has_more)
     }
 
-    /// Tells publishers which messages are due, and when the phase is over.
+    /// Marks messages as due, and closes the phase when its time is up.
     fn advance_phase(&mut self) {
         let now_ns = self.context.clock.now_ns();
         let Some(phase) = &mut self.phase else {
@@ -423,7 +424,7 @@ impl<W: Wire> Worker<W> {
         }
     }
 
-    /// Lets every publisher check whether it has anything left to send.
+    /// Closes each publisher's schedule, and makes it runnable so that it sends whatever remains.
     fn close_phase(&mut self, is_giving_up: bool) {
         for index in 0..self.clients.len() {
             let client = &mut self.clients[index];
@@ -517,8 +518,8 @@ impl<W: Wire> Worker<W> {
         }
     }
 
-    /// Notes how busy the thread was. From now on it only waits, and this must not change the
-    /// figure.
+    /// Records the thread's utilization. From here on the thread only waits, which must not lower
+    /// the value.
     fn note_end(&mut self) {
         if self.ended.is_some() {
             return;
@@ -580,7 +581,7 @@ impl<W: Wire> Worker<W> {
         }
     }
 
-    /// How long the loop may sleep without an event. The timer wakes it for the next message.
+    /// Returns the poll timeout, and arms the timer for the next due message.
     fn wait(&mut self) -> Result<Duration, LoadError> {
         if !self.readable.is_empty() || !self.runnable.is_empty() {
             return Ok(Duration::ZERO);
@@ -600,7 +601,7 @@ impl<W: Wire> Worker<W> {
         Ok(TICK)
     }
 
-    /// The time of the next work that needs no event.
+    /// Returns the time of the next scheduled work.
     fn next_ns(&mut self) -> Option<u64> {
         let phase = self.phase.as_ref()?;
         let plan = &phase.plan;
@@ -631,12 +632,12 @@ impl<W: Wire> Worker<W> {
     }
 
     fn report(&self, report: Report) {
-        // Fails if the coordinator has ended. Then there is nothing to tell.
+        // Sending fails only if the coordinator has exited, and then nobody needs the report.
         let _ = self.reports.send(report);
     }
 }
 
-/// A publisher's part of the quota of all.
+/// Returns one publisher's share of the total quota.
 fn part(quota: u64, publisher: u16, publishers: u32) -> u64 {
     if quota == u64::MAX {
         return u64::MAX;
@@ -648,5 +649,5 @@ fn part(quota: u64, publisher: u16, publishers: u32) -> u64 {
 const BUFFER_BYTES: usize = 256 << 10;
 /// Resolution of timeouts, and the longest sleep of the loop.
 const TICK: Duration = Duration::from_millis(50);
-/// With a core of its own, a thread spins for this time before a message is due.
+/// A thread with a dedicated core spins for this long before a message is due.
 const SPIN_NS: u64 = 60_000;

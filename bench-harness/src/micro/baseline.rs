@@ -1,10 +1,10 @@
-//! The committed instruction counts, in a TOML file of the repository.
+//! The baseline instruction counts, committed to the repository as a TOML file.
 //!
-//! - A count may only rise with a reason ([`Update`]). Rises of up to 3 % are not written, because
-//!   several of them would add up without a reason.
-//! - A lower count is always written.
-//! - After a change of [`Circumstances`], all counts are written anew, because the old ones say
-//!   nothing.
+//! - A count may only rise with a stated reason ([`Update`]). Rises of up to 3 % are not recorded,
+//!   because they would otherwise accumulate unexplained.
+//! - A lower count is always recorded.
+//! - If the [`Circumstances`] change, all counts are replaced, because the old ones are not
+//!   comparable.
 
 use super::circumstances::Circumstances;
 use super::count::Count;
@@ -15,12 +15,12 @@ use std::fs;
 use std::io::ErrorKind;
 use std::path::Path;
 
-/// The file.
+/// The contents of the baseline file.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Baseline {
     pub(super) circumstances: Circumstances,
-    /// By the name of the benchmark, per operation.
+    /// Instructions per operation, by benchmark name.
     pub(super) instructions: BTreeMap<String, f64>,
     /// The reason for the last rise, by the name of the benchmark.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -66,7 +66,7 @@ impl Baseline {
         let written = fs::write(&fresh, format!("{HEADER}{text}"));
         let replaced = written.and_then(|()| fs::rename(&fresh, file));
         replaced.map_err(|error| {
-            // Ignored: the draft may not exist, and the first error says more.
+            // The temporary file may not exist, and the original error is more useful.
             _ = fs::remove_file(&fresh);
             failed(&error)
         })
@@ -78,13 +78,13 @@ impl Baseline {
 pub(super) struct Update<'a> {
     pub(super) counts: &'a [Count],
     pub(super) here: Circumstances,
-    /// All benchmarks were counted, so missing ones have been removed.
+    /// Whether all benchmarks were run, in which case missing ones have been removed.
     pub(super) is_whole: bool,
     pub(super) because: Option<String>,
 }
 
 impl Update<'_> {
-    /// The new baseline. Fails if a rise has no reason.
+    /// Returns the new baseline. Fails if a count rose without a reason.
     pub(super) fn apply(self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
         let mut baseline = self.ground(old)?;
         let mut unexplained = Vec::new();
@@ -102,7 +102,7 @@ impl Update<'_> {
                 (Some(change), _) if change >= 0.0 => {}
                 (fallen, _) => {
                     if fallen.is_some_and(|change| change < -CHANGE_MAX) {
-                        // The reason belongs to an old count.
+                        // The recorded reason explained the old count.
                         baseline.why.remove(&count.name);
                     }
                     baseline.instructions.insert(count.name.clone(), new);
@@ -119,7 +119,7 @@ impl Update<'_> {
         )))
     }
 
-    /// The old baseline, as far as it is still valid.
+    /// Returns the part of the old baseline that is still valid.
     fn ground(&self, old: Option<Baseline>) -> Result<Baseline, MicroError> {
         let fresh = Baseline {
             circumstances: self.here.clone(),

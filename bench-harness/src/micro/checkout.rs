@@ -1,5 +1,5 @@
-//! The clone of the repository whose code is counted: its benchmarks, its baseline, and its version
-//! of the counting library.
+//! The repository checkout being measured: its benchmarks, its baseline, and its version of
+//! gungraun.
 
 use super::MicroError;
 use serde::Deserialize;
@@ -29,7 +29,7 @@ struct Package {
 }
 
 impl Checkout {
-    /// The clone that contains `folder`.
+    /// Finds the checkout that contains `folder`.
     pub(super) fn around(folder: &Path) -> Result<Checkout, MicroError> {
         let root = folder
             .ancestors()

@@ -1,5 +1,5 @@
-//! Everything besides the code that changes counts, such as the compiler. Counts are only compared
-//! if it is equal.
+//! The build environment: everything besides the code that affects instruction counts, such as the
+//! compiler. Counts are only compared within the same environment.
 
 use super::MicroError;
 use super::checkout::Checkout;
@@ -8,22 +8,22 @@ use serde::{Deserialize, Serialize};
 use std::fs;
 use std::process::Command;
 
-/// The circumstances of a run.
+/// The toolchain and machine properties of a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Circumstances {
     /// The version line of rustc.
     pub(super) compiler: String,
     pub(super) target: String,
-    /// The C library copies and compares bytes.
+    /// The libc version, which matters because libc copies and compares bytes.
     pub(super) c_library: String,
-    /// The widest vectors that valgrind supports. The C library selects its code by them.
+    /// The widest SIMD extension that valgrind supports. libc selects its routines by it.
     pub(super) vectors: String,
     pub(super) valgrind: String,
 }
 
 impl Circumstances {
-    /// Those of this machine.
+    /// Detects the current machine's environment.
     pub(super) fn of(toolbox: &Toolbox, checkout: &Checkout) -> Result<Circumstances, MicroError> {
         let compiler = toolbox.compiler(checkout)?;
         let target = compiler
@@ -40,7 +40,8 @@ impl Circumstances {
         })
     }
 
-    /// The differences to the baseline, as sentences. Empty if counts can be compared.
+    /// Describes the differences from the baseline's environment. Empty if the counts are
+    /// comparable.
     pub(super) fn differences(&self, baseline: &Circumstances) -> Vec<String> {
         let pairs = [
             ("compiler", &self.compiler, &baseline.compiler),
@@ -56,7 +57,7 @@ impl Circumstances {
     }
 }
 
-/// From /proc/cpuinfo. Valgrind supports nothing wider than AVX2.
+/// Returns the widest SIMD extension in `/proc/cpuinfo`. Valgrind supports nothing wider than AVX2.
 fn vectors(cpu: &str) -> &'static str {
     let flags = cpu
         .lines()

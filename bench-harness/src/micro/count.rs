@@ -91,7 +91,7 @@ pub(super) fn run(
     Ok(counts)
 }
 
-/// Gungraun's names of benchmarks: `micro::GROUP::FUNCTION::ID`.
+/// Converts a benchmark filter to a pattern for gungraun's names, `micro::GROUP::FUNCTION::ID`.
 fn pattern(only: &str) -> String {
     let only = only.replace('-', "_");
     match only.split_once('/') {

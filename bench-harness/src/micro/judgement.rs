@@ -1,4 +1,4 @@
-//! Compares counts with the baseline: a Markdown table, and below it what to do.
+//! Compares counts with the baseline, and prints a Markdown table followed by advice.
 
 use super::CHANGE_MAX;
 use super::baseline::{Baseline, change};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 #[derive(Debug)]
 pub(super) struct Judgement {
     lines: Vec<Line>,
-    /// Why there are no verdicts. Empty if there are.
+    /// The environment differences that prevent a verdict, if any.
     differences: Vec<String>,
 }
 
@@ -64,7 +64,7 @@ impl Verdict {
 }
 
 impl Judgement {
-    /// `is_whole`: all benchmarks were counted, so a missing one has been removed.
+    /// `is_whole` means that all benchmarks were run, so a missing one has been removed.
     pub(super) fn new(
         counts: &[Count],
         baseline: Option<&Baseline>,
@@ -107,14 +107,14 @@ impl Judgement {
         Judgement { lines, differences }
     }
 
-    /// No count has risen, and the baseline is complete.
+    /// Whether no count has risen, and the baseline is complete.
     pub(super) fn is_good(&self) -> bool {
         let is_bad =
             |line: &Line| matches!(line.verdict, Verdict::Worse | Verdict::New | Verdict::Gone);
         !self.lines.iter().any(is_bad)
     }
 
-    /// Only the figures.
+    /// Formats the table, without the advice.
     pub(super) fn table(&self) -> String {
         let width = self
             .lines

@@ -1,19 +1,20 @@
-//! `trunkline-bench micro`: counts the instructions of the broker's pure parts, and compares them
-//! with a committed baseline.
+//! `trunkline-bench micro`: counts the instructions of the broker's sans-IO parts, and compares
+//! them with a committed baseline.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | `checkout` | the clone of the repository whose code is counted |
-//! | `toolbox` | the programs that count, and how to install them |
+//! | `checkout` | the repository checkout being measured |
+//! | `toolbox` | the required tools, and how to install them |
 //! | `count` | runs the program `micro` under callgrind |
-//! | `circumstances` | everything besides the code that changes counts, such as the compiler |
+//! | `circumstances` | the environment that affects counts, such as the compiler |
 //! | `baseline` | the committed counts |
 //! | `judgement` | the comparison: the table, and whether the run fails |
 //!
-//! - A count of more than 3 % above its baseline fails the run. So does a benchmark without a
-//!   baseline, and a baseline without its benchmark.
+//! - A count more than 3 % above its baseline fails the run. So does a benchmark without a
+//!   baseline, or a baseline without its benchmark.
 //! - A baseline rises only with a reason, which is kept in the file.
-//! - With another compiler or other circumstances, the table is printed, and nothing fails.
+//! - In a different environment, such as with another compiler, the table is printed and nothing
+//!   fails.
 //!
 //! Fewer instructions do not always take less time: measure that with `run` and `compare`.
 
@@ -37,7 +38,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use toolbox::Toolbox;
 
-/// A count may differ so much from its baseline without a reason.
+/// Maximum relative difference from the baseline that needs no explanation.
 pub const CHANGE_MAX: f64 = 0.03;
 
 /// The command line of `trunkline-bench micro`.
@@ -60,8 +61,8 @@ pub struct Arguments {
     pub baseline: Option<PathBuf>,
 }
 
-/// Counts, and compares with the baseline of the clone in the current directory. Returns exit code
-/// 1 if a count is too high.
+/// Runs the benchmarks, and compares them with the baseline of the checkout in the current
+/// directory. Returns exit code 1 if a count is too high.
 ///
 /// # Errors
 /// If nothing could be counted, or the baseline could not be read or written.
@@ -78,7 +79,7 @@ pub fn run(arguments: &Arguments) -> Result<ExitCode, MicroError> {
     })
 }
 
-/// [`run`] with another folder in a clone, and another `PATH`. Returns whether all is well.
+/// Like [`run`], with an explicit directory and `PATH`. Returns whether the check passed.
 ///
 /// # Errors
 /// As [`run`].
@@ -118,7 +119,7 @@ pub fn run_in(
     Ok(true)
 }
 
-/// Refuses a reason of fewer than three words.
+/// Normalizes whitespace, and rejects a reason of fewer than three words.
 fn sentence(text: &str) -> Result<String, MicroError> {
     let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
     if text.split(' ').count() < 3 {
@@ -129,7 +130,7 @@ fn sentence(text: &str) -> Result<String, MicroError> {
     Ok(text)
 }
 
-/// Why nothing was counted or written.
+/// A failure to run the benchmarks or to update the baseline.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MicroError {
     text: String,

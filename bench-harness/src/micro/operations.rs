@@ -1,5 +1,5 @@
-//! The one thing that the benchmarks share with the program that reads their counts. They include
-//! this file, so that they need no release build of the load generator.
+//! The constant shared by the benchmarks and the program that reads their counts. The benchmarks
+//! include this file directly, so they need no release build of the load generator.
 
-/// Every benchmark repeats its operation so many times. The count is divided by this number.
+/// Number of times each benchmark repeats its operation. Instruction counts are divided by it.
 pub(crate) const OPERATIONS: usize = 1_000;

@@ -1,5 +1,5 @@
-//! The programs that count. An error names all missing ones, each with the command that installs
-//! it.
+//! Locates the tools needed for counting. The error lists every missing tool with the command that
+//! installs it.
 
 use super::MicroError;
 use super::checkout::Checkout;
@@ -59,9 +59,9 @@ impl Toolbox {
         Err(MicroError::new(missing.join("\n")))
     }
 
-    /// A cargo command in the clone, without environment variables that change the code, such as
-    /// lints and profiles for other builds. Debug information changes no code, so a build without
-    /// it is used as it is.
+    /// Returns a cargo command for the checkout, with the environment variables that affect code
+    /// generation removed, such as lints and profiles for other builds. Debug info does not affect
+    /// the code, so an existing build without it is reused.
     pub(super) fn cargo(&self, checkout: &Checkout) -> Command {
         let mut command = Command::new(&self.cargo);
         command.current_dir(checkout.root()).env("PATH", &self.path);
@@ -77,7 +77,7 @@ impl Toolbox {
         command
     }
 
-    /// The compiler's version in the clone, which may select another compiler.
+    /// Returns the compiler version, queried inside the checkout, which may pin its own toolchain.
     pub(super) fn compiler(&self, checkout: &Checkout) -> Result<String, MicroError> {
         said_by(
             Command::new(&self.rustc)
@@ -97,7 +97,7 @@ fn find(path: &OsStr, name: &str) -> Option<PathBuf> {
         .find(|file| file.is_file())
 }
 
-/// The output of a program that succeeds.
+/// Runs a command and returns its standard output, or an error if it fails.
 pub(super) fn said_by(command: &mut Command) -> Result<String, MicroError> {
     let program = command.get_program().to_string_lossy().into_owned();
     let output = command

@@ -1,8 +1,6 @@
-//! Records as comma-separated values: a line with the names of the columns, then a line for each
-//! run.
+//! Formats records as CSV: a header line, then one line per run.
 //!
-//! Units are those of `docs/records.md`. A figure that was not measured is an empty field, not
-//! zero.
+//! Units are as in `docs/records.md`. A value that was not measured is an empty field, not zero.
 
 use super::input::{Content, Input};
 use crate::record::{Distribution, Record, ServerCost};
@@ -10,12 +8,11 @@ use crate::scenario::Rate;
 use crate::timeline::{Counts, Interval};
 use std::iter::once;
 
-/// The runs of all files, also those of comparisons.
+/// Formats the runs of all inputs, including the runs inside comparisons.
 pub(super) fn page(inputs: &[Input]) -> String {
     table(inputs.iter().flat_map(records))
 }
 
-/// The table of these runs.
 pub(crate) fn table<'a>(records: impl Iterator<Item = &'a Record>) -> String {
     let names = COLUMNS.iter().map(|(name, _)| (*name).to_owned());
     let runs = records.map(|record| line(COLUMNS.iter().map(|(_, field)| field(record))));

@@ -1,6 +1,6 @@
-//! The figures by which servers are compared, and their ratios in words.
+//! The metrics by which servers are compared, and descriptions of their ratios.
 //!
-//! A difference is named only if it is statistically significant.
+//! A difference is reported only if it is statistically significant.
 
 use super::quantity::{bytes, fixed_ratio, plain, rate, time};
 use crate::record::{Interval, Ratios, Record, Spread};
@@ -8,7 +8,7 @@ use crate::record::{Interval, Ratios, Record, Spread};
 /// A significant ratio that is closer to 1 than this would be printed as 1.00.
 const VISIBLE: f64 = 1.005;
 
-/// A figure of a run that has a ratio in [`Ratios`].
+/// A metric of a run that has a ratio in [`Ratios`].
 #[derive(Debug)]
 pub(crate) struct Figure {
     pub(crate) name: &'static str,
@@ -82,7 +82,7 @@ pub(crate) const FIGURES: [Figure; 5] = [
     P99_LATENCY,
     PEAK_MEMORY,
 ];
-/// Further figures that the regression gate checks.
+/// Additional metrics that the regression gate checks.
 pub(crate) const COUNTS: [Figure; 2] = [CONTEXT_SWITCHES, SYSTEM_CALLS];
 
 impl Figure {
@@ -92,7 +92,7 @@ impl Figure {
     }
 }
 
-/// How a figure of the first server differs from that of another one.
+/// How a metric of the first server differs from another server's.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     /// `1.45 times higher`, `no difference`, or `unknown` after a single round.
@@ -104,7 +104,7 @@ pub(crate) struct Difference {
 }
 
 impl Difference {
-    /// Takes a ratio as records have it: above 1, the first server is better.
+    /// Describes a ratio as stored in records: above 1, the first server is better.
     pub(crate) fn of(ratio: &Spread, is_higher_better: bool) -> Difference {
         let is_better = ratio.median >= 1.0;
         let factor = ratio.median.max(ratio.median.recip());

@@ -1,6 +1,7 @@
-//! A JSON file with one run, one comparison or one sweep.
+//! Reads a JSON file with one run, one comparison or one sweep.
 //!
-//! A file with another schema is refused as a whole, because its fields may have another meaning.
+//! A file with a different schema is rejected entirely, because its fields may have a different
+//! meaning.
 
 use super::ReportError;
 use crate::compare::ratios::ratios;
@@ -38,7 +39,7 @@ impl Input {
             error,
         };
         let text = text.trim_start_matches('\u{feff}');
-        // The text is parsed a second time below, because only then errors have a line and a
+        // The text is parsed again below, because only errors from parsing text have a line and a
         // column.
         let value: Value = serde_json::from_str(text).map_err(broken)?;
         let content = if value.get("cases").is_some() {
@@ -67,7 +68,7 @@ impl Input {
     }
 }
 
-/// Computes the ratios again where they have no confidence intervals.
+/// Recomputes the ratios that lack confidence intervals.
 fn add_intervals(comparison: &mut Comparison) {
     let first = comparison.servers.first().map_or("", String::as_str);
     for case in &mut comparison.cases {

@@ -314,11 +314,10 @@ impl Table {
     }
 }
 
-/// The fewest dashes below a heading that Markdown accepts.
+/// Minimum number of dashes in a table's delimiter row that Markdown accepts.
 const RULE_LEAST: usize = 3;
 
-/// Characters that could be markup get a backslash or become an entity. A line break becomes a
-/// space.
+/// Escapes markup characters with a backslash or an entity, and replaces line breaks with spaces.
 fn escaped(text: &str) -> String {
     let mut safe = String::with_capacity(text.len());
     let mut before = ' ';
@@ -329,7 +328,7 @@ fn escaped(text: &str) -> String {
             '<' => safe.push_str("&lt;"),
             '>' => safe.push_str("&gt;"),
             '&' => safe.push_str("&amp;"),
-            // Names often have underscores, and within a word they are no emphasis.
+            // Names often contain underscores, and inside a word they do not mark emphasis.
             '_' if before.is_alphanumeric() && after.is_alphanumeric() => safe.push('_'),
             '\\' | '`' | '*' | '_' | '[' | ']' | '|' | '~' | '#' => {
                 safe.push('\\');

@@ -1,19 +1,19 @@
-//! Recorded runs and comparisons as Markdown, as an HTML page, and as comma-separated values.
+//! Renders recorded runs and comparisons as Markdown, HTML and CSV.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `input` | reads a JSON file: a run, a comparison or a sweep |
 //! | `digest` | the content of both pages: parts, cases, series and their medians |
-//! | `quantity` | numbers with units as text |
-//! | `difference` | ratios in words |
-//! | `timeline`, `sweep` | their tables |
-//! | `threads` | the time of a server's threads as text |
+//! | `quantity` | formats numbers with units |
+//! | `difference` | describes ratios |
+//! | `timeline`, `sweep` | the tables of timelines and sweeps |
+//! | `threads` | formats the CPU time of a server's threads |
 //! | `markdown`, `html` | the two pages |
-//! | `csv` | a line for each run |
-//! | `plot` | the drawings of the HTML page |
+//! | `csv` | one line per run |
+//! | `plot` | the charts of the HTML page |
 //!
-//! Ratios and verdicts are taken from the files. Only the confidence intervals that files from
-//! before 0.7 lack are computed from their rounds.
+//! Ratios and verdicts are taken from the files. The only exception is files from before 0.7, whose
+//! missing confidence intervals are computed from their rounds.
 
 pub(crate) mod csv;
 pub(crate) mod difference;
@@ -88,7 +88,7 @@ pub fn brief(inputs: &[Input]) -> Result<String, ReportError> {
     Ok(markdown::brief(&digest::parts(inputs)?))
 }
 
-/// One page without scripts and other files.
+/// Renders a self-contained HTML page without scripts.
 pub fn html(inputs: &[Input]) -> Result<String, ReportError> {
     Ok(html::page(&digest::parts(inputs)?))
 }
@@ -128,13 +128,13 @@ fn print(text: &str) -> Result<(), ReportError> {
         .write_all(text.as_bytes())
         .and_then(|()| output.flush())
     {
-        // The reader has ended, as in `report … | head`.
+        // The reader closed the pipe, as in `report … | head`.
         Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
         other => other.map_err(ReportError::Print),
     }
 }
 
-/// Why there is no report.
+/// A failure to produce a report.
 #[derive(Debug)]
 pub enum ReportError {
     NoInput,
@@ -182,7 +182,7 @@ impl fmt::Display for ReportError {
                 write!(out, "cannot read {}: {error}", path.display())
             }
             ReportError::Broken { path, error } => {
-                // The text of serde_json has the line and the column.
+                // The serde_json error includes the line and the column.
                 write!(
                     out,
                     "{}: not a result of trunkline-bench: {error}",

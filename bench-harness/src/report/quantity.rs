@@ -1,8 +1,8 @@
-//! Numbers as text: three digits, and the unit that fits.
+//! Formats numbers with three significant digits and a suitable unit.
 //!
 //! A missing or infinite number is a dash. Only zero is shown as zero.
 
-/// For a figure that was not measured.
+/// Placeholder for a value that was not measured.
 pub(crate) const ABSENT: &str = "–";
 
 pub(crate) fn rate(per_s: f64) -> String {
@@ -41,7 +41,7 @@ pub(crate) fn plain(value: f64) -> String {
     }
 }
 
-/// `6.52–6.97 M/s`: a common unit is written once.
+/// Formats a range such as `6.52–6.97 M/s`, writing a common unit once.
 pub(crate) fn range(least: &str, greatest: &str) -> String {
     match (least.split_once(' '), greatest.split_once(' ')) {
         (Some((number, unit)), Some((_, same))) if unit == same => format!("{number}–{greatest}"),
@@ -49,7 +49,7 @@ pub(crate) fn range(least: &str, greatest: &str) -> String {
     }
 }
 
-/// `1,234,567`.
+/// Formats with thousands separators: `1,234,567`.
 pub(crate) fn count(count: u64) -> String {
     let digits = count.to_string();
     let mut text = String::with_capacity(digits.len() * 4 / 3);
@@ -62,7 +62,7 @@ pub(crate) fn count(count: u64) -> String {
     text
 }
 
-/// `1 run`, `5 runs`.
+/// Formats a count with a pluralized noun: `1 run`, `5 runs`.
 pub(crate) fn counted(number: usize, noun: &str) -> String {
     let ending = if number == 1 { "" } else { "s" };
     format!("{} {noun}{ending}", count(number as u64))
@@ -75,7 +75,7 @@ pub(crate) fn cores(cores: &[usize]) -> String {
     format!("{noun} {}", numbers.join(", "))
 }
 
-/// With the greatest unit that gives at least 1 after rounding: 999.7 ns are 1 µs.
+/// Formats with the largest unit that gives at least 1 after rounding: 999.7 ns becomes 1 µs.
 fn scaled(value: f64, units: &[(f64, &str)]) -> String {
     if !value.is_finite() {
         return ABSENT.to_owned();
@@ -110,7 +110,7 @@ fn three_digits(value: f64) -> String {
     }
 }
 
-/// Ratios keep their zeros, so that 1.50 and 1.45 are aligned.
+/// Formats a ratio with trailing zeros, so that 1.50 and 1.45 line up.
 pub(super) fn fixed_ratio(value: f64) -> String {
     if !value.is_finite() {
         ABSENT.to_owned()

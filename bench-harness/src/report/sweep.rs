@@ -90,7 +90,7 @@ fn remarks(point: &Point) -> String {
     remarks.into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
-/// The sweep's answer in a sentence or two, and whether it is good news.
+/// Returns whether the sweep's result is good, and a summary in a sentence or two.
 pub(crate) fn conclusion(sweep: &Sweep) -> (bool, String) {
     let (mut is_good, mut text) = match sweep.sweep {
         SweepKind::Rate => rate_conclusion(sweep),

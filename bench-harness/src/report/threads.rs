@@ -1,11 +1,11 @@
-//! The processor time of a server's threads, as text for a terminal.
+//! Formats the CPU time of a server's threads for the terminal.
 
 use super::quantity::time;
 use crate::record::ThreadCost;
 
 const IN_A_LINE: usize = 4;
 
-/// Lines that begin with `indent`. Threads that did not run are left out.
+/// Prefixes each line with `indent`. Threads that did not run are omitted.
 pub(crate) fn text(threads: &[ThreadCost], indent: &str) -> String {
     let named = |thread: &ThreadCost| format!("{} {}", thread.name, time(thread.cpu_ns as f64));
     let running = threads.iter().filter(|thread| thread.cpu_ns > 0);

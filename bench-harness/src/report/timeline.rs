@@ -9,14 +9,14 @@ use crate::timeline::{Counts, Interval};
 /// A count of messages, with its name.
 type Flow = (&'static str, fn(&Counts) -> u64);
 
-/// The kinds of successful messages that the run has.
+/// Returns the success counters that are nonzero in this run.
 pub(super) fn flows(run: &Record) -> Vec<Flow> {
     let totals = run.totals().unwrap_or_default();
     let mut flows: Vec<Flow> = vec![
         ("sent", |counts| counts.sent),
         ("acknowledged", |counts| counts.acknowledged),
     ];
-    // Otherwise the replies are the deliveries.
+    // For requests, deliveries would only repeat the replies.
     if run.scenario.exchange == Exchange::Publish {
         flows.push(("delivered", |counts| counts.delivered));
     }

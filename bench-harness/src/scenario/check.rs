@@ -1,6 +1,6 @@
-//! Checks the numbers of a scenario. An error names the first wrong field.
+//! Validates a scenario. An error names the first invalid field.
 //!
-//! The limits of the machine and of the server are checked when a run begins.
+//! The limits of the machine and the server are checked when a run starts.
 
 use super::jetstream::REPLICAS_MAX;
 use super::quantity::Count;
@@ -12,7 +12,7 @@ use std::fmt;
 /// Why a scenario cannot be run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScenarioError {
-    /// Its name in a scenario file.
+    /// The field's name in a scenario file.
     pub field: &'static str,
     /// The rest of the sentence after the field's name.
     pub fault: String,
@@ -79,7 +79,7 @@ impl Scenario {
             return fault("jetstream", "does not work with the options of MQTT");
         }
         within("qos", u32::from(mqtt.qos), 0, 2)?;
-        // So many packet ids exist.
+        // MQTT has only this many packet ids.
         within("window", mqtt.window, 1, u16::MAX.into())
     }
 
@@ -378,7 +378,7 @@ impl Scenario {
         range("churn_per_s", self.churn_per_s, 0.0, 1e6)
     }
 
-    /// Refuses scenarios that need too much memory in the load generator.
+    /// Rejects scenarios that need too much memory in the load generator.
     fn check_bulk(&self) -> Result<(), ScenarioError> {
         let publishers = u64::from(self.publishers);
         let subscribers = u64::from(self.subscribers);
@@ -425,7 +425,7 @@ fn within(field: &'static str, value: u32, least: u32, greatest: u32) -> Result<
     }
 }
 
-/// Also refuses NaN.
+/// Checks that `value` is in range. Also rejects NaN.
 fn range(field: &'static str, value: f64, least: f64, greatest: f64) -> Result<(), ScenarioError> {
     if (least..=greatest).contains(&value) {
         Ok(())
@@ -437,7 +437,7 @@ fn range(field: &'static str, value: f64, least: f64, greatest: f64) -> Result<(
     }
 }
 
-/// Refuses wildcards and other characters with a meaning in some protocol.
+/// Rejects wildcards and other characters that are special in any of the protocols.
 fn plain_subject(field: &'static str, subject: &str) -> Result<(), ScenarioError> {
     let is_odd =
         |letter: char| letter.is_whitespace() || letter.is_control() || WILD.contains(letter);
@@ -471,14 +471,14 @@ const STORED_MAX: u32 = 1_000_000_000;
 const BATCH_MAX: u32 = 100_000;
 const SUBJECTS_MAX: u32 = 10_000_000;
 const DEPTH_MAX: u32 = 16;
-/// Much less than the longest line that servers accept.
+/// Maximum length of a user-supplied subject. Well below the servers' control line limit.
 const SUBJECT_BYTES_MAX: usize = 256;
 /// Wildcards of NATS, MQTT and Redis.
 const WILD: &str = "*>+#?[]\\";
 /// The greatest `max_payload` of nats-server.
 const PAYLOAD_BYTES_MAX: u32 = 64 << 20;
 const MESSAGES_MAX: u64 = 1_000_000_000_000;
-/// One takes 16 to 40 bytes.
+/// Maximum number of publisher and subscriber pairs to verify. Each takes 16 to 40 bytes.
 const TRACKS_MAX: u64 = 1 << 26;
 const SUBSCRIPTIONS_MAX: u64 = 20_000_000;
 

@@ -1,6 +1,6 @@
-//! Scenario files in TOML: a table `[scenario.NAME]` for each scenario, with the names of the
-//! command line. The table `[groups]` has names for several scenarios. The built-in scenarios are
-//! such a file. An error has the line, the column and the text of the line.
+//! Scenario files in TOML. Each scenario is a table `[scenario.NAME]`, whose keys match the
+//! command-line options. The table `[groups]` names sets of scenarios. The built-in scenarios are
+//! such a file. Errors show the line, the column and the text of the line.
 
 use super::Scenario;
 use super::check::ScenarioError;
@@ -25,7 +25,7 @@ pub struct ScenarioFile {
     groups: Vec<Group>,
 }
 
-/// A name for several scenarios.
+/// A named set of scenarios.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Group {
     pub name: String,
@@ -102,7 +102,7 @@ impl ScenarioFile {
         Ok(selected)
     }
 
-    /// The scenario with this name. The error names the nearest one.
+    /// Returns the scenario called `name`. The error suggests the closest name.
     pub fn named(&self, name: &str) -> Result<&Scenario, FileError> {
         let found = self.scenarios.iter().find(|scenario| scenario.name == name);
         found.ok_or_else(|| {
@@ -133,7 +133,7 @@ impl ScenarioFile {
     }
 }
 
-/// The tables of a file in the order of their names there.
+/// Sorts tables by their position in the file.
 fn in_file_order<T>(
     tables: BTreeMap<Spanned<String>, T>,
 ) -> impl Iterator<Item = (Spanned<String>, T)> {
@@ -163,8 +163,8 @@ fn group(
     })
 }
 
-/// The error points to the field's key, or to the scenario's name if the file does not have the
-/// key.
+/// Builds and validates a scenario. An error points to the field's key, or to the scenario's name
+/// if the key is not in the file.
 fn scenario(
     source: &Source<'_>,
     name: Spanned<String>,
@@ -190,7 +190,7 @@ pub fn explained(error: &ScenarioError) -> String {
     format!("`{}` {}", Form::name_of(error.field), error.fault)
 }
 
-/// What is wrong with a file, as text for the user.
+/// An error in a file, as a message for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FileError {
     text: String,
@@ -210,7 +210,7 @@ impl fmt::Display for FileError {
 
 impl std::error::Error for FileError {}
 
-/// An error of the parser, with its position and, for an unknown name, the nearest known one.
+/// Formats a parser error with its position and, for an unknown key, the closest known one.
 pub(crate) fn explain(source: &Source<'_>, error: &toml::de::Error, known: &[&str]) -> FileError {
     let Some(span) = error.span() else {
         return FileError {
@@ -243,7 +243,7 @@ pub(crate) struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// The position of a key in the table whose head is before `at`.
+    /// Finds the span of `key` in the table whose header precedes `at`.
     fn key(&self, mut at: usize, key: &str) -> Option<Range<usize>> {
         let mut lines = self.text.get(at..)?.split_inclusive('\n');
         at += lines.next()?.len();
@@ -259,7 +259,7 @@ impl Source<'_> {
         None
     }
 
-    /// The reason, the position, the line, and a mark below the wrong part.
+    /// Builds an error with the reason, the position, the line, and carets under the span.
     pub(crate) fn fault(&self, span: Range<usize>, reason: &str) -> FileError {
         let before = self.text.get(..span.start).unwrap_or(self.text);
         let line_start = before.rfind('\n').map_or(0, |at| at + 1);
@@ -281,7 +281,7 @@ impl Source<'_> {
     }
 }
 
-/// The known name that is nearest, if it is similar enough.
+/// Returns the closest known name, if it is similar enough.
 pub fn nearest<'a>(written: &str, known: &[&'a str]) -> Option<&'a str> {
     known
         .iter()

@@ -1,7 +1,7 @@
-//! Options of a scenario, as users write them on the command line and in files. All are optional.
+//! Scenario options as users write them on the command line and in files. All are optional.
 //!
-//! Several forms can be applied to a [`Scenario`]; the last one wins. This file only checks that
-//! one form does not contradict itself.
+//! Several forms can be applied to a [`Scenario`], and the last one wins. This module only checks
+//! that a single form does not contradict itself.
 
 use super::jetstream::{Ack, JetStream, Storage, Work};
 use super::mqtt::{Session, Version};
@@ -139,7 +139,7 @@ const STREAMS: &str = "JetStream";
 const MQTT: &str = "MQTT";
 
 impl Form {
-    /// All names in files, to find the nearest one after a typo.
+    /// All keys allowed in files, for suggesting the closest one after a typo.
     pub(crate) const NAMES: [&str; 40] = [
         "about",
         "publishers",
@@ -319,7 +319,8 @@ impl Form {
         set_count(&mut mqtt.window, "window", &self.window)
     }
 
-    /// Without their own options, publishers and subscribers are there only if the work needs them.
+    /// Applies the JetStream options. Unless set explicitly, publishers and subscribers exist only
+    /// if the workload needs them.
     fn apply_jetstream(&self, scenario: &mut Scenario) -> Result<(), String> {
         if let Some(work) = written(&self.jetstream) {
             let before = scenario.jetstream.unwrap_or_default();

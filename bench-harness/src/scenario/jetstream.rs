@@ -1,10 +1,10 @@
-//! What a scenario does with JetStream, and the names of its streams.
+//! The JetStream settings of a scenario, and the names of its streams.
 
 use super::{API_PREFIX, Exchange, Scenario, is_zero};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 
-/// The limit of the JetStream API.
+/// Maximum replica count that the JetStream API allows.
 pub const REPLICAS_MAX: u16 = 5;
 
 /// A load on streams instead of plain messages.
@@ -13,23 +13,23 @@ pub const REPLICAS_MAX: u16 = 5;
 pub struct JetStream {
     pub work: Work,
     pub storage: Storage,
-    /// The subjects are spread over so many streams.
+    /// Number of streams that the subjects are spread over.
     pub streams: u32,
-    /// Servers that keep a copy of each stream.
+    /// Number of replicas of each stream.
     pub replicas: u32,
-    /// Messages that each publisher sends without waiting for their acknowledgements. 1: it waits
-    /// for each one.
+    /// Maximum number of unacknowledged publishes per publisher. With 1, a publisher waits for each
+    /// ack.
     pub window: u32,
-    /// Messages that are in the streams before they are read.
+    /// Number of messages stored in the streams before they are read.
     pub stored: u32,
-    /// Messages that a subscriber asks for at once.
+    /// Batch size of a pull request.
     pub batch: u32,
     pub ack: Ack,
-    /// The subjects of each stream are dealt out to so many filters, and each consumer has one of
-    /// them. 0: consumers have no filter.
+    /// Number of filters that each stream's subjects are divided among. Each consumer has one
+    /// filter. With 0, consumers are unfiltered.
     #[serde(skip_serializing_if = "is_zero")]
     pub filters: u32,
-    /// The share of messages with a `Nats-Msg-Id` of their own, 0 to 1.
+    /// The fraction of messages with a unique `Nats-Msg-Id`, 0 to 1.
     #[serde(skip_serializing_if = "is_zero")]
     pub id_share: f64,
     /// The `max_bytes` of each stream. 0: no limit, unless the account requires one.
@@ -42,17 +42,19 @@ pub struct JetStream {
 pub enum Work {
     /// Messages are published to streams, which acknowledge them.
     Publish,
-    /// Subscribers read stored messages. They ask for the next batch when they have one.
+    /// Subscribers read stored messages, and request the next batch when the previous one is
+    /// complete.
     Fetch,
-    /// Subscribers read stored messages. The server always has a request from them.
+    /// Subscribers read stored messages, and always keep a pull request outstanding.
     Consume,
     /// Subscribers read messages while they are published. The stream keeps them.
     Live,
-    /// Subscribers share published messages, and acknowledge each one. The stream removes it then.
+    /// Subscribers share the published messages and acknowledge each, which removes it from the
+    /// stream.
     Queue,
     /// Values are put into key-value buckets. The keys are the subjects.
     Put,
-    /// Values are read from key-value buckets, which have one for each key.
+    /// Values are read from key-value buckets, which hold one value per key.
     Get,
 }
 
@@ -102,7 +104,8 @@ impl JetStream {
         }
     }
 
-    /// The sets of subjects that have the same subscribers: one for each filter of each stream.
+    /// Returns the number of subject classes (sets of subjects with the same subscribers): one per
+    /// filter of each stream.
     pub fn classes(&self) -> u32 {
         self.streams * self.filters.max(1)
     }
@@ -113,7 +116,8 @@ impl JetStream {
 }
 
 impl Scenario {
-    /// The replicas of its streams, which is the least size of a cluster. 1 without streams.
+    /// Returns the streams' replica count, which is also the minimum cluster size. 1 without
+    /// streams.
     pub fn replicas(&self) -> u16 {
         let replicas = self.jetstream.map_or(1, |jetstream| jetstream.replicas);
         u16::try_from(replicas).unwrap_or(u16::MAX)
@@ -129,7 +133,7 @@ impl Scenario {
         self.header_share > 0.0 || self.id_share() > 0.0
     }
 
-    /// Its name, with the replicas if there are several: `kv-put, 3 replicas`.
+    /// Returns the name, plus the replica count if above 1: `kv-put, 3 replicas`.
     pub(crate) fn title(&self) -> String {
         match self.replicas() {
             1 => self.name.clone(),
@@ -139,17 +143,18 @@ impl Scenario {
 }
 
 impl Work {
-    /// The answer of the stream is all that comes of a message.
+    /// Whether each message only gets a response from the stream, with no subscribers involved.
     pub fn is_answered(self) -> bool {
         matches!(self, Work::Publish | Work::Put | Work::Get)
     }
 
-    /// The streams are key-value buckets.
+    /// Whether the streams are key-value buckets.
     pub fn has_buckets(self) -> bool {
         matches!(self, Work::Put | Work::Get)
     }
 
-    /// The streams are filled before the run, and subscribers read them as fast as they can.
+    /// Whether the streams are filled before the run, and subscribers read them as fast as they
+    /// can.
     pub fn is_reading(self) -> bool {
         matches!(self, Work::Fetch | Work::Consume)
     }
@@ -178,16 +183,16 @@ pub struct StreamName {
     pub stream: String,
     /// Matches all subjects of this stream.
     pub pattern: String,
-    /// The beginning of its subjects. A number follows, or with filters two.
+    /// The prefix of the stream's subjects. It is followed by one number, or two with filters.
     pub front: Vec<u8>,
-    /// The beginning of the subjects to which messages are published.
+    /// The prefix of the subjects to which messages are published.
     published: Vec<u8>,
-    /// The beginning of the subjects that publishers use. To get a value, they ask the API.
+    /// The prefix of the subjects that publishers use. For gets, this is the direct get API.
     asked: Vec<u8>,
 }
 
 impl StreamNames {
-    /// `root` is the beginning of all subjects of the run.
+    /// `root` is the prefix of all subjects of the run.
     pub(super) fn new(scenario: &Scenario, jetstream: &JetStream, tag: &str, root: &str) -> Self {
         let name = |number: u32| {
             let stream = format!("BENCH_{tag}_{number}");
@@ -226,8 +231,8 @@ impl StreamNames {
         &self.streams
     }
 
-    /// Appends the name that publishers use for a subject. The subjects are dealt out to the
-    /// streams in turn.
+    /// Appends the name that publishers use for a subject. Subjects are assigned to the streams
+    /// round-robin.
     pub(super) fn write(&self, subject: u32, out: &mut Vec<u8>) {
         let (stream, number) = self.place(subject);
         out.extend_from_slice(&stream.asked);
@@ -246,7 +251,7 @@ impl StreamNames {
         self.place(class).0
     }
 
-    /// The beginning of the subjects of a class.
+    /// The common prefix of a class's subjects.
     pub(super) fn prefix(&self, class: u32) -> Vec<u8> {
         let (stream, filter) = self.place(class);
         match self.filters {
@@ -255,7 +260,8 @@ impl StreamNames {
         }
     }
 
-    /// The subjects of a stream are dealt out to its filters in turn.
+    /// Appends the numeric tokens of a subject. A stream's subjects are assigned to its filters
+    /// round-robin.
     fn write_number(&self, number: u32, out: &mut Vec<u8>) {
         let written = match self.filters {
             0 => write!(out, "{number}"),
@@ -281,7 +287,7 @@ impl StreamName {
         }
     }
 
-    /// As client libraries name the stream and the subjects of a bucket.
+    /// Names a bucket's stream and subjects as client libraries do.
     fn bucket(bucket: &str, work: Work) -> StreamName {
         let stream = format!("KV_{bucket}");
         let front = format!("$KV.{bucket}.");

@@ -38,10 +38,11 @@ pub struct Scenario {
     /// Which subscribers get a message.
     pub sharing: Sharing,
     pub exchange: Exchange,
-    /// Absent: messages that are not stored.
+    /// `None` for core messages, which are not stored.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub jetstream: Option<JetStream>,
-    /// Absent: any protocol; with MQTT, version 3.1.1, QoS 0 and clean sessions.
+    /// With `None`, any protocol can be used. MQTT then uses version 3.1.1, QoS 0 and clean
+    /// sessions.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub mqtt: Option<Mqtt>,
     pub subjects: Subjects,
@@ -84,12 +85,12 @@ pub enum Sharing {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Exchange {
-    /// Messages without answers.
+    /// One-way messages.
     Publish,
-    /// Each message is a request. One subscriber answers it with the same payload. Without a rate,
-    /// each publisher has at most `in_flight` requests without an answer. With a rate, it does not
-    /// wait for answers. With [`Scenario::jetstream`], a stream answers, and the limit holds also
-    /// with a rate.
+    /// Each message is a request, which one subscriber answers with the same payload. At
+    /// saturation, each publisher has at most `in_flight` outstanding requests. With a rate, it
+    /// does not wait for responses. With [`Scenario::jetstream`], a stream responds, and the limit
+    /// applies even with a rate.
     Request { in_flight: u32 },
 }
 
@@ -101,13 +102,13 @@ pub struct Subjects {
     pub count: u32,
     /// Tokens after the prefix, 1 to 16.
     pub depth: u32,
-    /// The beginning of all subjects, such as `orders.eu`, for users with limited permissions. May
-    /// be empty.
+    /// The prefix of all subjects, such as `orders.eu`, for users with limited permissions. May be
+    /// empty.
     pub prefix: String,
     /// Use only this subject, instead of generated names.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
-    /// The beginning of the reply subjects of requests.
+    /// The prefix of the reply subjects of requests.
     pub inbox_prefix: String,
     /// The share of subscriptions with wildcards, 0 to 1. The others have one subject each.
     pub wildcard_share: f64,
@@ -118,7 +119,7 @@ pub struct Subjects {
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Pick {
-    /// All subjects in turn.
+    /// Round-robin over all subjects.
     InTurn,
     /// Publisher `i` of `n` takes the subjects `i`, `i + n`, and so on, in turn.
     Own,
@@ -133,7 +134,7 @@ pub enum Pick {
 #[serde(rename_all = "kebab-case")]
 pub enum Size {
     Fixed(u32),
-    /// At random, from the first to the last length.
+    /// Uniformly random within this inclusive range.
     Between(u32, u32),
     /// At random, with weights.
     Mix(Vec<Share>),
@@ -151,7 +152,7 @@ pub struct Share {
 pub enum Rate {
     /// As fast as the server accepts messages. Measures throughput; messages wait in full buffers.
     Saturate,
-    /// Messages per second of all publishers together, each sent at its time on a schedule.
+    /// Total messages per second of all publishers, sent on a fixed schedule.
     PerSecond(f64),
 }
 
@@ -159,7 +160,7 @@ pub enum Rate {
 #[serde(rename_all = "kebab-case")]
 pub enum Length {
     Seconds(f64),
-    /// Messages of all publishers together, without the warm-up.
+    /// Total messages of all publishers, excluding the warm-up.
     Messages(u64),
 }
 

@@ -1,11 +1,11 @@
-//! How the connections of a scenario use MQTT.
+//! The MQTT settings of a scenario.
 
 use crate::wire::mqtt::Options;
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The same for publishers and subscribers.
+/// MQTT settings, which apply to both publishers and subscribers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Mqtt {
@@ -13,7 +13,7 @@ pub struct Mqtt {
     /// The quality of service, 0 to 2.
     pub qos: u8,
     pub session: Session,
-    /// With QoS 1 or 2: messages that a publisher sends without waiting for their acknowledgements.
+    /// Maximum number of unacknowledged publishes per publisher, with QoS 1 or 2.
     pub window: u32,
 }
 

@@ -7,7 +7,7 @@ use std::fmt;
 use std::marker::PhantomData;
 use std::str::FromStr;
 
-/// A value with this notation. In a file it may also be a plain number.
+/// A value parsed from this notation. In a file it may also be a plain number.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Written<T>(pub T);
 
@@ -34,7 +34,7 @@ impl FromStr for Count {
     }
 }
 
-/// A duration: `10s`, `250ms`, `2m`. A number without a unit has seconds.
+/// A duration: `10s`, `250ms`, `2m`. The default unit is seconds.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Seconds(pub f64);
 
@@ -225,7 +225,7 @@ const DECIMAL: [(&str, f64); 6] = [
     ("G", 1e9),
     ("", 1.0),
 ];
-/// The longest come first, because all of them end in `B`.
+/// Size suffixes. `B` comes last, because the longer suffixes also end in it.
 const BINARY: [(&str, f64); 11] = [
     ("GiB", 1_073_741_824.0),
     ("GB", 1_073_741_824.0),
@@ -269,7 +269,7 @@ fn plain(text: &str) -> Option<f64> {
     text.replace('_', "").parse().ok()
 }
 
-/// An integer that a double represents exactly.
+/// Converts to an integer, if `number` is one that a double represents exactly.
 #[expect(
     clippy::cast_possible_truncation,
     clippy::cast_sign_loss,

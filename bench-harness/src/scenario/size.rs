@@ -22,7 +22,7 @@ impl Size {
         }
     }
 
-    /// The length, if all payloads have the same.
+    /// Returns the length, if it is the same for all payloads.
     pub fn fixed(&self) -> Option<u32> {
         (self.least() == self.greatest()).then(|| self.least())
     }
@@ -42,7 +42,7 @@ enum Lengths {
         first: u32,
         count: u32,
     },
-    /// Lengths, each with the sum of the weights so far. The total weight is 1.
+    /// Lengths with their cumulative weights, which sum to 1.
     Mix(Vec<(f64, u32)>),
 }
 

@@ -1,17 +1,17 @@
 //! The subjects of a run: their names, the order in which publishers use them, and the
-//! subscriptions. They determine which subscriber must get which message.
+//! subscriptions. Together these determine which subscriber must get which message.
 //!
 //! - A *class* is a set of subjects with the same subscribers. With [`Sharing::Dealt`], the
 //!   subjects `c`, `c + n` and so on are class `c`. Otherwise there is one class.
 //! - With [`Scenario::jetstream`], a class is a stream, or a filter of a stream.
 //! - A class is divided into *blocks*, whose subjects differ only in the last token, so that one
-//!   wildcard matches a block. Each subject matches exactly one subscription of a subscriber: a
+//!   wildcard matches a block. Each subject matches exactly one subscription of a subscriber, so a
 //!   server must not deliver it twice.
-//! - All names begin with the scenario's prefix and a tag of the run, so other clients do not use
-//!   them. This does not hold for a subject that the user has named.
+//! - All names start with the scenario's prefix and the run's tag, so they do not collide with
+//!   other clients. The exception is a subject named by the user.
 //!
-//! Example for a depth of three: in `runtag.0x12.5`, 0 is the class, 12 the block, and 5 the
-//! subject in this block. A greater depth adds tokens before them.
+//! For example, with a depth of three, `runtag.0x12.5` is subject 5 of block 12 in class 0. A
+//! greater depth inserts tokens before these.
 
 use super::jetstream::{StreamName, StreamNames};
 use super::{API_PREFIX, JetStream, Pick, Scenario, Sharing, Work};
@@ -21,7 +21,7 @@ use std::io::Write;
 /// The names of subjects, and the patterns that match them.
 #[derive(Debug, Clone)]
 pub struct Names {
-    /// Prefix and tag: the beginning of all generated names.
+    /// The scenario's prefix and the tag, with which all generated names start.
     root: String,
     tag: String,
     inbox_root: String,
@@ -90,23 +90,23 @@ impl Names {
         streams.expect("the scenario has streams").of_class(class)
     }
 
-    /// The beginning of the reply subjects of a publisher.
+    /// The prefix of a publisher's reply subjects.
     pub fn inbox(&self, publisher: u16) -> String {
         format!("{}.{publisher}.", self.inbox_root)
     }
 
-    /// The beginning of reply subjects that no client subscribes to. With four more characters, its
+    /// The prefix of reply subjects that no client subscribes to. With four more characters, its
     /// last token is as long as in the inboxes of client libraries.
     pub fn unanswered_inbox(&self) -> String {
         format!("{}NeverAnswers", self.inbox_root)
     }
 
-    /// The reply subject of a subscriber that asks for messages.
+    /// The reply subject for a subscriber's pull requests.
     pub fn inbox_of_subscriber(&self, subscriber: u32) -> String {
         format!("{}.s{subscriber}", self.inbox_root)
     }
 
-    /// A subject without messages, for idle connections and for subscriptions that come and go.
+    /// A subject without traffic, for idle connections and subscription churn.
     pub fn silent(&self, what_for: &str, number: u64) -> String {
         format!("{}.{what_for}.{number}", self.root)
     }
@@ -145,7 +145,7 @@ impl Names {
         }
     }
 
-    /// The beginning of all names of a class. No other class has it.
+    /// The prefix that is common to all names of a class, and unique to it.
     pub fn prefix(&self, class: u32) -> Vec<u8> {
         if let Some(only) = &self.only {
             return only.clone().into_bytes();
@@ -184,9 +184,9 @@ impl Names {
         self.count / self.classes + u32::from(class < self.count % self.classes)
     }
 
-    /// Whether a block has a wildcard. These blocks are spread evenly. `wildcard_share` is a share
-    /// of subscriptions, and one wildcard replaces the subscriptions of a whole block, so the share
-    /// of blocks is another number.
+    /// Whether a block is subscribed to with a wildcard. Such blocks are spread evenly.
+    /// `wildcard_share` is a fraction of subscriptions, and one wildcard replaces a whole block's
+    /// subscriptions, so it is converted to a fraction of blocks.
     fn is_wildcard(&self, block: u32) -> bool {
         let share = self.wildcard_share;
         let length = f64::from(self.block_length);
@@ -195,8 +195,8 @@ impl Names {
         sum(block + 1) > sum(block)
     }
 
-    /// Three kinds of wildcards in turn: for the last token, for all following tokens, and with a
-    /// second one in the middle.
+    /// Returns a block's wildcard pattern. Blocks cycle through three kinds: a trailing `*`, a
+    /// trailing `>`, and a trailing `*` with a second `*` in the middle.
     fn wildcard(&self, class: u32, block: u32) -> String {
         let mut pattern = Vec::new();
         self.write_prefix(class, block % 3 == 2, &mut pattern);
@@ -234,7 +234,7 @@ pub fn class_of_subscriber(scenario: &Scenario, subscriber: u32) -> u32 {
     }
 }
 
-/// The queue group of a subscriber. The workers of a consumer are one, too.
+/// Returns a subscriber's queue group. The workers of one consumer also count as a group.
 pub fn group_of_subscriber(scenario: &Scenario, subscriber: u32) -> Option<u32> {
     if let Some(jetstream) = &scenario.jetstream {
         return (jetstream.work == Work::Queue).then_some(subscriber % jetstream.classes());
@@ -298,7 +298,7 @@ enum Order {
         own: u32,
     },
     Zipf(Zipf),
-    /// At random. For each subject, the probability of it or an earlier one.
+    /// Random, using a table of cumulative probabilities.
     Table(Vec<f64>),
 }
 
@@ -369,11 +369,10 @@ impl Picker {
     }
 }
 
-/// Random numbers `k - 1`, with a probability proportional to `1 / k^exponent` for `k` from 1 to
-/// `count`.
+/// Samples `k - 1` with probability proportional to `1 / k^exponent`, for `k` from 1 to `count`.
 ///
 /// Uses rejection-inversion by Hörmann and Derflinger: it inverts the area under `x^-exponent`, and
-/// repeats the few samples that are between the curve and its steps. It needs no table, so ten
+/// rejects the few samples that fall between the curve and its steps. It needs no table, so ten
 /// million subjects need no memory.
 #[derive(Debug, Clone)]
 struct Zipf {
@@ -383,7 +382,7 @@ struct Zipf {
     /// one.
     first: f64,
     last: f64,
-    /// A point that is so near to its subject is always below the step.
+    /// A sample within this distance of its subject is always below the step, and so accepted.
     near: f64,
 }
 
@@ -418,8 +417,8 @@ impl Zipf {
         }
     }
 
-    /// The sums of the probabilities. The last one is exactly 1. A search in them is several times
-    /// faster than [`sample`](Self::sample).
+    /// Returns the cumulative probabilities, the last of which is exactly 1. Searching them is
+    /// several times faster than [`sample`](Self::sample).
     fn table(&self, count: u32) -> Vec<f64> {
         let mut whole = 0.0;
         let add = |rank| {
@@ -462,9 +461,9 @@ fn put(out: &mut Vec<u8>, text: std::fmt::Arguments<'_>) {
     out.write_fmt(text).expect("a Vec takes every byte");
 }
 
-/// The tables of all publishers together fit the second-level cache of a core.
+/// Maximum total length of all publishers' tables, chosen to fit a core's L2 cache.
 const TABLES_LENGTH_MAX: u32 = 1 << 15;
-/// The greatest number of subjects that one wildcard matches.
+/// Maximum number of subjects that one wildcard matches.
 const BLOCK_LENGTH_MAX: u32 = 16;
 
 #[cfg(test)]

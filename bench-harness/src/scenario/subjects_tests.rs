@@ -106,7 +106,7 @@ fn names_of_depth_one_are_distinct_and_of_one_token() {
 
 #[test]
 fn zipf_follows_its_law() {
-    // Few publishers have tables, and many compute each sample.
+    // With few publishers the picker uses a table. With many it computes each sample.
     let cases = [0.5, 0.99, 1.0, 1.5, 3.0].map(|exponent| [(exponent, 1), (exponent, 1000)]);
     for (exponent, publishers) in cases.concat() {
         let pick = Pick::Zipf { exponent };

@@ -1,4 +1,4 @@
-//! A certificate for one run of a server on this machine, and a TLS client that trusts it.
+//! A self-signed certificate for one run of a local server, and a TLS client that trusts it.
 
 use crate::load::Tls;
 use rcgen::{CertifiedKey, generate_simple_self_signed};

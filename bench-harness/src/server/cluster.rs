@@ -1,11 +1,13 @@
-//! Starts several servers of one kind as a cluster, and waits until messages pass between all.
+//! Starts several servers of one kind as a cluster, and waits until messages flow between all of
+//! them.
 //!
 //! - A cluster of one is a plain server, without the arguments for routes.
-//! - Each server knows only the first one, the seed, and learns the others from it. With a list of
-//!   all servers, the early ones would dial again during the measurement.
-//! - With JetStream, each server has that list, because it counts the votes of the first election.
-//!   The cluster is ready when it can create a replicated stream.
-//! - Servers with another [`Topology`] than routes count as a cluster too. A single one is a hub.
+//! - Each server is given only the first server, the seed, and discovers the others from it. With a
+//!   full list, the early servers would redial during the measurement.
+//! - With JetStream, each server gets the full list, because it determines the number of votes in
+//!   the first election. The cluster is ready when it can create a replicated stream.
+//! - Servers with a [`Topology`] other than routes also count as a cluster. A single such server is
+//!   a hub.
 
 use super::monitor;
 use super::port::free_port;
@@ -19,7 +21,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-/// Running servers. Dropping the cluster ends them.
+/// A set of running servers. Dropping the cluster stops them.
 #[derive(Debug)]
 pub struct Cluster {
     /// At least one. The first is the seed.
@@ -52,7 +54,7 @@ impl Cluster {
         let servers = match server.topology {
             _ if is_plain => vec![Started::start(server, cores)?],
             Topology::Routes => members.iter().map(start).collect::<Result<_, _>>()?,
-            // A dial that comes too early is repeated only after a second.
+            // Start the dialled server first, because a failed dial is retried only after a second.
             Topology::Leaf | Topology::Gateway => {
                 let servers: Result<Vec<_>, _> = members.iter().rev().map(start).collect();
                 servers?.into_iter().rev().collect()
@@ -82,7 +84,7 @@ impl Cluster {
         }
     }
 
-    /// Returns once the servers can create a stream together. All of them must run.
+    /// Waits until the cluster can create a replicated stream. All servers must be running.
     pub(crate) fn wait_for_jetstream(&self, stop: &AtomicBool) -> Result<(), LoadError> {
         if self.members.is_empty() {
             Ok(())
@@ -91,7 +93,7 @@ impl Cluster {
         }
     }
 
-    /// The position of the server with this name in the JetStream API.
+    /// Returns the index of the server that the JetStream API calls `name`.
     pub(crate) fn position_of(&self, name: &str) -> Result<usize, String> {
         let position = self.members.iter().position(|member| member.name == name);
         position.ok_or_else(|| {
@@ -99,12 +101,12 @@ impl Cluster {
         })
     }
 
-    /// The messages in the server's own replicas, of all streams.
+    /// Returns the number of messages in the server's local replicas, over all streams.
     pub(crate) fn messages_on(&self, position: usize) -> io::Result<u64> {
         monitor::stored_messages(self.members[position].monitor_port)
     }
 
-    /// Where the server accepts other servers.
+    /// Returns the address on which the server accepts other servers.
     pub(crate) fn link_address(&self, position: usize) -> SocketAddr {
         (Ipv4Addr::LOCALHOST, self.members[position].link_port).into()
     }
@@ -138,7 +140,7 @@ impl Cluster {
     }
 }
 
-/// What a server of a cluster has for itself.
+/// The name and ports of one cluster member.
 #[derive(Debug)]
 pub(super) struct Member {
     pub(super) name: String,
@@ -157,5 +159,6 @@ impl Member {
     }
 }
 
-/// The first election may have to be repeated, and the machine may be busy.
+/// Timeout for JetStream to become ready. The first election may need retries, and the machine may
+/// be busy.
 const JETSTREAM_WITHIN: Duration = Duration::from_secs(60);

@@ -1,16 +1,17 @@
-//! Reads a monitoring page of a started server. Only there a follower tells what it has itself.
+//! Reads a started server's monitoring endpoint, the only place where a follower reports its local
+//! state.
 
 use serde_json::Value;
 use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Duration;
 
-/// The messages in all replicas of the server.
+/// Returns the number of messages in all of the server's replicas.
 pub(super) fn stored_messages(port: u16) -> io::Result<u64> {
     let address = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
     let mut stream = TcpStream::connect_timeout(&address, ANSWER_WITHIN)?;
     stream.set_read_timeout(Some(ANSWER_WITHIN))?;
-    // In HTTP/1.0, the body has no chunks and ends with the connection.
+    // With HTTP/1.0, the body is not chunked, and ends when the connection closes.
     stream.write_all(format!("GET /jsz HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes())?;
     let mut answer = String::new();
     stream.read_to_string(&mut answer)?;

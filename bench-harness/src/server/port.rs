@@ -1,4 +1,4 @@
-//! Ports for servers that need one in their command.
+//! Allocates ports for servers that need one on their command line.
 
 use crate::rng::Rng;
 use std::io;
@@ -6,15 +6,15 @@ use std::net::{Ipv4Addr, TcpListener};
 use std::ops::Range;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Linux gives clients a port from 32,768 on. There, a client could take the port before the server
-/// does, or even connect to itself while it waits for the server.
+/// The ports to choose from. Linux's ephemeral ports start at 32,768. In that range, a client could
+/// take the port before the server does, or even connect to itself while it waits for the server.
 const RANGE: Range<u16> = 10_000..32_768;
 
-/// A port of 127.0.0.1 without a listener. Each call in this process returns another one.
+/// Returns a free port on 127.0.0.1. Each call in this process returns a different one.
 pub fn free_port() -> io::Result<u16> {
     static CALLS: AtomicU32 = AtomicU32::new(0);
     let count = u32::from(RANGE.end - RANGE.start);
-    // Other processes begin elsewhere.
+    // Start at a PID-dependent offset, to avoid colliding with other processes.
     let first = Rng::new(u64::from(std::process::id())).below(count);
     let mut refusal = None;
     for _ in 0..count {

@@ -27,7 +27,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Another program may take the free port before the server does.
+/// Number of start attempts, since another program may take the free port before the server does.
 const ATTEMPTS: u32 = 3;
 const ANSWER_WITHIN: Duration = Duration::from_secs(1);
 const LOOK_EVERY: Duration = Duration::from_millis(5);
@@ -41,19 +41,18 @@ const LAST_LINES: usize = 6;
 /// A running server.
 #[derive(Debug)]
 pub struct Started {
-    /// The port that was free for the server. A server with a Unix socket does not listen on it.
+    /// The port allocated for the server. A server with a Unix socket does not listen on it.
     pub address: SocketAddr,
     /// The Unix socket that the server listens on instead.
     socket: Option<PathBuf>,
     /// The command, with the port.
     pub command: Vec<String>,
-    /// How to speak TLS with it, if it does.
+    /// The client's TLS settings, if the server uses TLS.
     pub tls: Option<Tls>,
     pub is_websocket: bool,
     protocol: Protocol,
     child: Child,
-    /// The process that listens. If the command is a script, this is another process than the
-    /// child.
+    /// The PID of the listening process. It differs from the child's if the command is a script.
     serving: u32,
     directory: TemporaryDirectory,
 }
@@ -114,7 +113,7 @@ impl Started {
         self.child.try_wait().ok().flatten()
     }
 
-    /// Ends the server at once, as a crash would.
+    /// Kills the server immediately, like a crash.
     pub fn kill(&mut self) {
         self.send_kill();
         let _ = self.child.kill();
@@ -122,7 +121,7 @@ impl Started {
         self.forget();
     }
 
-    /// Asks the server to end, and kills it if that takes too long.
+    /// Sends SIGTERM, and kills the server if it does not exit in time.
     pub(crate) fn stop(&mut self) {
         self.end();
         self.forget();
@@ -130,7 +129,7 @@ impl Started {
 
     /// The first half of [`kill`](Self::kill), which does not wait.
     pub(super) fn send_kill(&mut self) {
-        // The id of a process that has ended may belong to another one.
+        // The PID of a process that has exited may have been reused.
         if self.ended().is_none() {
             signal(self.serving, Signal::KILL);
         }
@@ -174,7 +173,7 @@ impl Started {
         Ok(())
     }
 
-    /// Leaves the server's files there when it ends. Returns their directory.
+    /// Keeps the server's directory after it stops, and returns the path.
     pub fn keep_files(&mut self) -> PathBuf {
         self.directory.keep();
         self.directory.path().to_owned()
@@ -196,7 +195,7 @@ impl Started {
         if self.ended().is_some() {
             return;
         }
-        // The id cannot belong to another process, because we have not waited for this child yet.
+        // The PID cannot have been reused, because this child has not been reaped yet.
         signal(self.serving, Signal::TERM);
         signal(self.child.id(), Signal::TERM);
         self.resume();
@@ -219,14 +218,15 @@ impl Drop for Started {
     }
 }
 
-/// All running servers, which must be ended even if the program exits without dropping them.
+/// The PIDs of all running servers, which must be stopped even if the program exits without
+/// dropping them.
 static ALIVE: Mutex<Vec<u32>> = Mutex::new(Vec::new());
 
 fn lock_alive() -> MutexGuard<'static, Vec<u32>> {
     ALIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends all servers without waiting, before the program exits.
+/// Sends SIGTERM to all servers without waiting, before the program exits.
 pub fn abandon_all() {
     for pid in lock_alive().iter() {
         signal(*pid, Signal::TERM);
@@ -280,7 +280,7 @@ fn try_start(server: &Server, program: &Path, cores: &[usize]) -> Result<Started
     Ok(started)
 }
 
-/// Starts the program. Its output is added to the log.
+/// Starts the program, appending its output to the log.
 fn spawn(command: &[String], directory: &Path, cores: &[usize]) -> io::Result<Child> {
     let log = log_of(directory);
     let log = File::options().create(true).append(true).open(log)?;
@@ -303,7 +303,7 @@ fn arguments(server: &Server, port: u16, directory: &Path) -> Vec<String> {
     filled.chain(server.flags.iter().cloned()).collect()
 }
 
-/// A text of the table with the names of this run.
+/// Substitutes this run's port and paths into a template from the server table.
 fn filled(text: &str, port: u16, directory: &Path) -> String {
     let in_directory = |file: &str| directory.join(file).display().to_string();
     text.replace("{port}", &port.to_string())
@@ -314,8 +314,8 @@ fn filled(text: &str, port: u16, directory: &Path) -> String {
         .replace("{directory}", &directory.display().to_string())
 }
 
-/// Runs `spawn` with this thread on `cores`. A child inherits the cores, so the server counts the
-/// right number of cores at its start.
+/// Runs `spawn` with this thread pinned to `cores`. The child inherits the affinity, so the server
+/// detects the right number of cores at startup.
 fn on_cores(cores: &[usize], spawn: impl FnOnce() -> io::Result<Child>) -> io::Result<Child> {
     if cores.is_empty() {
         return spawn();
@@ -386,8 +386,8 @@ fn log_of(directory: &Path) -> PathBuf {
     directory.join("server.log")
 }
 
-/// The beginning and the end: some servers report the error first, and then print all their
-/// options.
+/// Returns the first and last lines of the log. Some servers report the error first, and then print
+/// all their options.
 fn excerpt(path: &Path) -> String {
     let text = fs::read(path).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -417,7 +417,7 @@ pub enum StartError {
         within_s: f64,
         log: String,
     },
-    /// The servers run, but do not work together.
+    /// The servers are running, but did not form a cluster.
     NoCluster {
         name: String,
         error: Box<LoadError>,

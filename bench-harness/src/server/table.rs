@@ -1,6 +1,6 @@
-//! The table of servers, in TOML. A file of the user can add servers and replace built-in ones.
+//! The table of servers, in TOML. A user's file can add servers and replace built-in ones.
 //!
-//! [`Server::program`] finds the program before anything is run, or says how to install it.
+//! [`Server::program`] finds the program before anything is run, or explains how to install it.
 
 use super::cluster::Member;
 use super::topology::Topology;
@@ -16,9 +16,9 @@ use std::path::{Path, PathBuf};
 
 const BUILT_IN: &str = include_str!("../../servers.toml");
 
-/// This program is also searched beside our own.
+/// The name of Trunkline's program, which is also searched for next to our own.
 pub const TRUNKLINE: &str = "trunkline";
-/// All servers with this program.
+/// All built-in servers that run the Trunkline program.
 pub const TRUNKLINES: [&str; 13] = [
     TRUNKLINE,
     "trunkline-consistent",
@@ -64,13 +64,13 @@ pub struct Server {
     /// The text of the configuration file `{config}`.
     #[serde(default)]
     pub config: String,
-    /// The server speaks TLS.
+    /// Whether the server uses TLS.
     #[serde(default)]
     pub tls: bool,
     /// The server listens on the Unix socket `{socket}` instead of a port.
     #[serde(default)]
     pub unix: bool,
-    /// The port is one for WebSocket.
+    /// Whether the port is a WebSocket port.
     #[serde(default)]
     pub websocket: bool,
     #[serde(default)]
@@ -85,10 +85,10 @@ pub struct Server {
     /// Additional arguments from the user.
     #[serde(skip)]
     pub flags: Vec<String>,
-    /// The command has the arguments for JetStream.
+    /// Whether the command includes the JetStream arguments.
     #[serde(skip)]
     pub has_jetstream: bool,
-    /// How several of it are joined.
+    /// How several instances are connected.
     #[serde(skip)]
     pub topology: Topology,
 }
@@ -102,7 +102,7 @@ pub enum Wire {
     Mqtt,
 }
 
-/// When a started server is ready.
+/// The readiness probe for a started server.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Ready {
@@ -219,7 +219,7 @@ impl Server {
         "within",
     ];
 
-    /// Stands for a server that is already running, and so has no command.
+    /// Creates a placeholder for a server that is already running, and so has no command.
     pub fn running(name: &str) -> Server {
         Server {
             name: name.to_owned(),
@@ -264,7 +264,7 @@ impl Server {
         }
         let own_directory = env::current_exe().ok()?.parent()?.to_owned();
         let beside = own_directory.join(&self.command[0]);
-        // The program of a test is one directory deeper.
+        // Test binaries are one directory deeper.
         let above = own_directory.parent()?.join(&self.command[0]);
         [beside, above].into_iter().find(|path| path.is_file())
     }
@@ -302,7 +302,7 @@ impl Server {
         }
     }
 
-    /// Fails if so many of this server cannot be started as one cluster.
+    /// Fails if this server cannot be started as a cluster of `cluster_size`.
     pub fn check(&self, cluster_size: u16) -> Result<(), FileError> {
         if !self.topology.is_routes() {
             if self.linked.is_empty() {
@@ -383,7 +383,7 @@ fn in_path(name: &str) -> Option<PathBuf> {
     if name.contains('/') {
         return Some(PathBuf::from(name)).filter(|path| path.is_file());
     }
-    // Debian installs servers outside of a user's path.
+    // Debian installs servers outside a normal user's `PATH`.
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)
         .chain(["/usr/sbin".into(), "/usr/local/sbin".into()])

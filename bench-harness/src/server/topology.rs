@@ -1,7 +1,7 @@
-//! How started servers are joined: by routes, as a leaf node and its hub, or by gateways.
+//! How started servers are connected: by routes, as a leaf node and its hub, or by gateways.
 //!
 //! Leaf nodes and gateways have no flags, so their blocks go into a configuration file. The first
-//! server dials the last one, which starts first and has no address of another.
+//! server dials the last one, which starts first and is not given any other server's address.
 
 use super::cluster::Member;
 use serde::{Deserialize, Serialize};
@@ -22,7 +22,7 @@ impl Topology {
         *self == Topology::Routes
     }
 
-    /// So many servers in words, such as `a cluster of 3`.
+    /// Describes this topology with `servers` servers, such as `a cluster of 3`.
     pub(crate) fn words(self, servers: usize) -> String {
         match (self, servers) {
             (Topology::Routes, _) => format!("a cluster of {servers}"),

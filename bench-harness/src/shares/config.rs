@@ -5,7 +5,7 @@
 use super::loads::{ACCOUNTS, Load};
 use std::str::FromStr;
 
-/// The blocks that a user can add to. `server` is the top of the file.
+/// The blocks that a user can add settings to. `server` is the top level of the file.
 const BLOCKS: [&str; 7] = [
     "server",
     "jetstream",
@@ -18,10 +18,10 @@ const BLOCKS: [&str; 7] = [
 
 const SESSION_STORES_MAX: u8 = 32;
 
-/// Settings of the user for one block, written as `[SERVER:]BLOCK=SETTINGS`.
+/// Extra user settings for one block, written as `[SERVER:]BLOCK=SETTINGS`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Addition {
-    /// `None`: for all kinds of servers.
+    /// `None` applies to all kinds of servers.
     pub server: Option<String>,
     block: String,
     settings: String,
@@ -56,15 +56,16 @@ pub(super) struct Files<'a> {
     /// The name in the table of servers.
     pub(super) server: &'a str,
     pub(super) shards: u8,
-    /// Whether the server knows `session_stores`.
+    /// Whether the server supports `session_stores`.
     pub(super) has_session_stores: bool,
-    /// Of each server: its port for links or for MQTT.
+    /// Each server's port for links or for MQTT.
     pub(super) ports: &'a [u16],
     pub(super) additions: &'a [Addition],
 }
 
 impl Files<'_> {
-    /// The file of the server at this position, with the names in braces of the table of servers.
+    /// Returns the configuration of the server at `position`, with the server table's placeholders
+    /// left in.
     pub(super) fn text(&self, position: usize) -> String {
         let name = format!("bench-{position}");
         let listen = format!("listen: \"127.0.0.1:{}\"", self.ports[position]);
@@ -126,7 +127,7 @@ impl Files<'_> {
     }
 }
 
-/// The name of the account's user, and its password.
+/// Returns the name of the account's user, which is also its password.
 pub(super) fn user(account: usize) -> String {
     format!("user-{account}")
 }

@@ -6,11 +6,11 @@ use crate::scenario::mqtt::Session;
 use crate::scenario::{Mqtt, Pick, Rate, Scenario, Sharing, Subjects};
 use clap::ValueEnum;
 
-/// The goals are for so many shards.
+/// The shard count that the goals apply to.
 const GOAL_SHARDS: u8 = 8;
 const PAIRS: u32 = 64;
 const DEVICES: u32 = 1000;
-/// Publishes of a device that wait for their acknowledgements.
+/// Maximum number of unacknowledged publishes per device.
 const DEVICE_WINDOW: u32 = 16;
 pub(super) const ACCOUNTS: usize = 16;
 const PEERS: usize = 8;
@@ -50,7 +50,7 @@ impl Load {
         value.get_name().to_owned()
     }
 
-    /// The greatest share that the busiest thread should have.
+    /// Returns the target for the busiest thread's maximum share.
     pub(super) fn goal(self, shards: u8) -> Option<f64> {
         (shards == GOAL_SHARDS).then_some(match self {
             Load::Pairs | Load::Streams => 0.16,
@@ -71,7 +71,7 @@ impl Load {
         matches!(self, Load::RouteAccounts | Load::GatewayAccounts)
     }
 
-    /// The servers to start.
+    /// Returns the number of servers to start.
     pub(super) fn servers(self) -> usize {
         match self {
             Load::RoutePeers | Load::GatewayPeers => 1 + PEERS,
@@ -79,13 +79,14 @@ impl Load {
         }
     }
 
-    /// So many of the first servers are under test.
+    /// Returns the number of servers under test, which come first.
     pub(super) fn measured_servers(self) -> usize {
         1 + usize::from(self.has_accounts())
     }
 
-    /// With accounts, positions count each server in the first account, then in the second one, and
-    /// so on. With leaf nodes, position 1 is the hub's port for them.
+    /// Returns the endpoints of the client pairs. With accounts, positions enumerate each server in
+    /// the first account, then in the second, and so on. With leaf nodes, position 1 is the hub's
+    /// leaf node port.
     pub(super) fn pairs(self) -> Vec<Pair> {
         let pair = |from, to| Pair { from, to };
         let both_ways = |there: Vec<Pair>| {
@@ -112,7 +113,8 @@ impl Load {
         }
     }
 
-    /// `None` for a load of connections. Two cores can carry the rates, with the generator.
+    /// Returns the scenario, or `None` for the connection load. The rates are low enough for two
+    /// cores, including the generator.
     pub(super) fn scenario(self) -> Option<Scenario> {
         let devices = |session| Scenario {
             mqtt: Some(Mqtt {

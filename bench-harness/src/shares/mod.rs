@@ -1,17 +1,18 @@
-//! The busiest thread's share of a server's processor time, for each kind of load and each number
-//! of shards. A few cores cannot show the speed of many, but they show which thread does the work.
+//! Measures the busiest thread's share of a server's CPU time, for each kind of load and each shard
+//! count. A few cores cannot show the throughput of many, but they do show which thread does the
+//! work.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `loads` | the loads, their rates and their goals |
 //! | `config` | the configuration files of their servers |
-//! | `site` | these servers, running |
+//! | `site` | the running servers |
 //! | `sample` | one load on one kind of server |
 //! | `table` | the result as text |
 //!
-//! - Each publisher has a fixed rate. At saturation, the kernel gives all threads the same time,
-//!   and a thread with too much work would only forward fewer messages.
-//! - A load that fails has no figures for that server, and the other loads still run.
+//! - Each publisher has a fixed rate. At saturation, the kernel gives all threads equal time, and
+//!   an overloaded thread would just forward fewer messages.
+//! - A load that fails has no results for that server, and the other loads still run.
 
 mod config;
 mod loads;
@@ -44,7 +45,7 @@ pub struct Plan {
     pub shards: Vec<u8>,
     pub placement: String,
     pub additions: Vec<Addition>,
-    /// `None`: each load has its own.
+    /// `None` uses each load's own rate.
     pub rate: Option<Rate>,
     pub warm_up: Duration,
     pub duration: Duration,
@@ -90,10 +91,10 @@ pub fn run(plan: &Plan, begins: &mut dyn FnMut(&ShareCase), stop: &AtomicBool) -
     }
 }
 
-/// Measures the server at this position. `None` if the user has ended the run.
+/// Measures the server at the given index. Returns `None` if the user interrupted the run.
 type Take<'a> = &'a mut dyn FnMut(usize) -> Option<Result<ShareSample, String>>;
 
-/// Adds the rounds, the failures and the ratios.
+/// Runs the rounds, and adds their samples, failures and ratios to `case`.
 fn take_turns(case: &mut ShareCase, servers: &[&str], rounds: usize, take: Take<'_>) {
     let mut sound: Vec<usize> = (0..servers.len()).collect();
     'rounds: for number in 0..rounds {

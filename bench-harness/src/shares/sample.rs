@@ -1,4 +1,4 @@
-//! One load on new servers of one kind. There are figures only if each message has arrived.
+//! Runs one load on fresh servers of one kind. There is a result only if every message arrived.
 
 use super::Plan;
 use super::loads::Load;
@@ -16,12 +16,12 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 
-/// A dial may have to be repeated, and the machine may be busy.
+/// Timeout for the links to come up. A dial may need retries, and the machine may be busy.
 const LINKS_WITHIN: Duration = Duration::from_secs(30);
 
 type Taken = Result<ShareSample, Box<dyn Error>>;
 
-/// If `stop` is set, the result is wrong.
+/// Takes one sample. The result is invalid if `stop` is set.
 pub(super) fn take(
     plan: &Plan,
     load: Load,
@@ -78,7 +78,8 @@ fn messages(
     })
 }
 
-/// A server that has just started knows no sessions of TLS, so each handshake is a full one.
+/// Measures a TLS reconnect storm. A freshly started server has no TLS sessions to resume, so every
+/// handshake is a full one.
 fn connections(count: usize, site: &Site, stop: &AtomicBool) -> Taken {
     let mut target = site.target.clone();
     let tls = target.tls.as_mut().expect("the server has a certificate");

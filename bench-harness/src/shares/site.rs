@@ -12,7 +12,8 @@ use std::error::Error;
 use std::net::Ipv4Addr;
 use std::path::Path;
 
-/// Dropping it kills the servers, because a clean stop can take longer than the load.
+/// The servers of one load. Dropping a `Site` kills them, because a clean shutdown can take longer
+/// than the load.
 #[derive(Debug)]
 pub(super) struct Site {
     servers: Vec<Started>,
@@ -88,7 +89,8 @@ fn has_shards(server: &Server) -> bool {
     program.is_some_and(|name| name.to_string_lossy().starts_with(TRUNKLINE))
 }
 
-/// The ends of [`Load::pairs`]. `port` is that of the first server for leaf nodes or for MQTT.
+/// Returns the endpoints that [`Load::pairs`] refers to. `port` is the first server's leaf node or
+/// MQTT port.
 fn ends(load: Load, servers: &[Started], port: u16) -> Vec<Target> {
     let all = |credentials: Credentials| servers.iter().map(move |it| it.target(&credentials));
     let client = servers[0].target(&Credentials::default());

@@ -1,5 +1,5 @@
-//! Shares as text for a terminal: a line for each load, number of shards and server, with the
-//! medians of the rounds.
+//! Formats shares for the terminal: one line per load, shard count and server, with the medians of
+//! the rounds.
 
 use crate::columns::{Row, align, row};
 use crate::record::{ShareCase, ShareSample, Shares, Spread};
@@ -7,10 +7,10 @@ use crate::report::difference::Difference;
 use crate::report::quantity::{ABSENT, counted, rate, time};
 use crate::report::threads;
 
-/// Below this part of the offered rate, the table shows both rates.
+/// Below this fraction of the offered rate, the table shows both rates.
 const KEPT_UP: f64 = 0.9;
 
-/// The whole result. `has_threads` adds the time of each thread.
+/// Formats the full result. `has_threads` adds each thread's CPU time.
 pub fn text(shares: &Shares, has_threads: bool) -> String {
     let mut head = row([
         "load",
@@ -102,7 +102,8 @@ fn samples<'a>(case: &'a ShareCase, server: &str) -> Vec<&'a ShareSample> {
         .collect()
 }
 
-/// The round with the median share; of two, the worse one.
+/// Returns the sample with the median share. With an even count, this is the worse of the middle
+/// two.
 fn middle<'a>(case: &'a ShareCase, server: &str) -> Option<&'a ShareSample> {
     let mut samples = samples(case, server);
     let share = |sample: &ShareSample| sample.server_cost.busiest_thread.unwrap_or(0.0);

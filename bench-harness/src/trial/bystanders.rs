@@ -1,5 +1,5 @@
-//! A publisher and a subscriber on one server, whose latency shows what an event costs the other
-//! clients. They are an ordinary load at a low rate, which is stopped when the event is over.
+//! A publisher and a subscriber on one server, whose latency shows how an event affects unrelated
+//! clients. They run as an ordinary low-rate load, which is stopped when the event is over.
 
 use crate::load::{self, Observer, Progress, Settings, Target};
 use crate::scenario::{Length, Rate, Scenario};
@@ -60,6 +60,6 @@ impl Observer for Signal {
 
 const RATE_PER_S: f64 = 1000.0;
 const LONGER_THAN_ANY_EVENT_S: f64 = 3600.0;
-/// Messages that the event has delayed must arrive to be counted. And a short event needs enough
-/// messages for a percentile.
+/// How long the load continues after the event. Delayed messages must arrive to be counted, and a
+/// short event needs enough messages for a percentile.
 const AFTERMATH: Duration = Duration::from_millis(500);

@@ -1,6 +1,7 @@
-//! Many MQTT clients: what they cost while they are idle or offline, and how soon all connect.
+//! Trials with many MQTT clients: their cost while idle or offline, and the time until all have
+//! connected.
 //!
-//! After the measurements, each device must get a message. So a server cannot save by forgetting
+//! After the measurements, each device must receive a message, so a server cannot cheat by dropping
 //! some.
 
 use super::{Figure, Stage, Trial, Values, ns_between};
@@ -24,11 +25,11 @@ const BACK: Figure = Figure::new("back_ns", "until all have connected again");
 const BACK_CPU: Figure = Figure::new("back_cpu_ns", "CPU for that");
 
 const KEEP_ALIVE_S: u16 = 60;
-/// Of each persistent session.
+/// Number of filters per persistent session.
 const FILTERS: usize = 5;
 const STOP_WITHIN: Duration = Duration::from_millis(100);
 
-/// Devices with clean sessions, which ping in turn.
+/// Devices with clean sessions, which ping round-robin.
 #[derive(Debug)]
 pub struct IdleDevices {
     pub count: u32,
@@ -73,14 +74,14 @@ impl Trial for IdleDevices {
         fleet.expect(count, |device, got| {
             (got == subject(device, 0)).then_some(device)
         })?;
-        // A clean stop with so many devices can take longer than the trial.
+        // A clean shutdown with this many devices can take longer than the trial.
         stage.cluster.kill(&[0]);
         Ok(values)
     }
 }
 
 impl IdleDevices {
-    /// The pings are spread evenly over the keep-alive time. `pinged` counts them.
+    /// Sends pings for `time`, spread evenly over the keep-alive interval. `pinged` counts them.
     fn ping(
         &self,
         fleet: &mut Fleet<'_>,
@@ -103,7 +104,7 @@ impl IdleDevices {
     }
 }
 
-/// Persistent sessions that go offline. The server is stopped and started, and they return.
+/// Persistent sessions that go offline, and reconnect after the server is restarted.
 #[derive(Debug)]
 pub struct Sessions {
     pub count: u32,
@@ -181,7 +182,8 @@ pub(super) fn options(name: &str, version: Version, qos: u8) -> Options {
     }
 }
 
-/// One client without subscriptions. The first one of a server may make it create its stores.
+/// Connects one client without subscriptions. A server's first client may cause it to create its
+/// stores.
 pub(super) fn single<'a>(
     stage: &Stage<'a>,
     options: &Options,
@@ -193,7 +195,7 @@ pub(super) fn memory_bytes(stage: &Stage<'_>) -> std::io::Result<f64> {
     Ok(Watch::new(stage.cluster.pids()[0])?.memory_before_bytes() as f64)
 }
 
-/// The result of the work, its duration, and the server's processor time meanwhile.
+/// Runs `work`. Returns its result, its duration, and the server's CPU time during it.
 pub(super) fn timed<T>(
     stage: &Stage<'_>,
     work: impl FnOnce() -> Result<T, Box<dyn Error>>,

@@ -44,7 +44,7 @@ impl Trial for Failover {
 
         let victim = &mut stage.cluster.servers[0];
         thread::scope(|scope| {
-            // `kill` waits for the end of the process, which the client does not.
+            // `kill` waits for the process to exit, which the client must not wait for.
             let killer = scope.spawn(|| {
                 let killed = Instant::now();
                 victim.kill();

@@ -1,8 +1,8 @@
-//! Many leaf nodes on one thread, which say only what a hub needs to hear.
+//! Many fake leaf nodes on one thread, which implement only the minimum that a hub requires.
 //!
-//! Each logs in, announces one subject of its own, and answers pings. It offers no compression. It
-//! asks for isolation and announces no subject for loop detection: a hub would tell both kinds of
-//! subjects to every other leaf node, which makes 10^8 lines for 10,000 of them.
+//! Each logs in, announces one subject of its own, and responds to pings. It offers no compression.
+//! It requests isolation and announces no loop detection subject: the hub would otherwise propagate
+//! both kinds of subjects to every other leaf node, which makes 10^8 lines for 10,000 of them.
 
 use crate::wire::leaf;
 use mio::net::TcpStream;
@@ -13,28 +13,29 @@ use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// More would overflow the hub's queue of connections, and the kernel would try again only after a
-/// second.
+/// Maximum number of concurrent handshakes. More would overflow the hub's accept queue, and the
+/// kernel would retry only after a second.
 const HANDSHAKES_MAX: usize = 64;
-/// A hub that says nothing for so long has failed.
+/// If the hub makes no progress for this long, it is considered to have failed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 const STOP_WITHIN: Duration = Duration::from_millis(20);
 
 type Done<T = ()> = Result<T, Box<dyn Error>>;
 
-/// If `stop` is set, each wait returns at once.
+/// A group of fake leaf nodes. If `stop` is set, every wait returns immediately.
 pub(super) struct FakeLeaves<'a> {
     poll: Poll,
     events: Events,
     leaves: Vec<Leaf>,
-    /// How many have had a `PONG`, and how many a message.
+    /// The number of leaf nodes that have received a `PONG`, and the number that have received a
+    /// message.
     joined: usize,
     served: usize,
     stop: &'a AtomicBool,
 }
 
 impl<'a> FakeLeaves<'a> {
-    /// Returns once the hub has the subscription of each.
+    /// Connects `count` leaf nodes, and returns once the hub has all their subscriptions.
     pub(super) fn join(hub: SocketAddr, count: usize, stop: &'a AtomicBool) -> Done<Self> {
         let mut all = FakeLeaves {
             poll: Poll::new()?,
@@ -58,7 +59,7 @@ impl<'a> FakeLeaves<'a> {
         format!("leaf.{number}")
     }
 
-    /// Answers pings for so long.
+    /// Responds to pings for `time`.
     pub(super) fn idle(&mut self, time: Duration) -> Done {
         let begun = Instant::now();
         while begun.elapsed() < time && !self.stop.load(Relaxed) {
@@ -67,7 +68,7 @@ impl<'a> FakeLeaves<'a> {
         Ok(())
     }
 
-    /// Returns once each has got a message. `meanwhile` is called again and again.
+    /// Waits until every leaf node has received a message, calling `meanwhile` repeatedly.
     pub(super) fn wait_for_messages(&mut self, mut meanwhile: impl FnMut() -> Done) -> Done {
         self.until("the hub does not deliver to each leaf node", |all| {
             meanwhile()?;
@@ -75,7 +76,7 @@ impl<'a> FakeLeaves<'a> {
         })
     }
 
-    /// Returns once the other end of each connection is closed.
+    /// Waits until the hub has closed every connection.
     pub(super) fn wait_for_ends(mut self) -> Done {
         let begun = Instant::now();
         for leaf in &mut self.leaves {
@@ -126,7 +127,7 @@ impl<'a> FakeLeaves<'a> {
         for event in &self.events {
             let leaf = &mut self.leaves[event.token().0];
             let before = leaf.stage;
-            // The last lines may say why the connection has ended.
+            // Handle the input even if the read failed: the last lines may explain why.
             let read = leaf.read();
             let handled = leaf.answer().and(read);
             handled.map_err(|error| format!("leaf node {}: {error}", leaf.number))?;
@@ -155,7 +156,7 @@ struct Leaf {
 }
 
 impl Leaf {
-    /// Reads all that has come. Fails if the connection has ended.
+    /// Drains the socket. Fails if the connection is closed.
     fn read(&mut self) -> Done {
         let mut buffer = [0; 4096];
         loop {
@@ -195,7 +196,7 @@ impl Leaf {
                 _ => {}
             }
         }
-        // A socket always has room for so few bytes.
+        // The socket buffer always has space for these few bytes.
         Ok(self.stream.write_all(out.as_bytes())?)
     }
 }

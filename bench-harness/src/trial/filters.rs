@@ -17,14 +17,14 @@ const EACH_CPU: Figure = Figure::new("each_cpu_ns", "CPU for that");
 const ONE: Figure = Figure::new("one_ns", "site/+/alarm, until its only message");
 const ONE_CPU: Figure = Figure::new("one_cpu_ns", "CPU for that");
 
-/// Of each site.
+/// Number of topics per site.
 const TOPICS: usize = 100;
-/// Subscriptions with each filter, each from a new client. The figures are their medians.
+/// Number of subscriptions per filter, each from a new client. The results are their medians.
 const SAMPLES: usize = 11;
 
 #[derive(Debug)]
 pub struct Filters {
-    /// It is rounded up to whole sites.
+    /// Number of retained messages, rounded up to whole sites.
     pub count: u32,
     pub version: Version,
 }
@@ -74,7 +74,7 @@ impl Filters {
         }
     }
 
-    /// The time and the processor time for the topic `name` of all sites from `first` on.
+    /// Returns the elapsed and CPU time for reading the topic `name` of all sites from `first` on.
     fn read(
         &self,
         stage: &Stage<'_>,

@@ -1,7 +1,7 @@
-//! Many streams that do nothing: what they cost, and how soon they work again after a kill.
+//! A trial with many idle streams: their cost, and their recovery time after a kill.
 //!
-//! The streams are empty while they are measured, and no client is connected. Afterwards each must
-//! acknowledge a message, so a server cannot save by not running them.
+//! During the measurement the streams are empty and no client is connected. Afterwards each must
+//! acknowledge a message, so a server cannot cheat by not running them.
 
 use super::requests::repeat_until_done;
 use super::{Figure, Stage, Trial, Values, ns_between};
@@ -24,13 +24,13 @@ const KILLED: Figure = Figure::new("killed_ns", "until all acknowledge after kil
 #[derive(Debug)]
 pub struct Idle {
     pub streams: u32,
-    /// Of each stream.
+    /// Consumers per stream.
     pub consumers: u32,
-    /// As many as there are servers.
+    /// Replicas per stream, equal to the number of servers.
     pub replicas: u16,
     pub warm_up: Duration,
     pub duration: Duration,
-    /// A server is killed after the measurement.
+    /// Whether to kill a server after the measurement.
     pub is_killing: bool,
 }
 
@@ -77,7 +77,7 @@ impl Trial for Idle {
         if self.is_killing {
             values.push((KILLED, ns_between(killed, Instant::now())));
         }
-        // A clean stop with so many streams can take longer than the trial.
+        // A clean shutdown with this many streams can take longer than the trial.
         stage.cluster.kill(&all);
         Ok(values)
     }

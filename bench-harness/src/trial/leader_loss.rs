@@ -1,10 +1,10 @@
 //! A replicated stream loses its leader twice: by SIGKILL, and by SIGSTOP. In between, the killed
-//! server misses many messages, starts again and catches up.
+//! server misses many messages, restarts and catches up.
 //!
 //! - The publisher is on a follower's server, so it keeps its connection.
-//! - A time without acknowledgements lasts from the signal until a message is acknowledged that was
-//!   sent after the signal had its effect.
-//! - A server has caught up when its own monitoring page counts all messages.
+//! - An outage lasts from the signal until the first ack of a message sent after the signal took
+//!   effect.
+//! - A server has caught up when its own monitoring endpoint counts all messages.
 //! - At the end, the stream must have all acknowledged messages.
 
 use super::writer::Writer;
@@ -22,9 +22,9 @@ const PAUSED: Figure = Figure::new("paused_ns", "without acks after SIGSTOP");
 
 #[derive(Debug)]
 pub struct LeaderLoss {
-    /// At least 3, and as many as there are servers.
+    /// Number of replicas: at least 3, and equal to the number of servers.
     pub replicas: u16,
-    /// Messages that are stored while the killed server is away.
+    /// Number of messages stored while the killed server is down.
     pub missed: u32,
 }
 
@@ -99,7 +99,7 @@ impl LeaderLoss {
     }
 }
 
-/// Returns once the server's own replica has so many messages.
+/// Waits until the server's local replica has `count` messages.
 fn wait_for_messages(stage: &Stage<'_>, position: usize, count: u64) -> Result<(), String> {
     let begun = Instant::now();
     loop {

@@ -1,7 +1,7 @@
-//! A hub with many leaf nodes that do nothing: what they cost, and how soon all are back after the
-//! hub was killed.
+//! A trial of a hub with many idle leaf nodes: their cost, and the time until all have reconnected
+//! after the hub is killed.
 //!
-//! After each measurement, each leaf node must get a message. So a hub cannot save by forgetting
+//! After each measurement, each leaf node must receive a message, so a hub cannot cheat by dropping
 //! some.
 
 use super::fake_leaves::FakeLeaves;
@@ -18,7 +18,7 @@ const EMPTY: Figure = Figure::new("empty_bytes", "memory without leaf nodes");
 const JOINED: Figure = Figure::new("joined_ns", "until all have joined");
 const BACK: Figure = Figure::new("back_ns", "until all are back after kill -9");
 
-/// The files of the generator, or of a hub, that are not leaf nodes.
+/// File descriptors that the generator or a hub needs in addition to one per leaf node.
 const OTHER_FILES: u64 = 256;
 
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Trial for Leaves {
         let mut leaves = join()?;
         values.push((BACK, ns_between(killed, Instant::now())));
         self.verify(stage, &mut leaves)?;
-        // A clean stop with so many leaf nodes can take longer than the trial.
+        // A clean shutdown with this many leaf nodes can take longer than the trial.
         stage.cluster.kill(&[0]);
         Ok(values)
     }

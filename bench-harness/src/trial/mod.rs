@@ -1,27 +1,27 @@
-//! Trials: one event in a new cluster, and how long the cluster needs for it. Several kinds of
-//! servers take turns, as in a comparison.
+//! Trials, which cause one event in a fresh cluster and measure how long the cluster takes to
+//! handle it. Several kinds of servers alternate, as in a comparison.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | `storm` | many subscriptions come and go |
+//! | `storm` | many subscriptions are created and removed |
 //! | `failover` | a server is killed, and its client connects to another one |
-//! | `leader_loss` | the leader of a stream is killed, catches up, and the next one is paused |
+//! | `leader_loss` | a stream's leader is killed and catches up, and the next one is paused |
 //! | `idle` | many streams without messages |
 //! | `leaves` | many leaf nodes without messages, and a restart of their hub |
-//! | `fake_leaves` | these leaf nodes |
-//! | `outage` | a real leaf node, whose hub is away for long |
+//! | `fake_leaves` | the fake leaf nodes for that trial |
+//! | `outage` | a real leaf node whose hub is down for a long time |
 //! | `devices` | many MQTT clients: idle ones, and persistent sessions |
-//! | `retained` | many retained messages of MQTT |
-//! | `filters` | filters with a wildcard over them |
-//! | `streaming` | a publisher and a durable subscriber of NATS Streaming |
+//! | `retained` | many retained MQTT messages |
+//! | `filters` | wildcard filters over retained messages |
+//! | `streaming` | a NATS Streaming publisher and durable subscriber |
 //! | `order` | workers that keep each key in order |
 //! | `writer` | a client that publishes to a replicated stream, with a ledger |
-//! | `requests` | many requests, each repeated until it succeeds |
+//! | `requests` | many requests, each retried until it succeeds |
 //! | `probes` | messages that show whether a server knows a subscription |
-//! | `bystanders` | the latency of other clients meanwhile |
+//! | `bystanders` | the latency of other clients during an event |
 //! | `table` | the result as text |
 //!
-//! For each figure but a rate, less is better. If a trial fails, there is no result.
+//! For every metric except rates, lower is better. If a trial fails, there is no result.
 
 mod bystanders;
 mod devices;
@@ -69,17 +69,17 @@ pub use table::text;
 pub trait Trial {
     /// What the trial does, as a sentence.
     fn about(&self) -> String;
-    /// All figures that the trial may have, in the order of the output.
+    /// All metrics that the trial may report, in output order.
     fn figures(&self) -> &'static [Figure];
     /// Whether the servers need JetStream.
     fn has_streams(&self) -> bool {
         false
     }
-    /// If `stop` is set, the values are wrong.
+    /// Runs the trial once. The values are invalid if `stop` is set.
     fn measure(&self, stage: &mut Stage<'_>) -> Result<Values, Box<dyn Error>>;
 }
 
-/// What a trial works with.
+/// The environment in which a trial runs.
 #[derive(Debug)]
 pub struct Stage<'a> {
     pub cluster: Cluster,
@@ -96,7 +96,7 @@ pub struct Figure {
     title: &'static str,
 }
 
-/// The figures that were measured.
+/// The measured metrics with their values.
 pub type Values = Vec<(Figure, f64)>;
 
 /// The settings of all rounds.
@@ -110,7 +110,7 @@ pub struct Plan {
     pub rounds: usize,
 }
 
-/// Why there is no result, with the name and the output of the server.
+/// A failed trial, with the server's name and output.
 #[derive(Debug)]
 pub struct TrialError(String);
 
@@ -122,7 +122,7 @@ impl fmt::Display for TrialError {
 
 impl Error for TrialError {}
 
-/// By the name of the server and of the figure.
+/// The values of one round, keyed by server name and metric name.
 type Round = BTreeMap<String, BTreeMap<String, f64>>;
 
 /// Runs the plan. If `stop` is set, returns the complete rounds so far.
@@ -196,7 +196,7 @@ fn once(
     })
 }
 
-/// Each ratio is computed within a round. A figure of zero has none.
+/// Computes each metric's ratios within each round. A value of zero has no ratio.
 fn ratios(
     figures: &[Figure],
     rounds: &[Round],

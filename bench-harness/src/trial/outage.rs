@@ -1,4 +1,4 @@
-//! A real leaf node whose hub is away for long: how soon it is back once the hub is.
+//! Measures how quickly a real leaf node reconnects after a long outage of its hub.
 
 use super::{Figure, Stage, Trial, Values, ns_between};
 use crate::load::{propagation, tag};

@@ -1,10 +1,10 @@
-//! Messages that show whether a server knows the subscriptions of another server.
+//! Probe messages that show whether a server knows another server's subscriptions.
 //!
 //! - A subscription is known if a message to it is delivered. It is gone if a request to it gets
-//!   the answer "no responders".
-//! - The probes begin with one subject, and use more only after success. nats-server caches each
-//!   subject, and compares each changed wildcard with its whole cache. So many subjects at once
-//!   would slow it down.
+//!   "no responders".
+//! - Probing starts with one subject, and uses more only after success. nats-server caches each
+//!   subject, and compares each changed wildcard with its whole cache, so probing many subjects at
+//!   once would slow it down.
 
 use crate::load::propagation::{WITHIN, repeat};
 use crate::load::{LoadError, SingleClient, Target, tag};
@@ -15,7 +15,7 @@ use std::time::Duration;
 /// A client that sends probes.
 pub(super) struct Prober<'a> {
     client: SingleClient,
-    /// The beginning of the reply subjects.
+    /// The prefix of the reply subjects.
     inbox: String,
     stop: &'a AtomicBool,
 }
@@ -73,7 +73,7 @@ fn subject(patterns: &[&str], index: usize) -> Vec<u8> {
     format!("{}{index}", patterns[index].trim_end_matches('*')).into_bytes()
 }
 
-/// Which probes have had success, by index.
+/// Which probes have succeeded, by index.
 struct Answers(Vec<bool>);
 
 impl Answers {
@@ -81,7 +81,7 @@ impl Answers {
         Answers(vec![false; count])
     }
 
-    /// The probes to send now: at most one more than have had success in a row.
+    /// Returns the probes to send now: at most one more than the number of consecutive successes.
     fn wanted(&self) -> impl Iterator<Item = usize> {
         let first = self.0.iter().take_while(|is_done| **is_done).count();
         (first..self.0.len().min(2 * first + 1)).filter(|index| !self.0[*index])

@@ -1,5 +1,5 @@
-//! Sends many requests, some at a time, and repeats each one until it succeeds. So they must do no
-//! harm if they arrive twice.
+//! Sends many requests with bounded concurrency, and retries each until it succeeds. The requests
+//! must be idempotent.
 
 use crate::load::Target;
 use crate::load::jetstream::Api;
@@ -19,9 +19,9 @@ pub(super) fn repeat_until_done(
 ) -> Result<(), Box<dyn Error>> {
     let mut api = Api::open(server)?;
     let mut fresh = 0..count;
-    // By number, with the time at which they were sent.
+    // In-flight requests by number, with their send times.
     let mut waiting: BTreeMap<u64, Instant> = BTreeMap::new();
-    // With the time at which they are sent again.
+    // Failed requests, with their retry times.
     let mut refused: VecDeque<(u64, Instant)> = VecDeque::new();
     let mut done = 0;
     let mut moved = Instant::now();

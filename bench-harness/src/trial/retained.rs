@@ -1,5 +1,5 @@
-//! Many retained messages of MQTT: how soon they are stored, and how soon a subscriber gets one of
-//! them, or all. Each must arrive once and unchanged.
+//! A trial with many retained MQTT messages: the time to store them, and the time for a subscriber
+//! to get one or all of them. Each must arrive once and unchanged.
 
 use super::devices::{MEMORY, memory_bytes, options, single, timed};
 use super::{Figure, Stage, Trial, Values, ns_between};
@@ -16,7 +16,7 @@ const ONE_P99: Figure = Figure::new("one_p99_ns", "the same, p99");
 const ALL: Figure = Figure::new("all_ns", "from SUBSCRIBE with # to the last message");
 const ALL_CPU: Figure = Figure::new("all_cpu_ns", "CPU for that");
 
-/// Subscriptions to single topics, one after the other.
+/// Number of sequential single-topic subscriptions to time.
 const SAMPLES: usize = 1000;
 
 #[derive(Debug)]

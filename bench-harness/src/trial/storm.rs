@@ -1,9 +1,10 @@
-//! An interest storm: one client makes many subscriptions on the first server, and they go away
-//! again. The second server, the remote one, must follow.
+//! An interest storm: one client creates many subscriptions on the first server, and they are then
+//! removed. The second, remote server must keep up.
 //!
-//! - A server announces new subscriptions in order, so the last one shows when all are there.
-//! - A server has no such order for a new route, or when subscriptions go away. Then [`SAMPLES`]
-//!   subscriptions are probed, so the time is too short by less than 1 % on average.
+//! - A server announces new subscriptions in order, so the last one shows when all have arrived.
+//! - There is no such order on a new route, or when subscriptions are removed. In those cases
+//!   [`SAMPLES`] subscriptions are probed, which underestimates the time by less than 1 % on
+//!   average.
 
 use super::probes::Prober;
 use super::{Figure, Stage, Trial, Values, bystanders, ns_between};
@@ -33,8 +34,8 @@ const REMOTE: usize = 1;
 #[derive(Debug)]
 pub struct Storm {
     patterns: Arc<Vec<String>>,
-    /// The remote server starts after the subscriptions were made, and they go away because their
-    /// server is killed.
+    /// Whether the remote server starts after the subscriptions exist. They are then removed by
+    /// killing their server.
     is_joining: bool,
     has_bystanders: bool,
 }
@@ -95,7 +96,7 @@ impl Trial for Storm {
 }
 
 impl Storm {
-    /// Returns the client with the subscriptions, once the remote server knows them.
+    /// Creates the subscriptions, and returns their client once the remote server knows them.
     fn come(
         &self,
         stage: &mut Stage<'_>,
@@ -165,7 +166,7 @@ impl Storm {
         Ok(result)
     }
 
-    /// At most `count` patterns at even distances, from the last one backwards.
+    /// Returns at most `count` evenly spaced patterns, from the last one backwards.
     fn samples(&self, count: usize) -> Vec<&str> {
         let patterns = self.patterns.iter().rev();
         let samples = patterns.step_by(self.patterns.len().div_ceil(count));
@@ -173,7 +174,7 @@ impl Storm {
     }
 }
 
-/// The pattern with which a client library gets all its replies.
+/// Generates a wildcard inbox like the one on which a client library receives its replies.
 fn inbox(rng: &mut Rng) -> String {
     const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
     let digit = |_| char::from(DIGITS[rng.below(62) as usize]);

@@ -1,8 +1,8 @@
-//! NATS Streaming: one client publishes to a channel without waiting, and then reads all of it
+//! A NATS Streaming trial: one client publishes asynchronously to a channel, and then reads it all
 //! with a durable subscription and acks.
 //!
 //! Each message must be acknowledged once, and arrive in order and unchanged. At the end, the
-//! durable must resume behind the last one, so a server cannot save by ignoring acks.
+//! durable must resume after the last message, so a server cannot cheat by ignoring acks.
 
 use super::devices::timed;
 use super::{Figure, Stage, Trial, Values};
@@ -32,11 +32,11 @@ const HEARTBEATS: &str = "_INBOX.bench.heartbeats";
 const ACKS: &str = "_INBOX.bench.acks";
 const DELIVERIES: &str = "_INBOX.bench.deliveries";
 
-/// Publishes between two reads.
+/// Maximum number of publishes between two reads.
 const AT_A_TIME: u64 = 256;
 const TICK: Duration = Duration::from_millis(50);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// A server accepts connections before it serves NATS Streaming.
+/// Timeout for connecting, since a server accepts connections before it serves NATS Streaming.
 const READY_WITHIN: Duration = Duration::from_secs(10);
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
@@ -44,7 +44,7 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 #[derive(Debug)]
 pub struct Streaming {
     pub count: u32,
-    /// Publishes without an ack, and deliveries without an ack.
+    /// Maximum number of unacknowledged publishes, and of unacknowledged deliveries.
     pub window: u16,
 }
 
@@ -85,9 +85,9 @@ struct Client<'a> {
     subjects: Connected,
     window: u16,
     stop: &'a AtomicBool,
-    /// When a message has last come that the client was waiting for.
+    /// When the last expected message arrived.
     heard: Instant,
-    /// Deliveries that have come before the answer to a request.
+    /// Deliveries that arrived before the response to a request.
     early: Vec<Delivery>,
 }
 
@@ -157,8 +157,8 @@ impl<'a> Client<'a> {
         Ok(())
     }
 
-    /// Opens the durable, which must get these messages, and closes it. The answer to a close comes
-    /// after the acks before it are handled.
+    /// Opens the durable, expects messages `first..=last`, and closes it. The server responds to
+    /// the close only after processing the earlier acks.
     fn consume(&mut self, first: u64, last: u64) -> Outcome<()> {
         let request = Subscribe {
             client: CLIENT.into(),
@@ -202,14 +202,14 @@ impl<'a> Client<'a> {
         self.request(&subject, &request).map(drop)
     }
 
-    /// A request about the subscription.
+    /// Sends a subscribe or close request, and checks the response.
     fn request(&mut self, subject: &str, request: &impl Message) -> Outcome<Subscribed> {
         let answer: Option<Subscribed> = self.try_request(subject, request)?;
         let answer = answer.ok_or_else(|| format!("{subject} has no responders"))?;
         accepted("the subscription", &answer.error).map(|()| answer)
     }
 
-    /// `None` if there are no responders.
+    /// Sends a request. Returns `None` if there are no responders.
     fn try_request<T: Message + Default>(
         &mut self,
         subject: &str,
@@ -243,7 +243,7 @@ impl<'a> Client<'a> {
         self.turn_within(TICK, subject, each)
     }
 
-    /// Sends what waits, and reads once. Only messages on `subject` are expected.
+    /// Sends pending output, and reads once. Only messages on `subject` are expected.
     fn turn_within(
         &mut self,
         wait: Duration,
@@ -311,7 +311,7 @@ fn check(delivery: &Delivery, expected: u64) -> Outcome<()> {
     }
 }
 
-/// As long as those of client libraries.
+/// Returns a GUID of the same length as those of client libraries.
 fn guid(sequence: u64) -> String {
     format!("{sequence:022}")
 }

@@ -1,4 +1,4 @@
-//! Trials as text for a terminal: a line for each figure, with the medians of the rounds.
+//! Formats trials for the terminal: one line per metric, with the medians of the rounds.
 
 use super::{Figure, Trial};
 use crate::columns::{Row, align};
@@ -6,7 +6,7 @@ use crate::record::{Spread, Trials};
 use crate::report::difference::Difference;
 use crate::report::quantity::{ABSENT, bytes, counted, plain, rate, time};
 
-/// The whole result.
+/// Formats the full result.
 pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
     let mut head = vec![String::new()];
     for (index, server) in trials.servers.iter().enumerate() {
@@ -38,7 +38,7 @@ pub fn text(trial: &dyn Trial, trials: &Trials) -> String {
     )
 }
 
-/// `None` if the figure was not measured for the first server.
+/// Returns `None` if the metric was not measured for the first server.
 fn row(figure: &Figure, trials: &Trials) -> Option<Row> {
     let show = match figure.key.rsplit('_').next() {
         _ if figure.is_rate() => rate,

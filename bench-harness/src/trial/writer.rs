@@ -1,7 +1,7 @@
-//! A client that publishes to a replicated stream, and keeps a ledger of the acknowledgements.
+//! A client that publishes to a replicated stream, and keeps a ledger of the acks.
 //!
-//! It never repeats a message, and never waits for a timeout: it sends the next one. So the times
-//! are those of the servers, and not of a client library.
+//! It never retries a message or waits for a timeout, but sends the next one instead. So the
+//! measured times reflect the servers and not a client library.
 
 use crate::crash::ledger::{Comparison, Ledger};
 use crate::load::jetstream::{self, Answer, Api};
@@ -37,7 +37,7 @@ impl<'a> Writer<'a> {
         })
     }
 
-    /// Goes on with another server.
+    /// Switches to another server.
     pub(super) fn connect(&mut self, server: &Target) -> Result<(), LoadError> {
         self.api = Api::open(server)?;
         Ok(())
@@ -84,7 +84,7 @@ impl<'a> Writer<'a> {
                 moved = Instant::now();
                 answered = Instant::now();
             } else if answered.elapsed() > GIVE_UP_AFTER {
-                // Another election has dropped these messages, or the stream has refused them.
+                // Another election dropped these messages, or the stream rejected them.
                 first = self.ledger.end();
                 waiting = 0;
                 answered = Instant::now();
@@ -94,9 +94,10 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Fails unless the stream has each acknowledged message once, under its sequence.
+    /// Fails unless the stream has each acknowledged message exactly once, at its acknowledged
+    /// sequence.
     pub(super) fn verify(mut self) -> Result<(), Box<dyn Error>> {
-        // A leader that was paused may have answered in the meantime.
+        // A leader that was paused may have responded in the meantime.
         while self.receive(0)?.all > 0 {}
         let mut ledgers = [&mut self.ledger];
         // Messages for a paused leader may arrive after any number of later ones.
@@ -128,7 +129,7 @@ impl<'a> Writer<'a> {
         self.api.publish_numbered(subject, number, None, &payload);
     }
 
-    /// Reads once. Counts the answers to the messages from number `first` on.
+    /// Reads once, and counts the responses to messages numbered `first` or higher.
     fn receive(&mut self, first: u64) -> Result<Answers, Box<dyn Error>> {
         let mut answers = Answers::default();
         let mut fault = None;

@@ -1,8 +1,8 @@
-//! Decimal numbers, as text protocols write lengths and identifiers. *Hot path.*
+//! Parses and writes the decimal lengths and identifiers of text protocols. *Hot path.*
 //!
-//! Only digits, and at most 18 of them, so a number cannot overflow.
+//! Only digits are accepted, and at most 18 of them, so a number cannot overflow.
 
-/// `None` if these are not only digits.
+/// Returns `None` unless the input is 1 to 18 digits.
 #[inline]
 pub(crate) fn read(digits: &[u8]) -> Option<u64> {
     if digits.is_empty() || digits.len() > 18 {

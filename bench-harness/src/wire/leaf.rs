@@ -1,15 +1,15 @@
-//! The lines in which a fake leaf node differs from a NATS client.
+//! The protocol lines in which a fake leaf node differs from a NATS client.
 //!
-//! It logs in as nats-server does, offers no compression, and announces no subject for loop
-//! detection. The hub has let it in when it sends its second `INFO`.
+//! It logs in as nats-server does, offers no compression, and announces no loop detection subject.
+//! The hub's second `INFO` means that it has accepted the leaf node.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// The beginnings of the lines that only a leaf node gets.
+/// The prefixes of the lines that only a leaf node receives.
 const OPERATIONS: [&[u8]; 3] = [b"LMSG ", b"LS+ ", b"LS- "];
 
-/// The answer to the hub's first `INFO`. An isolated leaf node is not told the subscriptions of the
-/// others.
+/// Returns the `CONNECT` that responds to the hub's first `INFO`. An isolated leaf node is not sent
+/// the other leaf nodes' subscriptions.
 pub(crate) fn connect(is_isolated: bool) -> String {
     // A hub keeps only one leaf node of each name.
     static COUNT: AtomicU64 = AtomicU64::new(0);
@@ -21,12 +21,12 @@ pub(crate) fn connect(is_isolated: bool) -> String {
     format!("CONNECT {connect}\r\n")
 }
 
-/// Whether the line tells of a subscription on the hub's side.
+/// Whether the line announces or removes a subscription on the hub's side.
 pub(super) fn is_interest(line: &[u8]) -> bool {
     line.starts_with(b"LS+ ") || line.starts_with(b"LS- ")
 }
 
-/// Whether this can become a line that only a leaf node gets.
+/// Whether `received` is an incomplete line that only a leaf node receives.
 pub(super) fn could_begin(received: &[u8]) -> bool {
     let fits =
         |operation: &&[u8]| received.starts_with(operation) || operation.starts_with(received);

@@ -1,10 +1,10 @@
-//! The client side of each protocol: it reads bytes and returns events, without sockets.
+//! Sans-IO client drivers for each protocol, which consume bytes and return events.
 //!
-//! - A driver ([`Wire`]) is the state of one connection. It never blocks and reads no clock.
-//! - Callers use subjects and patterns of NATS (`a.b`, `*`, `>`). A driver translates them to its
-//!   protocol, and its events have the translated form ([`Wire::spelled`]).
-//! - A server answers a flush after everything that was sent before. So the answer means that all
-//!   subscriptions and publishes have been handled.
+//! - A driver ([`Wire`]) holds the state of one connection. It never blocks and reads no clock.
+//! - Callers use NATS subjects and patterns (`a.b`, `*`, `>`). A driver translates them to its
+//!   protocol, and its events use the translated form ([`Wire::spelled`]).
+//! - A server responds to a flush only after everything sent before it, so the response means that
+//!   all subscriptions and publishes have been handled.
 
 pub(crate) mod decimal;
 pub(crate) mod leaf;
@@ -39,7 +39,7 @@ impl fmt::Display for Protocol {
     }
 }
 
-/// How the connections log in. All may be absent.
+/// The login credentials of the connections. All are optional.
 #[derive(Clone, Default, PartialEq, Eq)]
 pub struct Credentials {
     pub user: Option<String>,
@@ -47,12 +47,12 @@ pub struct Credentials {
     pub token: Option<String>,
     /// Only for NATS.
     pub signer: Option<Signer>,
-    /// Only for NATS: the connection is a fake leaf node, without a user. It has only one-way
-    /// messages without headers, and no queue groups.
+    /// NATS only: connect as a fake leaf node, without a user. It supports only one-way messages
+    /// without headers, and no queue groups.
     pub is_leaf: bool,
 }
 
-/// Without secrets, because this may be logged.
+/// Redacts the secrets, because this may be logged.
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Credentials")
@@ -75,7 +75,7 @@ pub trait Wire: Sized + Send + 'static {
     const HAS_QUEUE_GROUPS: bool;
     /// Whether there are reply subjects.
     const HAS_REQUESTS: bool;
-    /// Whether there is [`publish_with_header`](Wire::publish_with_header).
+    /// Whether [`publish_with_header`](Wire::publish_with_header) is supported.
     const HAS_HEADERS: bool = false;
     /// Whether a client can log in with a signature ([`Credentials::signer`]).
     const HAS_SIGNATURES: bool;
@@ -86,26 +86,26 @@ pub trait Wire: Sized + Send + 'static {
     /// Only for MQTT, before [`open`](Wire::open).
     fn configure(&mut self, _options: &mqtt::Options) {}
 
-    /// The connection uses TLS from now on. Some servers must be told.
+    /// Notifies the driver that the connection now uses TLS, which some protocols need to know.
     fn secured(&mut self) {}
 
-    /// Appends the client's first bytes. None if the server speaks first.
+    /// Appends the client's first bytes, if the protocol has the client send first.
     fn open(&mut self, out: &mut Vec<u8>);
 
     /// Parses the handshake. The next call gets the bytes that were not consumed, and new ones.
     fn handshake(&mut self, received: &[u8], out: &mut Vec<u8>) -> (usize, Handshake);
 
-    /// Subscribes. `id` is greater than 0 and unique on this connection. `group` needs queue
-    /// groups.
+    /// Appends a subscribe. `id` must be nonzero and unique on this connection. `group` requires
+    /// `HAS_QUEUE_GROUPS`.
     fn subscribe(&mut self, out: &mut Vec<u8>, id: u64, pattern: &str, group: Option<&str>);
 
     fn unsubscribe(&mut self, out: &mut Vec<u8>, id: u64, pattern: &str);
 
-    /// Publishes. Returns the position of the payload in `out`. The result must depend only on the
-    /// arguments, because the caller copies these bytes for many messages and stamps the payload in
-    /// the copy.
+    /// Appends a publish, and returns the offset of the payload in `out`. The bytes must depend
+    /// only on the arguments, because the caller copies them for many messages and stamps the
+    /// payload in the copy.
     ///
-    /// `reply` needs requests. The message is not longer than the server's limit.
+    /// `reply` requires `HAS_REQUESTS`. The message must not exceed the server's limit.
     fn publish(
         &self,
         out: &mut Vec<u8>,
@@ -125,8 +125,8 @@ pub trait Wire: Sized + Send + 'static {
         unreachable!("a run with headers is refused for {}", Self::PROTOCOL)
     }
 
-    /// Gives a publish its packet id, if it needs one. `head` ends where its payload begins, and
-    /// `count` publishes came before it.
+    /// Assigns a publish its packet id, if it needs one. `head` ends where the payload starts, and
+    /// `count` is the number of earlier publishes.
     #[inline]
     fn number(&self, _head: &mut [u8], _count: u64) {}
 
@@ -137,12 +137,12 @@ pub trait Wire: Sized + Send + 'static {
         0
     }
 
-    /// A subject, or its beginning, as the protocol's events have it.
+    /// Converts a subject, or a prefix of one, to the form used in the protocol's events.
     fn spelled(subject: Vec<u8>) -> Vec<u8> {
         subject
     }
 
-    /// Asks for an [`Event::Flushed`]. A connection has at most one open flush.
+    /// Requests an [`Event::Flushed`]. A connection has at most one outstanding flush.
     fn flush(&mut self, out: &mut Vec<u8>);
 
     /// Parses the next frame. *Hot path.*
@@ -154,16 +154,16 @@ pub trait Wire: Sized + Send + 'static {
 pub enum Handshake {
     More,
     Ready(Greeting),
-    /// The server refuses, with this text.
+    /// The server rejected the connection with this message.
     Refused(String),
     /// The bytes are not of this protocol.
     WrongProtocol,
-    /// The server needs something that the driver does not support: the end of the sentence "the
-    /// server …".
+    /// The server requires something that the driver does not support. The text completes the
+    /// sentence "the server …".
     Unable(String),
 }
 
-/// What the server says about itself.
+/// The server's self-description from the handshake.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Greeting {
     /// Name and version, such as `nats-server 2.15.1`.
@@ -189,9 +189,9 @@ pub enum Parsed<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event<'a> {
     Message(Message<'a>),
-    /// The answer to a flush.
+    /// The response to a flush.
     Flushed,
-    /// Bytes to send back at once, such as the answer to a PING.
+    /// Bytes to send back immediately, such as the response to a PING.
     Answer(&'static [u8]),
     /// An error from the server.
     Error(&'a [u8]),
@@ -203,17 +203,17 @@ pub enum Event<'a> {
 pub struct Message<'a> {
     /// The id of the subscription, if the protocol has one.
     pub subscription: Option<u64>,
-    /// In the form of the protocol.
+    /// The subject, in the protocol's own syntax.
     pub subject: &'a [u8],
     pub reply: Option<&'a [u8]>,
     /// The whole block of NATS headers. Empty if there is none.
     pub header: &'a [u8],
     pub payload: &'a [u8],
-    /// The server's answer "no responders" to a request.
+    /// Whether this is the server's "no responders" status for a request.
     pub is_no_responders: bool,
 }
 
-/// Why there is no frame. Drivers use it with `?`.
+/// The reason that no frame could be parsed. Drivers propagate it with `?`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stop {
     Incomplete,

@@ -1,16 +1,16 @@
-//! MQTT 3.1.1 and 5. Without [`Options`]: 3.1.1, a clean session, and quality of service (QoS) 0.
-//! *Hot path* in `publish` and `parse`.
+//! A driver for MQTT 3.1.1 and 5. The default [`Options`] are 3.1.1, a clean session, and quality
+//! of service (QoS) 0. *Hot path* in `publish` and `parse`.
 //!
-//! - The client speaks first (CONNECT). A client without an id then subscribes for a moment to the
-//!   topic with the broker's version, which most brokers have as a retained message. The answer to
-//!   a ping ends its handshake.
+//! - The client sends first (CONNECT). A client without an id then briefly subscribes to the
+//!   broker's version topic, which most brokers publish as a retained message. The response to a
+//!   ping ends its handshake.
 //! - In topics, `/` replaces the dot of subjects, `+` replaces `*`, and `#` replaces `>`.
-//!   Deliveries have topics ([`Wire::spelled`]): translating each back would cost more than the
-//!   rest of `parse`.
-//! - With QoS 0, nothing is acknowledged, and a server may drop messages. Only verification finds
-//!   that. With QoS 2, a repeated delivery is not hidden either.
+//!   Deliveries keep their topics ([`Wire::spelled`]), because translating each back would cost
+//!   more than the rest of `parse`.
+//! - With QoS 0, nothing is acknowledged, and a server may drop messages. Only verification detects
+//!   that. With QoS 2, the driver does not suppress repeated deliveries.
 //! - The default keep-alive time is longer than any run, so idle connections need no pings.
-//! - A server may answer a ping before an earlier SUBSCRIBE. A flush waits for both.
+//! - A server may respond to a ping before an earlier SUBSCRIBE. A flush waits for both.
 //! - Deliveries have no subscription id.
 
 use super::{Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire};
@@ -19,10 +19,11 @@ use std::mem;
 /// How a connection uses MQTT.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// Empty: the server generates one. Two clients with the same id would disconnect each other.
+    /// If empty, the server generates an id. Two clients with the same id would disconnect each
+    /// other.
     pub client_id: String,
     pub is_version_5: bool,
-    /// Of publishes and subscriptions.
+    /// The QoS of both publishes and subscriptions.
     pub qos: u8,
     /// The session outlives the connection.
     pub is_persistent: bool,
@@ -53,11 +54,11 @@ pub struct Mqtt {
     version: Option<String>,
     /// The id of the last SUBSCRIBE or UNSUBSCRIBE. Never 0 after the first.
     packet_id: u16,
-    /// Subscriptions without a SUBACK.
+    /// Number of subscriptions awaiting a SUBACK.
     subscribing: u64,
-    /// A PINGRESP came before the last SUBACK.
+    /// Set if a PINGRESP arrived before the last SUBACK.
     is_flush_held: bool,
-    /// What the next [`settle`](Wire::settle) sends, and what it returns.
+    /// The bytes that the next [`settle`](Wire::settle) sends, and the count that it returns.
     answers: Vec<u8>,
     acknowledged: u64,
 }
@@ -126,7 +127,7 @@ impl Wire for Mqtt {
             body.extend_from_slice(self.no_properties());
         }
         for text in texts {
-            // The server refuses a name that was cut.
+            // Truncate an overlong name. The server will reject it.
             let length = text.len().min(TEXT_LENGTH_MAX);
             write_text(&mut body, &text.as_bytes()[..length]);
         }
@@ -169,7 +170,7 @@ impl Wire for Mqtt {
         _reply: Option<&[u8]>,
         payload: &[u8],
     ) -> usize {
-        // The place of the packet id, and no properties.
+        // A placeholder for the packet id, and an empty property list.
         let zeros = 2 * usize::from(self.options.qos > 0) + self.no_properties().len();
         out.push(PUBLISH | self.options.qos << 1 | u8::from(self.options.is_retaining));
         write_length(out, 2 + subject.len() + zeros + payload.len());
@@ -220,7 +221,7 @@ impl Wire for Mqtt {
 }
 
 impl Mqtt {
-    /// The last packet of a connection.
+    /// Appends a DISCONNECT packet.
     pub(crate) fn disconnect(out: &mut Vec<u8>) {
         write_packet(out, DISCONNECT, &[]);
     }
@@ -313,7 +314,8 @@ impl Mqtt {
         bytes.get(width + length..)
     }
 
-    /// The first packet must begin like this. Otherwise it is another protocol.
+    /// Whether `received` could be the start of a CONNACK, or one was already received. If not, the
+    /// server uses another protocol.
     fn may_be_acceptance(&self, received: &[u8]) -> bool {
         // In version 5, the length varies.
         let known = if self.options.is_version_5 { 1 } else { 2 };
@@ -397,12 +399,12 @@ struct Packet<'a> {
     /// Packet type and flags.
     first: u8,
     body: &'a [u8],
-    /// The length of everything before the body.
+    /// The length of the whole packet, including its fixed header.
     length: usize,
 }
 
 impl<'a> Packet<'a> {
-    /// The topic, and all that follows it.
+    /// Splits a PUBLISH body into the topic and the rest.
     #[inline]
     fn publication(&self) -> Option<(&'a [u8], &'a [u8])> {
         let (length, rest) = self.body.split_first_chunk::<2>()?;
@@ -417,7 +419,7 @@ fn packet<'a>(received: &'a [u8], options: &Options) -> Result<Packet<'a>, Stop>
         return Err(Stop::Incomplete);
     };
     let (length, width) = body_length(rest)?;
-    // Refuse a wrong packet without waiting for its end.
+    // Reject an invalid packet without waiting for its end.
     let is_possible = match *first {
         first if first & TYPE == PUBLISH => length >= 2 && qos_of(first) <= options.qos,
         PUBACK | PUBREC | PUBREL | PUBCOMP if options.qos == 0 => false,
@@ -447,8 +449,8 @@ fn qos_of(first: u8) -> u8 {
     first >> 1 & 3
 }
 
-/// A length: seven bits per byte, the lowest first, in at most four bytes. Also returns the number
-/// of bytes.
+/// Decodes a variable byte integer: seven bits per byte, least significant first, in at most four
+/// bytes. Returns the value and its width.
 #[inline]
 fn body_length(bytes: &[u8]) -> Result<(usize, usize), Stop> {
     let mut length = 0;
@@ -499,7 +501,7 @@ fn text_length(text: &[u8]) -> u16 {
     u16::try_from(text.len()).expect("a scenario's subjects are some hundred bytes long")
 }
 
-/// Replaces the dots of a subject.
+/// Replaces a subject's dots with slashes.
 fn slash(name: &mut [u8]) {
     for byte in name.iter_mut().filter(|byte| **byte == b'.') {
         *byte = b'/';
@@ -516,7 +518,7 @@ fn filter(pattern: &str) -> Vec<u8> {
     tokens.collect::<Vec<_>>().join("/").into_bytes()
 }
 
-/// The version text of Mosquitto: `mosquitto version 2.0.11`.
+/// Shortens a version text such as Mosquitto's `mosquitto version 2.0.11`.
 fn version(text: &[u8]) -> String {
     let text = String::from_utf8_lossy(&text[..text.len().min(100)]);
     text.trim().replacen(" version ", " ", 1)
@@ -541,7 +543,7 @@ const PINGREQ: u8 = 0xc0;
 const PINGRESP: u8 = 0xd0;
 const DISCONNECT: u8 = 0xe0;
 
-/// The protocol level of MQTT 3.1.1. That of MQTT 5 is the next.
+/// The protocol level of MQTT 3.1.1. MQTT 5 has the next higher one.
 const LEVEL_3_1_1: u8 = 4;
 const CLEAN_SESSION: u8 = 0x02;
 const HAS_PASSWORD: u8 = 0x40;
@@ -549,15 +551,15 @@ const HAS_USER: u8 = 0x80;
 /// The property that makes a session of version 5 persistent, and its value.
 const SESSION_EXPIRY: u8 = 0x11;
 const SESSION_EXPIRY_S: u32 = 3600;
-/// The maximum. A server waits 1.5 times as long: 27 hours, and a run takes at most 25. Some
-/// servers refuse 0 ("for ever").
+/// The maximum keep-alive. A server waits 1.5 times as long, 27 hours, and a run takes at most 25.
+/// Some servers reject 0 (no timeout).
 const KEEP_ALIVE_S: u16 = u16::MAX;
-/// The least code of a failure.
+/// The lowest reason code that indicates failure.
 const FAILED: u8 = 0x80;
 
 const VERSION_TOPIC: &[u8] = b"$SYS/broker/version";
 const TEXT_LENGTH_MAX: usize = 65_535;
-/// Four times seven bits.
+/// The maximum of a variable byte integer: four times seven bits.
 const LENGTH_MAX: usize = (1 << 28) - 1;
 
 #[cfg(test)]

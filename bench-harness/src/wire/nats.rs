@@ -1,10 +1,11 @@
-//! The parts of the NATS client protocol that a load needs. *Hot path* in `publish` and `parse`.
+//! A driver for the subset of the NATS client protocol that a load needs. *Hot path* in `publish`
+//! and `parse`.
 //!
-//! - The server speaks first (INFO), so another protocol is noticed at once.
-//! - `parse` compares the first line of a frame with the one before. In the usual load, all lines
-//!   are equal, and then it does not parse the line again.
-//! - It does not parse headers. It only looks for "no responders" in them.
-//! - With [`Credentials::is_leaf`], it speaks to the port for leaf nodes.
+//! - The server sends first (INFO), so a different protocol is detected immediately.
+//! - `parse` compares each frame's control line with the previous one. In a typical load they are
+//!   all equal, and the line is not parsed again.
+//! - Headers are not parsed, only checked for "no responders".
+//! - With [`Credentials::is_leaf`], the driver uses the leaf node protocol.
 
 use super::{
     Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Wire, decimal, leaf,
@@ -23,17 +24,17 @@ pub struct Nats {
     last: Line,
 }
 
-/// The parsed first line of a message. Positions count from the beginning of the frame.
+/// The parsed control line of a message. Offsets are relative to the start of the frame.
 #[derive(Debug, Default)]
 struct Line {
-    /// With its line end. Empty if there was no line to compare with.
+    /// The raw line, including CRLF. Empty if no line has been cached yet.
     text: Vec<u8>,
     fields: Fields,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Fields {
-    /// The messages of a leaf node have none.
+    /// `None` for messages received as a leaf node.
     subscription: Option<u64>,
     subject: Range<usize>,
     reply: Option<Range<usize>>,
@@ -167,7 +168,7 @@ impl Wire for Nats {
 }
 
 impl Nats {
-    /// Publishes a message with the header that lets a stream recognize a second copy.
+    /// Publishes a message with a `Nats-Msg-Id` header, for deduplication.
     pub(crate) fn publish_with_id(
         out: &mut Vec<u8>,
         subject: &[u8],
@@ -307,7 +308,8 @@ impl Nats {
         let Some(fields) = fields else {
             return Parsed::Broken;
         };
-        // Every reply subject is different, so the next line will be too.
+        // Cache only plain lines. Reply subjects are unique, so such a line would never match
+        // again.
         if fields.reply.is_none() && fields.header_length == 0 {
             self.last.text.clear();
             self.last.text.extend_from_slice(&received[..taken]);
@@ -318,7 +320,7 @@ impl Nats {
     }
 }
 
-/// Appends the subjects of a publish, each with a space behind it.
+/// Appends the subjects of a publish, each followed by a space.
 #[inline]
 fn write_subjects(out: &mut Vec<u8>, subject: &[u8], reply: Option<&[u8]>) {
     out.extend_from_slice(subject);
@@ -403,7 +405,7 @@ fn line_of(received: &[u8]) -> Option<&[u8]> {
     received[..end].strip_suffix(b"\r")
 }
 
-/// Whether this can become a line of the protocol. If not, there is no need to wait for more bytes.
+/// Whether `received` is a prefix of a valid line. If not, there is no need to wait for more bytes.
 fn could_begin(received: &[u8]) -> bool {
     let operations: [&[u8]; 7] = [
         b"INFO ",
@@ -425,8 +427,8 @@ fn unquoted(error: &[u8]) -> String {
     text.trim().trim_matches('\'').to_owned()
 }
 
-/// A server that is compatible with nats-server reports that version, and its own name and version
-/// beside it.
+/// Returns the server's name and version. Trunkline reports a compatible nats-server version, and
+/// its own in a separate field.
 fn version(info: &Value) -> String {
     if let Some(own) = info["trunkline"].as_str() {
         return format!("trunkline {own}");
@@ -437,7 +439,7 @@ fn version(info: &Value) -> String {
     }
 }
 
-/// A longer line is broken.
+/// Maximum line length. A longer line is a protocol error.
 const LINE_LENGTH_MAX: usize = 1 << 20;
 /// More than any server accepts, and small enough that sums of lengths do not overflow.
 const PAYLOAD_LENGTH_MAX: usize = 1 << 30;

@@ -120,7 +120,7 @@ fn parses_each_kind_of_frame() {
     ];
     let mut driver = nats();
     for (frame, event) in frames {
-        // Twice: the second time, the line is known.
+        // Parse twice: the second time, the line is cached.
         for _ in 0..2 {
             for length in 0..frame.len() {
                 assert_eq!(

@@ -1,16 +1,15 @@
-//! The parts of Redis publish and subscribe (RESP2) that a load needs. *Hot path* in `publish` and
+//! A driver for the subset of Redis pub/sub (RESP2) that a load needs. *Hot path* in `publish` and
 //! `parse`.
 //!
-//! - The client speaks first: AUTH if there is a password, then INFO, which returns the version.
-//! - Each PUBLISH is answered with a number. A publisher must read them, or the server stops
-//!   reading.
-//! - A connection that subscribes may only subscribe, unsubscribe and ping, and gets a different
-//!   answer to pings.
+//! - The client sends first: AUTH if there is a password, then INFO, which returns the version.
+//! - Each PUBLISH gets an integer reply. A publisher must read these, or the server stops reading.
+//! - A subscribed connection may only subscribe, unsubscribe and ping, and gets a different reply
+//!   to pings.
 //! - In Redis, a wildcard also matches dots: `a.*` and `a.>` both become `a.*`, which matches
 //!   `a.b.c`. This makes no difference here, because all subjects of a run have the same depth.
 //! - Deliveries have no subscription id.
-//! - `parse` compares the head of a delivery with the one before. In the usual load they are equal,
-//!   and then it does not parse the head again.
+//! - `parse` compares the head of each delivery with the previous one. In a typical load they are
+//!   equal, and the head is not parsed again.
 
 use super::{
     Credentials, Event, Greeting, Handshake, Message, Parsed, Protocol, Stop, Wire, decimal,
@@ -21,7 +20,7 @@ use std::ops::Range;
 #[derive(Debug)]
 pub struct Resp {
     credentials: Credentials,
-    /// The answer to AUTH has not come yet.
+    /// Whether the reply to AUTH is still pending.
     is_asking_in: bool,
     last: Head,
 }
@@ -65,7 +64,7 @@ impl Wire for Resp {
             .collect();
         match words[..] {
             [] => {}
-            // The server refuses a user without a password.
+            // A user without a password, which the server will reject.
             [user] if secret.is_none() => write_command(out, &[b"AUTH", user, b""]),
             [secret] => write_command(out, &[b"AUTH", secret]),
             [user, secret, ..] => write_command(out, &[b"AUTH", user, secret]),
@@ -133,7 +132,7 @@ impl Wire for Resp {
 }
 
 impl Resp {
-    /// Reads the answer to AUTH, then the answer to INFO.
+    /// Reads the reply to AUTH, then the reply to INFO.
     fn shake_answer(&mut self, reader: &mut Reader<'_>) -> Result<Handshake, Stop> {
         let line = reader.peek()?;
         if let Some(error) = line.strip_prefix(b"-") {
@@ -172,7 +171,8 @@ impl Resp {
         Ok(Parsed::Event(reader.place, event))
     }
 
-    /// Frames for a connection that subscribes: deliveries, acknowledgements, and answers to pings.
+    /// Parses a push frame of a subscribed connection: a delivery, a confirmation, or a reply to a
+    /// ping.
     fn parse_push<'a>(&mut self, mut reader: Reader<'a>, count: u64) -> Result<Parsed<'a>, Stop> {
         let kind = reader.bulk(WORD_LENGTH_MAX)?.ok_or(Stop::Broken)?;
         match (kind, count) {
@@ -235,7 +235,7 @@ impl Head {
     }
 }
 
-/// Reads the parts of an answer one after another.
+/// A cursor over the parts of a reply.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
     received: &'a [u8],
@@ -305,12 +305,13 @@ fn ready(version: Option<String>) -> Handshake {
     })
 }
 
-/// Some servers and some users have no INFO. They can still publish.
+/// Whether INFO is unavailable to this user or on this server. Publishing still works then.
 fn is_version_denied(error: &[u8]) -> bool {
     error.starts_with(b"NOPERM") || error.starts_with(b"ERR unknown command")
 }
 
-/// A server that is compatible with Redis reports that version, and its own beside it.
+/// Returns the server's name and version. Valkey reports a compatible Redis version, and its own in
+/// a separate field.
 fn version(info: &[u8]) -> Option<String> {
     let info = String::from_utf8_lossy(info);
     let field = |name: &str| {
@@ -360,7 +361,7 @@ fn glob(pattern: &str) -> Vec<u8> {
     glob
 }
 
-/// A longer line is broken.
+/// Maximum line length. A longer line is a protocol error.
 const LINE_LENGTH_MAX: usize = 64 << 10;
 /// Subjects and patterns are much shorter.
 pub(super) const WORD_LENGTH_MAX: usize = 64 << 10;

@@ -1,10 +1,11 @@
-//! The parts of Redis Streams (RESP2) that a load needs. *Hot path* in `publish` and `parse`.
+//! A driver for the subset of Redis Streams (RESP2) that a load needs. *Hot path* in `publish` and
+//! `parse`.
 //!
 //! - A publish is an `XADD`. Its key is the subject up to and including the last dot, and its only
 //!   field is the rest of the subject, with the payload as its value.
-//! - Answers have no reply subject: they come in the order of the commands. A string, such as the
-//!   id of a new entry, is a message without a subject.
-//! - An entry in the answer to `XRANGE` is a message whose reply subject is its id.
+//! - Replies have no subject, and arrive in command order. A string, such as the id of a new entry,
+//!   is reported as a message without a subject.
+//! - An entry in the reply to `XRANGE` is reported as a message whose reply subject is its id.
 
 use super::resp::{PAYLOAD_LENGTH_MAX, Reader, Resp, WORD_LENGTH_MAX, write_command};
 use super::{Credentials, Event, Handshake, Message, Parsed, Protocol, Stop, Wire, decimal};
@@ -12,7 +13,7 @@ use super::{Credentials, Event, Handshake, Message, Parsed, Protocol, Stop, Wire
 /// A Redis connection that adds entries to streams.
 #[derive(Debug)]
 pub struct RespStreams {
-    /// Logs in, and parses the answers that are no strings and no lists.
+    /// Handles the login, and parses replies that are neither strings nor arrays.
     plain: Resp,
 }
 
@@ -35,7 +36,7 @@ impl Wire for RespStreams {
         self.plain.handshake(received, out)
     }
 
-    /// Answers need no subscription.
+    /// Does nothing, since replies need no subscription.
     fn subscribe(&mut self, _out: &mut Vec<u8>, _id: u64, _pattern: &str, _group: Option<&str>) {}
 
     fn unsubscribe(&mut self, _out: &mut Vec<u8>, _id: u64, _pattern: &str) {}
@@ -66,8 +67,8 @@ impl Wire for RespStreams {
     }
 }
 
-/// An id such as `1700000000000-3` as one number. It is unique while a millisecond has fewer than
-/// a million entries.
+/// Packs an id such as `1700000000000-3` into one number, which is unique as long as a millisecond
+/// has fewer than a million entries.
 #[inline]
 pub(crate) fn id_as_number(id: &[u8]) -> Option<u64> {
     let dash = memchr::memchr(b'-', id)?;
@@ -81,7 +82,8 @@ fn parse_string(received: &[u8]) -> Result<Parsed<'_>, Stop> {
     Ok(Parsed::Event(reader.place, message(b"", None, text)))
 }
 
-/// The head of a list of entries is a frame of its own, so that the list may have any length.
+/// Parses an array. The header of a list of entries is its own frame, so that the list may have any
+/// length.
 fn parse_list(received: &[u8]) -> Result<Parsed<'_>, Stop> {
     let mut reader = Reader::new(received);
     let is_entry = reader.line()? == b"*2" && reader.peek()?.starts_with(b"$");

@@ -155,7 +155,7 @@ fn parses_each_kind_of_answer() {
     ];
     let mut driver = resp();
     for (answer, event) in answers {
-        // Twice: the second time, the head is known.
+        // Parse twice: the second time, the head is cached.
         for _ in 0..2 {
             for length in 0..answer.len() {
                 assert_eq!(

@@ -16,7 +16,7 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// Reads a file with the seed of an nkey. An error is the end of the sentence "the file …".
+    /// Parses a file with an nkey seed. The error completes the sentence "the file …".
     pub fn of_nkey(text: &str) -> Result<Signer, String> {
         if jwt_in(text).is_some() {
             return Err("is a credentials file: use --creds instead of --nkey".to_owned());
@@ -65,7 +65,7 @@ impl PartialEq for Signer {
 
 impl Eq for Signer {}
 
-/// Three parts with dots between them. The first is JSON.
+/// Finds a JWT: three dot-separated parts, the first of which is base64-encoded JSON.
 fn jwt_in(text: &str) -> Option<&str> {
     let mut lines = text.lines().map(str::trim);
     lines.find(|line| line.starts_with("eyJ") && line.split('.').count() == 3)

@@ -1,11 +1,11 @@
-//! The messages of NATS Streaming, as far as the generator needs them. They are payloads of NATS
-//! messages, so they have no driver. An empty `error` means success.
+//! The NATS Streaming messages that the generator needs. They are payloads of NATS messages, so
+//! they need no driver. An empty `error` means success.
 
 use prost::Message;
 
 /// The subject of a [`Connect`], with the default cluster id.
 pub(crate) const DISCOVER: &str = "_STAN.discover.test-cluster";
-/// A [`Subscribe::start`].
+/// The value of [`Subscribe::start`] that starts at the first message.
 pub(crate) const FROM_FIRST: i32 = 4;
 
 #[derive(Clone, PartialEq, Message)]
@@ -72,7 +72,7 @@ pub(crate) struct Subscribe {
     pub(crate) start: i32,
 }
 
-/// Also the answer to a [`Close`].
+/// The response to a subscribe request, and also to a [`Close`].
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Subscribed {
     #[prost(string, tag = "2")]

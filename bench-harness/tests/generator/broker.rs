@@ -44,7 +44,7 @@ pub(crate) fn api(address: SocketAddr, operation: &str) -> Value {
     serde_json::from_str(&lines.next().unwrap()).unwrap()
 }
 
-/// Starts the generator with the words of the line, and its record on standard output.
+/// Starts the generator with the arguments in `line`, writing its record to standard output.
 pub(crate) fn spawn(line: &str) -> Child {
     let words: Vec<&str> = line.split_whitespace().chain(["--json", "-"]).collect();
     let mut command = bench(&words);

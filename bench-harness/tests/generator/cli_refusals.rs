@@ -1,4 +1,4 @@
-//! Commands that cannot run: they end with a clear sentence, exit code 2 and no incomplete file.
+//! Commands that cannot run exit with a clear message and code 2, and leave no incomplete file.
 
 use crate::command::{Ran, SHORT, ran};
 use bench_harness::server::free_port;

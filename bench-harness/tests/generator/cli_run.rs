@@ -87,7 +87,7 @@ fn all_result_files_are_written_and_can_be_read() {
     );
 }
 
-/// A short run without verification, with its figures on the standard output.
+/// Performs a short run without verification, with its results on standard output.
 fn thousand_messages(output: &[&str]) -> Ran {
     let run = [
         "run",

@@ -1,4 +1,4 @@
-//! `trunkline-bench run` as a user with few permissions, with each way of NATS to log in.
+//! `trunkline-bench run` as a restricted user, with each NATS authentication method.
 
 use crate::broker::start;
 use crate::command::{Ran, SHORT, ran};
@@ -88,7 +88,7 @@ fn an_nkey_user_signs_in() {
     assert!(refused.err.contains("gives nothing to sign"), "{refused:?}");
 }
 
-/// A JWT of NATS.
+/// Builds a signed NATS JWT.
 fn jwt(claims: &Value, issuer: &KeyPair) -> String {
     let part = |value: &Value| URL_SAFE_NO_PAD.encode(value.to_string());
     let header = json!({"typ": "JWT", "alg": "ed25519-nkey"});

@@ -1,5 +1,5 @@
-//! Bytes from a server may be cut anywhere and may be wrong. The drivers read the same from any
-//! pieces, never panic, and never read beyond the end.
+//! Bytes from a server may be split anywhere and may be invalid. The drivers must parse the same
+//! frames regardless of the splits, never panic, and never read past the end.
 
 use bench_harness::load::Credentials;
 use bench_harness::wire::mqtt::Mqtt;
@@ -149,7 +149,7 @@ fn survives<W: Wire>(bytes: &[u8]) {
     }
 }
 
-/// Deliveries, of which some bytes are changed afterwards.
+/// Encodes deliveries, and then corrupts some bytes.
 fn damaged<W: Served>(
     frames: &[(usize, String, Vec<u8>)],
     damages: &[(prop::sample::Index, u8)],
@@ -231,7 +231,7 @@ proptest! {
     }
 }
 
-/// A stream in pieces of one byte is cut at every position.
+/// One-byte chunks split the stream at every position.
 #[test]
 fn frames_are_read_byte_by_byte() {
     let frames: Vec<_> = (0..20)

@@ -49,8 +49,8 @@ fn one_of_two_subscribers_misses_a_message() {
         subscribers: 2,
         ..few(500)
     };
-    // In the middle, where the next message shows the mistake; and the last message, where only
-    // waiting shows it.
+    // Drop a message in the middle, where the next message reveals the gap, and the last message,
+    // where only a timeout does.
     assert_eq!(verdict(&scenario, Mistake::Drop(250)), LOST);
     assert_eq!(verdict(&scenario, Mistake::Drop(499)), LOST);
     assert_eq!(verdict(&scenario, Mistake::Drop(0)), LOST);

@@ -24,8 +24,8 @@ fn large(exchange: Exchange) -> Scenario {
     }
 }
 
-/// At least a third of the messages was late by at least 0.1 s, but for few of them the server
-/// itself took so long.
+/// Asserts that about a third of the messages had a corrected latency above 0.1 s, while their
+/// service time was much lower.
 fn expect_corrected(measurement: &Measurement) {
     let latency = measurement.latency.as_ref().unwrap();
     let corrected = latency.corrected.value_at_quantile(0.7);
@@ -58,7 +58,7 @@ fn messages_that_were_never_sent_are_reported() {
         length: Length::Seconds(0.6),
         ..large(Exchange::Publish)
     };
-    // Longer than the generator sends overdue messages.
+    // Longer than the generator's grace period for overdue messages.
     let measurement = stalled(&scenario, Duration::from_millis(2_500));
     let sent = measurement.published.messages;
     assert!((101..290).contains(&sent), "{sent} were sent");

@@ -1,4 +1,4 @@
-//! Runs over a Unix socket. A server without one is named.
+//! Runs over a Unix socket, and the error for a server that has none.
 
 use crate::command::{SHORT, ran, trunkline};
 use crate::engine::{few, run_on, target};

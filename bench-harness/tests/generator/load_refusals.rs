@@ -1,4 +1,4 @@
-//! Errors between the generator and a server end the run, with a sentence that names the address.
+//! Errors between the generator and a server end the run, with a message that names the address.
 
 use crate::engine::fake::{Mistake, start};
 use crate::engine::{Notes, few, run, run_on, target};
@@ -11,7 +11,7 @@ use std::net::{SocketAddr, TcpListener};
 use std::sync::atomic::AtomicBool;
 use std::thread;
 
-/// The text of the error, which names the address.
+/// Runs a scenario that must fail, and returns the error message, which must name the address.
 fn complaint(scenario: &Scenario, address: SocketAddr) -> String {
     let text = run(scenario, address)
         .expect_err("it cannot work")
@@ -20,7 +20,7 @@ fn complaint(scenario: &Scenario, address: SocketAddr) -> String {
     text
 }
 
-/// Sends this to every client, and reads on.
+/// Starts a server that sends `said` to every client, and then discards its input.
 fn speaker(said: &'static [u8]) -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

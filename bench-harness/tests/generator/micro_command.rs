@@ -15,8 +15,8 @@ struct Clone {
     _turn: MutexGuard<'static, ()>,
 }
 
-/// One test at a time. While one test writes a program, a process that another test starts would
-/// inherit the open file, and Linux does not run a program that is open for writing.
+/// Serializes the tests. While one test writes a program, a process started by another test would
+/// inherit the open file, and Linux does not execute a file that is open for writing.
 static TURN: Mutex<()> = Mutex::new(());
 
 impl Clone {
@@ -80,7 +80,7 @@ impl Clone {
         self.program("cargo", &does);
     }
 
-    /// Whether all is well, and the output; or the error.
+    /// Runs `micro`. Returns whether it passed, and its output.
     fn micro(&self, arguments: &Arguments) -> Result<(bool, String), String> {
         let mut out = Vec::new();
         let folder = self.path("src/base");
@@ -109,7 +109,7 @@ fn update(because: Option<&str>) -> Arguments {
     }
 }
 
-/// The lines of the table with these parts.
+/// Asserts that some line contains all `parts`.
 #[track_caller]
 fn assert_line(text: &str, parts: &[&str]) {
     let holds = |line: &str| parts.iter().all(|part| line.contains(part));

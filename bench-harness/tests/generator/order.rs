@@ -12,7 +12,7 @@ fn a_server_without_order_by_key_gets_partitions_and_no_figures_of_the_processor
     for (server, has_costs) in [("trunkline", true), ("nats-server", false)] {
         let figures = &trials.rounds[0][server];
         assert_eq!(figures.contains_key("ordered_cpu_ns"), has_costs, "{text}");
-        // A handler takes 5 ms, and a key has one at a time.
+        // A handler takes 5 ms, and a key's messages are handled one at a time.
         assert!((0.5..=200.0).contains(&figures["hot_per_s"]), "{text}");
         assert!(figures["others_per_s"] > 0.0 && figures["others_p99_ns"] >= 5e6);
     }

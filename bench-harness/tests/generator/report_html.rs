@@ -1,5 +1,5 @@
-//! The HTML page: it has every figure as text, is well formed, asks no host for anything, and text
-//! from the files cannot become markup.
+//! The HTML page has every value as text, is well formed, loads no external resources, and escapes
+//! text from the input files.
 
 use crate::markup;
 use bench_harness::Comparison;

@@ -1,5 +1,5 @@
-//! The Markdown page, compared with the pages in `tests/data`. With `UPDATE_PAGES` set, the tests
-//! write these pages anew.
+//! Compares the Markdown page with the snapshots in `tests/data`. With `UPDATE_PAGES` set, the
+//! tests rewrite the snapshots.
 
 use bench_harness::report::{Input, brief, markdown};
 use std::path::Path;

@@ -1,4 +1,4 @@
-//! The shares of threads with real servers, at low rates and for a moment.
+//! `trunkline-bench shares` with real servers, low rates and short runs.
 
 use crate::command::{ran_line, refusal, result, trunkline};
 use bench_harness::record::Shares;

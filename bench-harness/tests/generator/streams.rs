@@ -172,7 +172,7 @@ fn redis_streams_take_part_where_clients_publish_to_files() {
     assert!(ran.err.contains("no JetStream consumers"), "{}", ran.err);
 }
 
-/// The messages are more than the 64 MiB that nats-server keeps for a connection.
+/// The messages add up to more than the 64 MiB that nats-server buffers for a connection.
 #[test]
 fn large_messages_do_not_make_the_generator_a_slow_consumer() {
     for work in [
@@ -238,7 +238,7 @@ fn a_killed_server_keeps_what_it_has_acknowledged() {
     }
 }
 
-/// The script stands for a server that keeps nothing: it starts with an empty store each time.
+/// The script simulates a server that persists nothing: it starts with an empty store each time.
 #[test]
 fn a_server_that_forgets_is_found() {
     let directory = tempfile::tempdir().unwrap();

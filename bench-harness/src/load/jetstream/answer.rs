@@ -1,18 +1,18 @@
-//! The answer to a publish. *Hot path.*
+//! Parses publish acks. *Hot path.*
 
 use crate::wire::decimal;
 use serde_json::Value;
 
-/// What the server says about a published message.
+/// The server's response to a JetStream publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Answer {
-    /// It is stored with this sequence.
+    /// The message was stored at this sequence.
     Stored {
         sequence: u64,
         /// An earlier message had the same id.
         is_duplicate: bool,
     },
-    /// It is not stored, for this reason.
+    /// The message was rejected, for this reason.
     Refused(String),
 }
 
@@ -32,7 +32,8 @@ impl Answer {
     }
 }
 
-/// Like [`sequence`] for the usual answer, which ends with its sequence. This needs no search.
+/// Fast path of [`sequence`] for the usual ack, which ends with its sequence and so needs no
+/// search.
 #[inline]
 fn last_sequence(payload: &[u8]) -> Option<(u64, &[u8])> {
     let fields = payload.strip_suffix(b"}")?;
@@ -43,7 +44,7 @@ fn last_sequence(payload: &[u8]) -> Option<(u64, &[u8])> {
         .then_some((decimal::read(digits)?, b"}"))
 }
 
-/// The sequence, and what follows it.
+/// Returns the sequence, and the bytes that follow it.
 fn sequence(payload: &[u8]) -> Option<(u64, &[u8])> {
     let begin = memchr::memmem::find(payload, SEQUENCE)? + SEQUENCE.len();
     let digits = payload[begin..].trim_ascii_start();

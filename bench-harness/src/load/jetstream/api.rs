@@ -1,5 +1,4 @@
-//! One connection for requests to the JetStream API, before and after a load. Its calls wait for
-//! the answer.
+//! A blocking client for the JetStream API, used before and after a load.
 
 use crate::load::{Address, LoadError, SingleClient, Target, tag};
 use crate::scenario::API_PREFIX;
@@ -11,7 +10,7 @@ use std::time::{Duration, Instant};
 pub(crate) struct Api {
     address: Address,
     client: SingleClient,
-    /// The beginning of the reply subjects.
+    /// The prefix of the reply subjects.
     inbox: String,
     api_prefix: String,
     asked: u64,
@@ -31,7 +30,8 @@ impl Api {
         })
     }
 
-    /// For requests that are repeated: a cluster drops some during an election.
+    /// Sets the request timeout. A short one suits retried requests, since a cluster drops some
+    /// during an election.
     pub(crate) fn with_timeout(self, answer_within: Duration) -> Api {
         Api {
             answer_within,
@@ -39,18 +39,18 @@ impl Api {
         }
     }
 
-    /// The server's name in the answers of the API.
+    /// The server's name, as it appears in API responses.
     pub(super) fn server_name(&self) -> &str {
         &self.client.greeting.name
     }
 
-    /// The subject of a request, such as `STREAM.INFO.name`.
+    /// Prepends the API prefix to a request such as `STREAM.INFO.name`.
     pub(super) fn subject(&self, what: &str) -> String {
         format!("{}.{what}", self.api_prefix)
     }
 
-    /// Sends a request, such as `STREAM.INFO.name`, and returns the answer. An error in the answer
-    /// is an error here.
+    /// Sends a request, such as `STREAM.INFO.name`, and returns the response. An error response
+    /// becomes an `Err`.
     pub(crate) fn request(&mut self, what: &str, body: &Value) -> Result<Value, LoadError> {
         let reply = self.inbox();
         self.publish(
@@ -92,12 +92,12 @@ impl Api {
         format!("{}{}", self.inbox, self.asked)
     }
 
-    /// Publishes with the next [`turn`](Self::turn).
+    /// Queues a publish for the next [`turn`](Self::turn).
     pub(crate) fn publish(&mut self, subject: &[u8], reply: &str, payload: &[u8]) {
         self.client.publish(subject, Some(reply), payload);
     }
 
-    /// Like [`publish`](Self::publish), with a whole block of headers.
+    /// Like [`publish`](Self::publish), with a complete header block.
     pub(super) fn publish_with_header(
         &mut self,
         subject: &[u8],
@@ -109,8 +109,8 @@ impl Api {
         Nats::publish_with_header(out, subject, Some(reply.as_bytes()), header, payload);
     }
 
-    /// Publishes a message with a number, and perhaps an id. [`turn_numbered`](Self::turn_numbered)
-    /// has the number of its answer.
+    /// Publishes a numbered message, with an optional message id.
+    /// [`turn_numbered`](Self::turn_numbered) reports the number with the response.
     pub(crate) fn publish_numbered(
         &mut self,
         subject: &[u8],
@@ -126,7 +126,7 @@ impl Api {
         Nats::publish_with_id(out, subject, reply.as_bytes(), id, payload);
     }
 
-    /// Like [`turn`](Self::turn), for answers to numbered messages. Waits at most `wait`.
+    /// Like [`turn`](Self::turn), for responses to numbered messages. Waits at most `wait`.
     pub(crate) fn turn_numbered(
         &mut self,
         wait: Duration,
@@ -145,7 +145,7 @@ impl Api {
         })
     }
 
-    /// Sends what waits, and reads once. Waits some time if there is nothing to read.
+    /// Sends pending output, and reads once. Waits briefly if there is nothing to read.
     pub(crate) fn turn(&mut self, each: &mut dyn FnMut(&Message<'_>)) -> Result<(), LoadError> {
         self.client.turn(TICK, each)
     }
@@ -159,8 +159,8 @@ impl Api {
     }
 }
 
-/// Stands before the number in a reply subject.
+/// Precedes the number in a reply subject.
 const NUMBERED: &str = "m";
-/// Deleting a large stream can take some seconds.
+/// Default request timeout. Deleting a large stream can take several seconds.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const TICK: Duration = Duration::from_millis(50);

@@ -1,11 +1,11 @@
-//! The publishes of one connection that wait for their answers. *Hot path.*
+//! Tracks one connection's JetStream publishes that are waiting for a response. *Hot path.*
 //!
-//! The answer of a stream does not have the payload, so the times of a message are kept here until
-//! its answer comes. The number at the end of the reply subject says which message it is.
-//! Redis answers in order.
+//! An ack does not echo the payload, so a message's timestamps are kept here until the ack arrives.
+//! The number at the end of the reply subject identifies the message. Redis responds in order
+//! instead.
 //!
-//! A message that times out leaves the window, but its answer is still accepted. So a slow server
-//! shows up in the latencies, and only a message that never gets an answer counts as unanswered.
+//! A message that times out leaves the window, but its response is still accepted. So a slow server
+//! shows up in the latencies, and only a message that never gets a response counts as unanswered.
 
 use super::answer::Answer;
 use super::audit::bond;
@@ -28,12 +28,12 @@ pub(in crate::load) struct Asks {
     streams: u32,
     classes: u32,
     window: u64,
-    /// The reply subject: a fixed beginning and a number.
+    /// The reply subject: a fixed prefix and a number.
     reply: Vec<u8>,
     fixed_length: usize,
     /// The number of the oldest message in `open`.
     first: u64,
-    /// `None`: answered.
+    /// The in-flight messages, by number. An entry is `None` once answered.
     open: VecDeque<Option<Question>>,
     in_flight: u64,
     /// Messages that have timed out, by their numbers.
@@ -43,18 +43,18 @@ pub(in crate::load) struct Asks {
     answered: Answered,
 }
 
-/// A message without an answer.
+/// A message that is waiting for its response.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::load) struct Question {
     pub(in crate::load) subject: u32,
-    /// Among the messages of this publisher to this class of subjects.
+    /// The position among this publisher's messages to this subject class.
     pub(in crate::load) sequence: u32,
     pub(in crate::load) payload_bytes: u32,
     pub(in crate::load) intended_ns: u64,
     pub(in crate::load) written_ns: u64,
 }
 
-/// What the server has said about the messages of one publisher.
+/// A summary of the server's responses to one publisher.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(in crate::load) struct Answered {
     pub(in crate::load) verdict: Verdict,
@@ -62,13 +62,13 @@ pub(in crate::load) struct Answered {
     pub(in crate::load) bonds: u64,
     /// The last acknowledged put of each key of this publisher.
     pub(in crate::load) last: Vec<Option<Put>>,
-    /// By class of subjects, the messages that were rejected or never answered. They may be stored
-    /// all the same, because a cluster can fail after it has accepted a message.
+    /// By subject class, the messages that were rejected or never answered. They may still be
+    /// stored, because a cluster can fail after accepting a message.
     pub(in crate::load) unconfirmed: BTreeMap<u32, SequenceSet>,
     /// By class of subjects, the messages that were acknowledged after their timeout. They must be
     /// stored, but later messages may have overtaken them.
     pub(in crate::load) overdue: BTreeMap<u32, SequenceSet>,
-    /// Why the server has not stored a message.
+    /// The reason given for the first rejected message.
     pub(in crate::load) refusal: Option<String>,
 }
 
@@ -114,12 +114,13 @@ impl Asks {
         }
     }
 
-    /// How many messages may be sent now.
+    /// Returns the number of free slots in the window.
     pub(in crate::load) fn room(&self) -> u64 {
         self.window.saturating_sub(self.in_flight)
     }
 
-    /// The reply subject for the next message. [`note`](Self::note) must follow.
+    /// Returns the reply subject for the next message. The caller must then call
+    /// [`note`](Self::note).
     #[inline]
     pub(in crate::load) fn reply(&mut self) -> &[u8] {
         self.reply.truncate(self.fixed_length);
@@ -156,7 +157,7 @@ impl Asks {
                     self.check_value(message.payload, question.subject);
                 }
             }
-            // Each key was put before the run.
+            // Every key was put before the run, so a 404 is a loss.
             Some(status) if status.starts_with(b"404") => {
                 counters.reject(now_ns);
                 self.answered.verdict.lost += 1;
@@ -183,7 +184,7 @@ impl Asks {
         in_flight - self.in_flight
     }
 
-    /// The id that Redis has given to the oldest message without an answer.
+    /// Handles an entry id from Redis, which belongs to the oldest unanswered message.
     pub(in crate::load) fn receive_id(&mut self, id: &[u8], now_ns: u64, counters: &mut Counters) {
         let oldest = self.expired.keys().next().copied().unwrap_or(self.first);
         let Some(question) = self.take(oldest) else {
@@ -200,11 +201,11 @@ impl Asks {
         self.acknowledge(answer, &question, now_ns, counters);
     }
 
-    /// Each key has the value that was put before the run.
+    /// Checks that `key` has the value that was put before the run.
     fn check_value(&mut self, payload: &[u8], key: u32) {
         let verdict = &mut self.answered.verdict;
         match Stamp::read(payload) {
-            // The server has found no value.
+            // The server found no value.
             Err(_) if payload.is_empty() => verdict.lost += 1,
             Err(_) => verdict.damaged += 1,
             Ok(stamp) => {
@@ -256,7 +257,7 @@ impl Asks {
         counters: &mut Counters,
     ) {
         counters.counts.acknowledged += 1;
-        // Where there are subscribers, they count the deliveries and their latencies.
+        // If there are subscribers, they count the deliveries and their latencies instead.
         if self.work.is_answered() {
             counters.deliver(payload_bytes, now_ns);
             counters.record(
@@ -289,7 +290,8 @@ impl Asks {
         unconfirmed.insert(question.sequence);
     }
 
-    /// The message that this answer is for. A second answer counts as a duplicate.
+    /// Removes and returns the message that a response with this subject belongs to. A second
+    /// response counts as a duplicate.
     #[inline]
     fn question(&mut self, subject: &[u8]) -> Option<Question> {
         let digits = subject.get(self.fixed_length..).unwrap_or_default();
@@ -299,7 +301,8 @@ impl Asks {
         };
         let question = self.take(number);
         if question.is_none() && self.is_replicated {
-            // The old and the new leader may both answer. The audit finds what is stored twice.
+            // Both the old and the new leader may respond. The audit detects messages that were
+            // stored twice.
             self.answered.verdict.uncertain += 1;
         } else if question.is_none() {
             self.answered.verdict.duplicated += 1;
@@ -325,7 +328,8 @@ impl Asks {
         Some(question)
     }
 
-    /// `is_complete`: the server had the time for all answers.
+    /// Returns the final summary. `is_complete` means that the server had time to respond to every
+    /// message.
     pub(in crate::load) fn result(mut self, is_complete: bool) -> Answered {
         self.expire(u64::MAX);
         for question in mem::take(&mut self.expired).values() {

@@ -1,12 +1,11 @@
 //! Compares the stored messages with those that were sent and acknowledged.
 //!
-//! - Each message is stored once, in the order of its publisher ([`Track`]), and with its id.
-//! - Each acknowledgement names the sequence that its message really has. For this, both sides add
-//!   up a hash of sequence and message ([`bond`]), and the sums must be equal. So millions of
-//!   messages need no memory.
-//! - A message without an acknowledgement may be missing, and may be stored anywhere, but only
-//!   once. A message that was acknowledged after its timeout must be stored, anywhere. Both kinds
-//!   are left out of the tracks, which see the other messages renumbered without gaps.
+//! - Each message must be stored once, in its publisher's order ([`Track`]), and with its id.
+//! - Each ack must name the sequence that its message really has. To check this without per-message
+//!   memory, both sides sum a hash of sequence and message ([`bond`]), and the sums must be equal.
+//! - An unacknowledged message may be missing or stored at any position, but only once. A message
+//!   acknowledged after its timeout must be stored, at any position. Both kinds are excluded from
+//!   the tracks, which see the other messages renumbered without gaps.
 
 use super::Findings;
 use super::reading::Stored;
@@ -58,7 +57,7 @@ impl Audit<'_> {
         }
     }
 
-    /// The following messages are from this stream, and this class of its subjects.
+    /// Starts auditing the messages of this stream and subject class.
     pub(super) fn begin(&mut self, stream: u32, class: u32) {
         self.close_ledgers();
         self.stream = stream;
@@ -166,7 +165,7 @@ mod tests {
     use crate::scenario::subjects::Names;
     use crate::scenario::{JetStream, Scenario};
 
-    /// Two publishers with three messages each, which are stored in turn.
+    /// Two publishers with three messages each, stored alternately.
     fn sent() -> Vec<Sent> {
         let bonds = |publisher: u16| {
             let bond = |sequence: u32| {
@@ -254,7 +253,7 @@ mod tests {
         assert_eq!(verdict(&foreign, None).unexpected, 1);
     }
 
-    /// One publisher sent five messages. Message 1 was never answered, and 3 too late.
+    /// One publisher sent five messages. Message 1 was never acknowledged, and message 3 too late.
     #[test]
     fn only_acknowledged_messages_can_be_lost() {
         let audit = |stream: &[u32]| {

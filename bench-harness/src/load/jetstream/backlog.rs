@@ -1,21 +1,22 @@
-//! The messages that a run's consumers have not finished, as the server counts them.
+//! Polls the server for the number of messages that a run's consumers have yet to receive or
+//! acknowledge.
 
 use super::api::Api;
 use crate::load::{LoadError, Target};
 use serde_json::json;
 use std::time::{Duration, Instant};
 
-/// How long the backlog may stay the same. A delivery that died with its connection is repeated
-/// only after the consumer's `ack_wait`, which is 30 s by default.
+/// How long the backlog may stay unchanged. A delivery lost with its connection is redelivered only
+/// after the consumer's `ack_wait`, which is 30 s by default.
 const PATIENCE: Duration = Duration::from_secs(40);
-/// A cluster drops requests during an election, so they are repeated soon.
+/// Short, because a cluster drops requests during an election and they must be retried.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 pub(in crate::load) struct Backlog {
     pool: Vec<Target>,
     /// The stream, the name and the class of subjects of each consumer.
     consumers: Vec<(String, String, u32)>,
-    /// The streams are work queues, which must end up empty.
+    /// Whether the streams are work queues, which must end up empty.
     is_queue: bool,
     /// The last count, and when it changed.
     last: Option<u64>,
@@ -37,7 +38,7 @@ impl Backlog {
         }
     }
 
-    /// Asks the server once. Returns `true` if more deliveries can be expected.
+    /// Queries the server once. Returns `true` if more deliveries can be expected.
     pub(in crate::load) fn is_draining(&mut self) -> bool {
         let api = Api::open(&self.pool[0]);
         match api.and_then(|api| self.count(&mut api.with_timeout(REQUEST_TIMEOUT))) {

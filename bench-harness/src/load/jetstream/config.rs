@@ -58,8 +58,8 @@ pub(super) fn choose_max_bytes(account: &Value, jetstream: &JetStream) -> u64 {
     chosen.max(1)
 }
 
-/// The workers of a queue share a consumer, or one for each filter. Every other subscriber has
-/// its own.
+/// Returns a subscriber's consumer name. Work queue workers share one consumer, or one per filter.
+/// Every other subscriber has its own.
 pub(super) fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
     match jetstream.work {
         Work::Queue if jetstream.filters > 0 => {
@@ -70,7 +70,7 @@ pub(super) fn consumer_name(jetstream: &JetStream, subscriber: u32) -> String {
     }
 }
 
-/// As client libraries create a durable consumer.
+/// A durable consumer, configured as client libraries do.
 pub(super) fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &str) -> Value {
     let ack = if jetstream.is_acknowledged() {
         "explicit"
@@ -90,7 +90,7 @@ pub(super) fn consumer_config(jetstream: &JetStream, stream: &str, consumer: &st
     })
 }
 
-/// As client libraries create a bucket without limits, with one value for each key.
+/// A bucket without limits and with one value per key, configured as client libraries do.
 fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
     json!({
         "name": name.stream,
@@ -112,7 +112,7 @@ fn bucket_config(jetstream: &JetStream, name: &StreamName) -> Value {
     })
 }
 
-/// As client libraries create a stream without limits.
+/// A stream without limits, configured as client libraries do.
 fn stream_config(jetstream: &JetStream, name: &StreamName) -> Value {
     let retention = match jetstream.work {
         Work::Queue => "workqueue",

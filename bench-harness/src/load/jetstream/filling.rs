@@ -12,8 +12,8 @@ use crate::stamp::Stamp;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-/// Stores `count` messages with the subjects in turn. Their stamps are from a publisher with the
-/// number after the last one. Returns how many each class of subjects got.
+/// Stores `count` messages, cycling through the subjects. Their stamps use the publisher id after
+/// the last real one. Returns the number of messages per subject class.
 pub(super) fn fill(
     api: &mut Api,
     scenario: &Scenario,
@@ -82,6 +82,6 @@ pub(super) fn fill(
 }
 
 const WINDOW: u64 = 8192;
-/// Between two reads.
+/// Maximum number of messages sent between two reads.
 const AT_A_TIME: u64 = 512;
 const SILENCE_MAX: Duration = Duration::from_secs(10);

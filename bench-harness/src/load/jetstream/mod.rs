@@ -1,21 +1,21 @@
-//! Loads on streams: creates them before the run, and verifies them after it.
+//! JetStream loads: creates the streams before the run, and verifies them afterwards.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | `api` | one connection for requests to the JetStream API |
-//! | `answer` | the answer to a publish |
-//! | `asks` | the publishes of one connection that wait for their answers |
+//! | `api` | a blocking client for the JetStream API |
+//! | `answer` | parses publish acks |
+//! | `asks` | one connection's publishes that are waiting for a response |
 //! | `config` | the configurations of streams and consumers |
 //! | `backlog` | the messages that consumers have not finished |
-//! | `puller` | a connection that reads from a stream |
+//! | `puller` | a pull consumer client |
 //! | `filling` | fills streams before they are read |
 //! | `reading` | reads a whole stream |
 //! | `replicas` | waits for the leaders and followers of replicated streams |
 //! | `redis` | reads and deletes the streams of a Redis server |
-//! | `audit` | compares what is stored with what was acknowledged |
+//! | `audit` | compares the stored messages with the acks |
 //! | `values` | the same for key-value buckets |
 //!
-//! Each run has streams of its own, which are deleted at its end.
+//! Each run creates its own streams, and deletes them at the end.
 
 mod answer;
 mod api;
@@ -63,14 +63,14 @@ pub(super) struct Streams<'a> {
     /// The servers through which the streams are verified and deleted.
     pool: Vec<Target>,
     role: Option<Role>,
-    /// How long a failed request is repeated after the load, because a server may be restarting.
+    /// How long to retry a failed request after the load, since a server may be restarting.
     patience: Duration,
     stop: &'a AtomicBool,
     /// The number of streams that may exist on the server, counted from the first.
     created: usize,
     /// Messages that were stored before the run, for each class of subjects.
     filled: Vec<u64>,
-    /// The user has not interrupted the filling.
+    /// Whether filling completed without being interrupted.
     is_prepared: bool,
     warnings: Vec<String>,
 }
@@ -79,7 +79,7 @@ pub(super) struct Streams<'a> {
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) verdict: Verdict,
-    /// What is wrong, as sentences.
+    /// Descriptions of the problems found.
     pub(super) complaints: Vec<String>,
     pub(super) stored: Option<record::Stored>,
     /// Why the streams could not be verified.
@@ -182,9 +182,9 @@ impl<'a> Streams<'a> {
         Ok(())
     }
 
-    /// Waits for all replicas. Returns the servers with the leader of the first stream
-    /// in front, where the publishers connect. Otherwise, chance would decide in each run whether
-    /// their messages cross a route.
+    /// Waits for all replicas, and moves the first stream's leader to the front of the servers,
+    /// where the publishers connect. Otherwise it would vary from run to run whether their messages
+    /// cross a route.
     pub(super) fn leader_first(&self, target: &Target) -> Result<Target, LoadError> {
         let count = self.scenario.replicas();
         if count == 1 && target.others.is_empty() {
@@ -225,7 +225,7 @@ impl<'a> Streams<'a> {
         consumers
     }
 
-    /// The consumers that this process reads from, if there are any.
+    /// Returns the backlog of the consumers that this process reads from, if any.
     pub(super) fn backlog(&self) -> Option<Backlog> {
         let consumers = self.consumers();
         let is_reading = !consumers.is_empty() && self.role != Some(Role::Publishers);
@@ -313,7 +313,7 @@ impl<'a> Streams<'a> {
         Ok(audit.finish())
     }
 
-    /// Deletes the streams. The error is a sentence that names those that are left.
+    /// Deletes the streams. The error message names the streams that remain.
     fn delete(&mut self) -> Result<(), String> {
         let created = mem::take(&mut self.created);
         let mut left = &self.names.streams()[..created];
@@ -337,8 +337,8 @@ impl<'a> Streams<'a> {
         })
     }
 
-    /// Calls `request` with each server of the pool in turn, until it succeeds or the patience
-    /// runs out. Returns the last error from a server that was reachable.
+    /// Calls `request` with each server of the pool in turn, until it succeeds or `patience`
+    /// elapses. Returns the last error from a server that was reachable.
     fn persist<T>(
         &self,
         mut request: impl FnMut(&Target) -> Result<T, LoadError>,
@@ -349,7 +349,7 @@ impl<'a> Streams<'a> {
             for server in &self.pool {
                 match request(server) {
                     Ok(value) => return Ok(value),
-                    // A permissions violation, which no other server would judge differently.
+                    // A permissions violation, which every other server would report too.
                     Err(error @ LoadError::ServerError { .. }) if !error.is_disconnect() => {
                         return Err(error);
                     }
@@ -365,8 +365,9 @@ impl<'a> Streams<'a> {
     }
 }
 
-/// Each message was acknowledged, so no consumer may wait for an acknowledgement, and no work item
-/// may be left. The server may still be handling the last acknowledgements.
+/// Checks that no consumer has pending messages and that no work item remains, since the clients
+/// acknowledged everything. Retries briefly, because the server may still be processing the last
+/// acks.
 fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError> {
     let api = &mut Api::open(server)?;
     let begun = Instant::now();
@@ -385,7 +386,8 @@ fn audit_acks(server: &Target, backlog: &Backlog) -> Result<Findings, LoadError>
     Ok(findings)
 }
 
-/// Only a run that fails gets here with streams left. Its error matters more than this one.
+/// Streams remain at this point only if the run failed. That error matters more, so a deletion
+/// error is ignored.
 impl Drop for Streams<'_> {
     fn drop(&mut self) {
         self.patience = Duration::ZERO;
@@ -393,7 +395,7 @@ impl Drop for Streams<'_> {
     }
 }
 
-/// A connection to the server that keeps the streams.
+/// A connection to the server that stores the streams.
 enum Keeper {
     JetStream(Box<Api>),
     Redis(Box<Redis>),
@@ -431,8 +433,8 @@ impl Keeper {
     }
 }
 
-/// Limits what a connection asks for or stores at once. nats-server closes a connection for which
-/// 64 MiB wait, and drops publishes if 128 MiB wait for a stream.
+/// Maximum number of bytes that a connection requests or publishes at once. nats-server closes a
+/// connection with 64 MiB pending, and drops publishes if a stream has 128 MiB pending.
 const IN_FLIGHT_BYTES_MAX: u64 = 32 << 20;
 const ACKS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_EVERY: Duration = Duration::from_millis(20);

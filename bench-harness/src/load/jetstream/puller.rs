@@ -1,13 +1,13 @@
-//! A connection that reads from a stream: it asks for messages, verifies them, and acknowledges
-//! them if the scenario wants that. *Hot path.*
+//! A pull consumer client. It requests messages, verifies them, and acknowledges them if the
+//! scenario says so. *Hot path.*
 //!
-//! - `fetch` asks for a batch when the one before is complete.
-//! - Otherwise it asks again when half of a batch is missing, like the client libraries. So the
-//!   server always knows what to send.
-//! - If a batch could make the connection a slow consumer, each request has `max_bytes`, and only
-//!   one is open at a time.
-//! - A consumer that fails over may drop its requests silently. So each request asks for
-//!   heartbeats, and is repeated if they stop.
+//! - `fetch` requests the next batch when the previous one is complete.
+//! - Other loads request more when half of the batch has arrived, like the client libraries, so the
+//!   server always has a pending request.
+//! - If a batch could make the connection a slow consumer, each request sets `max_bytes`, and only
+//!   one is outstanding at a time.
+//! - A consumer that fails over may silently drop its requests. So each request asks for idle
+//!   heartbeats, and is retried if they stop.
 
 use super::IN_FLIGHT_BYTES_MAX;
 use super::config::consumer_name;
@@ -22,19 +22,19 @@ use std::io::Write;
 #[derive(Debug)]
 pub(in crate::load) struct Puller {
     subscriber: Subscriber,
-    /// Where to ask for messages.
+    /// The subject for pull requests.
     next: Vec<u8>,
     inbox: Vec<u8>,
     batch: u64,
     max_bytes: Option<u64>,
     is_fetching: bool,
     is_acknowledging: bool,
-    /// No load has begun yet, or a request has failed since the last tick.
+    /// Set before the load starts, and from a failed request until the next tick.
     is_paused: bool,
     has_begun: bool,
     /// When the consumer last sent a message or a status. 0 before its first message.
     received_ns: u64,
-    /// Messages that were asked for and have not arrived.
+    /// Number of messages requested but not yet received.
     missing: u64,
     /// The bytes received for a request with `max_bytes`, as the server counts them.
     received_bytes: u64,
@@ -74,18 +74,18 @@ impl Puller {
         }
     }
 
-    /// From now on, [`ask`](Self::ask) asks.
+    /// Allows [`ask`](Self::ask) to send pull requests.
     pub(in crate::load) fn begin(&mut self) {
         self.has_begun = true;
         self.is_paused = false;
     }
 
-    /// The open requests died with the connection.
+    /// Forgets the outstanding requests, which were lost with the connection.
     pub(in crate::load) fn forget_requests(&mut self) {
         self.missing = 0;
     }
 
-    /// Returns `true` if a request has failed or fallen silent, and must be repeated.
+    /// Returns `true` if a request has failed or missed its heartbeats, and must be retried.
     pub(in crate::load) fn tick(&mut self, now_ns: u64, counters: &mut Counters) -> bool {
         let silent_ns = now_ns.saturating_sub(self.received_ns.max(self.asked_ns));
         if self.missing > 0 && silent_ns > SILENCE_NS {
@@ -96,7 +96,7 @@ impl Puller {
         self.has_begun && self.missing == 0
     }
 
-    /// Asks for messages if too few are on their way.
+    /// Sends a pull request if too few messages are outstanding.
     #[inline]
     pub(in crate::load) fn ask<W: Wire>(&mut self, wire: &W, out: &mut Vec<u8>, now_ns: u64) {
         let is_one_at_a_time = self.is_fetching || self.max_bytes.is_some();
@@ -125,13 +125,13 @@ impl Puller {
         self.subscriber.result()
     }
 
-    /// The server ends a request, for instance because it has expired.
+    /// Handles a status message: a heartbeat, or the end of a request, such as its expiry.
     fn handle_status(&mut self, status: &Message<'_>, now_ns: u64, counters: &mut Counters) {
         if status.header.starts_with(HEARTBEAT) {
             self.received_ns = now_ns;
             return;
         }
-        // The last message has ended that request already, and the next one is open.
+        // The last message already completed that request, and the next one is outstanding.
         if status.header.starts_with(BATCH_COMPLETED) {
             return;
         }
@@ -186,12 +186,12 @@ impl<W: Wire> Listener<W> for Puller {
     }
 }
 
-/// As the client libraries do by default.
+/// Expiry of a pull request: the default of the client libraries.
 const EXPIRES_NS: u64 = 30_000_000_000;
 const HEARTBEAT_NS: u64 = 1_000_000_000;
 /// After two missed heartbeats, the request is considered lost.
 const SILENCE_NS: u64 = HEARTBEAT_NS * 5 / 2;
-/// `max_bytes` also counts the subjects and headers of a message.
+/// Allowance for a message's subjects and headers, which also count toward `max_bytes`.
 const ENVELOPE_BYTES_MAX: u64 = 8 << 10;
 const HEARTBEAT: &[u8] = b"NATS/1.0 100";
 const EXPIRED: &[u8] = b"NATS/1.0 408";
@@ -226,7 +226,7 @@ mod tests {
         (puller, Nats::new(&Credentials::default(), ""))
     }
 
-    /// What the puller sends when this many messages arrive.
+    /// Returns the puller's output after it receives `messages` messages.
     fn sent(puller: &mut Puller, wire: &Nats, messages: u32) -> String {
         let mut out = Vec::new();
         let mut counters = Counters::new(true);

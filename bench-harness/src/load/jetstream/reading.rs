@@ -25,7 +25,7 @@ pub(crate) fn read(
     let info = api.request(&format!("STREAM.INFO.{stream}"), &json!({}))?;
     let count = info["state"]["messages"].as_u64().unwrap_or(0);
     let mean_bytes = info["state"]["bytes"].as_u64().unwrap_or(0) / count.max(1);
-    // Two requests can be open at once.
+    // Two requests can be outstanding at once.
     let batch_max = (IN_FLIGHT_BYTES_MAX / 2 / mean_bytes.max(1)).clamp(1, BATCH);
     // An earlier attempt may have left its consumer behind.
     let name = format!("audit-{}", tag());
@@ -50,7 +50,7 @@ pub(crate) fn read(
     let mut read = 0;
     let mut moved = Instant::now();
     while read < count {
-        // The next request is on its way before the last one is done.
+        // Pipeline the next request before the previous one completes.
         if asked - read <= batch_max / 2 && asked < count {
             let batch = batch_max.min(count - asked);
             let request = json!({ "batch": batch, "expires": 30_000_000_000_u64 });
@@ -90,9 +90,9 @@ pub(crate) fn read(
     Ok(())
 }
 
-/// The sequence in the subject for the acknowledgement: the sixth word of
-/// `$JS.ACK.stream.consumer.deliveries.sequence.…`. If a domain and an account stand before the
-/// stream, there are two more words before it, and at least eleven in all.
+/// Extracts the stream sequence from an ack subject: the sixth token of
+/// `$JS.ACK.stream.consumer.deliveries.sequence.…`. The long form has a domain and an account
+/// before the stream, and at least eleven tokens in all.
 fn sequence(reply: &[u8]) -> Option<u64> {
     let rest = reply.strip_prefix(b"$JS.ACK.")?;
     let count = memchr::memchr_iter(b'.', rest).count() + 3;

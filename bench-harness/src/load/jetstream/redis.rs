@@ -43,7 +43,7 @@ impl Redis {
             if last.is_empty() {
                 return Ok(());
             }
-            // The bracket leaves this entry out.
+            // The `(` makes the start of the range exclusive.
             start = [b"(", &last[..]].concat();
         }
     }
@@ -52,7 +52,8 @@ impl Redis {
         self.request(&[b"UNLINK", &stream.front], &mut |_, _| {})
     }
 
-    /// Calls `each` with the id of each entry in the answer. An echo marks the end of the answer.
+    /// Sends a command, and calls `each` for each entry in the response, with its id. An `ECHO`
+    /// marks the end of the response.
     fn request(
         &mut self,
         command: &[&[u8]],

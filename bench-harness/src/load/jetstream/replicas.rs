@@ -1,7 +1,7 @@
-//! Replicated streams: waits until a cluster can place them, and until they have a leader.
+//! Waits until a cluster can place replicated streams, and until they have a leader.
 //!
-//! During an election, servers drop requests or refuse them. So each request here is repeated, on a
-//! new connection, and only the last error is reported.
+//! During an election, servers drop or reject requests. So each request here is retried on a new
+//! connection, and only the last error is reported.
 
 use super::api::Api;
 use crate::load::{LoadError, Target, tag};
@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A stream in files without limits, for the subjects `NAME.*`.
+/// The configuration of a file stream without limits, for the subjects `NAME.*`.
 pub(crate) fn config(name: &str, replicas: u16) -> Value {
     json!({
         "name": name,
@@ -36,14 +36,14 @@ pub(crate) fn wait_for_placement(
     let delete = format!("STREAM.DELETE.{name}");
     retry(target, within, stop, |api| {
         match api.request(&delete, &json!({})) {
-            // The answer to an earlier attempt came too late.
+            // An earlier attempt succeeded, but its response came too late.
             Err(error) if is_gone(&error) => Ok(()),
             other => other.map(drop),
         }
     })
 }
 
-/// The name of the stream's leader, once it has one.
+/// Waits until the stream has a leader, and returns its name.
 pub(crate) fn wait_for_leader(
     target: &Target,
     stream: &str,
@@ -56,7 +56,8 @@ pub(crate) fn wait_for_leader(
     })
 }
 
-/// The name of the stream's leader, once it says that so many replicas have all messages.
+/// Waits until the leader reports `replicas` current replicas, including itself, and returns its
+/// name.
 pub(crate) fn wait_until_current(
     target: &Target,
     stream: &str,
@@ -77,7 +78,7 @@ pub(crate) fn wait_until_current(
     })
 }
 
-/// The same servers, with the one of this name first. Unchanged if none has the name.
+/// Moves the server called `name` to the front. The order is unchanged if there is no such server.
 pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadError> {
     let mut servers = Vec::new();
     for server in target.servers() {
@@ -91,7 +92,7 @@ pub(super) fn with_first(target: &Target, name: &str) -> Result<Target, LoadErro
     Ok(Target::of_cluster(servers).expect("a target has a server"))
 }
 
-/// The leader in the info of a stream.
+/// Extracts the leader's name from a stream info response.
 pub(crate) fn leader(info: &Value) -> Option<String> {
     let name = info["cluster"]["leader"].as_str()?;
     (!name.is_empty()).then(|| name.to_owned())

@@ -1,8 +1,8 @@
-//! Verifies the values of key-value buckets after many puts: each key has its last value.
+//! Verifies that, after many puts, each key of the key-value buckets holds its last value.
 //!
-//! Each publisher puts only its own keys, so the last value of a key is known without looking at
-//! the order of the publishers. A put that was not acknowledged in time may be the last one too, if
-//! it is later in the bucket than the last acknowledged put.
+//! Each publisher puts only its own keys, so a key's last value does not depend on the order
+//! between publishers. A put that was not acknowledged in time may also be the last, if its
+//! revision is higher than that of the last acknowledged put.
 
 use super::reading::Stored;
 use super::{Answered, Findings};
@@ -40,7 +40,7 @@ impl<'a> Values<'a> {
         }
     }
 
-    /// The following values are from this bucket. Its subjects begin with `front`.
+    /// Starts verifying the values of this bucket, whose subjects start with `front`.
     pub(super) fn begin(&mut self, stream: usize, front: &[u8]) {
         self.stream = u32::try_from(stream).unwrap_or(u32::MAX);
         self.fixed_length = front.len();

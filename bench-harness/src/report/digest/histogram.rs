@@ -3,8 +3,8 @@
 use crate::record::Distribution;
 use hdrhistogram::Histogram;
 
-/// The sum of the histograms, without those that are empty: a user may remove them to make a record
-/// smaller. An error is a reason in a few words.
+/// Sums the histograms, skipping empty ones: a user may strip them to make a record smaller. The
+/// error is a short description.
 pub(super) fn sum<'a>(
     distributions: impl Iterator<Item = &'a Distribution>,
 ) -> Result<Option<Histogram<u64>>, String> {

@@ -1,8 +1,8 @@
-//! The inputs, arranged for the pages.
+//! Arranges the input files for the report pages.
 //!
 //! A part is one comparison, all single runs, or the sweeps of one kind and scenario. The first two
-//! have cases, and a case has a series of runs for each server. A figure of a series is the median
-//! over its runs; a histogram is their sum. Ratios are taken from the file.
+//! have cases, and a case has a series of runs for each server. A series' metrics are the medians
+//! of its runs, and its histograms are their sum. Ratios are taken from the file.
 
 mod histogram;
 mod load;
@@ -32,7 +32,7 @@ pub(super) struct Part<'a> {
     pub servers: Vec<&'a ServerIdentity>,
     pub cases: Vec<Case<'a>>,
     pub gate: Option<&'a GateResult>,
-    /// Each with its label.
+    /// The sweeps, each with its label.
     pub sweeps: Vec<(String, &'a Sweep)>,
     pub warnings: Vec<String>,
 }
@@ -209,7 +209,7 @@ impl<'a> Part<'a> {
         series.flat_map(|series| series.runs.iter().copied())
     }
 
-    /// The most important sentences, and whether they are good news.
+    /// Returns whether the outcome is good, and a short summary of it.
     pub(super) fn outcome(&self) -> (bool, String) {
         let mut outcomes = Vec::new();
         outcomes.extend(self.gate.map(|gate| (!gate.has_failed(), gate.sentence())));
@@ -313,7 +313,7 @@ impl<'a> Part<'a> {
         }
     }
 
-    /// What the figures mean, a sentence or two for each subject.
+    /// Explains the methodology, in a sentence or two per topic.
     pub(super) fn method(&self) -> Vec<String> {
         if self.runs().next().is_none() {
             return Vec::new();
@@ -355,7 +355,7 @@ impl<'a> Part<'a> {
 }
 
 impl Case<'_> {
-    /// Whether figures are medians over several runs.
+    /// Whether the values are medians over several runs.
     pub(super) fn has_rounds(&self) -> bool {
         self.series.iter().any(|series| series.runs.len() > 1)
     }
@@ -393,7 +393,7 @@ impl<'a> Series<'a> {
         })
     }
 
-    /// Median and range over the runs that have the figure.
+    /// Returns the median and range of a metric, over the runs that have it.
     pub(super) fn spread(&self, figure: impl Fn(&Record) -> Option<f64>) -> Option<Spread> {
         let values: Vec<f64> = self.runs.iter().filter_map(|run| figure(run)).collect();
         Spread::of(&values)
@@ -431,8 +431,8 @@ impl<'a> Series<'a> {
         Verification::of(&self.runs)
     }
 
-    /// Each sentence once, with the number of runs that have it. Sentences that differ only in a
-    /// figure count as one, which has the greatest figure.
+    /// Deduplicates the warnings, and counts the runs that have each. Warnings that differ only in
+    /// their numbers are merged, keeping the highest numbers.
     fn warnings(&self, origin: &str) -> Vec<String> {
         let mut sentences: Vec<(&str, usize)> = Vec::new();
         for sentence in self.runs.iter().flat_map(|run| &run.warnings) {
@@ -458,7 +458,7 @@ impl<'a> Series<'a> {
     }
 }
 
-/// Adds the names of the files, if several comparisons have the same servers.
+/// Appends the file name to the headings of comparisons that have the same servers.
 fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
     let headings: Vec<String> = parts.iter().map(|part| part.heading.clone()).collect();
     let is_repeated = |heading: &String| headings.iter().filter(|one| *one == heading).count() > 1;
@@ -474,7 +474,7 @@ fn name_by_file(parts: &mut [Part<'_>], inputs: &[Input]) {
     }
 }
 
-/// Each run starts its server on other ports, and in another directory.
+/// Compares two servers, ignoring ports and directories, which differ for each run.
 fn is_same_but_for_place(one: &ServerIdentity, other: &ServerIdentity) -> bool {
     if one.command.is_empty() || other.command.is_empty() {
         return one == other;
@@ -498,7 +498,7 @@ fn is_same_but_for_place(one: &ServerIdentity, other: &ServerIdentity) -> bool {
         && (&one.name, &one.version, command(one)) == (&other.name, &other.version, command(other))
 }
 
-/// A sentence without its figures.
+/// Returns the sentence with its digits removed.
 fn words(sentence: &str) -> String {
     sentence
         .chars()

@@ -41,7 +41,7 @@ impl Verification {
         self.found != Verdict::default() || self.aborted > 0
     }
 
-    /// Not failed, but the figures may mislead.
+    /// Whether verification passed, but the results may be misleading.
     pub(in crate::report) fn doubtful(&self) -> bool {
         let doubts = self.interrupted + self.generator_limited + self.missed_rate + self.unmerged;
         !self.failed() && (self.runs == 0 || doubts > 0)

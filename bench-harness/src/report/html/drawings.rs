@@ -1,4 +1,4 @@
-//! The drawings of the page, with captions and legends. A drawing without data is left out.
+//! The page's charts, with captions and legends. A chart without data is omitted.
 
 use super::Text;
 use crate::record::Spread;
@@ -7,7 +7,7 @@ use crate::report::plot::{Bar, Bars, Curve, curves, swatch};
 use crate::report::quantity::{bytes, rate, time};
 use std::fmt::Write as _;
 
-/// A figure that is drawn as bars for all cases.
+/// A metric that is drawn as bars for all cases.
 pub(super) struct Measure {
     pub(super) id: &'static str,
     pub(super) heading: &'static str,

@@ -1,7 +1,7 @@
-//! The HTML page: one file with its style sheet and drawings, without scripts and links to other
-//! hosts.
+//! The HTML report: a self-contained file with its style sheet and charts, and without scripts or
+//! external links.
 //!
-//! All text from the files goes through [`Text`]. A table has the figures of every drawing.
+//! All text from input files is escaped through [`Text`]. Every chart has a table with its values.
 
 mod charts;
 mod drawings;
@@ -37,7 +37,7 @@ pub(super) fn page(parts: &[Part<'_>]) -> String {
     )
 }
 
-/// A part of the page with a line in the contents.
+/// A section of the page, with an entry in the table of contents.
 struct Section {
     id: String,
     heading: String,
@@ -203,7 +203,7 @@ fn method(part: &Part<'_>) -> String {
     text
 }
 
-/// Text that cannot become markup, within elements and within quoted attributes.
+/// Displays a string HTML-escaped, for use in elements and quoted attributes.
 pub(super) struct Text<'a>(pub &'a str);
 
 impl fmt::Display for Text<'_> {

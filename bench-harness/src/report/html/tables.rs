@@ -46,7 +46,7 @@ pub(super) fn results(part: &Part<'_>) -> String {
     table.finish()
 }
 
-/// How much the figures of the first server differ from those of each other one.
+/// Shows how the first server's metrics differ from each other server's.
 pub(super) fn ratios(part: &Part<'_>) -> String {
     let first = part.reference.unwrap_or_default();
     let only_other = part.only_other();
@@ -145,7 +145,7 @@ pub(super) fn latency(case: &Case<'_>) -> String {
     table.finish()
 }
 
-/// One figure of a run, with its unit.
+/// One metric of a run, with its unit.
 type Cost = (&'static str, Unit, fn(&Record) -> Option<f64>);
 
 const COSTS: [Cost; 13] = [
@@ -190,8 +190,8 @@ const COSTS: [Cost; 13] = [
     }),
 ];
 
-/// The resources that server and load generator used in a case. A row has one figure, because there
-/// are more figures than servers.
+/// Shows the resources that the server and the load generator used in a case. Metrics are rows,
+/// because there are more metrics than servers.
 pub(super) fn costs(case: &Case<'_>) -> String {
     let labels: Vec<&str> = case
         .series
@@ -237,8 +237,7 @@ fn percent(share: f64) -> String {
     format!("{} %", plain(share * 100.0))
 }
 
-/// A table that is being written. Each group of rows is a `tbody`, whose first heading spans the
-/// rows.
+/// An HTML table builder. Each group of rows is a `tbody`, whose first heading spans the rows.
 struct Table {
     text: String,
     groups: usize,
@@ -298,7 +297,8 @@ impl Table {
         self.row_open = false;
     }
 
-    /// The text breaks only at its commas, so that numbers stay beside their units.
+    /// Adds a cell that spans `rows` rows. Its text wraps only at commas, so that numbers stay with
+    /// their units.
     fn spanning(&mut self, text: &str, rows: usize) {
         let unbroken = text.replace(' ', "\u{a0}").replace(",\u{a0}", ", ");
         let _ = write!(self.text, "<td rowspan=\"{rows}\">{}</td>", Text(&unbroken));
@@ -320,7 +320,7 @@ impl Table {
     /// A median and its range.
     fn figure(&mut self, spread: Option<Spread>, unit: Unit) {
         match spread {
-            // Without a range if both ends are the same text.
+            // Omit the range if both ends format the same.
             Some(spread) if unit(spread.least) != unit(spread.greatest) => self.number(&format!(
                 "{} <span class=\"range\">{}</span>",
                 Text(&unit(spread.median)),

@@ -1,5 +1,5 @@
-//! One figure of one case as horizontal bars, a bar for each server. The bar is the median, and a
-//! thin line over it the range of the rounds.
+//! A horizontal bar chart of one metric in one case, with a bar per server. The bar shows the
+//! median, and a thin line over it shows the range of the rounds.
 
 use super::{Picture, Text, colour, percent};
 use crate::record::Spread;
@@ -26,9 +26,9 @@ pub(in crate::report) struct Bar<'a> {
 
 const ROW_HEIGHT: usize = 30;
 const BAR_HEIGHT: usize = 18;
-/// The longest bar. The rest of the width is for its number.
+/// Length of the longest bar, as a fraction of the width. The rest is for its value.
 const LONGEST: f64 = 0.72;
-/// The tables have the whole name.
+/// Maximum label length. The tables show the full name.
 const LABEL_CHARACTERS: usize = 18;
 
 impl Bars<'_> {
@@ -76,7 +76,7 @@ impl Bars<'_> {
         text
     }
 
-    /// A line with a short one across each end.
+    /// Draws the range as a line with a whisker at each end.
     fn range(&self, value: Spread, middle: usize) -> String {
         let least = self.length(value.least);
         let greatest = self.length(value.greatest);
@@ -95,7 +95,7 @@ impl Bars<'_> {
         line(&least, &greatest, 0) + &line(&least, &least, 4) + &line(&greatest, &greatest, 4)
     }
 
-    /// As a share of the width.
+    /// Returns the length of a bar, as a fraction of the width.
     fn length(&self, value: f64) -> f64 {
         let values = self.bars.iter().filter_map(|bar| bar.value);
         let greatest = values

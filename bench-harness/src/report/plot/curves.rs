@@ -21,7 +21,8 @@ pub(in crate::report) struct Curve<'a> {
 }
 
 const HEIGHT: usize = 320;
-/// 99.9999 %: a phone has no room for more names. The tables have the maximum.
+/// The axis ends at 99.9999 %, because more labels would not fit on a phone. The tables show the
+/// maximum.
 const NINES_MAX: f64 = 6.0;
 
 pub(in crate::report) fn curves(id: &str, heading: &str, curves: &[Curve<'_>]) -> String {
@@ -91,7 +92,7 @@ impl Axes {
         let latencies = || points().map(|point| logarithm(point.1));
         let least = latencies().fold(f64::INFINITY, f64::min);
         let greatest = latencies().fold(0.0, f64::max);
-        // Some space around the curves, also where all latencies are equal.
+        // Leave a margin around the curves, even if all latencies are equal.
         let lowest = (least.min(greatest) - 0.1).max(0.0);
         Axes {
             nines: nines.min(NINES_MAX),
@@ -100,7 +101,7 @@ impl Axes {
         }
     }
 
-    /// Shares of the width, from the left, and of the height, from the top.
+    /// Returns a point's position as fractions of the width and height, from the top left.
     fn place(&self, (nines, ns): Point) -> (f64, f64) {
         let up = (logarithm(ns) - self.lowest) / (self.highest - self.lowest);
         (
@@ -149,7 +150,7 @@ impl Axes {
         let mut path: Vec<(String, String)> = Vec::new();
         for (x, y) in places {
             let place = (format!("{:.1}", x * UNITS), format!("{:.1}", y * UNITS));
-            // A level part needs only its two ends.
+            // A horizontal stretch needs only its two ends.
             if let [.., before, last] = &path[..]
                 && before.1 == place.1
                 && last.1 == place.1
@@ -165,7 +166,7 @@ impl Axes {
         format!("<path class=\"line {class}\" d=\"M{}\"/>\n", path.join("L"))
     }
 
-    /// At 0 %, 90 %, 99 % and so on.
+    /// Draws the curve's markers at 0 %, 90 %, 99 % and so on.
     fn marks(&self, curve: &Curve<'_>) -> String {
         let mut text = String::new();
         for (nines, _) in self.percentile_ticks() {

@@ -4,9 +4,10 @@ use super::{Picture, UNITS, colour, decade_ticks, mark, percent};
 use std::fmt::Write as _;
 
 const HEIGHT: usize = 240;
-/// A longer line has marks only at isolated points, which would otherwise be invisible.
+/// Maximum number of points for which all get markers. A longer line marks only isolated points,
+/// which would otherwise be invisible.
 const MARKED_POINTS_MAX: usize = 40;
-/// A phone has room for about this many labels on the x axis.
+/// About the number of x axis labels that fit on a phone.
 const TICKS_MAX: f64 = 5.0;
 
 type Unit = fn(f64) -> String;
@@ -27,7 +28,7 @@ pub(in crate::report) struct Chart<'a> {
     pub x_name: &'a str,
     pub x_unit: Unit,
     pub y_unit: Unit,
-    /// Otherwise the y axis is linear, and starts at 0.
+    /// Whether the y axis is logarithmic. Otherwise it is linear, and starts at 0.
     pub is_logarithmic: bool,
     pub lines: Vec<Line>,
 }

@@ -1,7 +1,7 @@
-//! The drawings of the HTML page, as SVG without scripts.
+//! The charts of the HTML page, as SVG without scripts.
 //!
-//! Positions along the width are percentages, all other sizes are pixels. So a drawing fills the
-//! page, and its text has the same size on a wide screen and on a phone. Colours are classes of
+//! Horizontal positions are percentages, and all other sizes are pixels. So a chart fills the page,
+//! and its text has the same size on a wide screen and on a phone. Colours are classes in
 //! `page.css`.
 
 mod bars;
@@ -14,9 +14,9 @@ pub(super) use lines::{Chart, Line};
 
 use super::html::Text;
 
-/// Series with a colour of their own. Further ones share them, and have another mark.
+/// Number of distinct series colours. Further series reuse them with a different marker.
 const COLOURS: usize = 8;
-/// Lines have a coordinate system of their own, which stretches with the page.
+/// Size of the lines' own coordinate system, which stretches with the page.
 const UNITS: f64 = 1000.0;
 /// An axis with more decades has grid lines at the powers of ten only.
 const DECADES_WITH_STEPS: f64 = 3.0;
@@ -50,7 +50,7 @@ fn colour(slot: usize) -> String {
     format!("s{}", slot % COLOURS)
 }
 
-/// A share of the width or the height.
+/// Formats a fraction of the width or height as a percentage.
 fn percent(share: f64) -> String {
     format!("{:.2}%", share * 100.0)
 }
@@ -69,7 +69,7 @@ fn decade_ticks(lowest: f64, highest: f64) -> Vec<f64> {
         .collect()
 }
 
-/// The mark of a series. Its shape tells series apart for readers who do not see the colours.
+/// Returns a series' marker. Its shape distinguishes series for readers who cannot see the colours.
 fn mark(slot: usize) -> String {
     let shape = match slot % 5 {
         0 => "M-4 0a4 4 0 1 0 8 0a4 4 0 1 0-8 0z",

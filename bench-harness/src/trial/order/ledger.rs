@@ -1,7 +1,8 @@
-//! The messages of a run, and what the workers have done with them. All workers share it.
+//! Tracks the messages of a run and their processing, shared by all workers.
 //!
-//! A worker *begins* a message when it arrives, and *finishes* it before it sends the ack. So a
-//! server that keeps the order lets a message begin only when the one before it is finished.
+//! A worker *begins* a message when it arrives, and *finishes* it before sending the ack. So on a
+//! server that preserves order, a message begins only after the previous one with its key has
+//! finished.
 
 use std::sync::OnceLock;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
@@ -12,23 +13,23 @@ const PAYLOAD_BYTES: usize = 128;
 
 #[derive(Debug)]
 pub(super) struct Ledger {
-    /// In the order of the stream.
+    /// In stream order.
     messages: Vec<Entry>,
     keys: Vec<Key>,
     is_ordered: bool,
     handled: AtomicUsize,
     begun: Instant,
-    /// The first thing that has gone wrong.
+    /// The first error.
     failure: OnceLock<String>,
 }
 
 #[derive(Debug)]
 struct Entry {
     key: usize,
-    /// How many earlier messages its key has.
+    /// The message's position among those with its key.
     place: u32,
     has_arrived: AtomicBool,
-    /// Since the ledger was made. 0: not yet.
+    /// Time since the ledger was created, or 0 if not finished yet.
     finished_ns: AtomicU64,
 }
 
@@ -82,7 +83,7 @@ impl Ledger {
         (&self.keys[self.messages[index].key].subject, payload)
     }
 
-    /// A message has arrived. Returns its index.
+    /// Records and checks the arrival of a message. Returns its index.
     pub(super) fn begin(&self, subject: &[u8], payload: &[u8]) -> Result<usize, String> {
         let index = payload.first_chunk().copied().map(usize::from_le_bytes);
         let index = index.filter(|index| *index < self.len()).filter(|index| {

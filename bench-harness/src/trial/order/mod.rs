@@ -1,10 +1,10 @@
-//! Workers that keep each key in order: what that costs, and what a hot key does to the others.
+//! A trial of per-key ordering: its cost, and the effect of a hot key on the other keys.
 //!
 //! A server that confirms `trunkline.order_by` gets one consumer for all workers. Any other server
 //! gets the usual substitute: a fixed partition of the keys for each worker, whose consumer has
 //! `max_ack_pending: 1`.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | `ledger` | the messages of a run, and the check of each key's order |
 //! | `workers` | the connections that pull, handle and acknowledge them |
@@ -36,7 +36,7 @@ const STREAM: &str = "ORDERS";
 const PATTERN: &str = "orders.*.*.>";
 /// The server's default.
 const MAX_ACK_PENDING: u32 = 1_000;
-/// Publishes that wait for their acknowledgements while the stream is filled.
+/// Maximum number of unacknowledged publishes while filling the stream.
 const WINDOW: usize = 1_000;
 const TICK: Duration = Duration::from_millis(1);
 const SILENCE_MAX: Duration = Duration::from_secs(30);
@@ -47,11 +47,11 @@ type Outcome<T> = Result<T, Box<dyn Error>>;
 pub struct KeyOrder {
     pub keys: u32,
     pub workers: u32,
-    /// Stored messages for the figures of the processor time.
+    /// Number of stored messages for the CPU measurement.
     pub count: u32,
     /// The time that a worker needs for a message in the run with the hot key.
     pub handler: Duration,
-    /// Messages a second in that run, half of them of the hot key.
+    /// Messages per second in the hot key run. Half of them have the hot key.
     pub rate: u32,
     pub duration: Duration,
 }
@@ -90,7 +90,7 @@ impl Trial for KeyOrder {
         let info = create_consumer(&mut api, "shared", &shared(true))?;
         let has_order = info["config"]["metadata"]["_nats.trunkline.order_by"].is_string();
         delete(&mut api, &format!("CONSUMER.DELETE.{STREAM}.shared"))?;
-        // This comes first, because the removal of many messages would disturb it.
+        // Run this first, because deleting many messages would disturb it.
         let mut values = self.beside_a_hot_key(stage, &mut api, has_order)?;
         if has_order {
             delete(&mut api, &format!("STREAM.DELETE.{STREAM}"))?;
@@ -102,7 +102,8 @@ impl Trial for KeyOrder {
 }
 
 impl KeyOrder {
-    /// The same messages are read four times, so that neither kind of consumer is always first.
+    /// Measures the CPU cost with and without ordering. The same messages are read four times, so
+    /// that neither kind of consumer is always first.
     fn costs(&self, stage: &Stage<'_>, api: &mut Api) -> Outcome<Values> {
         let mut rng = Rng::new(1);
         let keys: Vec<u32> = (0..self.count).map(|_| rng.below(self.keys)).collect();
@@ -125,12 +126,13 @@ impl KeyOrder {
         }
         let [plain_ns, ordered_ns] = sums_ns.map(|sum| sum / f64::from(self.count) / 2.0);
         let mut values = vec![(PLAIN_CPU, plain_ns), (ORDERED_CPU, ordered_ns)];
-        // The processor time of a very short run may count as none.
+        // A very short run may measure zero CPU time.
         values.extend((plain_ns > 0.0).then(|| (CPU_RATIO, ordered_ns / plain_ns)));
         Ok(values)
     }
 
-    /// Every other message is one of the hot key, which no server can keep up with.
+    /// Measures the hot key run. Every second message has the hot key, a rate that no server can
+    /// keep up with.
     fn beside_a_hot_key(
         &self,
         stage: &Stage<'_>,
@@ -165,7 +167,7 @@ impl KeyOrder {
             publish(stage, api, &ledger, |_| self.due_after(ledger.age()))
         })?;
 
-        // A message that is not handled in the end counts with the time that it has waited so far.
+        // A message that is still unhandled at the end counts with the time it has waited so far.
         let mut handled = [0_u32; 2];
         let mut latencies = Vec::new();
         for (index, key) in (0..).zip(&keys) {
@@ -209,7 +211,7 @@ fn create_stream(api: &mut Api) -> Outcome<()> {
     Ok(())
 }
 
-/// Its ack wait is so long that no message comes twice.
+/// Creates a consumer whose ack wait is long enough to prevent redeliveries.
 fn create_consumer(api: &mut Api, name: &str, settings: &Value) -> Outcome<Value> {
     let mut config = settings.clone();
     config["durable_name"] = name.into();
@@ -224,8 +226,8 @@ fn delete(api: &mut Api, request: &str) -> Outcome<()> {
     Ok(())
 }
 
-/// Publishes all messages, and waits until they are stored. `due` says how many may have left when
-/// so many are acknowledged.
+/// Publishes all messages, and waits until they are stored. `due` maps the number of acks received
+/// to the number of messages that may have been sent.
 fn publish(
     stage: &Stage<'_>,
     api: &mut Api,
@@ -273,7 +275,7 @@ fn await_all(stage: &Stage<'_>, ledger: &Ledger) -> Outcome<()> {
     Ok(())
 }
 
-/// The work for the last acks counts too.
+/// Waits until the server has processed all acks, since that work is part of the cost.
 fn await_acks(api: &mut Api, consumer: &str) -> Outcome<()> {
     let request = format!("CONSUMER.INFO.{STREAM}.{consumer}");
     let begun = Instant::now();
@@ -289,7 +291,7 @@ fn await_acks(api: &mut Api, consumer: &str) -> Outcome<()> {
     }
 }
 
-/// An error if a wait cannot end well any more.
+/// Fails if a worker found an error, the server has been silent too long, or the user interrupted.
 fn go_on(stage: &Stage<'_>, ledger: &Ledger, heard: Instant, lack: &str) -> Outcome<()> {
     ledger.verdict()?;
     if heard.elapsed() > SILENCE_MAX {

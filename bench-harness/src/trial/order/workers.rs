@@ -1,5 +1,5 @@
-//! Workers, each with a thread and a connection. Like the client libraries, a worker asks again
-//! when half of its batch has come.
+//! Workers, each with its own thread and connection. Like the client libraries, a worker pulls
+//! again when half of its batch has arrived.
 
 use super::ledger::Ledger;
 use super::{Outcome, STREAM};
@@ -9,16 +9,16 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::thread;
 use std::time::Duration;
 
-/// So soon a worker without messages notices the end.
+/// Poll timeout, which bounds how long an idle worker takes to notice the end.
 const TICK: Duration = Duration::from_millis(20);
-/// As the client libraries do by default.
+/// Expiry of a pull request: the default of the client libraries.
 const EXPIRES_NS: u64 = 30_000_000_000;
 
 pub(super) struct Workers(Vec<Worker>);
 
 struct Worker {
     client: SingleClient,
-    /// Where to ask for messages.
+    /// The subject for pull requests.
     next: String,
     inbox: String,
     batch: u32,
@@ -26,7 +26,7 @@ struct Worker {
 }
 
 impl Workers {
-    /// One worker for each of the `consumers`. It takes the time `handler` for a message.
+    /// Connects one worker for each of the `consumers`. Handling a message takes `handler`.
     pub(super) fn connect(
         stage: &Stage<'_>,
         consumers: &[String],
@@ -47,7 +47,7 @@ impl Workers {
         all.map(Workers)
     }
 
-    /// Lets them work until `meanwhile` returns. Their connections stay open.
+    /// Runs the workers until `meanwhile` returns. Their connections stay open.
     pub(super) fn run_while(
         &mut self,
         ledger: &Ledger,
@@ -72,7 +72,7 @@ impl Workers {
 
 impl Worker {
     fn run(&mut self, ledger: &Ledger, is_over: &AtomicBool) -> Outcome<()> {
-        // Messages that were asked for and have not arrived.
+        // Messages requested but not yet received.
         let mut missing = 0;
         let mut arrived = Vec::new();
         while !is_over.load(Relaxed) {

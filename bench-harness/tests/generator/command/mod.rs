@@ -50,13 +50,13 @@ pub(crate) fn finished(child: std::process::Child) -> Ran {
     Ran::of(&child.wait_with_output().unwrap())
 }
 
-/// The broker. Builds it if needed, because a test of this package alone does not.
+/// Returns the path of the broker, building it if needed: testing only this package does not.
 pub(crate) fn trunkline() -> &'static str {
     static PATH: OnceLock<String> = OnceLock::new();
     PATH.get_or_init(|| built("trunkline", &["--package", "trunkline"]))
 }
 
-/// An example of this package. Builds it if needed, because a command for one test does not.
+/// Returns the path of an example, building it if needed: running a single test does not.
 pub(crate) fn example(name: &str) -> String {
     built(
         &format!("examples/{name}"),
@@ -64,7 +64,8 @@ pub(crate) fn example(name: &str) -> String {
     )
 }
 
-/// The path of a program beside the load generator. `selection` makes cargo build it.
+/// Returns the path of a program next to the load generator. If it is missing, builds it with the
+/// cargo arguments `selection`.
 fn built(program: &str, selection: &[&str]) -> String {
     let directory = PathBuf::from(env!("CARGO_BIN_EXE_trunkline-bench"))
         .parent()
@@ -86,7 +87,7 @@ fn built(program: &str, selection: &[&str]) -> String {
     path.into_os_string().into_string().unwrap()
 }
 
-/// Runs the words of the line as a command, with JSON on standard output.
+/// Runs the program with the arguments in `line`, and with JSON on standard output.
 pub(crate) fn ran_line(line: &str) -> Ran {
     let words: Vec<&str> = line.split_whitespace().collect();
     ran(&[&words[..], &["--trunkline", trunkline(), "--json", "-"]].concat())

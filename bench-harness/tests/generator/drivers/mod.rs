@@ -71,7 +71,7 @@ pub(crate) fn run_watched(
     )
 }
 
-/// The text of the error.
+/// Runs a scenario that must fail, and returns the error message.
 pub(crate) fn complaint(scenario: &Scenario, target: &Target) -> String {
     match run(scenario, target) {
         Ok(measurement) => panic!("no error, but {:?}", measurement.verdict),
@@ -99,7 +99,7 @@ pub(crate) fn hundred(wildcard_share: f64) -> Subjects {
     }
 }
 
-/// All messages arrived at each receiver, once, in order and undamaged.
+/// Asserts that all messages arrived at each receiver, once, in order and undamaged.
 pub(crate) fn assert_whole(measurement: &Measurement, messages: u64, receivers: u64) {
     assert_eq!(measurement.verdict, Verdict::default());
     assert_eq!(measurement.published.messages, messages);
@@ -112,7 +112,7 @@ pub(crate) fn assert_whole(measurement: &Measurement, messages: u64, receivers: 
     assert_eq!(latency.corrected.len(), messages * receivers);
 }
 
-/// A web server, which speaks none of the protocols. It runs until the test process ends.
+/// Starts a web server, which supports none of the protocols. It runs until the test process ends.
 pub(crate) fn web_server() -> SocketAddr {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();

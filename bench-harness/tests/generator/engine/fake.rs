@@ -1,6 +1,6 @@
-//! A fake NATS server that makes one mistake.
+//! A fake NATS server that injects one fault.
 //!
-//! It has a thread for each connection and one lock, so its behaviour depends only on the order of
+//! It has a thread per connection and a single lock, so its behaviour depends only on the order of
 //! publishes.
 
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -9,7 +9,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-/// The mistake, with the number of the publish, from 0. Answers to requests are not counted.
+/// The fault to inject, with the zero-based number of the affected publish. Responses to requests
+/// are not counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mistake {
     None,
@@ -33,7 +34,7 @@ pub(crate) enum Mistake {
     ChangeHeader(u64),
     /// The requester gets "no responders".
     Nobody(u64),
-    /// Sends this to the publisher and closes its connection.
+    /// Sends an error to the publisher and closes its connection.
     Complain(u64),
     /// Closes the publisher's connection without an error.
     Close(u64),
@@ -130,7 +131,7 @@ fn read_body(reader: &mut impl Read, length: &str) -> io::Result<Vec<u8>> {
 }
 
 impl State {
-    /// Only for one subscriber, and the mistakes in headers and reply subjects.
+    /// Supports only one subscriber, and only the faults in headers and reply subjects.
     fn publish_with_header(
         &mut self,
         subject: &str,
@@ -282,7 +283,7 @@ fn frame(id: &str, subject: &str, reply: Option<&str>, payload: &[u8]) -> Vec<u8
     frame
 }
 
-/// Enough for names and inboxes.
+/// A simplified match, sufficient for plain names and inboxes.
 fn matches(pattern: &str, subject: &str) -> bool {
     match pattern.strip_suffix('*') {
         Some(front) => subject.starts_with(front),

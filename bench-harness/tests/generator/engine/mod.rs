@@ -1,4 +1,4 @@
-//! Runs the load engine against servers, some of them with mistakes.
+//! Runs the load engine against servers, some of which inject faults.
 
 // Every test file uses only some of this.
 #![allow(dead_code)]
@@ -13,7 +13,7 @@ use bench_harness::scenario::{Length, Rate};
 use std::net::SocketAddr;
 use std::sync::atomic::AtomicBool;
 
-/// Remembers the calls.
+/// An observer that records its calls.
 #[derive(Debug, Default)]
 pub(crate) struct Notes {
     pub(crate) began: u32,
