@@ -1,4 +1,4 @@
-//! `/dashboard/events`: the counters of the server and its shards, once a second.
+//! `/dashboard/events`: streams the counters of the server and its shards, once per second.
 
 use bytes::Bytes;
 use serde::Serialize;
@@ -18,7 +18,8 @@ use trunkline_os::machine::usage;
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// A stream with an event each second, until the browser leaves or the server stops.
+/// Starts a stream of server-sent events, which runs until the browser disconnects or the server
+/// stops.
 pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
     let Some(watcher) = context.watcher() else {
         let text =
@@ -39,7 +40,7 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
             {
                 break;
             }
-            // Ends the wait early if the browser leaves.
+            // Sleep until the next event, but wake early if the browser disconnects.
             let _ = timeout(EVERY, sender.closed()).await;
         }
     });
@@ -49,7 +50,7 @@ pub(crate) fn events(context: &Rc<MonitorContext>) -> Result<Reply, Refusal> {
 }
 
 fn event(event: &Event<'_>) -> Bytes {
-    // Plain data, which always becomes JSON.
+    // Serializing plain data cannot fail.
     let json = serde_json::to_string(event).unwrap_or_default();
     format!("data: {json}\n\n").into()
 }
@@ -57,9 +58,9 @@ fn event(event: &Event<'_>) -> Bytes {
 #[derive(Debug, Serialize)]
 struct Event<'a> {
     now: Time,
-    /// The page notices another server by it, whose counters begin at zero.
+    /// Lets the page detect a different or restarted server, whose counters start from zero.
     server_id: &'a str,
-    /// The page's heading. Another server at the same address may have another name.
+    /// The page's heading. It can change if another server takes over the address.
     heading: String,
     version: &'a str,
     io: &'a str,
@@ -76,7 +77,7 @@ struct Event<'a> {
     out_msgs: u64,
     out_bytes: u64,
     slow_consumers: u64,
-    /// With more waiting bytes, a consumer is too slow.
+    /// The number of pending bytes above which a client is a slow consumer.
     pending_max: usize,
     dropped: u64,
     shards: Vec<Shard>,
@@ -85,19 +86,19 @@ struct Event<'a> {
 #[derive(Debug, Serialize)]
 struct Shard {
     connections: usize,
-    /// Connections that have moved to another shard.
+    /// Number of connections that have migrated to another shard.
     moved: u64,
     in_msgs: u64,
     out_msgs: u64,
     busy_us: u64,
     pinned: bool,
-    /// The time in which the shard had work, but no core. Not known without `/proc`.
+    /// Time for which the shard was runnable but had no core. `None` without `/proc`.
     waited_us: Option<u64>,
     turns: u64,
-    /// In classes, see [`trunkline_base::histogram::Histogram::steps`].
+    /// Histogram bucket counts, see [`trunkline_base::histogram::Histogram::steps`].
     turn_times: Vec<u64>,
     lane_times: Vec<u64>,
-    /// Parcels that wait because their lane is full.
+    /// Number of parcels queued because their lane is full.
     waiting: usize,
 }
 

@@ -1,20 +1,20 @@
-//! The web console: the pages below `/dashboard`, on its own port and on the monitoring port.
-//! *Control path*, on the monitor's thread.
+//! The web console: the endpoints under `/dashboard`, served on its own port and on the monitoring
+//! port. *Control path*, on the monitor's thread.
 //!
-//! A request that needs a login goes from the browser over a WebSocket to a shard, and never
-//! through here.
+//! Operations that need a login go from the browser to a shard over a WebSocket, and never pass
+//! through this crate.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `web/` | the JavaScript, HTML and CSS; `page.js` begins |
+//! | `web/` | the JavaScript, HTML and CSS; the entry point is `page.js` |
 //! | `web/vendor/` | their libraries, from `scripts/packaging/vendor-console` |
 //! | `page` | serves these files |
-//! | `definitions` | what the server would make of a user's configuration of a stream or consumer |
-//! | `feed` | an event each second: the server and its shards |
-//! | `lists` | lists of the whole cluster, which are searched, sorted and paged here |
+//! | `definitions` | a dry run of a stream or consumer configuration |
+//! | `feed` | per-second counters of the server and its shards |
+//! | `lists` | cluster-wide lists with server-side search, sorting and paging |
 //! | `summaries` | short summaries of this server |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod definitions;
@@ -28,7 +28,7 @@ use trunkline_monitor::query::Query;
 
 pub use lists::{SUBJECT, part};
 
-/// The pages and their paths. The files of `web` have a list of their own.
+/// The dynamic endpoints. The static files in `web` are listed separately.
 const PAGES: &[Route] = &[
     ("/dashboard", |context, _| done(Ok(page::page(context)))),
     ("/dashboard/accounts", |context, _| {
@@ -66,12 +66,12 @@ const PAGES: &[Route] = &[
     }),
 ];
 
-/// All that the console adds to the monitoring port.
+/// The routes that the console adds to the monitoring port.
 pub fn routes() -> Vec<Route> {
     [PAGES, page::FILES].concat()
 }
 
-/// All pages of the console's own port. The first one hides its namesake of the monitoring port.
+/// The routes of the console's own port. The first shadows the monitoring port's `/dashboard`.
 pub fn own_port_routes() -> Vec<Route> {
     let first: Route = ("/dashboard", |context, _| {
         done(Ok(page::with_login(context)))
@@ -79,7 +79,7 @@ pub fn own_port_routes() -> Vec<Route> {
     [&[first], PAGES, page::FILES].concat()
 }
 
-/// Whether a page names clients, or the subjects that they listen to.
+/// Whether an endpoint needs a login, because it reveals clients or their subscriptions.
 pub fn needs_login(path: &str, query: &Query) -> bool {
     match path {
         "/dashboard/connections" | "/dashboard/slow" | "/dashboard/subjects" => true,

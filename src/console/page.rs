@@ -1,4 +1,4 @@
-//! `/dashboard`: the console's page, and its files from the folder `web`.
+//! `/dashboard`: serves the console's page, and its static files from `web`.
 
 use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::pages::index::{ICON, STYLE, escaped, heading};
@@ -21,7 +21,7 @@ macro_rules! files {
     };
 }
 
-/// The files of the page, by their type.
+/// The static files, grouped by content type.
 pub(super) const FILES: &[Route] = files! {
     CSS: "pictures.css" "style.css" "vendor/charts.css";
     JAVASCRIPT: "accounts.js" "address.js" "alerts.js" "charts.js" "chunks.js" "connections.js"
@@ -36,12 +36,12 @@ pub(super) const FILES: &[Route] = files! {
     TEXT: "vendor/LICENSES.txt";
 };
 
-/// The page on the monitoring port. Its login needs the WebSocket listener.
+/// The page as served on the monitoring port, where logging in requires the WebSocket listener.
 pub(super) fn page(context: &MonitorContext) -> Reply {
     let options = &context.server_state.options;
     let info = &context.server_state.info;
     let listener = options.websocket.as_ref().zip(info.websocket.as_ref());
-    // Without a host, the page takes its own.
+    // If the URL has no host, the page uses its own.
     let websocket = listener.map_or_else(String::new, |(listener, (_, port))| {
         let scheme = if listener.tls.is_some() { "wss" } else { "ws" };
         match &listener.advertise {
@@ -52,19 +52,20 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     filled(context, &websocket, &context.index_path(), false)
 }
 
-/// The page on the console's own port. Its login goes to the address that the browser has opened.
+/// The page as served on the console's own port, where it logs in at the address that the browser
+/// opened.
 pub(super) fn with_login(context: &MonitorContext) -> Reply {
     let state = &context.server_state;
     let takes_guests = !state.info.auth_required || state.options.no_auth_user.is_some();
     filled(context, &context.link("/dashboard/nats"), "", takes_guests)
 }
 
-/// `home` is the path of the monitoring pages, if the port has them. With `takes_guests`, the page
-/// logs in at once, without credentials.
+/// Fills in the page template. `home` is the path of the monitoring pages, if this port has them.
+/// With `takes_guests`, the page logs in immediately without credentials.
 fn filled(context: &MonitorContext, websocket: &str, home: &str, takes_guests: bool) -> Reply {
     let info = &context.server_state.info;
     let own_port = context.server_state.console_url.as_deref();
-    // A name is the last to be filled in: it may look like a placeholder.
+    // Substitute the name last, because it may itself look like a placeholder.
     let page = include_str!("web/page.html")
         .replace("{guests}", &takes_guests.to_string())
         .replace("{console}", &escaped(own_port.unwrap_or_default()))

@@ -1,8 +1,8 @@
-//! Says which keys of a configuration the server's reader refuses or passes over, and why.
+//! Explains which keys of a configuration the server's parser rejects or ignores, and why.
 //!
-//! The reader's own texts are Go's, which clients expect, and some of them name no key. This file
-//! has no list of keys or types. It gives the reader each part of a configuration alone, and tries
-//! which other values the reader takes in that place.
+//! The parser's own messages are Go's, which clients expect, and some of them do not name a key.
+//! This file has no list of keys or types. It feeds each part of the configuration to the parser in
+//! isolation, and probes which other values the parser accepts there.
 
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -11,20 +11,20 @@ use trunkline_base::json_errors;
 use trunkline_jetstream::config_readers::ReadConfig;
 use trunkline_jetstream::json::UnknownFields;
 
-/// Users do not read more about one definition.
+/// Maximum number of messages per definition. Users would not read more.
 const SENTENCES_MAX: usize = 5;
 
-/// A step on the way from a configuration to one of its values.
+/// One segment of the path to a value in a configuration.
 #[derive(Clone, Copy, Debug)]
 enum Step<'a> {
     Key(&'a str),
     Item(usize),
 }
 
-/// Reads a configuration as the API does. Sentences about the keys without effect come with it.
+/// Parses a configuration as the API does. Also returns hints about keys that have no effect.
 ///
 /// # Errors
-/// Sentences about the keys that are refused.
+/// A description of the rejected keys.
 pub(super) fn read<T: ReadConfig + Serialize>(
     text: &str,
     unknown: UnknownFields,
@@ -48,7 +48,7 @@ pub(super) fn read<T: ReadConfig + Serialize>(
     Ok((config, sentences))
 }
 
-/// Adds a sentence for each of the smallest parts of `value` that the reader refuses.
+/// Adds a message for each innermost part of `value` that the parser rejects.
 fn find_refused<T: ReadConfig>(
     value: &Value,
     path: &[Step<'_>],
@@ -82,7 +82,7 @@ fn find_refused<T: ReadConfig>(
     }
 }
 
-/// Describes the values that the reader takes at `path`.
+/// Describes the values that the parser accepts at `path`.
 fn wanted_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
     let refusal = |sample: Value| refusal::<T>(&sample, path, UnknownFields::Ignore);
     if refusal(json!(true)).is_some_and(|text| text.ends_with("time.Duration")) {
@@ -108,10 +108,10 @@ fn wanted_at<T: ReadConfig>(path: &[Step<'_>]) -> String {
         .unwrap_or_else(|| "another value".to_owned())
 }
 
-/// The values of an enum. serde's own reader lists them in its error, as in
-/// ``unknown variant `?`, expected `old` or `new` ``.
+/// The variants of the enum at `path`, extracted from serde's error: ``unknown variant `?`,
+/// expected `old` or `new` ``.
 fn choices_at<T: ReadConfig>(path: &[Step<'_>]) -> Option<String> {
-    // That reader knows the keys only in lower case.
+    // serde's parser only knows the lowercase keys.
     let text = alone(&json!("?"), path).to_lowercase();
     let error = serde_json::from_str::<T>(&text).err()?.to_string();
     let (_, expected) = error.split_once("expected")?;
@@ -122,8 +122,8 @@ fn choices_at<T: ReadConfig>(path: &[Step<'_>]) -> Option<String> {
     Some(format!("{} or {last}", others.join(", ")))
 }
 
-/// Adds a sentence for each key that `given` has in several spellings. `taken` is what the reader
-/// has made of `given`.
+/// Adds a message for each key that `given` contains in several spellings. `taken` is the result of
+/// parsing `given`.
 fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mut Vec<String>) {
     for (index, item) in given.as_array().into_iter().flatten().enumerate() {
         let path = then(path, Step::Item(index));
@@ -139,7 +139,7 @@ fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mu
         let value = &taken[name];
         match keys[..] {
             [key] if !value.is_null() => find_repeated(&given[key], value, &path, sentences),
-            // The keys of the metadata differ by their case, so the reader keeps them all.
+            // Metadata keys are case-sensitive, so the parser keeps all their spellings.
             [one, other, ..] if taken.get(one).is_none() || taken.get(other).is_none() => {
                 let name = name_of(&path);
                 let value = value.to_string();
@@ -154,7 +154,7 @@ fn find_repeated(given: &Value, taken: &Value, path: &[Step<'_>], sentences: &mu
     }
 }
 
-/// Why the reader refuses a configuration that has nothing but this value.
+/// The parser's error, if any, for a configuration that contains only this value.
 fn refusal<T: ReadConfig>(
     value: &Value,
     path: &[Step<'_>],
@@ -163,7 +163,7 @@ fn refusal<T: ReadConfig>(
     T::read(alone(value, path).as_bytes(), unknown).err()
 }
 
-/// The JSON of a configuration that has nothing but this value.
+/// The JSON of a configuration that contains only `value`, at `path`.
 fn alone(value: &Value, path: &[Step<'_>]) -> String {
     let wrap = |inner: String, step: &Step<'_>| match step {
         Step::Key(key) => format!("{{{}:{inner}}}", Value::from(*key)),
@@ -176,7 +176,7 @@ fn then<'a>(path: &[Step<'a>], step: Step<'a>) -> Vec<Step<'a>> {
     [path, &[step]].concat()
 }
 
-/// A path as in `sources[0].name`.
+/// Formats a path like `sources[0].name`.
 fn name_of(path: &[Step<'_>]) -> String {
     let written = |step: &Step<'_>| match step {
         Step::Key(key) => format!(".{key:.100}"),

@@ -1,18 +1,19 @@
-//! `/dashboard/definitions`: what the server would make of configurations of streams and consumers.
+//! `/dashboard/definitions`: a dry run of stream and consumer configurations.
 //!
-//! The page asks before it saves a user's JSON, so that its preview and its warnings come from the
-//! reader, the defaults and the checks of the JetStream API.
+//! The console calls this before saving a user's JSON, so that its preview and warnings come from
+//! the JetStream API's own parser, defaults and validation.
 //!
-//! The console's pages take no request body. So the argument `packed` has a JSON array of
-//! [`Question`]s, compressed with zlib, in base64 for URLs. The answer has a [`Reading`] for each.
+//! Console endpoints accept no request body. The query parameter `packed` therefore holds a JSON
+//! array of [`Question`]s, zlib-compressed and base64url-encoded. The response has one [`Reading`]
+//! for each.
 //!
-//! Invariant: it needs no login, so it looks at no account, stream or limit. An answer depends only
-//! on its question, and on whether the server refuses unknown keys.
+//! Invariant: the endpoint needs no login, so it must not consult any account, stream or limit. A
+//! response depends only on the request, and on whether the server rejects unknown keys.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `outcome` | the configuration that the server would store |
-//! | `mistakes` | the keys that the server's reader refuses or passes over |
+//! | `mistakes` | the keys that the server's parser rejects or ignores |
 
 mod mistakes;
 mod outcome;
@@ -32,8 +33,8 @@ use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::{JSON, Refusal, Reply};
 
-/// The limits of one request, which `web/jetstream.js` keeps. The bytes are counted unpacked, and
-/// have room for the largest metadata before and after an update.
+/// The limits of one request, which `web/jetstream.js` observes. `BYTES_MAX` applies after
+/// decompression, and fits the largest metadata both before and after an update.
 const QUESTIONS_MAX: usize = 200;
 const BYTES_MAX: usize = 512 * 1024;
 
@@ -44,33 +45,35 @@ enum Kind {
     Consumer,
 }
 
-/// The configurations are JSON texts, so that one that cannot be parsed spoils no other.
+/// One configuration to check. Configurations are embedded as JSON strings, so that a malformed one
+/// does not affect the others.
 #[derive(Debug, Deserialize)]
 struct Question {
     kind: Kind,
     config: String,
     /// The configuration that `config` would replace.
     existing: Option<String>,
-    /// Those of a consumer's stream.
+    /// For a consumer, the limits of its stream.
     #[serde(default)]
     consumer_limits: ConsumerLimits,
 }
 
 #[derive(Debug, Default, Serialize)]
 struct Reading {
-    /// With its defaults, or without them if a check refuses it. `None` if it cannot be read.
+    /// The configuration with defaults applied, or as given if validation rejects it. `None` if it
+    /// cannot be parsed.
     #[serde(skip_serializing_if = "Option::is_none")]
     config: Option<Value>,
-    /// Why the server would refuse it.
+    /// The reason why the server would reject the configuration.
     #[serde(skip_serializing_if = "Option::is_none")]
     error: Option<String>,
-    /// Sentences about what the server takes, but is probably not meant.
+    /// Warnings about settings that are accepted but probably unintended.
     hints: Vec<String>,
-    /// From the existing configuration.
+    /// The differences from the existing configuration.
     differences: Vec<Difference>,
 }
 
-/// A setting that is not set is `null`.
+/// A changed setting. An unset value is `null`.
 #[derive(Debug, Serialize)]
 struct Difference {
     key: String,
@@ -93,7 +96,7 @@ pub(crate) async fn definitions(context: &MonitorContext, query: &Query) -> Resu
             error: Some(error),
             ..Reading::default()
         }));
-        // Health checks share this thread.
+        // Yield, because health checks run on this thread too.
         yield_now().await;
     }
     Ok(Reply::page(JSON, json::write(&readings)))
@@ -117,8 +120,10 @@ fn unpack(packed: &str) -> Result<Vec<Question>, String> {
     Ok(questions)
 }
 
+/// Checks one configuration.
+///
 /// # Errors
-/// Why a configuration cannot be read.
+/// If a configuration cannot be parsed.
 fn read<T: Definition>(question: &Question, unknown: UnknownFields) -> Result<Reading, String> {
     let (given, mut hints) = mistakes::read::<T>(&question.config, unknown)?;
     let existing = (question.existing.as_ref())

@@ -1,8 +1,10 @@
-//! The configuration that the server would store, by the defaults and checks of the JetStream API.
+//! Computes the configuration that the server would store, using the JetStream API's defaults and
+//! validation.
 //!
-//! Some defaults depend on limits or on other streams, which this page must not reveal. Where a
-//! definition leaves such a setting out, an update keeps the existing value, and a new stream or
-//! consumer leaves it open. The page saves the result, so the server stores what the preview shows.
+//! Some defaults depend on limits or on other streams, which this endpoint must not reveal. If a
+//! definition omits such a setting, an update keeps the existing value, and a new stream or
+//! consumer leaves it unset. The console saves the result, so the server stores exactly what the
+//! preview shows.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -21,10 +23,11 @@ pub(super) trait Definition: ReadConfig + Serialize {
     /// a consumer's stream.
     fn stored(&self, existing: Option<&Self>, limits: ConsumerLimits) -> Result<Self, ApiError>;
 
-    /// A sentence about metadata that probably does not do what was meant.
+    /// A warning about metadata that probably does not have the intended effect.
     fn warning(&self) -> Option<String>;
 
-    /// As JSON, without what the server adds, and without a pause, which is a state.
+    /// The user's settings as JSON, without server-added metadata, and without a pause, which is
+    /// state rather than configuration.
     fn settings(&self) -> Value;
 }
 
@@ -43,7 +46,7 @@ impl Definition for StreamConfig {
         let Some(existing) = existing else {
             return streams::check_switches(None, &config).map(|()| config);
         };
-        // A mirror takes this from an origin in its account.
+        // A mirror inherits `mirror_direct` from an origin in the same account.
         if (config.mirror.as_ref()).is_some_and(|origin| origin.external.is_none()) {
             config.mirror_direct = existing.mirror_direct;
         }
@@ -83,7 +86,8 @@ impl Definition for ConsumerConfig {
         if self.max_batch == 0 {
             config.max_batch = existing.map_or(0, |it| it.max_batch);
         }
-        // The same import may change the stream first, so its limits must refuse nothing here.
+        // The same import may update the stream first, so the stream's current limits must not
+        // cause a rejection.
         stream.consumer_limits = ConsumerLimits::default();
         consumers::check(&config, &around(&stream, &account))?;
         if let Some(existing) = existing {
@@ -122,7 +126,8 @@ fn users_part(metadata: &Metadata) -> Metadata {
     own
 }
 
-/// The server's warnings lack their subject, and may end in a question.
+/// Turns a server warning into a sentence. The warning lacks a subject, and may end with a question
+/// mark.
 fn sentence(warning: &str) -> String {
     let end = if warning.ends_with('?') { "" } else { "." };
     format!("It {warning}{end}")

@@ -1,4 +1,4 @@
-//! This server's part of the list of accounts. The merge adds up the numbers of a row, but not its
+//! This server's part of the account list. Merging sums the numbers in a row, except for its
 //! `limits`.
 
 use super::listing::{Part, Wanted};
@@ -11,7 +11,7 @@ use trunkline_monitor::reply::Refusal;
 use trunkline_monitor::troubles::account_limits::{self, Limit};
 use trunkline_monitor::troubles::census::Census;
 
-/// All rows, because their order is known only when the servers' figures are added up.
+/// Returns all rows, because their order is known only after the servers' numbers have been summed.
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,

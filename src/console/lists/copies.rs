@@ -1,5 +1,5 @@
-//! The streams that mirror or source one stream of their account. The census knows which they are,
-//! and the figures of their links are those of now.
+//! The streams that mirror or source a given stream in the same account. The census identifies
+//! them, and the state of their links is fetched live.
 
 use super::listing::{Part, Wanted, largest_first};
 use super::parts::by_trouble;
@@ -9,8 +9,8 @@ use trunkline_monitor::query::Query;
 use trunkline_monitor::reply::Refusal;
 use trunkline_monitor::troubles::census::{Census, local_origins};
 
-/// The copies of the stream `stream` in the account `acc`, those in trouble first. Each has the
-/// state of its link to that stream in `origin`.
+/// Lists the mirrors and sourcing streams of `stream` in the account `acc`, those with alerts
+/// first. Each row's `origin` holds the state of its link to that stream.
 pub(super) async fn part(
     context: &MonitorContext,
     census: &Census,

@@ -1,7 +1,7 @@
-//! This server's part of the list of failures.
+//! This server's part of the failure list.
 //!
-//! `acc`, `stream`, `consumer` and `failure` choose rows by their exact names. Failures that
-//! applications expect are listed only with `expected`, or by their name.
+//! `acc`, `stream`, `consumer` and `failure` filter rows by exact name. Failures that applications
+//! expect are listed only if `expected` is set or they are requested by name.
 
 use super::listing::{Part, Wanted, largest_first};
 use super::parts::chooses;

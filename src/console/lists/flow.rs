@@ -1,4 +1,4 @@
-//! The consumers of one stream in one row of a fixed size, for the picture of its flow.
+//! Summarizes the consumers of one stream in a single row of bounded size, for the flow diagram.
 
 use super::listing::{Part, Wanted};
 use super::parts::by_trouble;
@@ -9,12 +9,12 @@ use trunkline_base::cold::SortCold;
 use trunkline_monitor::query::Query;
 use trunkline_monitor::troubles::census::{Census, Consumer};
 
-/// The row names so many consumers, and so many subjects for dead letters.
+/// Maximum numbers of consumers and of dead letter subjects that the row lists individually.
 const CONSUMERS_NAMED: usize = 6;
 const LETTER_SUBJECTS_NAMED: usize = 4;
 
-/// The row of the stream `stream` in the account `acc`, if this server counts it. The consumers in
-/// trouble come first, and then those with the largest backlog. `rest` adds up the others.
+/// The row for `stream` in the account `acc`, if it is in this server's census. Consumers with
+/// alerts come first, then those with the largest backlog. `rest` sums up the others.
 pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
     let names = (query.text("acc"), query.text("stream"));
     let streams = census.streams.iter();
@@ -47,7 +47,7 @@ pub(super) fn part(census: &Census, wanted: &Wanted, query: &Query) -> Part {
     })
 }
 
-/// How many of the consumers have each subject for their dead letters.
+/// The number of consumers that use each dead letter subject.
 fn letter_subjects<'a>(consumers: &[&'a Consumer]) -> BTreeMap<&'a str, usize> {
     let mut counts = BTreeMap::new();
     for one in consumers {

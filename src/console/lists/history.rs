@@ -27,7 +27,7 @@ pub(super) fn part(
             && (!only_major || is_major(event))
             && (!is_search || wanted.finds(&searched_text(event, with_clients)))
     });
-    // Events of one turn have the same time. Inverting their ids sorts the newest of them first.
+    // Events from one turn share a timestamp. Inverting their IDs sorts the newest first.
     let keyed: Vec<_> = events
         .map(|event| {
             (

@@ -1,4 +1,4 @@
-//! The arguments of a list, and the merge of the servers' parts into one page. Pure.
+//! Parses the query of a list, and merges the servers' parts into one page. Pure.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -10,7 +10,8 @@ use trunkline_monitor::reply::Refusal;
 
 const LIMIT_DEFAULT: usize = 50;
 const LIMIT_MAX: usize = 1000;
-/// Each server sends all its rows up to the end of the page.
+/// Maximum of `offset + limit`. It is bounded because each server sends all its rows up to the end
+/// of the page.
 const ROWS_MAX: usize = 20_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,16 +21,16 @@ pub(super) enum List {
     History,
     Servers,
     Links,
-    /// The links between two servers as one row.
+    /// The links between two servers, aggregated into one row.
     Pairs,
     Streams,
     /// The streams that mirror or source one stream.
     Copies,
-    /// The consumers of one stream as one row.
+    /// The consumers of one stream, aggregated into one row.
     Flow,
     Stores,
     Consumers,
-    /// Those that deliver to a client with the subscriptions in `inboxes`.
+    /// The consumers that deliver to a client with the subscriptions in `inboxes`.
     ConsumersOfClient,
     /// The subjects that have dead letters.
     Letters,
@@ -39,7 +40,7 @@ pub(super) enum List {
     Accounts,
 }
 
-/// The lists, each with the orders that it has. The first is its usual one.
+/// The lists, each with its sort orders. The first order is the default.
 const LISTS: &[(&str, List, &[&str])] = &[
     ("troubles", List::Troubles, &["trouble"]),
     ("failures", List::Failures, &["count", "last"]),
@@ -114,28 +115,28 @@ pub(super) struct Wanted {
     pub(super) list: List,
     pub(super) sort: &'static str,
     pub(super) is_reversed: bool,
-    /// In lower case.
+    /// The search term, in lowercase.
     search: String,
-    /// The search as it was typed, if it may be a subject, and whether it has no wildcard.
+    /// The search term as typed, if it is a valid pattern, and whether it is a literal subject.
     subject: Option<(String, bool)>,
     offset: usize,
     limit: usize,
 }
 
-/// The place of a row: a figure, and then a name that no other row has. The lowest comes first.
+/// The sort key of a row: a number, then a unique name. Rows sort in ascending order.
 pub(super) type Key = (u64, String);
 
-/// The first rows of one server.
+/// One server's contribution to a list: its first rows.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(super) struct Part {
-    /// All its rows that the search finds.
+    /// The total number of matching rows on that server.
     pub(super) total: usize,
     pub(super) rows: Vec<(Key, Value)>,
-    /// Seconds since its figures were counted.
+    /// The age of the data, in seconds.
     pub(super) age: u64,
 }
 
-/// The figure of a key by which large values come first.
+/// Maps a value to a sort key that puts large values first.
 pub(super) fn largest_first(value: u64) -> u64 {
     u64::MAX - value
 }
@@ -173,17 +174,17 @@ impl Wanted {
         })
     }
 
-    /// The rows that a part needs.
+    /// The number of rows that each part must supply.
     pub(super) fn end(&self) -> usize {
         self.offset + self.limit
     }
 
-    /// Whether the search finds a row with this text, which is in lower case.
+    /// Whether the search term occurs in `text`, which must be lowercase.
     pub(super) fn finds(&self, text: &str) -> bool {
         text.contains(&self.search)
     }
 
-    /// Whether the search is a subject that a stream with these subjects would store.
+    /// Whether the search term is a subject that a stream with these `subjects` would store.
     pub(super) fn finds_subject<'a>(&self, mut subjects: impl Iterator<Item = &'a String>) -> bool {
         self.subject.as_ref().is_some_and(|(wanted, is_literal)| {
             subjects.any(|own| {
@@ -196,7 +197,8 @@ impl Wanted {
         })
     }
 
-    /// A part of these rows, each with the figure and the name of its key.
+    /// Builds a part from the first rows in the requested order. Each item is the two halves of the
+    /// sort key, and the row.
     pub(super) fn part<'a, T>(
         &self,
         rows: impl Iterator<Item = (u64, &'a str, T)>,
@@ -221,7 +223,8 @@ impl Wanted {
         }
     }
 
-    /// The page. `silent` servers have sent no part.
+    /// Merges the parts into the requested page. `silent` is the number of servers that did not
+    /// respond.
     pub(super) fn merge(&self, parts: impl Iterator<Item = Part>, silent: usize) -> Value {
         let mut rows = Vec::new();
         let mut total = 0_usize;
@@ -236,16 +239,17 @@ impl Wanted {
             rows = self.add_up(rows);
         }
         rows.sort_cold_by(|(one, _), (other, _)| self.directed(one.cmp(other)));
-        // Several servers may tell of one trouble.
+        // Several servers may report the same alert.
         rows.dedup_by(|(key, row), (kept_key, kept)| {
-            // A replica knows better than its leader how far it has come.
+            // Prefer a replica's own report of its progress over its leader's.
             if key == kept_key && row.get("reached").is_some() {
                 std::mem::swap(row, kept);
             }
             key == kept_key
         });
         if self.list == List::Troubles {
-            // They may also differ in its level, or in its place among others like it.
+            // Duplicates may also differ in their sort keys: in their level, or in their rank among
+            // similar alerts.
             let mut names = BTreeSet::new();
             rows.retain(|((_, name), _)| names.insert(name.clone()));
         }
@@ -255,7 +259,7 @@ impl Wanted {
         json!({"total": total, "offset": self.offset, "limit": self.limit, "age": age, "silent": silent, "rows": rows})
     }
 
-    /// Makes one row of those with one name, whose numbers are their sums.
+    /// Combines rows with the same name by summing their numeric fields.
     fn add_up(&self, rows: Vec<(Key, Value)>) -> Vec<(Key, Value)> {
         let mut sums: BTreeMap<String, Value> = BTreeMap::new();
         for ((_, name), row) in rows {

@@ -38,7 +38,7 @@ pub use peers::SUBJECT;
 const NOT_FROM_A_CONSOLE: &str = "this request is for the consoles of other servers, which send a \
     query with it: for monitoring, use requests such as $SYS.REQ.SERVER.PING.CONNZ";
 
-/// Whether a list has clients or their inboxes, as the details of a consumer do.
+/// Whether the requested list reveals clients or their inboxes, as a consumer's details do.
 pub(super) fn names_clients(query: &Query) -> bool {
     let of_clients = [
         List::Connections,
@@ -51,11 +51,11 @@ pub(super) fn names_clients(query: &Query) -> bool {
         || query.boolean("detail").unwrap_or(true) && !query.text("consumer").is_empty()
 }
 
-/// `/dashboard/list`.
+/// Handles `/dashboard/list`.
 pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let wanted = Wanted::read(query)?;
     let of_peers = async {
-        // Each server has the whole history.
+        // Every server has the complete history, so there is no need to ask peers.
         if wanted.list == List::History {
             Default::default()
         } else {
@@ -68,14 +68,15 @@ pub(super) async fn list(context: &MonitorContext, query: &Query) -> Result<Repl
     let mut page = wanted.merge([own?, offline].into_iter().chain(others), silent.len());
     page["silent_servers"] = json!(peers::names(context, &silent).await?);
     parts::name_accounts(context, page["rows"].as_array_mut().into_iter().flatten());
-    // Plain data, which always becomes JSON.
+    // Serializing plain data cannot fail.
     Ok(Reply::page(
         JSON,
         serde_json::to_vec(&page).unwrap_or_default(),
     ))
 }
 
-/// This server's part, for the server that has sent these arguments. `None` if it is this one.
+/// Handles a peer's request for this server's part. Returns `None` if the request came from this
+/// server.
 pub async fn part(
     context: &MonitorContext,
     arguments: &BTreeMap<&'static str, Vec<String>>,
@@ -89,7 +90,7 @@ pub async fn part(
     }
     let query = Query::parse(arguments.text("query"));
     let mut part = parts::own(context, &Wanted::read(&query)?, &query).await?;
-    // The asker may not have loaded these accounts.
+    // The requesting server may not have loaded these accounts.
     parts::name_accounts(context, part.rows.iter_mut().map(|(_, row)| row));
     Ok(Some(serde_json::to_vec(&part).unwrap_or_default()))
 }

@@ -1,5 +1,5 @@
-//! This server's links, added up for each server at their other end, and the configured links that
-//! are down. The picture of the topology is drawn from these *pairs*.
+//! This server's links, aggregated per remote server, and the configured links that are down. The
+//! topology diagram is drawn from these *pairs*.
 
 use super::listing::{Part, Wanted};
 use serde::Serialize;
@@ -12,7 +12,7 @@ use trunkline_monitor::reply::Refusal;
 use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
-/// The order of the rows. A list that is cut off lacks only the last: leaf nodes that are fine.
+/// The sort rank of a row. A truncated list loses healthy leaf nodes first.
 #[derive(Clone, Copy, Debug)]
 enum Place {
     Backbone,
@@ -21,16 +21,16 @@ enum Place {
     Leaf,
 }
 
-/// The sum of the links to one server.
+/// The aggregate of all links to one server.
 #[derive(Debug, Default, Serialize)]
 struct Pair<'a> {
     kind: &'static str,
     name: &'a str,
     cluster: &'a str,
     links: usize,
-    /// Of the slowest link.
+    /// The round-trip time of the slowest link.
     rtt_us: u128,
-    /// Of the fullest link, because the limit applies to each link.
+    /// The pending bytes of the fullest link, because the limit applies per link.
     pending: usize,
     in_msgs: u64,
     in_bytes: u64,
@@ -60,7 +60,7 @@ impl Pair<'_> {
     }
 }
 
-/// What the other end of a link is. Both directions of a gateway are one kind.
+/// The role of the remote end. Both directions of a gateway count as one kind.
 pub(super) fn kind_of(link: &RouteRecord) -> &'static str {
     match link.facts.kind() {
         LinkKind::Route => "route",
@@ -78,7 +78,8 @@ pub(super) async fn all_links(context: &MonitorContext) -> Result<Vec<RouteRecor
     Ok(all)
 }
 
-/// Each row has this server's clock in `at_ms`, so that two answers give a rate.
+/// Each row includes this server's clock as `at_ms`, so that rates can be computed from two
+/// responses.
 pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Part, Refusal> {
     let links = all_links(context).await?;
     let at_ms = context.clock().nanos() / 1_000_000;
@@ -117,7 +118,8 @@ pub(super) async fn part(context: &MonitorContext, wanted: &Wanted) -> Result<Pa
     }))
 }
 
-/// The links that this server dials in vain. A route to a server that has left has its `name`.
+/// The links that this server is failing to establish. For a route to a server that has left,
+/// `name` is that server's name.
 fn down(context: &MonitorContext) -> Vec<Value> {
     let faults = context.server_state.mesh.route_faults.iter();
     let routes = faults.filter(|one| !one.is_namesake).map(|one| {

@@ -1,7 +1,7 @@
-//! This server's part of each list of the console.
+//! This server's part of each console list.
 //!
-//! `acc`, `stream`, `consumer` and `server` choose rows by their exact names. With `detail`, a
-//! stream or a consumer has its whole state and configuration, as they are now.
+//! `acc`, `stream`, `consumer` and `server` filter rows by exact name. With `detail`, the row of a
+//! stream or consumer includes its complete, current state and configuration.
 
 use super::listing::{List, Part, Wanted, largest_first};
 use super::{accounts, copies, failures, flow, history as events, pairs};
@@ -23,7 +23,7 @@ use trunkline_monitor::troubles::rules::{self, Level, Trouble};
 use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
-/// So many troubles of one kind make a row that opens.
+/// Number of alerts of one kind at which the console folds them into an expandable row.
 const ALIKE_FIRST: usize = 4;
 
 pub(super) async fn own(
@@ -70,8 +70,8 @@ pub(super) async fn own(
     Ok(part)
 }
 
-/// The streams whose servers are all down. Each server of the cluster knows them, so only the one
-/// that was asked adds them.
+/// The streams whose servers are all down. Every server in the cluster knows them, so only the one
+/// that received the request adds them.
 pub(super) async fn offline(
     context: &MonitorContext,
     wanted: &Wanted,
@@ -112,7 +112,8 @@ pub(super) async fn offline(
     }))
 }
 
-/// In operator mode, `account` is a public key. This adds the name in the account's JWT.
+/// Adds `account_name` from the account's JWT to each row. In operator mode, `account` is only a
+/// public key.
 pub(super) fn name_accounts<'a>(
     context: &MonitorContext,
     rows: impl Iterator<Item = &'a mut Value>,
@@ -126,7 +127,7 @@ pub(super) fn name_accounts<'a>(
     }
 }
 
-/// The subjects in the argument `inboxes`, which has spaces between them.
+/// The space-separated subjects in the `inboxes` parameter.
 fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
     query
         .text("inboxes")
@@ -134,12 +135,12 @@ fn inboxes(query: &Query) -> impl Iterator<Item = &[u8]> + Clone {
         .map(str::as_bytes)
 }
 
-/// Whether an argument is missing, or has this value.
+/// Whether the filter `argument` is absent or equals `name`.
 pub(super) fn chooses(query: &Query, argument: &str, name: &str) -> bool {
     ["", name].contains(&query.text(argument))
 }
 
-/// The figure by which the worst comes first, and among equals the largest.
+/// A sort value that ranks by alert severity first, and then by `size`.
 pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
     let rank = match trouble.map(|trouble| trouble.level) {
         Some(Level::Critical) => 2,
@@ -149,9 +150,9 @@ pub(super) fn by_trouble(trouble: Option<&Trouble>, size: u64) -> u64 {
     rank << 62 | size.min((1 << 62) - 1)
 }
 
-/// With `of_servers`, those of streams and consumers are left out. With `grouped`, so are those
-/// that follow from a missing server, and `cause` asks for these by the server's name. With
-/// `varied`, the first few of each kind come first, so that many of one kind hide no other.
+/// Lists alerts. `of_servers` omits those of streams and consumers. `grouped` omits those caused by
+/// a missing server, and `cause` selects exactly those by the server's name. `varied` moves the
+/// first few of each kind to the front, so that many alerts of one kind do not hide the others.
 fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
     if query.boolean("of_servers")? {
         all.retain(|one| one.stream.is_empty());
@@ -175,8 +176,8 @@ fn troubles(mut all: Vec<Trouble>, wanted: &Wanted, query: &Query) -> Result<Par
     Ok(wanted.part(rows, |one| json!(one)))
 }
 
-/// A disk that stands still is one trouble of its server, but shows in the row of each stream that
-/// has no other disk.
+/// Lists streams. A stalled disk is a single server alert, but it also appears in the row of each
+/// stream that has no replica on another disk.
 async fn streams(
     context: &MonitorContext,
     census: &Census,
@@ -285,7 +286,7 @@ fn consumers<'a>(
     )
 }
 
-/// The stream or the consumer that a request names. Null if it is gone.
+/// The details of the requested stream or consumer, or null if it no longer exists.
 async fn detail(context: &MonitorContext, query: &Query) -> Result<Value, Refusal> {
     let stream = query.text("stream");
     let consumer = query.text("consumer");
@@ -331,7 +332,7 @@ async fn connections(
     .await?;
     let rows = first.into_iter().map(|((figure, number), mut row)| {
         row["server"] = json!(server);
-        // A user of that account can ask this server to close the connection.
+        // With these, a user of the system account can ask this server to close the connection.
         row["server_id"] = json!(context.server_state.info.server_id);
         row["system_account"] = json!(context.system_account());
         ((figure, format!("{number:020} {server}")), row)
@@ -343,7 +344,7 @@ async fn connections(
     })
 }
 
-/// `kind`, `peer` and `cluster` choose the links of one pair.
+/// Lists links. `kind`, `peer` and `cluster` select the links of one pair.
 async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Result<Part, Refusal> {
     let own = &context.server_state.info.server_name;
     let all = pairs::all_links(context).await?;
@@ -382,11 +383,12 @@ async fn links(context: &MonitorContext, wanted: &Wanted, query: &Query) -> Resu
     }))
 }
 
-/// Its samples are those of the last `history` seconds, and one of now.
+/// This server's row, with the samples of the last `history` seconds plus a current one.
 async fn server(context: &MonitorContext, query: &Query) -> Result<Part, Refusal> {
     let state = &context.server_state;
     let seconds = query.unsigned("history")?;
-    // A server that a page has shown is missed when it leaves, however soon that is.
+    // Record the current servers, so that one shown on a page is reported as missing even if it
+    // leaves right away.
     history::note_servers(context).await?;
     let now = Sample::new(context, &context.surveyor.counts().await?);
     let totals = context.surveyor.scan().await?.stream_totals().await?;

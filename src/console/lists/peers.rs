@@ -1,4 +1,4 @@
-//! Asks the other servers of the cluster for their parts of a list, in the system account.
+//! Requests the other servers' parts of a list through the system account.
 
 use super::listing::Part;
 use serde::Deserialize;
@@ -14,11 +14,12 @@ use trunkline_net::conversation::{Conversation, Heard};
 
 pub const SUBJECT: &str = "$SYS.REQ.SERVER.PING.CONSOLE";
 
-/// Lists that wait for other servers at a time. Each has a connection to a shard.
+/// Maximum number of concurrent requests to peers. Each holds a connection to a shard.
 const ASKING_MAX: usize = 16;
 static ASKING: Semaphore = Semaphore::const_new(ASKING_MAX);
 
-/// A nats-server never answers, so a page of a mixed cluster takes this long.
+/// How long to wait for the peers. nats-server never responds, so in a mixed cluster every page
+/// takes this long.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 #[derive(Deserialize)]
@@ -32,13 +33,13 @@ struct Origin {
     id: String,
 }
 
-/// Their parts, and the ids of the servers that have sent none.
+/// Returns the peers' parts, and the IDs of the servers that did not send one.
 pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, BTreeSet<String>) {
     let state = &context.server_state;
     let mut parts = BTreeMap::new();
     let others = state.mesh.server_ids.len();
     if others > 0 && !state.options.no_system_account {
-        // The page says whose parts are missing, whatever the reason.
+        // Ignore the error: the page lists the servers whose parts are missing, whatever the cause.
         let _ =
             tokio::time::timeout(ANSWER_WITHIN, gather(context, query, others, &mut parts)).await;
     }
@@ -47,7 +48,7 @@ pub(super) async fn ask(context: &MonitorContext, query: &Query) -> (Vec<Part>, 
     (parts.into_values().collect(), silent)
 }
 
-/// The names of the servers with these ids, as their routes have them.
+/// Looks up the names of the servers with these IDs in the routes.
 pub(super) async fn names(
     context: &MonitorContext,
     ids: &BTreeSet<String>,

@@ -1,5 +1,5 @@
-//! `/dashboard/cluster`: the other servers, each with the sum of its links, and what the mesh
-//! lacks. The list has no limit of its own: it is shorter than that of `/routez`.
+//! `/dashboard/cluster`: the other servers with their aggregated links, and any links missing from
+//! the mesh. The list needs no limit, because it is shorter than that of `/routez`.
 
 use serde::Serialize;
 use std::net::IpAddr;
@@ -32,7 +32,7 @@ fn server_of(link: &RouteRecord) -> (&str, &str) {
 #[derive(Debug, Serialize)]
 struct Cluster<'a> {
     now: Time,
-    /// With more waiting bytes, a link drops messages.
+    /// The number of pending bytes above which a link drops messages.
     pending_max: usize,
     links_missing: usize,
     unreachable: &'a [String],
@@ -46,9 +46,9 @@ struct Server<'a> {
     version: String,
     ip: IpAddr,
     links: usize,
-    /// Of the slowest link.
+    /// The round-trip time of the slowest link.
     rtt_us: u128,
-    /// Of the fullest link, because the limit applies to each link.
+    /// The pending bytes of the fullest link, because the limit applies per link.
     pending: usize,
     in_msgs: u64,
     in_bytes: u64,
@@ -59,7 +59,7 @@ struct Server<'a> {
 }
 
 impl<'a> Server<'a> {
-    /// `None` without links.
+    /// Aggregates the links to one server. Returns `None` if there are none.
     fn new(links: &'a [RouteRecord]) -> Option<Server<'a>> {
         let facts = &links.first()?.facts;
         let sum = |counter: fn(&RouteRecord) -> u64| links.iter().map(counter).sum();

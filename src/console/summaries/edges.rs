@@ -1,4 +1,4 @@
-//! `/dashboard/edges`: the gateways, the busiest leaf nodes, and those that are down.
+//! `/dashboard/edges`: the gateways, the busiest leaf nodes, and the links that are down.
 
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -12,7 +12,7 @@ use trunkline_monitor::reply::{JSON, Refusal, Reply};
 use trunkline_routing::links::LinkKind;
 use trunkline_shards::session::route::RouteRecord;
 
-/// Leaf nodes, links of gateways, and those that are down: so many of each are listed.
+/// Maximum number of entries listed for each of leaf nodes, gateway links, and links that are down.
 const LISTED_MAX: usize = 50;
 
 pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
@@ -41,7 +41,7 @@ pub(crate) async fn edges(context: &MonitorContext) -> Result<Reply, Refusal> {
 #[derive(Debug, Serialize)]
 struct Edges<'a> {
     now: Time,
-    /// The numbers of all links.
+    /// This and `gateways` count all links, including those not listed.
     leafs: usize,
     gateways: usize,
     links: Vec<Link<'a>>,
@@ -52,11 +52,11 @@ struct Edges<'a> {
 #[derive(Debug, Serialize)]
 pub(crate) struct Link<'a> {
     id: u64,
-    /// What the other end is.
+    /// The role of the remote end.
     kind: &'static str,
     name: &'a str,
     cluster: &'a str,
-    /// Of a leaf node.
+    /// The account of a leaf node link.
     account: &'a str,
     version: String,
     ip: IpAddr,

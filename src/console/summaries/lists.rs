@@ -13,13 +13,13 @@ use trunkline_monitor::slow_consumers::newest_slow_consumers;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 use trunkline_shards::shard::survey::{Below, Branch};
 
-/// The lengths of the lists: users do not read more on one page.
+/// Maximum lengths of the lists. Users would not read more on one page.
 const BRANCHES_MAX: usize = 200;
 const ACCOUNTS_MAX: usize = 100;
 const SLOW_CONSUMERS_MAX: usize = 50;
 
-/// The tokens that follow `below` in the subjects of subscriptions, for the account `acc` or for
-/// all.
+/// Lists the tokens that follow the prefix `below` in subscription subjects, for the account `acc`
+/// or for all accounts.
 pub(crate) async fn subjects(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let name = query.text("acc");
     let account = match name {
@@ -71,7 +71,7 @@ pub(crate) async fn accounts(context: &MonitorContext) -> Result<Reply, Refusal>
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
-/// The last consumers that were too slow.
+/// The most recent slow consumers.
 pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Refusal> {
     let all = newest_slow_consumers(context, SLOW_CONSUMERS_MAX).await?;
     let page = SlowConsumers {
@@ -84,12 +84,12 @@ pub(crate) async fn slow(context: &MonitorContext) -> Result<Reply, Refusal> {
 #[derive(Debug, Serialize)]
 struct Subjects<'a> {
     below: &'a str,
-    /// Some of the subscriptions to `below` itself, and the number of all.
+    /// A sample of the subscriptions to `below` itself. `ending_here` is their total number.
     here: Vec<SubscriptionDetail<'a>>,
     ending_here: usize,
     branches: Vec<Token>,
-    /// The number of tokens that are not in the list, and of subscriptions whose tokens were not
-    /// counted.
+    /// The number of tokens omitted from the list. `uncounted` is the number of subscriptions whose
+    /// tokens were not counted.
     more_tokens: usize,
     uncounted: usize,
 }
@@ -115,7 +115,7 @@ impl From<&Branch> for Token {
 struct Busiest<'a> {
     now: Time,
     total: usize,
-    /// The sum over all accounts, also those that are not in the list.
+    /// The total over all accounts, including those not listed.
     together: AccountStat<'a>,
     accounts: Vec<AccountStat<'a>>,
 }
@@ -134,7 +134,7 @@ struct Slow<'a> {
     account: &'a str,
     reason: String,
     pending_bytes: usize,
-    /// The subject with most of the bytes. Empty if there is none.
+    /// The subject that accounts for most of the pending bytes. Empty if there is none.
     subject: String,
     subscription: String,
     sid: String,

@@ -1,6 +1,6 @@
-//! Short summaries of what only this server knows, one page each.
+//! Short summaries of this server's local state, one per endpoint.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `lists` | subjects, accounts, slow consumers |
 //! | `cluster`, `edges`, `replicas`, `streams` | links and streams, for scripts |

@@ -1,5 +1,5 @@
-//! `/dashboard/replicas`: the catalog of a cluster, and the streams that have a replica on this
-//! server. Streams in trouble come first.
+//! `/dashboard/replicas`: the state of the meta group, and the streams with a replica on this
+//! server. Unhealthy streams come first.
 
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -9,7 +9,7 @@ use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::pretty;
 use trunkline_monitor::reply::{JSON, Refusal, Reply};
 
-/// The length of the list: users do not read more on one page.
+/// Maximum length of the list. Users would not read more on one page.
 const STREAMS_MAX: usize = 50;
 
 pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal> {
@@ -38,7 +38,7 @@ pub(crate) async fn replicas(context: &MonitorContext) -> Result<Reply, Refusal>
 
 #[derive(Debug, Serialize)]
 struct Replicas<'a> {
-    /// Of the catalog. Empty if there is none.
+    /// The meta leader. Empty if there is none.
     leader: &'a str,
     servers: usize,
     missing: Vec<&'a str>,
@@ -53,9 +53,9 @@ struct Stream<'a> {
     account: &'a str,
     name: &'a str,
     replicas: usize,
-    /// Empty if there is none.
+    /// The stream's leader. Empty if there is none.
     leader: &'a str,
-    /// The entries that the slowest follower lacks. Only the leader knows them.
+    /// The number of entries by which the slowest follower lags. Known only on the leader.
     lag: Option<u64>,
     /// The servers that are down.
     missing: Vec<&'a str>,

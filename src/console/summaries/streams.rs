@@ -1,4 +1,4 @@
-//! `/dashboard/streams`: the largest streams, their consumers that are behind, and the store.
+//! `/dashboard/streams`: the largest streams, their most lagging consumers, and store statistics.
 
 use serde::Serialize;
 use std::cmp::Reverse;
@@ -9,7 +9,7 @@ use trunkline_monitor::context::MonitorContext;
 use trunkline_monitor::go_json::{Time, pretty};
 use trunkline_monitor::reply::{JSON, Refusal, Reply};
 
-/// The lengths of the lists: users do not read more on one page.
+/// Maximum lengths of the lists. Users would not read more on one page.
 const STREAMS_MAX: usize = 50;
 const CONSUMERS_MAX: usize = 50;
 
@@ -71,13 +71,13 @@ struct Streams<'a> {
     now: Time,
     total: usize,
     streams: Vec<Stream<'a>>,
-    /// Of the streams in the list.
+    /// The total number of consumers of the listed streams.
     consumers_total: usize,
     consumers: Vec<Consumer<'a>>,
     store: Option<Store>,
 }
 
-/// The files of all streams. Writes and failures count from the start.
+/// File store statistics for all streams. Writes and failures are counted since startup.
 #[derive(Debug, Serialize)]
 struct Store {
     writes: u64,
@@ -122,7 +122,7 @@ impl<'a> Consumer<'a> {
         }
     }
 
-    /// The messages that it has not handled yet.
+    /// The number of messages that are undelivered or unacknowledged.
     fn behind(&self) -> u64 {
         self.pending + self.ack_pending as u64
     }
