@@ -1,12 +1,12 @@
-//! Makes the hosts of this server run what the catalog places here. *Control path.*
+//! Makes this server's hosts run the streams that the catalog assigns to it. *Control path.*
 //!
-//! [`LocalAssignments`] has what the hosts were told, and the streams that are due for a look. A
-//! [`Reconciler`] compares these with the catalog, once that has been current.
+//! [`LocalAssignments`] tracks what was sent to the hosts, and which streams are due for
+//! reconciliation. A [`Reconciler`] compares this with the catalog, once the catalog has caught up.
 //!
 //! Invariants
-//! - Files go only if the catalog names their stream and this server, and says so.
-//! - A stream that a host has is neither among the found ones nor waits for its account.
-//! - A stream has a host until that has removed its files. Only a move gives it another one.
+//! - Files are deleted only if the catalog explicitly says so for that stream and this server.
+//! - A hosted stream is neither among the found streams nor waiting for its account.
+//! - A stream keeps its host until the host has removed its files. Only a move changes the host.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -27,29 +27,29 @@ use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase};
 #[derive(Debug, Default)]
 pub(super) struct LocalAssignments {
     pub(super) found: FoundStreams,
-    /// The streams that hosts have, by their numbers.
+    /// The hosted streams, by number.
     hosted: BTreeMap<u64, Hosted>,
-    /// Streams whose accounts are not available here.
+    /// Streams whose accounts are not available on this server.
     unplaced: BTreeSet<u64>,
-    /// Streams to look at again: now, and with the next beat.
+    /// Streams to reconcile: `due` now, and `pending` with the next heartbeat.
     due: BTreeSet<u64>,
     pending: BTreeSet<u64>,
     pending_at: Option<Now>,
-    /// For the catalog's leader.
+    /// Updates to send to the meta leader.
     updates: Vec<StatusUpdate>,
 }
 
 #[derive(Debug)]
 struct Hosted {
     host: HostId,
-    /// The host was last given this assignment.
+    /// The assignment that was last sent to the host.
     assignment: Arc<Assignment>,
     is_being_removed: bool,
-    /// Its removal sets its files aside.
+    /// Removing the stream sets its files aside instead of deleting them.
     is_kept: bool,
 }
 
-/// Brings the local assignments in line with the catalog.
+/// Reconciles the local assignments with the catalog.
 pub(super) struct Reconciler<'a> {
     pub(super) local: &'a mut LocalAssignments,
     pub(super) catalog: &'a mut Catalog,
@@ -59,9 +59,9 @@ pub(super) struct Reconciler<'a> {
     pub(super) context: &'a mut Context,
 }
 
-/// Streams that one slice looks at.
+/// Maximum number of streams reconciled in one slice.
 const STREAMS_A_SLICE: usize = 128;
-/// Changes that one slice tells the hosts.
+/// Maximum number of definition changes sent to hosts in one slice.
 const CHANGES_A_SLICE: usize = 1024;
 
 impl LocalAssignments {
@@ -76,12 +76,12 @@ impl LocalAssignments {
         self.due.append(&mut self.unplaced);
     }
 
-    /// The catalog may have declined a stream, or taken that back.
+    /// Rechecks the left-out streams, because the catalog may have declined one or revoked that.
     pub(super) fn review_left_out(&mut self) {
         self.due.extend(self.found.left_out());
     }
 
-    /// The catalog has become current, so it decides about every stream that is here.
+    /// Schedules every local stream for reconciliation, after the catalog has caught up.
     pub(super) fn review_all(&mut self) {
         self.due
             .extend(self.found.numbers().chain(self.hosted.keys().copied()));
@@ -92,12 +92,13 @@ impl LocalAssignments {
         self.pending_at.get_or_insert_with(|| now.after(BEAT_EVERY));
     }
 
-    /// A host or the coordinator has removed files of a stream.
+    /// Schedules a stream for reconciliation, after a host or the coordinator has removed files of
+    /// it.
     pub(super) fn review(&mut self, number: u64) {
         self.due.insert(number);
     }
 
-    /// A host is ready to set the files of a stream aside.
+    /// Handles a host's report that it is ready to set a stream's files aside.
     pub(super) fn handle_kept(&mut self, number: u64) {
         if let Some(hosted) = self.hosted.get_mut(&number) {
             hosted.is_kept = true;
@@ -105,7 +106,7 @@ impl LocalAssignments {
         }
     }
 
-    /// A host has no files of a stream any more.
+    /// Handles a host's report that it has removed all files of a stream.
     pub(super) fn handle_removal(&mut self, number: u64, hosts: &mut Hosts) {
         if let Some(hosted) = self.hosted.remove(&number) {
             hosts.remove_stream(hosted.host);
@@ -113,13 +114,13 @@ impl LocalAssignments {
         self.review(number);
     }
 
-    /// The host that has a stream, and the name of its account.
+    /// A stream's host, and the name of its account.
     pub(super) fn place_of(&self, number: u64) -> Option<(HostId, &str)> {
         let hosted = self.hosted.get(&number)?;
         Some((hosted.host, &hosted.assignment.account))
     }
 
-    /// A stream has moved to `host`.
+    /// Records that a stream has moved to `host`.
     pub(super) fn handle_arrival(&mut self, number: u64, host: HostId, hosts: &mut Hosts) {
         let hosted = self.hosted.get_mut(&number);
         let hosted = hosted.expect("no stream is removed while it moves");
@@ -139,7 +140,7 @@ impl LocalAssignments {
         !self.hosted.is_empty() || self.found.has_streams_of_cluster()
     }
 
-    /// The streams that should run here, and do not yet. Each with its account.
+    /// The account and name of each stream that should run here but does not yet.
     pub(super) fn unplaced(&self, catalog: Option<&Catalog>, me: Peer) -> Vec<(String, String)> {
         let numbers = self.unplaced.iter().chain(&self.due);
         let streams = numbers.filter_map(|number| catalog?.streams.get(number));
@@ -158,7 +159,7 @@ impl LocalAssignments {
 }
 
 impl Reconciler<'_> {
-    /// Does one slice of the work.
+    /// Runs one slice of reconciliation.
     pub(super) fn run(&mut self, network: &mut dyn Network) {
         let now = self.context.time.now;
         let me = self.context.known_peers.me;
@@ -167,7 +168,7 @@ impl Reconciler<'_> {
         if self.local.pending_at.take_if(|at| *at <= now).is_some() {
             self.local.due.append(&mut self.local.pending);
         }
-        // The name of a deleted stream is free before a new one takes it.
+        // Handle deletions first, so that a name is free before a new stream takes it.
         let is_gone = |number: &u64| {
             !self
                 .catalog
@@ -190,7 +191,7 @@ impl Reconciler<'_> {
         self.send_changed_definitions();
     }
 
-    /// Does what the catalog says about one stream.
+    /// Reconciles one stream with the catalog.
     fn reconcile(&mut self, number: u64, network: &mut dyn Network) {
         let local = &mut *self.local;
         let context = &mut *self.context;
@@ -201,7 +202,8 @@ impl Reconciler<'_> {
         let was_unplaced = local.unplaced.remove(&number);
         debug_assert!(hosted.is_none() || !was_unplaced && !local.found.contains(number));
         let Some(stream) = stream.filter(|stream| stream.holders.contains(&me)) else {
-            // The catalog has gone on without this server, which stays out of the stream's way.
+            // The catalog has moved on without this server, which must not interfere with the
+            // stream.
             if let Some(hosted) = hosted.filter(|it| !it.is_being_removed) {
                 context
                     .outbox
@@ -220,7 +222,7 @@ impl Reconciler<'_> {
         {
             return;
         }
-        // A host first gives the files all entries of their Raft log.
+        // A host must first apply all entries of the Raft log to the files.
         let must_be_kept = stream.has_bypassed(me)
             && (hosted.as_ref()).map_or_else(|| local.found.contains(number), |it| !it.is_kept);
         if stream.is_active_on(me) || must_be_kept {
@@ -273,7 +275,7 @@ impl Reconciler<'_> {
             .send_to_host(host, HostCommand::Assign(stream, capacity, found, mirrors));
     }
 
-    /// Gives a host all definitions of a stream.
+    /// Sends all consumer definitions of a stream to its host.
     fn send_all_definitions(&mut self, host: HostId, number: u64) {
         let all = definitions::of_stream(&self.catalog.log, number);
         let all = all.map(|(name, value)| (name.to_owned(), Base64Bytes(value.to_vec())));
@@ -282,7 +284,7 @@ impl Reconciler<'_> {
             .send_to_host(host, HostCommand::Definitions(number, all.collect()));
     }
 
-    /// Tells the hosts here some of the definitions that have changed.
+    /// Sends one slice of the changed definitions to the local hosts.
     fn send_changed_definitions(&mut self) {
         for _ in 0..CHANGES_A_SLICE {
             let Some((number, name)) = self.catalog.definitions.changed.pop_first() else {

@@ -1,9 +1,9 @@
-//! Spreads the leaders of streams over the servers. *Control path.*
+//! Balances stream leaders across servers. *Control path.*
 //!
-//! A server that has just come up gets the lead of some streams from those that lead more, unless
-//! an operator has lately chosen their leaders.
+//! A server that has recently come up takes over some streams from servers that lead more, except
+//! streams whose leader an operator has recently chosen.
 //!
-//! Invariant: a lead goes only to the server that the stream's placement has put first.
+//! Invariant: leadership is only transferred to the first server in the stream's placement.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -17,16 +17,18 @@ use trunkline_jetstream::cluster::messages::HostCommand;
 
 #[derive(Debug, Default)]
 pub(super) struct LeadBalancer {
-    /// When operators have made leaders step down, and the streams here of which no beat has told.
+    /// The time of each stream's last operator stepdown, and the local stepdowns not yet sent in a
+    /// heartbeat.
     stepdowns: BTreeMap<u64, Now>,
     untold_stepdowns: Vec<u64>,
-    /// Leads that have begun since the last spreading. The news of a stepdown may follow them.
+    /// Streams whose leadership was gained since the last balancing pass. The report of a stepdown
+    /// may arrive later.
     new_leads: BTreeSet<u64>,
-    /// When leads are handed over.
+    /// The time of the next balancing pass.
     spread_at: Option<Now>,
 }
 
-/// How long a server has been up when it gets leads.
+/// The range of uptime during which a server receives leaders.
 const SPREAD_WHILE: Range<Duration> = Duration::from_secs(10)..Duration::from_secs(120);
 const SPREAD_EVERY: Duration = Duration::from_secs(1);
 const SPREAD_AT_ONCE: usize = 128;
@@ -36,7 +38,7 @@ impl LeadBalancer {
         self.new_leads.insert(number);
     }
 
-    /// An operator has asked a host here to step down.
+    /// Handles an operator's stepdown request to a local host.
     pub(super) fn handle_own_stepdown(
         &mut self,
         number: u64,
@@ -48,14 +50,14 @@ impl LeadBalancer {
         context.beat_timer.send_soon();
     }
 
-    /// An operator has asked the leader of a stream to step down, on any server.
+    /// Records an operator's stepdown request to a stream's leader on any server.
     pub(super) fn handle_stepdown(&mut self, number: u64, catalog: Option<&Catalog>, now: Now) {
         if catalog.is_some_and(|it| it.streams.contains_key(&number)) {
             self.stepdowns.insert(number, now);
         }
     }
 
-    /// The stepdowns for the next beat.
+    /// Takes the stepdowns to send in the next heartbeat.
     pub(super) fn take_untold_stepdowns(&mut self) -> Vec<u64> {
         std::mem::take(&mut self.untold_stepdowns)
     }
@@ -97,7 +99,7 @@ impl LeadBalancer {
         let Some((leads, to)) = fresh.map(|(peer, beat, _)| (beat.leads, peer)).min() else {
             return;
         };
-        // It gives back only what was placed to be led there, and other servers do the same.
+        // Only transfer streams whose placement prefers that server. The other servers do the same.
         let suits = |number: &u64| {
             let is_chosen = self.stepdowns.contains_key(number) || self.new_leads.contains(number);
             let stream = catalog.streams.get(number).filter(|_| !is_chosen);

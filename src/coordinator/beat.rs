@@ -1,6 +1,6 @@
-//! The beat that a server sends to all others, and the time of its next one. *Control path.*
+//! The heartbeat that a server sends to all others, and its timer. *Control path.*
 //!
-//! Beats are JSON, and servers of other versions read them: the names of their fields stay.
+//! Heartbeats are JSON, and servers of other versions read them, so field names must not change.
 
 use super::clocks::Reading;
 use super::membership::Ballot;
@@ -13,7 +13,7 @@ use trunkline_jetstream::api::ApiCounts;
 use trunkline_jetstream::cluster::BEAT_EVERY;
 use trunkline_jetstream::cluster::messages::StreamUsage;
 
-/// The status that a server sends to all others, four times a second.
+/// The status that a server sends to all others, four times per second.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Beat {
@@ -23,76 +23,77 @@ pub(super) struct Beat {
     pub(super) tags: Vec<String>,
     pub(super) is_leaving: bool,
     pub(super) capacity: [u64; 2],
-    /// Its disk has had something to write for a second, and has finished nothing.
+    /// The server's disk has had pending writes for a second without completing any.
     pub(super) is_stalled: bool,
     /// The bytes of `max_index` and of `max_asset_memory` that rebalancing may still use.
     pub(super) spare_memory: [u64; 2],
-    /// The boots of the servers whose beats it gets.
+    /// The boot ids of the servers from which it receives heartbeats.
     pub(super) hears: Vec<u64>,
-    /// 0: it is in none.
+    /// The id of its JetStream cluster, or 0 if it is in none.
     pub(super) cluster: u64,
-    /// The number of the catalog's group, and the term and the index of its last entry there.
+    /// The meta group's number, and the term and index of the server's last entry in it.
     pub(super) log: (u64, u64, u64),
-    /// Its catalog has had a majority of the configured servers.
+    /// Its catalog has been replicated to a majority of the configured servers.
     pub(super) is_established: bool,
-    /// Until then: those who have founded it.
+    /// The founders of the meta group, until it is established.
     pub(super) founders: Members,
-    /// Without a cluster: the id that it would have as a founder, and the founders that it wants.
+    /// While it has no cluster: the member id that it would have as a founder, and the founders
+    /// that it proposes.
     pub(super) offer: (u64, u64),
-    /// If it leads the catalog: its term, and what is committed.
+    /// If it is the meta leader: its term and commit index.
     pub(super) lead: Option<(u64, u64)>,
     pub(super) is_rescuing: bool,
-    /// Its part in a vote on a new meta group. Releases up to 0.6 do not vote.
+    /// Its state in a vote on a new meta group. Releases up to 0.6 do not vote.
     pub(super) ballot: Option<Ballot>,
-    /// How many replicated streams it leads.
+    /// The number of replicated streams that it leads.
     pub(super) leads: usize,
-    /// How many streams it has for adoption.
+    /// The number of streams that it offers for adoption.
     pub(super) offers: usize,
-    /// Those that the cluster has declined.
+    /// Its streams that the cluster has declined to adopt.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) declined: Vec<Declined>,
-    /// How many servers of its routes have no JetStream.
+    /// The number of its routed servers that have no JetStream.
     pub(super) plain_servers: usize,
-    /// These figures of the streams that it leads have changed since its last beat.
+    /// Usage of the streams that it leads, where that has changed since its last heartbeat.
     pub(super) figures: Vec<StreamUsage>,
-    /// The server's counts of requests to the API that have changed, by account. From 0.6 on.
+    /// Its API request counts that have changed, by account. Since 0.6.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) requests: Vec<(String, ApiCounts)>,
-    /// The streams whose lead it hands over because an operator has asked.
+    /// The streams whose leadership it is transferring at an operator's request.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) stepdowns: Vec<u64>,
-    /// It can read the definitions of consumers that other coordinators send. Earlier versions
-    /// cannot.
+    /// Whether it can read consumer definitions from other coordinators. Earlier versions cannot.
     pub(super) takes_definitions: bool,
-    /// It can run the MQTT sessions of an account on several streams. Earlier versions cannot.
+    /// Whether it can spread an account's MQTT sessions over several streams. Earlier versions
+    /// cannot.
     pub(super) spreads_sessions: bool,
-    /// It knows order by key and consistent reads. Earlier versions ignore both.
+    /// Whether it supports per-key ordering and consistent reads. Earlier versions ignore both.
     pub(super) has_metadata_settings: bool,
-    /// The id of its member of the catalog's group, or 0. Releases before 0.6 do not say it. They
-    /// also repair no single messages, and list no losses.
+    /// The id of its meta group member, or 0. Releases before 0.6 omit this. They also neither
+    /// repair individual messages nor record losses.
     pub(super) member: Option<u64>,
-    /// It has files of the catalog and a Raft log, and cannot go on with them.
+    /// It has catalog files and a Raft log, but cannot continue from them.
     pub(super) has_damaged_catalog: bool,
-    /// Earlier versions report none.
+    /// Omitted by earlier versions.
     pub(super) room: Option<RoomReport>,
-    /// Releases before 0.5 report none.
+    /// Omitted by releases before 0.5.
     pub(super) clock: Option<Reading>,
 }
 
-/// A declined stream, as beats tell of it.
+/// A declined stream, as reported in heartbeats.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Declined {
-    /// Stands for its account and its name.
+    /// A hash of the stream's account and name.
     pub(super) key: u64,
     pub(super) number: u64,
     pub(super) last: u64,
 }
 
-/// Says when this server sends its next beat. Other parts can only bring that time forward.
+/// Schedules this server's next heartbeat. Other components can only make it earlier.
 #[derive(Debug, Default)]
 pub(super) struct BeatTimer {
-    /// `None`: at once.
+    /// `None` means immediately.
     due_at: Option<Now>,
 }
 
@@ -105,12 +106,12 @@ impl BeatTimer {
         self.due_at = self.due_at.map(|at| at.min(now.after(wait)));
     }
 
-    /// A beat that is much too late means that this server has stood still.
+    /// Whether the heartbeat is very late, which means that this server was paused.
     pub(super) fn is_overdue(&self, now: Now) -> bool {
         self.due_at.is_some_and(|at| now.since(at) > BEAT_EVERY)
     }
 
-    /// Returns whether a beat is due. If so, the next period begins.
+    /// Returns whether a heartbeat is due, and if so starts the next period.
     pub(super) fn expire(&mut self, now: Now) -> bool {
         let is_due = self.due_at.is_none_or(|at| at <= now);
         if is_due {

@@ -1,6 +1,6 @@
-//! The committed states of a cluster's catalog, and what is derived from them. *Control path.*
+//! The committed states of a cluster's catalog, and the indexes derived from them. *Control path.*
 //!
-//! | name of the state | what it is |
+//! | state name | value |
 //! |---|---|
 //! | `s` and a number in hexadecimal | the [`Assignment`] of a stream, as JSON |
 //! | `n` and the number of a peer | a [`ServerRecord`], as JSON |
@@ -24,16 +24,16 @@ pub(super) struct Catalog {
     pub(super) log: Log,
     pub(super) streams: BTreeMap<u64, Arc<Assignment>>,
     pub(super) servers: BTreeMap<Peer, ServerRecord>,
-    /// Without deleted streams.
+    /// Excludes deleted streams.
     pub(super) accounts: BTreeMap<String, Account>,
     pub(super) loads: BTreeMap<Peer, Load>,
-    /// The streams that wait for a founder.
+    /// The streams that are waiting for a founder.
     pub(super) unfounded: BTreeSet<u64>,
-    /// The streams that have changed, until the coordinator has looked at them.
+    /// The streams that have changed and that the coordinator has not processed yet.
     pub(super) changed: BTreeSet<u64>,
     pub(super) have_servers_changed: bool,
     pub(super) definitions: Definitions,
-    /// The streams of MQTT session stores behind the first of their accounts.
+    /// The number of MQTT session store streams beyond the first of each account.
     pub(super) further_session_stores: usize,
     /// States that this version cannot read.
     pub(super) unreadable: BTreeSet<Box<[u8]>>,
@@ -42,9 +42,9 @@ pub(super) struct Catalog {
 #[derive(Debug, Default)]
 pub(super) struct Account {
     pub(super) names: BTreeMap<String, u64>,
-    /// During an update, a stream has its old subjects too.
+    /// During an update, a stream also claims its old subjects.
     pub(super) claims: Claims,
-    /// The names of mirrors, by that of their origin.
+    /// The names of mirrors, keyed by the name of their origin.
     mirrors: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -53,34 +53,35 @@ pub(super) struct Account {
 #[serde(default)]
 pub(super) struct ServerRecord {
     pub(super) name: String,
-    /// Empty in the record of an earlier version.
+    /// Empty in records from earlier versions.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) cluster_name: String,
-    /// An operator has removed or evacuated it, during this start of it.
+    /// The server's boot id at the time when an operator removed or evacuated it.
     pub(super) dismissed: Option<u64>,
     pub(super) is_removed: bool,
-    /// Streams of its time alone whose names or subjects were taken when it joined.
+    /// Streams from its time as a standalone server whose names or subjects were taken when it
+    /// joined.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(super) declined: Vec<u64>,
 }
 
-/// What is placed on a server.
+/// Totals of the streams placed on a server.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Load {
     pub(super) streams: u64,
     pub(super) replicated: u64,
-    /// The streams that it was meant to lead first.
+    /// The number of streams for which it is the preferred leader.
     pub(super) first: u64,
-    /// In memory, and in files.
+    /// Reserved bytes in memory and in files.
     pub(super) reserved: [u64; 2],
 }
 
-/// Changes of the catalog that are committed together.
+/// A batch of catalog changes that are committed together.
 #[derive(Debug, Default)]
 pub(super) struct Draft {
     pub(super) streams: BTreeMap<u64, Assignment>,
     pub(super) servers: BTreeMap<Peer, ServerRecord>,
-    /// By the name of the state. `None` removes it.
+    /// Keyed by state name. `None` removes the state.
     pub(super) definitions: BTreeMap<String, Option<Vec<u8>>>,
 }
 
@@ -92,7 +93,7 @@ impl Draft {
     pub(super) fn put(&mut self, stream: Assignment) {
         let is_within = |some: &[Peer], all: &[Peer]| some.iter().all(|it| all.contains(it));
         debug_assert!(is_within(&stream.wanted, &stream.active));
-        // The holders of a deleted stream leave one by one.
+        // The holders of a deleted stream are removed one by one.
         debug_assert!(stream.phase == Phase::Deleted || is_within(&stream.active, &stream.holders));
         self.streams.insert(stream.number, stream);
     }
@@ -124,7 +125,7 @@ impl Draft {
     }
 }
 
-/// The server whose record is the state of this name.
+/// Parses the name of a state that holds a server record.
 pub(super) fn server_named(state: &[u8]) -> Option<Peer> {
     let number = std::str::from_utf8(state.strip_prefix(b"n")?).ok()?;
     u64::from_str_radix(number, 16).ok().map(Peer)
@@ -137,7 +138,7 @@ impl StateMachine for Catalog {
 
     fn apply(&mut self, change: &Change<'_>) -> Forgotten {
         let (name, value) = match *change {
-            // The streams that the catalog has lost are reported as left out.
+            // Streams that the catalog has lost are reported as left out instead.
             Change::PutState(trunkline_log::LOSS_STATE, _) => return Forgotten::All,
             Change::PutState(name, value) => (name, Some(value)),
             Change::RemoveState(name) => (name, None),
@@ -170,12 +171,12 @@ impl Catalog {
             catalog.set(name, Some(&state.value));
             catalog.definitions.follow(&catalog.log, name);
         }
-        // A host gets all definitions with its assignment.
+        // A host receives all definitions with its assignment.
         catalog.definitions.changed.clear();
         catalog
     }
 
-    /// Checks that no stream of an account has one of these subjects, but the one that has `own`.
+    /// Checks that no stream of the account claims any of `subjects`, ignoring the claims in `own`.
     pub(super) fn are_free(
         &mut self,
         account: &str,
@@ -195,13 +196,13 @@ impl Catalog {
         result
     }
 
-    /// The stream of this name, unless it is deleted.
+    /// The stream with this name, unless it is deleted.
     pub(super) fn named(&self, account: &str, name: &str) -> Option<&Arc<Assignment>> {
         self.streams
             .get(self.accounts.get(account)?.names.get(name)?)
     }
 
-    /// The mirrors of a stream, as many as an answer shows.
+    /// The mirrors of a stream, up to the number that a response lists.
     pub(super) fn mirrors_of(&self, stream: &Assignment) -> Vec<Arc<Assignment>> {
         const SHOWN_MAX: usize = 256;
         let account = self.accounts.get(&stream.account);
@@ -211,7 +212,7 @@ impl Catalog {
         mirrors.take(SHOWN_MAX).cloned().collect()
     }
 
-    /// The streams of an account, by name.
+    /// The streams of an account, ordered by name.
     pub(super) fn of_account(
         &self,
         account: &str,
@@ -261,7 +262,7 @@ impl Catalog {
         self.changed.insert(number);
     }
 
-    /// Adds a stream to what is derived, or takes it out.
+    /// Adds a stream to the derived indexes, or removes it.
     fn count(&mut self, stream: &Assignment, is_added: bool) {
         if stream.phase == Phase::Deleted {
             return;
@@ -297,7 +298,8 @@ impl Catalog {
             account.claims.put_back(&subjects);
             self.unfounded.extend(stream.founder.map(|_| stream.number));
         } else {
-            // A copy may bring a new stream before the deletion of an old one of its name.
+            // A snapshot may deliver a new stream before the deletion of an old one with the same
+            // name.
             if account.names.get(stream.name()) == Some(&stream.number) {
                 account.names.remove(stream.name());
             }

@@ -1,8 +1,8 @@
-//! This server's replica of the catalog: the committed states, and its member of their Raft group.
+//! This server's replica of the catalog: the committed states, and its member of the meta group.
 //! *Control path.*
 //!
-//! The catalog is stored like a stream with the number [`StreamId::CATALOG`], and its member is in
-//! the write-ahead log of the first shard.
+//! The catalog is stored like a stream with the number [`StreamId::CATALOG`]. Its member is in the
+//! write-ahead log of the first shard.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -22,7 +22,7 @@ use trunkline_jetstream::ids::{CATALOG_NAME, LogId, StreamId};
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Applied, Log, StreamDirectory};
 
-/// Subjects of a stream without a running server that the monitor gets.
+/// Maximum number of subjects reported to the monitor for a stream that has no live server.
 const SUBJECTS_REPORTED: usize = 8;
 
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(super) struct CatalogReplica {
 
 /// The number of the catalog's directory.
 pub(super) const CATALOG: u64 = StreamId::CATALOG.0;
-/// The name under which the API and the monitor show the catalog's group.
+/// The meta group's name in the API and the monitor.
 const GROUP_NAME: &str = "_meta_";
 const SEGMENT_BYTES: usize = 4 << 20;
 
@@ -57,7 +57,8 @@ impl CatalogReplica {
         }
     }
 
-    /// Begins a replica without entries: as one of these founders, or without any as a joiner.
+    /// Creates a replica without entries: as one of `founders`, or as a joining member if
+    /// `founders` is empty.
     pub(super) fn empty(
         identity: Identity,
         founders: Members,
@@ -95,13 +96,13 @@ impl CatalogReplica {
         &self.replica.group
     }
 
-    /// The number of its group, and the term and the index of its last entry.
+    /// The group's number, and the term and index of the last entry.
     pub(super) fn position(&self) -> (u64, u64, u64) {
         let (index, term) = self.replica.group.last();
         (self.replica.group.identity().group, term, index)
     }
 
-    /// Whether a majority of the configured servers has had an entry of the catalog.
+    /// Whether an entry of the catalog has reached a majority of the configured servers.
     pub(super) fn is_established(&self) -> bool {
         !self.catalog.servers.is_empty()
     }
@@ -110,8 +111,8 @@ impl CatalogReplica {
         self.replica.is_ready_to_lead(&self.catalog.log)
     }
 
-    /// The servers that belong into the catalog's group. One that is removed stays while it is up
-    /// and has streams, so that it hears where they go.
+    /// The servers that should be in the meta group. A removed server stays while it is up and
+    /// holds streams, so that it learns where they move.
     fn wanted_servers(&self, known_peers: &Peers) -> Vec<Peer> {
         let catalog = &self.catalog;
         let holds = |peer: Peer| {
@@ -126,7 +127,8 @@ impl CatalogReplica {
         wanted.map(|(peer, _)| *peer).collect()
     }
 
-    /// Applies what is committed, and sends copies. Returns whether the servers have changed.
+    /// Applies committed entries, and sends snapshots. Returns whether the server records have
+    /// changed.
     pub(super) fn apply(&mut self, context: &mut Context) -> bool {
         let CatalogReplica { catalog, replica } = self;
         let now = context.time.now;
@@ -142,11 +144,12 @@ impl CatalogReplica {
         std::mem::take(&mut catalog.have_servers_changed)
     }
 
-    /// Keeps the group's members in step with the servers. A leader that is unfit hands over.
+    /// Keeps the group's membership in sync with the server records. An unfit leader transfers
+    /// leadership.
     pub(super) fn change_membership(&mut self, known_peers: &Peers, now: Now) {
         let wanted = self.wanted_servers(known_peers);
         let CatalogReplica { catalog, replica } = self;
-        // A catalog that lacks entries may lack servers.
+        // A catalog with unapplied entries may be missing servers.
         let must_go = !catalog.servers.is_empty()
             && catalog.log.applied().index >= replica.group.committed()
             && replica.group.change_membership(&wanted, known_peers, now)
@@ -169,7 +172,7 @@ impl CatalogReplica {
         }
     }
 
-    /// Ends a run, and sends the frames of the group.
+    /// Ends a run, and sends the group's frames.
     pub(super) fn send_frames(&mut self, context: &mut Context) {
         let CatalogReplica { catalog, replica } = self;
         let others: Vec<Peer> = context.known_peers.servers.keys().copied().collect();
@@ -179,7 +182,7 @@ impl CatalogReplica {
             &others,
             context.time.now,
         );
-        // A suspect member asks for the read index.
+        // A suspect member requests the read index.
         replica.group.answer_questions(context.time.now);
         context.has_work |= catalog.log.applied().index < replica.group.committed()
             && !replica.is_receiving()
@@ -200,13 +203,13 @@ impl CatalogReplica {
         }
     }
 
-    /// The catalog's group as the API shows it.
+    /// Describes the meta group for the API.
     pub(super) fn describe(&self, known_peers: &Peers, now: Now) -> api::Cluster {
         let servers = self.wanted_servers(known_peers);
         ReplicaView(&self.replica).describe(GROUP_NAME.to_owned(), &servers, known_peers, now)
     }
 
-    /// Adds the group, its servers and the streams without a running server to a report.
+    /// Adds the meta group, its servers and the streams without a live server to `report`.
     pub(super) fn report(
         &self,
         report: &mut CatalogReport,

@@ -1,9 +1,10 @@
-//! The time of day that the streams of a cluster go by: that of most servers. *Control path.*
+//! Chooses the wall clock that a cluster's streams use: the one that most servers agree on.
+//! *Control path.*
 //!
-//! A leader stamps and expires messages, so its wrong clock would delete them on all replicas.
-//! docs/decisions/0047 has the rules.
+//! A leader timestamps and expires messages, so a wrong clock on the leader would delete messages
+//! on all replicas. See docs/decisions/0047 for the rules.
 //!
-//! Invariant: a server whose clock is near the median goes by its own clock.
+//! Invariant: a server whose clock is near the median uses its own clock.
 
 use super::outbox::Outbox;
 use serde::{Deserialize, Serialize};
@@ -15,22 +16,23 @@ use trunkline_base::log::Level;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::consumer::Moment;
 
-/// Clocks agree if they are at most so far apart.
+/// Two clocks agree if they differ by at most this much.
 const TOLERANCE: Duration = Duration::from_secs(2);
-/// An estimate falls by at most this much with each beat. A beat may be late, and is never early.
+/// Maximum decrease of a clock estimate per heartbeat. A heartbeat can arrive late, but never
+/// early.
 const DRIFT_A_BEAT: Duration = Duration::from_micros(250);
-/// A server that goes by another clock ignores smaller changes of its estimate.
+/// A server that uses another clock ignores changes of its estimate that are smaller than this.
 const JITTER: Duration = Duration::from_millis(100);
 
-/// A server's own clock, as its beats tell it.
+/// A reading of a server's own clock, as sent in its heartbeats.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Reading {
-    /// Nanoseconds since the Unix epoch: now, and at the origin of its monotonic clock. The second
-    /// number changes only with a step or a restart.
+    /// Nanoseconds since the Unix epoch: now, and at the origin of the monotonic clock. `origin`
+    /// only changes on a clock step or a restart.
     time: u64,
     origin: u64,
-    /// A majority has agreed with the clock since its last step.
+    /// A majority has agreed with this clock since its last step.
     is_confirmed: bool,
 }
 
@@ -38,15 +40,15 @@ pub(super) struct Reading {
 pub(super) struct Clocks {
     own: WallClock,
     is_confirmed: bool,
-    /// The last reading of each other server, and the estimate of its clock. One that is down still
-    /// counts: otherwise a wrong clock would rule as soon as its server is cut off.
+    /// Each other server's last reading, and the estimate of its clock. Servers that are down still
+    /// count. Otherwise a wrong clock would prevail as soon as its server was partitioned.
     others: BTreeMap<Peer, (Reading, WallClock)>,
-    /// The median, while the own clock is far from it.
+    /// The median clock, while the local clock is far from it.
     adopted: Option<WallClock>,
 }
 
 impl Clocks {
-    /// Takes the time on the server's own clock. Returns whether that was stepped.
+    /// Updates the local clock. Returns whether it was stepped.
     pub(super) fn set_own(&mut self, time: Moment) -> bool {
         let before = std::mem::replace(&mut self.own, time.clock());
         self.is_confirmed &= before.distance(self.own) <= TOLERANCE;
@@ -70,8 +72,9 @@ impl Clocks {
             .insert(peer, (reading, WallClock::showing(shown, now)));
     }
 
-    /// Compares the clocks of the servers that `counts`, and returns the one to go by. `is_slow`
-    /// says of a clock that the cluster has already seen a later time.
+    /// Compares the clocks of the servers that `counts` accepts, and returns the clock to use.
+    /// `is_slow` returns whether the cluster has already seen a later time than a given clock
+    /// shows.
     pub(super) fn review(
         &mut self,
         counts: impl Fn(Peer) -> bool,
@@ -84,7 +87,7 @@ impl Clocks {
         all.sort_cold();
         let is_near = |clock: WallClock| clock.distance(self.own) <= TOLERANCE;
         let near = all.iter().filter(|(clock, _)| is_near(*clock)).count();
-        // In a tie without evidence, the earlier clock wins, because it expires less.
+        // In a tie without evidence, the earlier clock wins, because it expires fewer messages.
         let median = match (all[(all.len() - 1) / 2], all[all.len() / 2]) {
             ((_, false), (later, true)) => later,
             ((earlier, false), (later, false))
@@ -110,7 +113,7 @@ impl Clocks {
         adopted.unwrap_or(self.own)
     }
 
-    /// The skew of the server's clock, as the rest of a sentence about the server.
+    /// Describes the local clock's skew, as the predicate of a sentence about the server.
     pub(super) fn skew(&self) -> Option<String> {
         let median = self.adopted?;
         let side = if self.own > median {
@@ -135,7 +138,7 @@ mod tests {
         WallClock::showing(Duration::from_secs(seconds), Now::ZERO)
     }
 
-    /// Sets the clocks of servers, lets them exchange beats, and returns what each goes by.
+    /// Sets the servers' clocks, exchanges heartbeats, and returns the clock that each server uses.
     fn agreed(servers: &mut [Clocks], shown: &[u64]) -> Vec<WallClock> {
         for (server, seconds) in servers.iter_mut().zip(shown) {
             server.set_own(Moment::on(clock(*seconds), Now::ZERO));

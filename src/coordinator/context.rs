@@ -1,7 +1,8 @@
-//! This server as every part of its coordinator sees it, and the ways to address other servers and
-//! clients. *Control path.*
+//! The state that all parts of the coordinator share, and helpers for sending to other servers and
+//! to clients. *Control path.*
 //!
-//! Invariant: an answer reaches its client only through the server at which the client has asked.
+//! Invariant: a response only reaches a client through the server to which the client sent its
+//! request.
 
 use super::beat::BeatTimer;
 use super::disk_watch::DiskWatch;
@@ -31,31 +32,31 @@ use trunkline_jetstream::stream;
 #[derive(Debug)]
 pub(super) struct Context {
     pub(super) setup: Setup,
-    /// Another number after each start.
+    /// A random boot id, which changes on every restart.
     pub(super) boot: u64,
     pub(super) rng: Rng,
-    /// Of the present call.
+    /// The time of the current call.
     pub(super) time: Moment,
     pub(super) known_peers: Arc<Peers>,
     pub(super) beat_timer: BeatTimer,
     pub(super) disk: DiskWatch,
     pub(super) rooms: RoomReports,
-    /// When this server, or another one that is up, was last seen to be slow.
+    /// When this server, or another live server, was last seen to be slow.
     pub(super) slow_at: Option<Now>,
     pub(super) outbox: Outbox,
-    /// The next run has something to do.
+    /// Whether the next run has work to do.
     pub(super) has_work: bool,
-    /// For names that clients see.
+    /// Generates names that are visible to clients.
     names: Secrets,
-    /// The accounts whose fronts can be given answers, by name.
+    /// The accounts whose fronts can receive responses, by name.
     accounts: BTreeMap<String, AccountId>,
-    /// Answers and receipts for accounts from which the coordinator has had no request.
+    /// Responses and receipts for accounts from which the coordinator has not had a request yet.
     unanswered: Vec<(String, HostCommand)>,
 }
 
-/// A request waits so much longer at most while servers are slow. Clients wait 5 s in all.
+/// Maximum extension of a request's deadline while servers are slow. Clients wait 5 s in total.
 const EXTENSION_MAX: Duration = Duration::from_millis(1500);
-/// A server that has been slow gets this time to catch up.
+/// Time that a server gets to catch up after it was slow.
 const RECOVERY: Duration = Duration::from_millis(500);
 
 impl Context {
@@ -82,14 +83,15 @@ impl Context {
         }
     }
 
-    /// Whether other servers should lead: this one is about to stop, or is short of room.
+    /// Whether other servers should lead instead, because this one is stopping or is short of
+    /// space.
     pub(super) fn is_leaving(&self) -> bool {
         self.setup.is_leaving
             || self.setup.server.capacity.disk.is_full()
             || self.rooms.is_cramped()
     }
 
-    /// Takes the room that a beat of another server reports.
+    /// Handles the free space report in another server's heartbeat.
     pub(super) fn handle_room(&mut self, peer: Peer, report: Option<RoomReport>) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
@@ -98,7 +100,7 @@ impl Context {
         }
     }
 
-    /// Works out the room of the servers that are up now.
+    /// Recomputes the free space of the servers that are currently up.
     pub(super) fn review_rooms(&mut self) {
         let capacity = &self.setup.server.capacity;
         let now = self.time.now;
@@ -111,7 +113,8 @@ impl Context {
         self.beat_timer.send_within(self.time.now, REPORT_WITHIN);
     }
 
-    /// The bytes that streams may reserve here, in memory and in files. A full disk has none.
+    /// The bytes that streams may reserve on this server, in memory and in files. A full disk
+    /// offers none.
     pub(super) fn free_capacity(&self) -> [u64; 2] {
         let [memory, files] = self.setup.capacity;
         [
@@ -124,13 +127,13 @@ impl Context {
         ]
     }
 
-    /// Whether a request that waits for other servers `until` then has waited enough.
+    /// Whether a request that waits for other servers, with the deadline `until`, has timed out.
     pub(super) fn is_overdue(&self, until: Now) -> bool {
         let recovered_at = self.slow_at.map_or(until, |at| at.after(RECOVERY));
         recovered_at.clamp(until, until.after(EXTENSION_MAX)) <= self.time.now
     }
 
-    /// The start of a server, as far as it is known.
+    /// A server's boot id, or 0 if it is unknown.
     pub(super) fn boot_of(&self, server: Peer) -> u64 {
         self.known_peers
             .servers
@@ -165,7 +168,7 @@ impl Context {
         self.answer(asked, payload, true);
     }
 
-    /// Sends an answer to the server of the client, which knows the client's subscription.
+    /// Sends a response to the client's server, which knows the client's subscription.
     pub(super) fn answer(&mut self, mut asked: ClientRequest, payload: Vec<u8>, is_refusal: bool) {
         if asked.audited.is_none() {
             asked.body = Base64Bytes::default();
@@ -199,7 +202,7 @@ impl Context {
         }
     }
 
-    /// Sends a command to the front of the account with this name.
+    /// Sends a command to the front of the named account.
     pub(super) fn tell_front(&mut self, name: String, command: HostCommand) {
         if let Some(account) = self.accounts.get(&name) {
             self.outbox.send_to_front(*account, command);
@@ -209,13 +212,13 @@ impl Context {
         }
     }
 
-    /// Answers for the account of this name go to its front from now on.
+    /// Records an account's id, so that responses can be sent to its front.
     pub(super) fn learn_account(&mut self, name: &str, id: AccountId) {
         self.accounts.insert(name.to_owned(), id);
     }
 
-    /// Passes on the answers whose accounts were unknown. It drops those of accounts that the shard
-    /// does not have either.
+    /// Forwards the responses whose accounts were unknown. Drops them if the shard does not know
+    /// the account either.
     pub(super) fn flush_answers(&mut self, network: &mut dyn Network) {
         for (name, command) in std::mem::take(&mut self.unanswered) {
             if let Some(account) = network.account(&name) {

@@ -1,4 +1,5 @@
-//! The requests that wait for a decision of the meta leader. Accounts take turns. *Control path.*
+//! Queues the requests that await a decision by the meta leader. Accounts are served round-robin.
+//! *Control path.*
 
 use super::context::Context;
 use std::time::Duration;
@@ -11,11 +12,11 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 #[derive(Debug, Default)]
 pub(super) struct DecisionQueue(FairQueue<Undecided>);
 
-/// A request, and the time at which it is given up.
+/// A request and its deadline.
 #[derive(Debug)]
 struct Undecided(ClientRequest, Now);
 
-/// How long a request waits for its turn, or for its stream.
+/// Maximum time that a request waits for its turn or for its stream.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl Queued for Undecided {
@@ -49,7 +50,7 @@ impl DecisionQueue {
         self.0.pop().map(|Undecided(asked, until)| (asked, until))
     }
 
-    /// Returns requests that were just popped to the front, in their order.
+    /// Returns just-popped requests to the front of the queue, in order.
     pub(super) fn put_back(&mut self, popped: Vec<(ClientRequest, Now)>) {
         let popped = popped
             .into_iter()

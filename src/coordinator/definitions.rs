@@ -1,11 +1,12 @@
-//! The definitions of lasting consumers, as the catalog keeps them. *Control path.*
+//! The catalog's copies of the definitions of long-lived consumers. *Control path.*
 //!
-//! A consumer lives in the log of its stream. The catalog has a copy of its definition, so that it
-//! comes back when no replica has that log any more: after the restart of a memory stream, or on a
-//! wiped server. The stream's leader keeps the copy current (`host/replica/defining.rs`).
+//! A consumer lives in its stream's log. The catalog keeps a copy of the definition, so that the
+//! consumer can be recreated when no replica has that log any more: after a restart of a memory
+//! stream, or on a wiped server. The stream's leader keeps the copy up to date
+//! (`host/replica/defining.rs`).
 //!
-//! Each definition is a state of its own: `c`, the number of the stream in hexadecimal, a dot, and
-//! the name of the consumer. Earlier versions keep such states without reading them.
+//! Each definition is a separate state, named `c`, the stream's number in hexadecimal, a dot, and
+//! the consumer's name. Earlier versions preserve these states without reading them.
 
 use serde::Deserialize;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,17 +15,17 @@ use trunkline_base::limits::SURVEYED_CONSUMERS;
 use trunkline_jetstream::consumer::config::{DEAD_LETTER_KEY, asked_letter_subject};
 use trunkline_log::Log;
 
-/// The catalog derives these sets from the states that hold definitions.
+/// Sets that the catalog derives from the definition states.
 #[derive(Debug, Default)]
 pub(super) struct Definitions {
-    /// The streams and consumers that have changed, until the coordinator has told the hosts.
+    /// The changed definitions, by stream and consumer, that have not been sent to the hosts yet.
     pub(super) changed: BTreeSet<(u64, String)>,
-    /// The streams that have definitions, and are gone.
+    /// Streams that no longer exist but still have definitions.
     pub(super) orphaned: BTreeSet<u64>,
 }
 
 impl Definitions {
-    /// Takes note of a state that the log has put or removed.
+    /// Updates the sets after the log has put or removed `state`.
     pub(super) fn follow(&mut self, log: &Log, state: &[u8]) {
         let Ok(state) = std::str::from_utf8(state) else {
             return;
@@ -46,7 +47,7 @@ impl Definitions {
     }
 }
 
-/// The name of the state with the definition of a consumer.
+/// The name of the state that holds a consumer's definition.
 pub(super) fn state_of(stream: u64, consumer: &str) -> String {
     format!("c{stream:x}.{consumer}")
 }
@@ -69,8 +70,8 @@ pub(super) fn of_stream(log: &Log, stream: u64) -> impl Iterator<Item = (&str, &
 
 type StateName = Box<[u8]>;
 
-/// The subjects for dead letters in the next definitions from the state `from` on, each with the
-/// number of its stream. Also returns the state to go on with.
+/// Scans one page of definitions, starting at the state `from`. Returns their dead letter subjects,
+/// each with its stream's number, and the state at which to continue.
 pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Option<StateName>) {
     let from = (Bound::Included(from.max(&b"c"[..])), Bound::Unbounded);
     let states = log.states().range::<[u8], _>(from);
@@ -87,7 +88,7 @@ pub(super) fn letter_subjects(log: &Log, from: &[u8]) -> (Vec<(u64, String)>, Op
     (found, states.next().map(|(state, _)| state.clone()))
 }
 
-/// The part of a definition that has the metadata.
+/// Deserializes only the metadata of a definition.
 #[derive(Deserialize)]
 struct WithMetadata {
     config: Metadata,

@@ -1,20 +1,21 @@
-//! The failure detector: the last beat of each other server, and which of them are up. *Control
-//! path.*
+//! The failure detector. It tracks every other server's last heartbeat, and which servers are up.
+//! *Control path.*
 //!
-//! A server is up from a beat which says that it hears this server too. Slow is not dead:
+//! A server is up once its heartbeat shows that it also receives this server's heartbeats. A slow
+//! server is not treated as dead:
 //!
-//! | what is seen | when the server is down |
+//! | observation | the server is considered down |
 //! |---|---|
-//! | its links end | at once |
-//! | its kernel answers nothing | after `unreachable_timeout` |
-//! | its kernel answers, and its process says nothing | after `peer_timeout` |
-//! | bytes come on any link, however slowly | never |
+//! | its links close | immediately |
+//! | its kernel does not respond | after `unreachable_timeout` |
+//! | its kernel responds, but its process is silent | after `peer_timeout` |
+//! | bytes arrive on any link, however slowly | never |
 //!
-//! After a pause of this server, both times begin anew.
+//! Both timeouts restart after a pause of this server.
 //!
 //! Invariants
-//! - A server that is up is heard.
-//! - This server has no entry, and there are at most [`SERVERS_MAX`].
+//! - A server that is up also has `is_heard` set.
+//! - This server has no entry, and there are at most [`SERVERS_MAX`] entries.
 
 use super::beat::Beat;
 use super::context::Context;
@@ -28,9 +29,9 @@ use trunkline_jetstream::cluster::{BEAT_EVERY, messages, subjects};
 #[derive(Debug)]
 pub(super) struct FailureDetector {
     heard: BTreeMap<Peer, Heard>,
-    /// When the last pause of this server has ended.
+    /// When this server's last pause ended.
     resumed_at: Now,
-    /// When a server last came up, this one included.
+    /// When any server, including this one, last came up.
     joined_at: Now,
 }
 
@@ -39,15 +40,16 @@ struct Heard {
     beat: Beat,
     at: Now,
     signs: PeerLiveness,
-    /// Another start under its name has sent a beat since, so the signs may be of that one.
+    /// Another process with the same name has sent a heartbeat since, so the liveness data may be
+    /// that process's.
     has_twin: bool,
-    /// It shows signs of life, and its links are open.
+    /// The server is alive, and its links are open.
     is_heard: bool,
-    /// Since when it and this server hear each other.
+    /// Since when it and this server have been receiving each other's heartbeats.
     up_since: Option<Now>,
 }
 
-/// A server without beats makes way for a later one of its name after this time.
+/// After this long without heartbeats, a server is replaced by a later one with the same name.
 const TWIN_AFTER: Duration = Duration::from_millis(1500);
 const SERVERS_MAX: usize = 2048;
 
@@ -70,12 +72,13 @@ impl FailureDetector {
         }
     }
 
-    /// This server has stood still, so the beats of the others wait in its sockets.
+    /// Records that this server was paused, so the other servers' heartbeats are still unread in
+    /// its sockets.
     pub(super) fn handle_pause(&mut self, now: Now) {
         self.resumed_at = now;
     }
 
-    /// Records a beat, and returns it with its server unless it is ignored.
+    /// Records a heartbeat. Returns it with its sender, unless it is ignored.
     pub(super) fn handle_beat(
         &mut self,
         bytes: &[u8],
@@ -91,7 +94,7 @@ impl FailureDetector {
         if beat.boot == context.boot {
             return None;
         } else if has_spread_sessions && !beat.spreads_sessions {
-            // It would serve the first stream of an account as if that were the only one.
+            // That server would treat an account's first session stream as the only one.
             context.outbox.log_once(&format!(
                 "Server {:?} runs an earlier release, and takes no part in JetStream: this cluster \
                  has an account with several MQTT session stores",
@@ -104,7 +107,8 @@ impl FailureDetector {
         let known = self.heard.get(&peer);
         let is_twin = known.is_some_and(|known| known.is_heard && known.beat.boot != beat.boot);
         if peer == context.known_peers.me || is_twin {
-            // After a power cut, the beats of a server may overtake the end of its old links.
+            // After a power loss, a server's new heartbeats may arrive before its old links are
+            // closed.
             if known.is_none_or(|known| now.since(known.at) < 2 * BEAT_EVERY) {
                 let name = &beat.name;
                 context.outbox.log_once(&format!(
@@ -150,7 +154,7 @@ impl FailureDetector {
         self.heard.get_mut(&peer).map(|one| (peer, &mut one.beat))
     }
 
-    /// Finds out which servers are up. It runs with each beat of this server at least.
+    /// Re-evaluates which servers are up. Runs at least once per local heartbeat.
     pub(super) fn review(&mut self, context: &Context, network: &mut dyn Network) {
         let now = context.time.now;
         let boot = context.boot;
@@ -174,30 +178,30 @@ impl FailureDetector {
         debug_assert!(!self.heard.contains_key(&context.known_peers.me));
     }
 
-    /// The other servers that are up, of any cluster.
+    /// The other servers that are up, in any cluster.
     pub(super) fn up(&self) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
         let up = self.heard.iter().filter(|(_, one)| one.up_since.is_some());
         up.map(|(peer, one)| (*peer, &one.beat))
     }
 
-    /// The other servers that are up, and in the JetStream cluster with this id.
+    /// The other servers that are up and in the JetStream cluster with this id.
     pub(super) fn up_in(&self, cluster: u64) -> impl Iterator<Item = (Peer, &Beat)> + Clone {
         self.up().filter(move |(_, beat)| beat.cluster == cluster)
     }
 
-    /// Each server that has ever been heard, with its last beat, and since when it is up.
+    /// Every server ever seen, with its last heartbeat and the time since which it has been up.
     pub(super) fn all(&self) -> impl Iterator<Item = (Peer, &Beat, Option<Now>)> {
         self.heard
             .iter()
             .map(|(peer, one)| (*peer, &one.beat, one.up_since))
     }
 
-    /// Whether a server is alive, which it can be without hearing this one.
+    /// Whether a server is alive, even if it does not receive this server's heartbeats.
     pub(super) fn is_heard(&self, server: Peer) -> bool {
         self.heard.get(&server).is_some_and(|one| one.is_heard)
     }
 
-    /// The last beat of a server, which may be down.
+    /// The last heartbeat of a server, which may be down.
     pub(super) fn last_beat(&self, server: Peer) -> Option<&Beat> {
         self.heard.get(&server).map(|one| &one.beat)
     }
@@ -207,30 +211,31 @@ impl FailureDetector {
         known.map(|one| one.signs.clone()).unwrap_or_default()
     }
 
-    /// Whether this server has just stood still, or one that is up is slow.
+    /// Whether this server was just paused, or any live server is slow.
     pub(super) fn is_any_slow(&self, now: Now) -> bool {
         let mut up = self.heard.values().filter(|one| one.up_since.is_some());
         !self.has_waited_for(now, now) || up.any(|one| one.signs.is_slow(now))
     }
 
-    /// How long ago the last beat of a server came.
+    /// Time since a server's last heartbeat.
     pub(super) fn silence(&self, server: Peer, now: Now) -> Option<Duration> {
         self.heard.get(&server).map(|one| now.since(one.at))
     }
 
-    /// How long the servers that are up have all been running without a beat from this one.
+    /// How long all live servers have been running without a heartbeat from `server`.
     pub(super) fn awaited_for(&self, server: Peer, now: Now) -> Duration {
         let heard_at = self.heard.get(&server).map_or(Now::ZERO, |one| one.at);
         now.since(heard_at.max(self.joined_at))
     }
 
-    /// The boots of the servers that are heard.
+    /// The boot ids of the servers that are alive.
     pub(super) fn heard_boots(&self) -> Vec<u64> {
         let heard = self.heard.values().filter(|one| one.is_heard);
         heard.map(|one| one.beat.boot).collect()
     }
 
-    /// Whether beats that were due at `deadline` are missing, and do not only wait to be read.
+    /// Whether heartbeats that were due at `deadline` are really missing, rather than unread after
+    /// a pause.
     pub(super) fn has_waited_for(&self, deadline: Now, now: Now) -> bool {
         deadline.max(self.resumed_at.after(2 * BEAT_EVERY)) <= now
     }

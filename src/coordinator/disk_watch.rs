@@ -1,9 +1,9 @@
-//! Finds out from beat to beat whether this server's disk stands still. *Control path.*
+//! Checks at every heartbeat whether this server's disk is making progress. *Control path.*
 //!
-//! | the disk has had work and finished none | it is | so |
+//! | pending work without progress | state | consequence |
 //! |---|---|---|
 //! | for [`STALL_MIN`] | stalled | new streams avoid the server |
-//! | for twice `peer_timeout` | stuck | the server is not healthy, and logs that |
+//! | for twice `peer_timeout` | stuck | the server is unhealthy, and logs that |
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -12,10 +12,11 @@ use trunkline_jetstream::cluster::BEAT_EVERY;
 
 #[derive(Debug, Default)]
 pub(super) struct DiskWatch {
-    /// The progress of the disk while it has work, and the beat that has first seen it.
+    /// The disk's progress counter while it has work, and when that value was first observed.
     progress: Option<(u64, Now)>,
     observed_at: Now,
-    /// The time without progress. Pauses of this server do not count, since it sees none then.
+    /// Time without progress. Pauses of this server do not count, because it cannot observe
+    /// progress during them.
     still_for: Duration,
     is_stuck: bool,
 }
@@ -23,8 +24,9 @@ pub(super) struct DiskWatch {
 const STALL_MIN: Duration = Duration::from_secs(1);
 
 impl DiskWatch {
-    /// Takes the count of finished writes, which is `None` while the disk has no work, and the
-    /// longest pause that is forgiven. Returns a line for the log if the verdict has changed.
+    /// Records an observation. `progress` is the count of completed writes, or `None` while the
+    /// disk is idle. `patience` is the longest tolerated pause. Returns a log line if the verdict
+    /// has changed.
     pub(super) fn observe(
         &mut self,
         progress: Option<u64>,
@@ -59,7 +61,7 @@ impl DiskWatch {
             .is_some_and(|(_, since)| now.since(since) >= STALL_MIN)
     }
 
-    /// How long the disk has finished nothing, if it is stuck.
+    /// If the disk is stuck, how long it has made no progress.
     pub(super) fn stuck_for(&self) -> Option<Duration> {
         self.is_stuck.then_some(self.still_for)
     }
@@ -71,7 +73,8 @@ mod tests {
 
     const PATIENCE: Duration = Duration::from_secs(4);
 
-    /// Shows one progress at the beats of some seconds. Returns the levels of the logged lines.
+    /// Reports the same progress at every heartbeat for `seconds`. Returns the levels of the logged
+    /// lines.
     fn watch(disk: &mut DiskWatch, progress: Option<u64>, seconds: u64) -> Vec<Level> {
         let end = disk.observed_at.after(Duration::from_secs(seconds));
         let mut levels = Vec::new();

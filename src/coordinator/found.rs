@@ -1,9 +1,9 @@
-//! The streams that the start has found in the store, until a host gets them. *Control path.*
+//! Holds the streams found in the store at startup, until they are given to a host. *Control path.*
 //!
-//! They wait until the catalog is current. A stream then goes to a host, is offered for adoption if
-//! it has never been in a cluster, or is left out and stays as it is.
+//! The streams wait until the catalog has caught up. Each is then given to a host, or offered for
+//! adoption if it has never been in a cluster, or left out with its files untouched.
 //!
-//! Invariant: no stream is added after the start.
+//! Invariant: no stream is added after startup.
 
 use super::beat::Declined;
 use super::catalog::Catalog;
@@ -27,16 +27,16 @@ use trunkline_wal::Replay;
 
 #[derive(Debug, Default)]
 pub(super) struct FoundStreams {
-    /// The streams that no host has got, by their numbers.
+    /// The streams not yet given to a host, by number.
     unclaimed: BTreeMap<u64, Unclaimed>,
-    /// The cluster does not run these streams from the files here, which stay untouched.
+    /// Streams that the cluster does not run from the local files. The files stay untouched.
     left_out: BTreeMap<u64, LeftOut>,
 }
 
 #[derive(Debug)]
 struct Unclaimed {
     found: FoundFiles,
-    /// `None` if it cannot be read.
+    /// `None` if the entry cannot be read.
     entry: Option<Entry>,
     has_been_in_cluster: bool,
 }
@@ -56,7 +56,8 @@ impl Unclaimed {
 }
 
 impl FoundStreams {
-    /// Pairs streams with their members. It removes unfinished streams and stray members.
+    /// Pairs streams with their Raft members. Removes incompletely created streams, and members
+    /// without a stream.
     pub(super) fn new(
         streams: Vec<(Arc<StreamDirectory>, Restored)>,
         mut replay: Replay,
@@ -138,14 +139,15 @@ impl FoundStreams {
         self.unclaimed.values().any(|one| one.has_been_in_cluster)
     }
 
-    /// Gives up the files of a stream, to a host or for their removal.
+    /// Hands over a stream's files, for a host or for removal.
     pub(super) fn claim(&mut self, number: u64) -> Option<FoundFiles> {
         self.unclaimed
             .remove(&number)
             .map(|unclaimed| unclaimed.found)
     }
 
-    /// A host has ended this stream and kept its files, because the catalog does not place it here.
+    /// Records that a host has stopped this stream but kept its files, because the catalog does not
+    /// place it here.
     pub(super) fn mark_abandoned(&mut self, stream: &Assignment) {
         let left = LeftOut {
             account: stream.account.clone(),
@@ -155,13 +157,14 @@ impl FoundStreams {
         self.left_out.insert(stream.number, left);
     }
 
-    /// The catalog names this server as a holder of the stream, so it is not left out.
+    /// Records that the catalog lists this server as a holder of the stream, so the stream is not
+    /// left out.
     pub(super) fn mark_placed(&mut self, number: u64) {
         self.left_out.remove(&number);
     }
 
-    /// Offers a stream that the catalog does not place here for adoption, or leaves it out.
-    /// Returns what the catalog's leader must be told.
+    /// Offers a stream that the catalog does not place here for adoption, or leaves it out. Returns
+    /// the update to send to the meta leader.
     pub(super) fn offer(
         &mut self,
         number: u64,
@@ -177,7 +180,7 @@ impl FoundStreams {
             .get(&me)
             .is_some_and(|it| it.declined.contains(&number));
         let before = self.left_out.get(&number).map(|it| it.reason);
-        // An operator has asked for its adoption.
+        // An operator has requested the stream's adoption.
         if !is_declined
             && matches!(
                 before,
@@ -236,7 +239,8 @@ impl FoundStreams {
             catalog,
             &mut context.outbox,
         );
-        // Otherwise its old messages would come back when the other stream is deleted.
+        // Without a decline, the stream's old messages would reappear when the other stream is
+        // deleted.
         matches!(
             reason,
             Reason::Taken {
@@ -247,7 +251,7 @@ impl FoundStreams {
         .then_some(StatusUpdate::Decline(number))
     }
 
-    /// Notes that a stream stays as it is. The log says so once.
+    /// Marks a stream as left out, and logs that once.
     fn leave_out(&mut self, number: u64, left: LeftOut, catalog: &Catalog, outbox: &mut Outbox) {
         if !self.left_out.contains_key(&number) {
             let LeftOutReport {
@@ -264,7 +268,8 @@ impl FoundStreams {
         self.left_out.insert(number, left);
     }
 
-    /// How many streams this server offers for adoption, or will when its catalog is current.
+    /// The number of streams that this server offers for adoption, or will offer once its catalog
+    /// has caught up.
     pub(super) fn offer_count(&self, catalog: Option<&Catalog>) -> usize {
         let is_known = |number: &u64| catalog.is_some_and(|it| it.streams.contains_key(number));
         let found = self.unclaimed.iter();
@@ -293,7 +298,8 @@ impl FoundStreams {
         all.take(REPORTED_MAX).collect()
     }
 
-    /// The streams that are left out. On a server that is shut out of its cluster, all are.
+    /// Lists the streams that are left out. On a server that is shut out of its cluster, that is
+    /// all streams.
     pub(super) fn report(
         &self,
         catalog: Option<&Catalog>,

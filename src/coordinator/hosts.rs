@@ -1,9 +1,9 @@
-//! The hosts on this server: which of them get the list of peers, and how many streams each has.
+//! Tracks this server's hosts: which ones receive the peer list, and how many streams each has.
 //! *Control path.*
 //!
 //! Invariants
-//! - A host gets the list of peers before its first stream, and again after each change.
-//! - Each stream counts once for its host and once for its shard, and no count is 0.
+//! - A host receives the peer list before its first stream, and again after every change.
+//! - Each stream is counted once for its host and once for its shard, and no stored count is 0.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -17,16 +17,15 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 
 #[derive(Debug, Default)]
 pub(super) struct Hosts {
-    /// The hosts that get the list of peers.
+    /// The hosts that receive the peer list.
     known: BTreeSet<HostId>,
-    /// The streams on each shard: of each host, and of all accounts.
+    /// Stream counts per host, and per shard across all accounts.
     counts: BTreeMap<HostId, usize>,
     totals: BTreeMap<ShardId, usize>,
     capacities: BTreeMap<AccountId, Arc<AccountCapacity>>,
 }
 
-/// The lowest [`Assignment::ordinal`] that no stream has. Such numbers spread evenly over any
-/// number of shards.
+/// The lowest unused [`Assignment::ordinal`]. Such numbers spread evenly over any number of shards.
 pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
     let mut is_taken = vec![false; catalog.streams.len() + 1];
     let streams = catalog.streams.values();
@@ -41,7 +40,7 @@ pub(super) fn free_ordinal(catalog: &Catalog) -> u32 {
 }
 
 impl Hosts {
-    /// A host gets the list of peers from now on.
+    /// Subscribes a host to the peer list.
     pub(super) fn register(&mut self, host: HostId, context: &mut Context) {
         if self.known.insert(host) {
             context
@@ -58,16 +57,16 @@ impl Hosts {
         }
     }
 
-    /// Chooses the host for a further stream of this account, and counts it. A replicated stream
-    /// gets the shard with the same number on all servers, so that few replica links are needed.
-    /// Any other goes to the host with the fewest streams.
+    /// Chooses the host for a new stream of this account, and counts the stream. A replicated
+    /// stream gets the same shard number on all servers, so that few replica links are needed. Any
+    /// other stream goes to the host with the fewest streams.
     pub(super) fn add_stream(
         &mut self,
         account: AccountId,
         stream: &Assignment,
         context: &Context,
     ) -> HostId {
-        // Servers that share a machine begin with different shards.
+        // Servers that share a machine start with different shards.
         let count = context.setup.shards;
         let place = context
             .known_peers
@@ -108,7 +107,7 @@ impl Hosts {
         );
     }
 
-    /// All hosts of an account share this capacity.
+    /// The capacity shared by all hosts of an account.
     pub(super) fn capacity(&mut self, account: AccountId) -> Arc<AccountCapacity> {
         Arc::clone(self.capacities.entry(account).or_default())
     }

@@ -1,5 +1,4 @@
-//! Derives the known peers from the beats and from the catalog's records of servers. *Control
-//! path.*
+//! Derives the peer list from heartbeats and from the catalog's server records. *Control path.*
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -10,7 +9,7 @@ use trunkline_base::clock::WallClock;
 use trunkline_base::log::Level;
 use trunkline_consensus::{ABSENT_WAIT, PeerLiveness, Peers, Presence};
 
-/// The peers of the JetStream cluster with the id `cluster`, as they are now.
+/// Builds the current peer list of the JetStream cluster with the id `cluster`.
 pub(super) fn derive(
     cluster: u64,
     clock: WallClock,
@@ -69,7 +68,7 @@ pub(super) fn derive(
     for (peer, server) in servers.iter_mut().filter(|(_, it)| !it.is_up) {
         server.is_overdue = detector.awaited_for(*peer, context.time.now) >= ABSENT_WAIT;
     }
-    // Earlier versions name no cluster, and have no gateways.
+    // Earlier versions report no cluster name, and do not support gateways.
     if setup.gateways.is_empty() {
         let is_own = |it: &Presence| ["", &setup.cluster_name].contains(&&*it.cluster_name);
         if servers.values().all(is_own) {
@@ -104,7 +103,7 @@ pub(super) fn log_changes(
         let was_up = old.servers.get(peer).is_some_and(|before| before.is_up);
         if was_up != server.is_up {
             let (level, what) = match was_up {
-                // After a long pause of this server, the beats that have waited for it say so.
+                // After a long pause of this server, the queued heartbeats report this.
                 true if detector.is_heard(*peer) => {
                     (Level::Warn, "has lost contact with this server")
                 }

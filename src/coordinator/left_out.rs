@@ -1,9 +1,9 @@
-//! Streams whose files are on this server, and that the cluster does not run from them. *Control
-//! path.*
+//! Streams whose files are on this server, but that the cluster does not run from those files.
+//! *Control path.*
 //!
-//! Each is a trouble until an operator brings it back or removes its files. A stream whose name or
-//! subjects were taken is *declined* in the catalog, so that it does not return by itself when the
-//! other stream is deleted. A request for its adoption takes that back.
+//! Each raises an alert until an operator brings it back or removes its files. A stream whose name
+//! or subjects were taken is marked as *declined* in the catalog, so that it does not reappear on
+//! its own when the other stream is deleted. An adoption request revokes that mark.
 
 use super::catalog::Catalog;
 use trunkline_api::json::Time;
@@ -19,30 +19,32 @@ pub(super) struct LeftOut {
 
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Reason {
-    /// It is from the server's time alone, and a stream of the cluster is in its way.
+    /// The stream dates from the server's standalone time, and conflicts with a stream of the
+    /// cluster.
     Taken {
         created: Time,
         last: u64,
-        /// The catalog has noted that.
+        /// Whether the catalog has recorded the stream as declined.
         is_declined: bool,
     },
-    /// It has been in a cluster, and the catalog does not place it here.
+    /// The stream has been in a cluster, but the catalog does not place it here.
     Unplaced,
     Unreadable,
-    /// It belongs to a catalog without a leader, and the other servers have another one.
+    /// The stream belongs to a leaderless catalog, while the other servers have a different
+    /// catalog.
     ShutOut,
 }
 
-/// Streams in a beat, and in a report. Further ones move up when these are dealt with.
+/// Maximum number of streams in a heartbeat or a report. Further ones appear as these are resolved.
 pub(super) const REPORTED_MAX: usize = 256;
 
-/// Stands for the account and the name of a stream in a beat.
+/// Hashes a stream's account and name, to identify it in a heartbeat.
 pub(super) fn key_of(account: &str, stream: &str) -> u64 {
     fnv_1a_64(format!("{account} {stream}").as_bytes())
 }
 
 impl LeftOut {
-    /// Says why the stream with this number is left out, and what an operator can do.
+    /// Explains why stream `number` is left out, and what an operator can do about it.
     pub(super) fn explain(&self, number: u64, catalog: Option<&Catalog>) -> LeftOutReport {
         const DETACH: &str = "To bring it back, stop this server, run \"trunkline store detach\" on \
                               its store, and start it again";

@@ -1,47 +1,48 @@
-//! The part of one server that keeps it in its cluster. It is pure, as a host is. *Control path.*
+//! The coordinator: the part of a server that keeps it in its JetStream cluster. Like a host, it
+//! does no I/O itself. *Control path.*
 //!
-//! A [`Coordinator`] only routes inputs to its parts, and runs these in turn. Each file uses only
-//! those above it.
+//! A [`Coordinator`] only routes inputs to its parts, and runs them in order. Each file below uses
+//! only the files above it.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `setup` | the configuration, and the questions for the shard |
-//! | `outbox` | everything that the shard is to do |
-//! | `operator_request` | reads the requests of the system account |
-//! | `rooms` | reports the room of this server, and works out that of the others |
-//! | `beat` | what a server tells all others, and when |
-//! | `disk_watch` | whether the disk of this server stands still |
-//! | `context` | this server as every part sees it; sends messages and answers |
-//! | `detector` | the beats of the other servers, and which of these are up |
-//! | `definitions` | what the catalog keeps of consumers |
+//! | `setup` | the configuration, and the queries to the shard |
+//! | `outbox` | the outputs for the shard to execute |
+//! | `operator_request` | parses the requests of the system account |
+//! | `rooms` | reports this server's free space, and estimates that of the others |
+//! | `beat` | the heartbeat, and when it is sent |
+//! | `disk_watch` | detects that this server's disk is stalled |
+//! | `context` | state shared by all parts; sends messages and responses |
+//! | `detector` | the other servers' heartbeats, and which servers are up |
+//! | `definitions` | the catalog's copies of consumer definitions |
 //! | `catalog` | the committed states of the catalog |
-//! | `known_peers` | derives the known peers from the beats and the catalog |
-//! | `removals` | removes directories and members that no host has |
-//! | `clocks` | the time of day that most servers agree on |
-//! | `catalog_replica` | the catalog with this server's member of its Raft group |
+//! | `known_peers` | derives the peer list from the heartbeats and the catalog |
+//! | `removals` | removes directories and members that no host owns |
+//! | `clocks` | the wall-clock time that most servers agree on |
+//! | `catalog_replica` | the catalog, with this server's member of the meta group |
 //! | `left_out` | why the cluster does not run a stream whose files are here |
-//! | `found` | the streams that the start has found; offers them for adoption |
-//! | `hosts` | the hosts here, and the choice of a shard for a stream |
-//! | `request_counts` | the requests to the API that each server has counted |
-//! | `usage`, `sums` | what the streams of accounts hold |
-//! | `balancer` | spreads the leaders of streams |
-//! | `assignments` | tells the hosts here which replicas to run |
+//! | `found` | the streams found at startup; offers them for adoption |
+//! | `hosts` | the local hosts, and the choice of a shard for a stream |
+//! | `request_counts` | each server's counts of API requests |
+//! | `usage`, `sums` | the usage of streams and accounts |
+//! | `balancer` | balances stream leaders |
+//! | `assignments` | instructs the local hosts which replicas to run |
 //! | `stream_moves` | holds back commands while a stream moves to another shard |
-//! | `membership` | founds, joins, repairs and rescues the catalog's group |
-//! | `decision_queue` | requests that wait for a round of the leader |
-//! | `offline_consumers` | lists the consumers of a stream that cannot answer |
-//! | `requests` | takes requests to the server that answers them, and holds them meanwhile |
-//! | `leader` | the catalog's leader: its rounds, decisions and upkeep |
-//! | `status` | collects the beat, and the report for the monitor |
+//! | `membership` | founds, joins, repairs and rescues the meta group |
+//! | `decision_queue` | requests waiting for a round of the meta leader |
+//! | `offline_consumers` | lists the consumers of a stream that cannot respond |
+//! | `requests` | routes requests to the responsible server, and holds them meanwhile |
+//! | `leader` | the meta leader: its rounds, decisions and upkeep |
+//! | `status` | builds the heartbeat, and the report for the monitor |
 //!
 //! How to use a [`Coordinator`]
-//! - Give it each input by its `handle_*` method. Then, and at [`Coordinator::poll_timeout`], call
-//!   [`Coordinator::run`].
-//! - After that, carry out all that [`Coordinator::poll_output`] returns.
+//! - Pass each input to its `handle_*` method. Then call [`Coordinator::run`], and call it again at
+//!   [`Coordinator::poll_timeout`].
+//! - After each run, execute everything that [`Coordinator::poll_output`] returns.
 //!
-//! Invariant: there is a leader only while the server has a replica of the catalog.
+//! Invariant: `leader` is set only while the server has a replica of the catalog.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod assignments;
@@ -129,9 +130,9 @@ pub struct Coordinator {
     usage: Usage,
     balancer: LeadBalancer,
     requests: WaitingRequests,
-    /// When replicas here were found to have forked, by account and name.
+    /// When local replicas were found to have forked, by account and name.
     forks: BTreeMap<(String, String), Now>,
-    /// While it leads the catalog.
+    /// Set while this server is the meta leader.
     leader: Option<Box<Leader>>,
     is_stopping: bool,
 }
@@ -140,15 +141,16 @@ const BEATS: InterestId = InterestId(1);
 const PRESENCE: InterestId = InterestId(2);
 const OPERATORS: InterestId = InterestId(3);
 const RESCUE: InterestId = InterestId(4);
-/// The first of three by which a hub picks one server for a request to the domain. The request
-/// itself is mapped, and comes to [`OPERATORS`].
+/// The first of three subscriptions that let a hub pick one server for a request to the domain. The
+/// request itself is mapped, and arrives at [`OPERATORS`].
 const OF_DOMAIN: InterestId = InterestId(5);
-/// Each cluster that the server has been in since its start has a further one.
+/// The first inbox subscription. Each cluster that the server has been in since startup gets the
+/// next id.
 const FIRST_INBOX: InterestId = InterestId(8);
 
 impl Coordinator {
-    /// `found` has the directories of the store, and `replay` its members. `seed` is another one
-    /// after each start.
+    /// `found` holds the store's directories, and `replay` its Raft members. `seed` must differ on
+    /// every start.
     pub fn new(
         setup: Setup,
         found: Vec<(Arc<StreamDirectory>, Restored)>,
@@ -211,7 +213,8 @@ impl Coordinator {
         }
     }
 
-    /// `own` is on the server's own clock, and the coordinator goes by that of the cluster.
+    /// Sets the current time. `own` is on the server's own clock, while the coordinator uses the
+    /// cluster's clock.
     fn set_time(&mut self, own: Moment) {
         if self.clocks.set_own(own) {
             self.context.beat_timer.send_soon();
@@ -220,7 +223,8 @@ impl Coordinator {
         self.context.time = agreed.map_or(own, |clock| Moment::on(clock, own.now));
     }
 
-    /// Takes the configuration after a reload, a change of accounts, or in lame duck mode.
+    /// Applies a new configuration after a reload, a change of accounts, or entering lame duck
+    /// mode.
     pub fn handle_setup(&mut self, setup: Setup) {
         if setup.is_leaving != self.context.setup.is_leaving {
             self.context.beat_timer.send_soon();
@@ -230,13 +234,14 @@ impl Coordinator {
         self.context.has_work = true;
     }
 
-    /// Subscriptions of the system account have begun or ended, on any server.
+    /// Handles a change in the system account's subscriptions, on any server.
     pub fn handle_interest_change(&mut self) {
         self.requests.retry_soon();
         self.context.has_work = true;
     }
 
-    /// Takes what a subscription has got. `is_from_client`: of this server.
+    /// Handles a message for one of the coordinator's subscriptions. `is_from_client` means that a
+    /// client of this server published it.
     pub fn handle_message(
         &mut self,
         id: InterestId,
@@ -274,7 +279,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes a message to the API in the system account. Each server gets one about a rescue.
+    /// Handles an API request in the system account. Every server receives a rescue request.
     fn handle_operator_message(
         &mut self,
         message: &Publication<'_>,
@@ -368,7 +373,8 @@ impl Coordinator {
                     self.context.outbox.send_to_host(host, command);
                 }
             }
-            // The sender repeats its message to the next leader, or its survey has ended.
+            // The sender will resend its message to the next leader, or its survey has already
+            // ended.
             (
                 ControlMessage::Updates(..)
                 | ControlMessage::Redefined(..)
@@ -387,7 +393,7 @@ impl Coordinator {
         self.hosts.register(host, context);
         match message.news {
             HostEvent::Request(mut asked) => {
-                // Its answer goes to this host's account.
+                // The response will go to this host's account.
                 context.learn_account(&asked.account, message.account);
                 if asked.hops == 0 {
                     asked.origin = context.known_peers.me;
@@ -437,14 +443,14 @@ impl Coordinator {
         }
     }
 
-    /// A move is over, and `host` has answered for it.
+    /// Completes a move whose result `host` has reported.
     fn finish_move(&mut self, number: u64, host: HostId) {
         self.moves.finish(host.0);
         let place = self.assignments.place_of(number);
         self.usage.handle_move(number, host.0, place);
     }
 
-    /// The work for a file is done.
+    /// Handles the result of a file operation.
     pub fn handle_file_result(&mut self, id: LogId, ticket: Ticket, result: FileResult) {
         self.context.has_work = true;
         let own = self.membership.replica_mut();
@@ -455,7 +461,7 @@ impl Coordinator {
         }
     }
 
-    /// Takes what the write-ahead log says about the member of a stream.
+    /// Handles an event from the write-ahead log about a stream's member.
     pub fn handle_wal_news(&mut self, stream: StreamId, news: News) {
         self.context.has_work = true;
         if stream == StreamId::PROMISE {
@@ -470,7 +476,7 @@ impl Coordinator {
         }
     }
 
-    /// Does one slice of the work that is due.
+    /// Runs one slice of the work that is due.
     pub fn run(&mut self, time: Moment, network: &mut dyn Network) {
         self.set_time(time);
         self.context.has_work = false;
@@ -505,30 +511,30 @@ impl Coordinator {
         self.submit_file_ops();
     }
 
-    /// The server stops: what the catalog has applied is written.
+    /// Prepares for shutdown by writing out everything that the catalog has applied.
     pub fn stop(&mut self) {
         self.is_stopping = true;
         self.submit_file_ops();
     }
 
-    /// Returns the next thing that the shard must do.
+    /// Returns the next output for the shard to execute.
     pub fn poll_output(&mut self) -> Option<Output> {
         self.moves.poll(&mut self.context.outbox, &self.assignments)
     }
 
-    /// When [`Coordinator::run`] has something to do.
+    /// The next time at which [`Coordinator::run`] has work.
     pub fn poll_timeout(&self) -> Now {
         if self.context.has_work {
             return Now::ZERO;
         }
         let own = (self.membership.replica()).filter(|_| self.membership.is_running());
         let replica = own.map_or(Now::NEVER, |own| own.replica.next_time());
-        // All slower timers are looked at with each beat.
+        // All slower timers are checked on every heartbeat.
         let beat = self.context.beat_timer.next_time();
         beat.min(replica).min(self.requests.next_time())
     }
 
-    /// Finds out which servers are up, and tells the other parts if that has changed.
+    /// Determines which servers are up, and notifies the other parts of any change.
     fn update_known_peers(&mut self, network: &mut dyn Network) {
         let context = &mut self.context;
         let membership = &mut self.membership;
@@ -608,7 +614,7 @@ impl Coordinator {
         if self.is_catalog_current() && self.membership.mark_current() {
             self.assignments.review_all();
         }
-        // A copy may bring the streams of a name in any order.
+        // A snapshot may deliver streams with the same name in any order.
         if self.membership.has_been_current()
             && let Some(own) = self.membership.replica_mut()
             && !own.replica.is_receiving()
@@ -625,7 +631,7 @@ impl Coordinator {
         }
     }
 
-    /// Sends the status updates of this server. They wait while it has no replica of the catalog.
+    /// Sends this server's status updates. They are held while it has no replica of the catalog.
     fn send_updates(&mut self) {
         if self.membership.replica().is_none() {
             return;
@@ -639,7 +645,8 @@ impl Coordinator {
         }
     }
 
-    /// Passes on the definitions that a host here has sent. An earlier version could not read them.
+    /// Forwards a local host's definitions to the meta leader, unless that runs an earlier version
+    /// that cannot read them.
     fn send_definitions(&mut self, changes: DefinitionChanges) {
         let me = self.context.known_peers.me;
         let can_read = |peer: &Peer| {
@@ -654,7 +661,7 @@ impl Coordinator {
         }
     }
 
-    /// Gives a message to the coordinator of a server, which may be this one.
+    /// Delivers a message to the coordinator of any server, including this one.
     fn deliver(&mut self, to: Peer, control: ControlMessage) {
         if to == self.context.known_peers.me {
             self.handle_control(control)
@@ -730,11 +737,11 @@ impl Coordinator {
         )
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the coordinator's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             membership,
-            // These have no rule here.
+            // No invariants to check.
             context: _,
             detector: _,
             clocks: _,

@@ -1,5 +1,5 @@
-//! Lists the consumers of a stream that cannot answer, from the definitions in the catalog.
-//! *Control path.*
+//! Lists the consumers of an unavailable stream, from the definitions in the catalog. *Control
+//! path.*
 
 use super::catalog::Catalog;
 use super::definitions;
@@ -19,8 +19,8 @@ struct Listed<'a> {
     missing: &'a [&'a str],
 }
 
-/// Answers a request for the consumers of a stream that has lost its servers. Returns `None`
-/// for another request, or if the catalog may not know the consumers.
+/// Responds to a consumer list request for a stream that has lost its servers. Returns `None` for
+/// any other request, or if the catalog may not know the consumers.
 pub(super) fn list(
     catalog: &Catalog,
     stream: &Assignment,
@@ -32,7 +32,8 @@ pub(super) fn list(
         return None;
     }
     let log = &catalog.log;
-    // An earlier version or a full catalog leaves no definitions, and neither do ephemerals.
+    // There are no definitions after an earlier version, with a full catalog, or for ephemeral
+    // consumers.
     definitions::of_stream(log, stream.number).next()?;
     let all = || {
         let all = definitions::of_stream(log, stream.number);
@@ -47,7 +48,7 @@ pub(super) fn list(
     let names: Vec<&str> = all().skip(offset).take(NAMES_SHOWN).collect();
     let (total, consumers, missing): (_, &[&str], &[&str]) = match call.kind {
         Kind::ConsumerNames => (total, &names, &[]),
-        // Clients ask for further pages until they have got `total` consumers.
+        // Clients request more pages until they have received `total` consumers.
         _ => (offset, &[], &names),
     };
     let page = Page {

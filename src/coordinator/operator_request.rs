@@ -1,7 +1,7 @@
-//! The subjects, bodies and answers of the requests that operators make in the system account.
-//! *Control path.*
+//! The subjects, bodies and responses of operators' requests in the system account. *Control path.*
 //!
-//! Invariant: a request that another account has made through an import is not one of these.
+//! Invariant: a request that another account makes through an import is never treated as an
+//! operator request.
 
 use super::setup::Setup;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use trunkline_jetstream::stream::Publication;
 
 pub(super) const RESCUE_SUBJECT: &str = "$JS.API.META.RESCUE";
 
-/// The subject of a request, parsed.
+/// The parsed subject of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum OperatorRequest<'a> {
     StepDown,
@@ -24,7 +24,7 @@ pub(super) enum OperatorRequest<'a> {
     RemoveServer,
     EvacuateServer,
     Purge(&'a str),
-    /// With the account and the stream.
+    /// Contains the account and the stream.
     Move(&'a str, &'a str),
     CancelMove(&'a str, &'a str),
 }
@@ -66,11 +66,11 @@ pub(super) struct Purged {
     pub(super) initiated: bool,
 }
 
-/// Bytes of a request.
+/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 64 << 10;
 
 impl<'a> OperatorRequest<'a> {
-    /// Its row of the admission table.
+    /// The request's row in the admission table.
     fn row(self) -> Request {
         match self {
             OperatorRequest::StepDown => Request::MetaStepDown,
@@ -83,7 +83,7 @@ impl<'a> OperatorRequest<'a> {
         }
     }
 
-    /// With the type of its answer.
+    /// Parses a subject, and also returns the type of its response.
     pub(super) fn of(subject: &'a str) -> Option<(OperatorRequest<'a>, &'static str)> {
         macro_rules! answer {
             ($name:literal) => {
@@ -118,7 +118,7 @@ impl<'a> OperatorRequest<'a> {
     }
 }
 
-/// Reads a message to the API in the system account. Returns `None` if it is to be ignored.
+/// Parses an API request in the system account. Returns `None` if it must be ignored.
 pub(super) fn accept(
     message: &Publication<'_>,
     is_from_client: bool,
@@ -129,7 +129,7 @@ pub(super) fn accept(
     let origin = Origin::in_system_account(message.headers, &setup.system_account, is_from_client);
     let is_admitted = match OperatorRequest::of(subject) {
         Some((request, _)) => request.row().rule().admits(origin, message.reply),
-        // The system account has no streams, so any other request only gets an error.
+        // The system account has no streams, so any other request just gets an error.
         None => origin != Origin::OtherAccount,
     };
     if !is_admitted || message.payload.len() > BODY_BYTES_MAX {
@@ -146,7 +146,7 @@ pub(super) fn accept(
     })
 }
 
-/// The answer to a request for a rescue. `quorums` are the old one and the new one.
+/// Builds the response to a rescue request. `quorums` holds the old and the new quorum.
 pub(super) fn rescue_answer(
     answer: &'static str,
     quorums: Result<(usize, usize), ApiError>,

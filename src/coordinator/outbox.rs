@@ -1,8 +1,8 @@
-//! Everything that a coordinator wants its shard to do. *Control path.*
+//! The coordinator's outputs, which its shard executes. *Control path.*
 //!
-//! Invariant: outputs leave in the order of the variants of [`Output`], and those of one variant in
-//! the order in which they were made. So a subscription begins before the message that invites
-//! others to use it.
+//! Invariant: outputs are returned in the order of the variants of [`Output`], and in FIFO order
+//! within a variant. A subscription therefore exists before the message that invites others to use
+//! it is sent.
 
 use std::collections::{BTreeSet, VecDeque};
 use trunkline_api::history::Event;
@@ -15,22 +15,22 @@ use trunkline_jetstream::interest::InterestChange;
 use trunkline_log::FileOp;
 use trunkline_wal::Update;
 
-/// The JetStream of an account on a shard. `None`: on the shard of its front.
+/// An account's JetStream on a given shard. `None` means the shard of the account's front.
 pub type Address = (AccountId, Option<ShardId>);
 
-/// A host on this server.
+/// Identifies a host on this server.
 pub(super) type HostId = (AccountId, ShardId);
 
-/// One thing that the shard does for its coordinator.
+/// An action for the shard to execute on behalf of the coordinator.
 #[derive(Debug)]
 pub enum Output {
     Log(Level, String),
     /// An event for the history of a stream.
     History(Box<Event>),
-    /// A subscription in the system account begins or ends.
+    /// Adds or removes a subscription in the system account.
     Interest(InterestChange),
     Command(Address, FromCoordinator),
-    /// A subject of the system account, and a payload.
+    /// Publishes a payload to a subject in the system account.
     Publish(String, Vec<u8>),
     File(LogId, FileOp),
     /// An update for the write-ahead log.
@@ -57,7 +57,7 @@ impl Outbox {
         self.log.push_back((level, text));
     }
 
-    /// Logs an error, unless it has been logged since the start.
+    /// Logs an error, unless the same text has been logged since startup.
     pub(super) fn log_once(&mut self, text: &str) {
         if self.logged.len() < LOGGED_MAX && self.logged.insert(text.to_owned()) {
             self.log(Level::Error, text.to_owned());
@@ -87,7 +87,7 @@ impl Outbox {
         self.messages.push_back((subject, payload));
     }
 
-    /// Queues operations for the files of a log.
+    /// Queues file operations for a log.
     pub(super) fn submit(&mut self, log: LogId, ops: impl IntoIterator<Item = FileOp>) {
         self.file_ops.extend(ops.into_iter().map(|op| (log, op)));
     }

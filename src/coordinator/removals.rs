@@ -1,5 +1,4 @@
-//! Directories and members that the coordinator removes itself, because no host has them. *Control
-//! path.*
+//! Removes directories and Raft members that no host owns. *Control path.*
 //!
 //! Invariant: each counts as being removed until its removal is durable.
 
@@ -16,47 +15,47 @@ use trunkline_wal::{Member, News};
 
 #[derive(Debug, Default)]
 pub(super) struct Removals {
-    /// By the number of the directory, each with its log and the number of its stream.
+    /// Keyed by directory number. Each value holds the log and the number of its stream.
     logs: BTreeMap<u64, (LogId, Log, u64)>,
-    /// By the number of their stream.
+    /// Keyed by stream number.
     members: BTreeMap<u64, RaftLog>,
-    /// When those that have failed are tried again. A server without a catalog has such, too.
+    /// When to retry failed removals. A server without a catalog can have those too.
     retry_at: Option<Now>,
 }
 
-/// Directories that one slice works on.
+/// Maximum number of directories processed in one slice.
 const REMOVALS_A_SLICE: usize = 128;
 
 impl Removals {
-    /// Whether the directory or the member of a stream is being removed.
+    /// Whether a stream's directory or member is being removed.
     pub(super) fn is_removing(&self, number: u64) -> bool {
         self.logs.contains_key(&number) || self.members.contains_key(&number)
     }
 
-    /// Ends the member of a stream in the write-ahead log.
+    /// Removes a stream's member from the write-ahead log.
     pub(super) fn remove_raft_log(&mut self, stream: u64, mut log: RaftLog) {
         log.delete();
         self.members.insert(stream, log);
     }
 
-    /// Ends a member that the start has found.
+    /// Removes a member that was found at startup.
     pub(super) fn remove_member(&mut self, stream: u64, member: &Member) {
         self.remove_raft_log(stream, RaftLog::found(stream, member).0);
     }
 
-    /// Removes the directory of a log. `stream` is looked at when it is gone.
+    /// Removes a log's directory. `stream` is reconciled once the directory is gone.
     pub(super) fn remove_log(&mut self, mut log: Log, id: LogId, stream: u64) {
         log.delete();
         self.logs.insert(id.directory_number(), (id, log, stream));
     }
 
-    /// Removes a directory that the start has found.
+    /// Removes a directory that was found at startup.
     pub(super) fn remove_directory(&mut self, directory: Arc<StreamDirectory>, stream: u64) {
         let id = LogId::of_directory(&directory);
         self.remove_log(Log::in_files(directory, 1, 0), id, stream);
     }
 
-    /// Removes a stream that the start has found, with its Raft log.
+    /// Removes a stream that was found at startup, including its Raft log.
     pub(super) fn remove_found(&mut self, found: FoundFiles) {
         let number = found.directory.number;
         if let Some(member) = &found.member {
@@ -65,7 +64,7 @@ impl Removals {
         self.remove_directory(found.directory, number);
     }
 
-    /// `now` is [`Now::NEVER`] when the server stops.
+    /// `now` is [`Now::NEVER`] during shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, outbox: &mut Outbox) {
         let is_due = now < Now::NEVER && self.retry_at.is_none_or(|at| at <= now);
         for (id, log, _) in self.logs.values_mut().take(REMOVALS_A_SLICE) {
@@ -84,7 +83,7 @@ impl Removals {
         }
     }
 
-    /// Returns whether the member of this stream is gone now.
+    /// Handles a WAL event. Returns whether the stream's member is now gone.
     pub(super) fn hear_wal(&mut self, stream: StreamId, news: News) -> bool {
         let is_gone = self.members.get_mut(&stream.0).is_some_and(|log| {
             log.hear(news);
@@ -93,7 +92,7 @@ impl Removals {
         is_gone && self.members.remove(&stream.0).is_some()
     }
 
-    /// Returns the number of its stream if the directory is gone now.
+    /// Handles a file result. Returns the stream's number if its directory is now gone.
     pub(super) fn handle_file_result(
         &mut self,
         id: LogId,

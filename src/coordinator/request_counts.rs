@@ -1,6 +1,7 @@
-//! The requests to the API that each server has counted for each account. *Control path.*
+//! Each server's counts of API requests, per account. *Control path.*
 //!
-//! Beats carry the counts that have changed. A server counts from its start, as nats-server does.
+//! Heartbeats carry the counts that have changed. Like nats-server, a server counts from its own
+//! start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_consensus::Peer;
@@ -9,16 +10,16 @@ use trunkline_jetstream::api::ApiCounts;
 #[derive(Debug, Default)]
 pub(super) struct RequestCounts {
     accounts: BTreeMap<String, BTreeMap<Peer, ApiCounts>>,
-    /// The start of each other server, from which on it has counted.
+    /// The boot id to which each other server's counts belong.
     boots: BTreeMap<Peer, u64>,
-    /// The accounts whose count on this server no beat has had.
+    /// The accounts whose local counts have not been sent in a heartbeat yet.
     unreported: BTreeSet<String>,
 }
 
 const ACCOUNTS_A_BEAT: usize = 1024;
 
 impl RequestCounts {
-    /// A host here has counted further requests.
+    /// Adds requests that a local host has counted.
     pub(super) fn add_own(&mut self, me: Peer, account: String, further: ApiCounts) {
         let own = self
             .accounts
@@ -50,15 +51,15 @@ impl RequestCounts {
         self.unreported.extend(self.accounts.keys().cloned());
     }
 
-    /// The counts for the next beat.
+    /// Takes the counts to send in the next heartbeat.
     pub(super) fn take_unreported(&mut self, me: Peer) -> Vec<(String, ApiCounts)> {
         let names = std::iter::from_fn(|| self.unreported.pop_first()).take(ACCOUNTS_A_BEAT);
         let own = |name: String| Some((name.clone(), *self.accounts.get(&name)?.get(&me)?));
         names.filter_map(own).collect()
     }
 
-    /// The sum over all servers. `fresh` is what the server `origin` has just told, which may be
-    /// ahead of its beats.
+    /// The sum over all servers. `fresh` is what the server `origin` has just reported, which may
+    /// be newer than its heartbeats.
     pub(super) fn sum(&self, account: &str, origin: Peer, fresh: ApiCounts) -> ApiCounts {
         let mut sum = fresh;
         for (peer, told) in self.accounts.get(account).into_iter().flatten() {

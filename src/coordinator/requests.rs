@@ -1,13 +1,13 @@
-//! Takes requests to the server that answers them, and holds them while there is none. *Control
+//! Routes requests to the server that handles them, and holds them while there is none. *Control
 //! path.*
 //!
-//! A request about one stream goes to that stream's leader, if it has one. All others go to the
-//! catalog's leader, which also says whether a stream without a leader exists.
+//! A request about a single stream goes to that stream's leader, if it has one. All other requests
+//! go to the meta leader, which also determines whether a leaderless stream exists.
 //!
 //! Invariants
-//! - A request that has reached a leader is never sent again. Its outcome is unknown if that leader
-//!   fails.
-//! - No account can use up the queue of waiting requests.
+//! - A request that has reached a leader is never resent. If that leader fails, the outcome is
+//!   unknown.
+//! - No single account can fill the queue of waiting requests.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -25,11 +25,11 @@ use trunkline_jetstream::cluster::DELETED_MARK;
 use trunkline_jetstream::cluster::messages::{self, ClientRequest, ControlMessage, ToReplica};
 use trunkline_jetstream::cluster::{is_for_stream, subjects};
 
-/// Requests that wait for a leader.
+/// Requests that are waiting for a leader.
 #[derive(Debug, Default)]
 pub(super) struct WaitingRequests {
     waiting: FairQueue<Waiting>,
-    /// `None`: at once.
+    /// `None` means immediately.
     retry_at: Option<Now>,
 }
 
@@ -37,24 +37,25 @@ pub(super) struct WaitingRequests {
 struct Waiting {
     asked: ClientRequest,
     until: Now,
-    /// The catalog has said that its stream exists.
+    /// The meta leader has confirmed that the stream exists.
     is_confirmed: bool,
 }
 
-/// Finds the server that answers a request, from what this server knows during one run.
+/// Finds the server that handles a request, from this server's knowledge during one run.
 pub(super) struct Forwarder<'a> {
     pub(super) catalog: Option<&'a Catalog>,
     pub(super) is_catalog_current: bool,
     pub(super) catalog_leader: Option<Peer>,
-    /// It is there while this server leads the catalog.
+    /// Set while this server is the meta leader.
     pub(super) queue: Option<&'a mut DecisionQueue>,
     pub(super) context: &'a mut Context,
 }
 
-/// How long a request waits for an election.
+/// Maximum time that a request waits for an election.
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(3);
 const RETRY_EVERY: Duration = Duration::from_millis(20);
-/// Servers that disagree about a leader pass a request on so often at most.
+/// Maximum number of times that a request is forwarded between servers that disagree about the
+/// leader.
 const HOPS_MAX: u8 = 16;
 
 impl Queued for Waiting {
@@ -84,12 +85,12 @@ impl WaitingRequests {
         }
     }
 
-    /// Takes a request of a front, of a host or of another server.
+    /// Queues a request from a front, a host or another server.
     pub(super) fn hold(&mut self, asked: ClientRequest, context: &mut Context) {
         self.hold_as(asked, false, context);
     }
 
-    /// Takes a request whose stream exists, as the catalog's leader has found.
+    /// Queues a request whose stream the meta leader has confirmed to exist.
     pub(super) fn hold_confirmed(&mut self, asked: ClientRequest, context: &mut Context) {
         self.hold_as(asked, true, context);
     }
@@ -109,7 +110,7 @@ impl WaitingRequests {
         self.retry_soon();
     }
 
-    /// Passes on the requests that have a leader now, and refuses those that have waited too long.
+    /// Forwards the requests that now have a leader, and rejects those that have timed out.
     pub(super) fn run(&mut self, mut forwarder: Forwarder<'_>, network: &mut dyn Network) {
         let now = forwarder.context.time.now;
         if self.next_time() > now {
@@ -125,7 +126,7 @@ impl WaitingRequests {
 }
 
 impl Forwarder<'_> {
-    /// Returns the request if it must wait on.
+    /// Returns the request if it must keep waiting.
     fn forward(&mut self, mut waiting: Waiting, network: &mut dyn Network) -> Option<Waiting> {
         let asked = &waiting.asked;
         let cluster = self.context.known_peers.cluster;
@@ -156,7 +157,7 @@ impl Forwarder<'_> {
         None
     }
 
-    /// Whether no server of the stream of a request is up.
+    /// Whether all servers of the request's stream are down.
     fn is_offline(&self, asked: &ClientRequest) -> bool {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
@@ -171,7 +172,8 @@ impl Forwarder<'_> {
         })
     }
 
-    /// No leader has come. Any replica can show a stream.
+    /// Handles a request for which no leader has appeared. Any replica can still respond to a
+    /// stream info request.
     fn give_up(&mut self, mut asked: ClientRequest, network: &mut dyn Network) {
         let call = Call::of(asked.subject.as_bytes());
         let stream = self
@@ -216,7 +218,7 @@ impl Forwarder<'_> {
         }
         match (up.filter(|_| !is_offline), kind) {
             (Some(_), Kind::StreamInfo) => {
-                // A server starts its replicas only when its catalog is current.
+                // A server starts its replicas only once its catalog has caught up.
                 let up = stream
                     .active
                     .iter()

@@ -1,12 +1,13 @@
-//! Reports this server's room in its beats, and works out that of the others. *Control path.*
+//! Reports this server's free space in its heartbeats, and estimates that of the other servers.
+//! *Control path.*
 //!
-//! A report has the free bytes of a server, and the sums of the streams that it shares with each
-//! other one (`trunkline_jetstream::room`). The room of a follower is what it has free, less what
-//! all its leaders have and it has not. Two sums are compared only if they are of the same streams,
-//! which they are not for a moment when a leader changes.
+//! A report contains a server's free bytes, and the total size of the streams that it shares with
+//! each other server (`trunkline_jetstream::room`). A follower's effective free space is its free
+//! bytes minus everything that its leaders have stored and it has not. Two sums are compared only
+//! if they cover the same streams, which is briefly not the case after a leader change.
 //!
-//! A server reports early when its streams have grown or shrunk by an eighth of the smallest room,
-//! and when the room for entries on its disk has grown by an eighth.
+//! A server reports early when its streams have grown or shrunk by an eighth of the smallest free
+//! space, and when the space for entries on its disk has grown by an eighth.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -17,42 +18,46 @@ use trunkline_consensus::{Peer, Peers, majority};
 use trunkline_jetstream::capacity::{Capacity, Pool};
 use trunkline_jetstream::room::{FILES, PeerRoom, Tally, UNLIMITED, signed};
 
-/// The room of a server, as its beat has it. Arrays are by the kind of storage.
+/// A server's free space, as sent in its heartbeat. Arrays are indexed by storage type.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct RoomReport {
-    /// Within `max_memory_store` and `max_file_store`. It is negative beyond them.
+    /// Free bytes within `max_memory_store` and `max_file_store`. Negative if a limit is exceeded.
     free: [i64; 2],
-    /// The bytes of entries that its disk takes at one time.
+    /// The bytes of entries that its disk can accept at one time.
     disk: i64,
-    /// The least of these when its followers have caught up.
+    /// The minimum of the above that will remain once its followers have caught up.
     slack: [i64; 2],
-    /// The streams that it leads with a member on another server, and that it follows there.
+    /// Per other server: the streams that this server leads with a member there, and the streams
+    /// that it follows from there.
     led: Vec<(Peer, [Sum; 2])>,
     followed: Vec<(Peer, [Sum; 2])>,
 }
 
-/// The bytes of some streams, and a number that stands for their set.
+/// The total size of a set of streams, and a digest of that set.
 type Sum = (i64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct RoomReports {
-    /// The last report of each server. The growth of the leaders here that it covers is beside it.
+    /// Each server's last report, with how much of the local leaders' growth it covers.
     heard: BTreeMap<Peer, (RoomReport, [i64; 2])>,
-    /// The bytes that the followers here have yet to store, and when the sums last agreed.
+    /// The bytes that local followers have yet to store, and when the sums last agreed.
     owed: [(i64, Now); 2],
-    /// This server is near its limit, and most others are not.
+    /// Whether this server is near its limit while most others are not.
     is_cramped: [bool; 2],
 }
 
-/// How soon a beat tells of a change that cannot wait for the next one.
+/// Maximum delay of a heartbeat that reports an urgent change.
 pub(super) const REPORT_WITHIN: Duration = Duration::from_millis(1);
-/// Sums of different streams are compared after so long: a replica may be missing for good.
+/// After this long, sums over different sets of streams are compared anyway, because a replica may
+/// be permanently missing.
 const DISAGREEMENT_MAX: Duration = Duration::from_secs(2);
-/// While each server has more room, leaders look at no single message.
+/// While every server has more free space than this, leaders skip the check for individual
+/// messages.
 const AMPLE_BYTES: i64 = 256 << 20;
 const REPORT_STEP_MIN: u64 = 32 << 10;
-/// A follower that catches up beyond its limit leaves this much on its disk: files grow in steps.
+/// Disk space that a follower leaves free when it catches up beyond its limit, because files grow
+/// in steps.
 const DISK_MARGIN: u64 = 8 << 20;
 const RESERVE_MIN: i64 = 4 << 20;
 
@@ -69,7 +74,7 @@ fn pools(capacity: &Capacity) -> [&Pool; 2] {
     [&capacity.memory, &capacity.storage]
 }
 
-/// Whether this server or one that is up has little room for further entries on its disk.
+/// Whether this server or any live server is short of disk space for more entries.
 fn is_any_disk_short(capacity: &Capacity) -> bool {
     let up = (capacity.rooms.all()).filter(|(_, it)| !it.is_down.load(Relaxed));
     let others = up.map(|(_, it)| it.room(FILES, 0).disk);
@@ -78,7 +83,7 @@ fn is_any_disk_short(capacity: &Capacity) -> bool {
 }
 
 impl RoomReport {
-    /// Keeps the numbers of another server so small that no sum of them overflows.
+    /// Clamps another server's numbers, so that sums of them cannot overflow.
     fn bounded(mut self) -> RoomReport {
         let sums = self.led.iter_mut().chain(&mut self.followed);
         let sums = sums.flat_map(|(_, sums)| sums).map(|(bytes, _)| bytes);
@@ -91,13 +96,14 @@ impl RoomReport {
 }
 
 impl RoomReports {
-    /// Whether other servers should lead, because they have room and this one has hardly any.
+    /// Whether other servers should lead instead, because they have free space and this one has
+    /// hardly any.
     pub(super) fn is_cramped(&self) -> bool {
         self.is_cramped.contains(&true)
     }
 
-    /// Takes the report of a beat. Earlier versions send none. Returns whether this server should
-    /// report soon.
+    /// Handles the report in a heartbeat. Earlier versions send none. Returns whether this server
+    /// should report soon.
     pub(super) fn handle_report(
         &mut self,
         (from, report): (Peer, Option<RoomReport>),
@@ -126,7 +132,7 @@ impl RoomReports {
         self.review(capacity, known_peers, now)
     }
 
-    /// Works out the room of all servers. Returns whether this one should report soon.
+    /// Recomputes the free space of all servers. Returns whether this server should report soon.
     pub(super) fn review(&mut self, capacity: &Capacity, known_peers: &Peers, now: Now) -> bool {
         let rooms = &capacity.rooms;
         for (peer, room) in rooms.all() {
@@ -156,7 +162,7 @@ impl RoomReports {
             if rooms.is_short[kind].load(Relaxed) != is_short {
                 rooms.is_short[kind].store(is_short, Relaxed);
             }
-            // A server without any storage of this kind has no replica that could fill it.
+            // A server with no storage of this type has no replica that could fill it.
             let least = all.filter(|it| *it != 0).map(i64::unsigned_abs).min();
             let step = (least.unwrap_or(0) / 8).max(REPORT_STEP_MIN);
             rooms.report_step[kind].store(step, Relaxed);
@@ -184,7 +190,7 @@ impl RoomReports {
             let owed = leaders.map(|(leader, (theirs, _))| {
                 let led = find(&theirs.led, peer, kind);
                 let followed = find(&report.followed, *leader, kind);
-                // The follower's report may be the later one.
+                // The follower's report may be the more recent one.
                 i64::from(led.1 == followed.1) * (led.0 - followed.0).max(0)
             });
             let left = covered - owed.fold(0, |sum, one| (sum + one).min(UNLIMITED));
@@ -198,7 +204,7 @@ impl RoomReports {
         room.has_reported.store(true, Relaxed);
     }
 
-    /// Compares what the followers here have with what their leaders have.
+    /// Computes how far the local followers are behind their leaders, in bytes.
     fn count_owed(&mut self, kind: usize, capacity: &Capacity, known_peers: &Peers, now: Now) {
         let mut owed = 0;
         let mut do_agree = true;
@@ -217,12 +223,12 @@ impl RoomReports {
         } else if now.since(*agreed_at) >= DISAGREEMENT_MAX {
             *known = owed;
         } else {
-            // The followers go on storing what was owed, and that must not count twice.
+            // The followers keep storing the outstanding bytes, which must not be counted twice.
             *known = (*known).min(owed.max(0));
         }
     }
 
-    /// The report for a beat.
+    /// Builds the report for a heartbeat.
     pub(super) fn report(
         &mut self,
         capacity: &Capacity,

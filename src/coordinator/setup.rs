@@ -1,4 +1,4 @@
-//! The configuration of a coordinator, and the questions that it may ask its shard.
+//! The coordinator's configuration, and the queries that it can make to its shard.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,40 +14,42 @@ pub struct Setup {
     pub cluster_name: String,
     pub system_account: String,
     pub tags: Vec<String>,
-    /// How many routes are configured.
+    /// The number of configured routes.
     pub routes: usize,
-    /// This says which servers the routes lead to at present.
+    /// The servers that the routes currently lead to.
     pub routed: Routed,
-    /// The other clusters that are configured, each with the number of its URLs.
+    /// The other configured clusters, each with its number of URLs.
     pub gateways: Vec<(String, usize)>,
     pub unique_tag: String,
     pub max_ha_assets: u64,
-    /// Another server is down after this silence of its process, or of its machine.
+    /// Another server is considered down once its process (`peer_timeout`) or its machine
+    /// (`unreachable_timeout`) has been silent for this long.
     pub peer_timeout: Duration,
     pub unreachable_timeout: Duration,
     /// `on_lost_majority: continue`.
     pub continues_without_majority: bool,
-    /// Whether the catalog's leader evens out the servers unasked, and its bytes a second.
+    /// Whether the meta leader rebalances automatically, and the rate limit in bytes per second.
     pub rebalances: bool,
     pub rebalance_rate: u64,
-    /// The bytes that streams may reserve: in memory, and in files.
+    /// The bytes that streams may reserve, in memory and in files.
     pub capacity: [u64; 2],
     pub shards: usize,
     /// The server is in lame duck mode, or about to stop.
     pub is_leaving: bool,
 }
 
-/// What a coordinator asks its shard.
+/// The queries that a coordinator makes to its shard.
 pub trait Network {
-    /// Whether any server has a subscription of exactly this subject in the system account.
+    /// Whether any server has a subscription to exactly this subject in the system account.
     fn has_receiver(&mut self, subject: &str) -> bool;
 
-    /// The account of this name, if it has JetStream here. If not, it is loaded, if that can be.
+    /// The named account, if it has JetStream on this server. Otherwise starts loading it, if
+    /// possible.
     fn account(&mut self, name: &str) -> Option<AccountId>;
 
     /// Whether a nats-server with JetStream has a route to this server.
     fn has_foreign_jetstream(&mut self) -> bool;
 
-    /// Whether this server has dialled the cluster of this name, and the link is open.
+    /// Whether this server has an open outbound gateway to the named cluster.
     fn has_gateway(&mut self, cluster: &str) -> bool;
 }

@@ -1,4 +1,4 @@
-//! Collects from all parts of a coordinator what its server tells of itself: the beat for the other
+//! Collects the server's status from all parts of the coordinator: the heartbeat for the other
 //! servers, and the report for the monitor. *Control path.*
 
 use super::Coordinator;
@@ -14,10 +14,12 @@ use trunkline_jetstream::config::extensions::{ARCHIVE_KEY, switch};
 use trunkline_jetstream::config::{Storage, StreamConfig};
 use trunkline_log::tap::{Catalog, CatalogStream};
 
-/// A fork is repaired within moments, and an operator must still learn of it.
+/// How long a fork stays in the report. It is repaired within moments, but an operator must still
+/// learn of it.
 pub(super) const FORK_SHOWN_FOR: Duration = Duration::from_secs(24 * 60 * 60);
 
-/// Each stream that waits also has the trouble of a missing leader, and its line in the log.
+/// Maximum number of waiting streams in the report. Each of them also has a missing-leader alert
+/// and a log line.
 const WAITS_SHOWN_MAX: usize = 1000;
 
 impl Coordinator {
@@ -85,8 +87,9 @@ impl Coordinator {
             .publish(subjects::BEATS.to_owned(), messages::write(&beat));
     }
 
-    /// The stream of dead letters may be on another server than their consumer. Its server learns
-    /// here which of its subjects to count. `from` is empty at first.
+    /// Returns one page of the dead letter subjects in the catalog. A dead letter stream may be on
+    /// a different server than the consumer, and this tells its server which subjects to count.
+    /// `from` is a cursor that starts empty.
     pub fn letter_subjects(&self, from: &[u8]) -> LetterSubjects {
         let Some(catalog) = self.membership.catalog() else {
             return LetterSubjects::default();
@@ -101,7 +104,7 @@ impl Coordinator {
         }
     }
 
-    /// The usage of an account in the whole cluster. This server has counted `requests`.
+    /// An account's usage across the whole cluster. `requests` is this server's own count.
     pub fn account_usage(&self, account: &str, requests: ApiCounts) -> AccountUsage {
         let sums = self.usage.sums_of(account);
         let bytes = |storage| sums.map_or(0, |it| it.bytes_of_all_replicas(storage));
@@ -112,14 +115,14 @@ impl Coordinator {
         }
     }
 
-    /// The random number that the cluster has got at its founding, once that is certain.
+    /// The random number assigned to the cluster at its founding, once the cluster is established.
     pub fn cluster_number(&self) -> Option<u64> {
         let is_established = self.membership.replica()?.is_established();
         Some(self.context.known_peers.cluster).filter(|it| is_established && *it != 0)
     }
 
-    /// The numbers of the cluster's streams, or of the deleted ones of which a server still has
-    /// files. `None` unless this server leads the catalog.
+    /// The numbers of the cluster's streams or, if `are_deleted`, of the deleted streams of which
+    /// some server still has files. Returns `None` unless this server is the meta leader.
     pub fn stream_numbers(&self, are_deleted: bool) -> Option<Vec<u64>> {
         let all = self
             .membership
@@ -131,8 +134,8 @@ impl Coordinator {
         Some(wanted.map(|it| it.number).collect())
     }
 
-    /// The streams of the cluster, and those of this store that it has yet to adopt. `None` if the
-    /// catalog has the revision `known`, or is not here.
+    /// The cluster's streams, plus the local streams that await adoption. Returns `None` if the
+    /// catalog is still at revision `known`, or if this server has no catalog.
     pub fn catalog_for_archive(&self, known: Option<u64>) -> Option<Catalog> {
         let catalog = self.membership.catalog()?;
         let revision = Some(catalog.log.applied().index).filter(|it| Some(*it) != known)?;

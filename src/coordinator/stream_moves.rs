@@ -1,13 +1,13 @@
-//! Streams that move to another shard of this server. *Control path.*
+//! Coordinates moving streams between the shards of this server. *Control path.*
 //!
-//! A host asks for a move, and gets [`HostCommand::Move`]. From when that command leaves until a
-//! host says where the stream is, the further commands about the account's streams wait here. So
-//! the coordinator does for its hosts what the front does on a single server.
+//! A host requests a move, and receives [`HostCommand::Move`]. From the time that command is sent
+//! until a host reports where the stream is, all further commands about the account's streams are
+//! held here. The coordinator thus does for its hosts what the front does on a standalone server.
 //!
 //! Invariants
-//! - One stream of an account moves at a time, and other accounts do not wait for it.
-//! - The commands about the streams of an account leave in the order in which they were made, each
-//!   for the shard that has its stream then.
+//! - Only one stream per account moves at a time, and other accounts do not wait for it.
+//! - The commands about an account's streams are sent in FIFO order, each to the shard that has its
+//!   stream at that time.
 
 use super::assignments::LocalAssignments;
 use super::outbox::{HostId, Outbox, Output};
@@ -18,32 +18,32 @@ use trunkline_jetstream::cluster::messages::HostCommand;
 
 #[derive(Debug, Default)]
 pub(super) struct StreamMoves {
-    /// The accounts of which a stream is on its way.
+    /// The accounts with a move in progress.
     moving: BTreeSet<AccountId>,
-    /// The commands that have not left, each with its shard. No queue is empty.
+    /// The held commands, each with its shard. No queue is empty.
     held: BTreeMap<AccountId, VecDeque<(ShardId, HostCommand)>>,
-    /// The streams whose [`HostCommand::Move`] has not left.
+    /// The streams whose [`HostCommand::Move`] has not been sent yet.
     wanted: BTreeSet<u64>,
 }
 
-/// Moves that wait. Their hosts soon give up further ones.
+/// Maximum number of queued moves. The hosts soon give up on any further ones.
 const WANTED_MAX: usize = 256;
 
 impl StreamMoves {
-    /// A host has a stream that is ready to move to the shard `to`.
+    /// Handles a host's request to move a stream to the shard `to`.
     pub(super) fn request(&mut self, host: HostId, number: u64, to: ShardId, outbox: &mut Outbox) {
         if self.wanted.len() < WANTED_MAX && self.wanted.insert(number) {
             outbox.send_to_host(host, HostCommand::Move(number, to));
         }
     }
 
-    /// The stream that was on its way has arrived, or has stayed.
+    /// Ends the account's move, whether the stream has arrived or stayed.
     pub(super) fn finish(&mut self, account: AccountId) {
         let was_moving = self.moving.remove(&account);
         assert!(was_moving, "a host answers only the move that it has got");
     }
 
-    /// The next output that may leave.
+    /// Returns the next output that is not held back.
     pub(super) fn poll(&mut self, outbox: &mut Outbox, local: &LocalAssignments) -> Option<Output> {
         let (account, shard, command) = loop {
             if let Some(released) = self.release() {
@@ -55,7 +55,8 @@ impl StreamMoves {
             };
             match command {
                 _ if !self.moving.contains(&account) => break (account, shard, command),
-                // The stream would count twice. All hosts get a new tally after the move.
+                // The moving stream would be counted twice. All hosts get a new tally after the
+                // move.
                 HostCommand::Elsewhere(_) => {}
                 _ if stream_of(&command).is_none() => break (account, shard, command),
                 _ => (self.held.entry(account).or_default()).push_back((shard, command)),
@@ -71,7 +72,7 @@ impl StreamMoves {
         Some(Output::Command((account, Some(shard)), command))
     }
 
-    /// The oldest command that has waited for a move which is over.
+    /// Pops the oldest command that was held for a move that has now finished.
     fn release(&mut self) -> Option<(AccountId, ShardId, HostCommand)> {
         let mut all = self.held.iter_mut();
         let (&account, held) = all.find(|(account, _)| !self.moving.contains(account))?;
@@ -107,7 +108,7 @@ mod tests {
     const A: AccountId = AccountId(1);
     const B: AccountId = AccountId(2);
 
-    /// The streams of the commands that leave now.
+    /// The stream numbers of the commands that are released now.
     fn polled(moves: &mut StreamMoves, outbox: &mut Outbox) -> Vec<u64> {
         let local = LocalAssignments::default();
         let all = std::iter::from_fn(|| moves.poll(outbox, &local));

@@ -1,7 +1,7 @@
-//! Running sums over the streams of each account, and of each server. *Control path.*
+//! Running usage totals per account and per server. *Control path.*
 //!
-//! Invariant: the sums are those of the parts that are noted for the streams, so a change of one
-//! stream costs the same beside any number of others.
+//! Invariant: the totals equal the sum of the parts recorded for the streams. Updating one stream
+//! therefore costs the same, however many others there are.
 
 use super::outbox::HostId;
 use std::collections::{BTreeMap, VecDeque};
@@ -12,29 +12,30 @@ use trunkline_jetstream::config::Storage;
 
 #[derive(Debug, Default)]
 pub(super) struct Sums {
-    /// By the number of the stream. `None` if it is deleted.
+    /// Keyed by stream number. `None` for a deleted stream.
     parts: BTreeMap<u64, Option<Part>>,
     accounts: BTreeMap<String, AccountSums>,
-    /// The bytes that streams claim on each server: in memory, and in files.
+    /// The bytes that streams claim on each server, in memory and in files.
     claimed: BTreeMap<Peer, [i128; 2]>,
 }
 
-/// What one stream adds to the sums.
+/// One stream's contribution to the totals.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Part {
     pub(super) account: String,
-    /// Its place in [`BytesByTier`].
+    /// The stream's indexes in [`BytesByTier`].
     pub(super) place: (usize, usize),
     pub(super) sum: Sum,
-    /// The number of consumers that count in each tier below the stream's, from R1 on.
+    /// The number of consumers that count in each tier below the stream's, starting with R1.
     pub(super) in_lower_tiers: [u32; 4],
-    /// The host here that leads it.
+    /// The local host that leads the stream.
     pub(super) host: Option<HostId>,
-    /// The servers on which it is wanted.
+    /// The stream's desired servers.
     pub(super) servers: Vec<Peer>,
 }
 
-/// Of one replica of each stream. No sum of 64-bit figures overflows.
+/// Totals that count one replica of each stream. They use `i128` so that sums of 64-bit values
+/// cannot overflow.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Sum {
     pub(super) bytes: i128,
@@ -45,11 +46,11 @@ pub(super) struct Sum {
 
 #[derive(Debug, Default)]
 pub(super) struct AccountSums {
-    /// As in [`BytesByTier`].
+    /// Indexed like [`BytesByTier`].
     pub(super) all: [[Sum; 2]; 6],
-    /// The bytes of the streams that each host here leads.
+    /// The bytes of the streams that each local host leads.
     led: BTreeMap<HostId, [[i128; 2]; 6]>,
-    /// The streams that have changed last, the newest one at the end.
+    /// The most recently changed streams, newest last.
     pub(super) recent: VecDeque<u64>,
 }
 
@@ -66,12 +67,12 @@ impl Sums {
             .map_or([0; 2], |it| it.map(clamped))
     }
 
-    /// All streams that it has heard of.
+    /// The numbers of all known streams.
     pub(super) fn numbers(&self) -> impl ExactSizeIterator<Item = u64> {
         self.parts.keys().copied()
     }
 
-    /// Returns the account whose sums this changes.
+    /// Replaces a stream's part. Returns the account whose totals have changed.
     pub(super) fn set(&mut self, number: u64, new: Option<Part>) -> Option<String> {
         let old = self.parts.insert(number, new.clone()).flatten();
         if old == new {
@@ -100,7 +101,7 @@ impl Sums {
         }
     }
 
-    /// The catalog does not know the stream any more.
+    /// Removes a stream that is no longer in the catalog.
     pub(super) fn forget(&mut self, number: u64) -> Option<String> {
         let account = self.set(number, None);
         self.parts.remove(&number);
@@ -142,7 +143,7 @@ impl AccountSums {
         )
     }
 
-    /// The bytes of the streams that this host does not lead.
+    /// The bytes of the streams that `host` does not lead.
     pub(super) fn beside(&self, host: HostId) -> BytesByTier {
         let own = self.led.get(&host).copied().unwrap_or_default();
         std::array::from_fn(|tier| {

@@ -1,9 +1,10 @@
-//! The bytes and consumers of the cluster's streams, and which server leads each. *Control path.*
+//! Tracks the bytes and consumers of the cluster's streams, and which server leads each. *Control
+//! path.*
 //!
-//! Leaders tell their figures with the beats. So an account can exceed its limits by what other
-//! hosts store in half a second.
+//! Leaders report usage in their heartbeats. An account can therefore exceed its limits by as much
+//! as other hosts store in half a second.
 //!
-//! Invariant: a beat has only the figures of streams that hosts here lead.
+//! Invariant: a heartbeat only contains the usage of streams that local hosts lead.
 
 use super::catalog::Catalog;
 use super::context::Context;
@@ -21,23 +22,24 @@ use trunkline_jetstream::cluster::{Assignment, BEAT_EVERY, Phase, storage_index}
 
 #[derive(Debug, Default)]
 pub(super) struct Usage {
-    /// By the number of the stream, with the server that has told them.
+    /// Keyed by stream number, with the server that reported the usage.
     streams: BTreeMap<u64, (StreamUsage, Peer)>,
-    /// The streams that hosts here lead, and whether they have further replicas.
+    /// The streams that local hosts lead, and whether each is replicated.
     led: BTreeMap<u64, (HostId, bool)>,
-    /// Those of them whose figures no beat has had.
+    /// The streams in `led` whose usage has not been sent in a heartbeat yet.
     unreported: BTreeSet<u64>,
-    /// A server has come up, so the next beats have the figures of all streams in `led`.
+    /// A server has come up, so the next heartbeats must include all streams in `led`.
     must_report_all: bool,
-    /// The hosts of each account, with what they were told. `None` if a host has changed that.
+    /// Each account's hosts, with the totals last sent to them. `None` if a host has since changed
+    /// its own copy.
     hosts: BTreeMap<String, BTreeMap<HostId, Option<BytesByTier>>>,
     sums: Sums,
     pub(super) requests: RequestCounts,
-    /// The streams whose parts of the sums may be outdated.
+    /// The streams whose contributions to `sums` may be stale.
     uncounted: BTreeSet<u64>,
-    /// Accounts whose hosts may have to be told again.
+    /// Accounts whose hosts may need an update.
     changed: BTreeSet<String>,
-    /// When the hosts are told.
+    /// The earliest time of the next update to the hosts.
     tell_at: Option<Now>,
 }
 
@@ -45,12 +47,12 @@ const FIGURES_A_BEAT: usize = 4096;
 const NEW_LEAD_TOLD_WITHIN: Duration = Duration::from_millis(1);
 
 impl Usage {
-    /// The last figures of a stream, with the server that has told them.
+    /// A stream's last known usage, with the server that reported it.
     pub(super) fn of(&self, number: u64) -> Option<(StreamUsage, Peer)> {
         self.streams.get(&number).copied()
     }
 
-    /// The streams that hosts here lead.
+    /// The streams that local hosts lead.
     pub(super) fn led(&self) -> impl Iterator<Item = (u64, HostId)> {
         self.led.iter().map(|(number, (host, _))| (*number, *host))
     }
@@ -66,7 +68,7 @@ impl Usage {
             .count()
     }
 
-    /// From now on, a host is told what the streams of its account hold elsewhere.
+    /// Subscribes a host to the usage of its account's streams on other hosts.
     pub(super) fn watch(&mut self, host: HostId, account: &str) {
         self.hosts
             .entry(account.to_owned())
@@ -94,18 +96,19 @@ impl Usage {
         }
     }
 
-    /// The catalog has a consumer more or less, of which no beat may have told yet.
+    /// Records that a consumer was added to or removed from the catalog, which heartbeats may not
+    /// reflect yet.
     pub(super) fn note_consumer_change(&mut self, number: u64) {
         self.sums.make_recent(number);
     }
 
-    /// A server has come up, which knows no figures.
+    /// Reports all usage again, for a server that has just come up.
     pub(super) fn report_all_again(&mut self) {
         self.must_report_all = true;
         self.requests.report_all_again();
     }
 
-    /// The figures for the next beat.
+    /// Takes the usage to send in the next heartbeat.
     pub(super) fn take_unreported(&mut self) -> Vec<StreamUsage> {
         if std::mem::take(&mut self.must_report_all) {
             self.unreported.extend(self.led.keys());
@@ -117,7 +120,8 @@ impl Usage {
             .collect()
     }
 
-    /// Takes the figures of a stream that a host here leads. Returns whether that lead is new.
+    /// Records the usage of a stream that a local host leads. Returns whether the host has just
+    /// become leader.
     pub(super) fn handle_own_figures(
         &mut self,
         host: HostId,
@@ -133,13 +137,14 @@ impl Usage {
             .insert(figures.number, (host, is_replicated))
             .is_none();
         if is_new {
-            // The host has taken the stream off its tally of others, by its own figures.
+            // The host has subtracted the stream from its tally of other hosts, using its own
+            // numbers.
             let hosts = stream.and_then(|stream| self.hosts.get_mut(&stream.account));
             if let Some(told) = hosts.and_then(|hosts| hosts.get_mut(&host)) {
                 *told = None;
             }
             self.changed.extend(stream.map(|it| it.account.clone()));
-            // A scaling keeps the leader, so the catalog's leader must know it.
+            // Scaling keeps the current leader, so the meta leader must know who that is.
             context
                 .beat_timer
                 .send_within(context.time.now, NEW_LEAD_TOLD_WITHIN);
@@ -155,7 +160,7 @@ impl Usage {
         is_new
     }
 
-    /// The move of a stream is over. The hosts of its account have heard nothing meanwhile.
+    /// Handles a completed move. The account's hosts received no updates during it.
     pub(super) fn handle_move(
         &mut self,
         number: u64,
@@ -189,14 +194,14 @@ impl Usage {
         has_been_current: bool,
     ) {
         for figures in all {
-            // The last beat of a leader may come after the first one of the next.
+            // A leader's last heartbeat may arrive after its successor's first.
             let is_later = |(known, _): &(StreamUsage, Peer)| {
                 known.lead.0 == figures.lead.0 && known.lead.1 > figures.lead.1
             };
             if self.streams.get(&figures.number).is_some_and(is_later) {
                 continue;
             }
-            // A server that has just started gets figures before it has the catalog.
+            // A server that has just started receives usage before it has the catalog.
             let stream = catalog.and_then(|it| it.streams.get(&figures.number));
             if stream.is_some_and(|it| it.phase != Phase::Deleted) || !has_been_current {
                 self.streams.insert(figures.number, (figures, from));
@@ -205,7 +210,7 @@ impl Usage {
         }
     }
 
-    /// Takes the figures with which a stream has answered a survey.
+    /// Records the usage from a stream's response to a survey.
     pub(super) fn handle_surveyed(&mut self, figures: StreamUsage) {
         self.streams.entry(figures.number).or_default().0 = figures;
         self.uncounted.insert(figures.number);
@@ -216,7 +221,7 @@ impl Usage {
         self.sums.of(account)
     }
 
-    /// The bytes that streams take or reserve on a server, as of the last [`Usage::recount`].
+    /// The bytes that streams use or reserve on a server, as of the last [`Usage::recount`].
     pub(super) fn claimed_on(&self, server: Peer) -> [u64; 2] {
         self.sums.claimed_on(server)
     }
@@ -230,7 +235,7 @@ impl Usage {
             };
             self.changed.extend(account);
         }
-        // Another catalog has taken the place of the last one.
+        // The catalog has been replaced by a different one.
         if catalog.changed.is_empty() && self.sums.numbers().len() != catalog.streams.len() {
             self.uncounted
                 .extend(self.sums.numbers().chain(catalog.streams.keys().copied()));
@@ -255,7 +260,7 @@ impl Usage {
         })
     }
 
-    /// Tells the hosts of the accounts that have changed, if that is due.
+    /// Sends updated totals to the hosts of changed accounts, if that is due.
     pub(super) fn run(&mut self, catalog: Option<&Catalog>, context: &mut Context) {
         let (Some(catalog), now) = (catalog, context.time.now) else {
             return;

@@ -1,6 +1,7 @@
-//! Takes streams that servers bring from their time alone into the catalog. *Control path.*
+//! Adopts streams into the catalog that servers created while they were standalone. *Control path.*
 //!
-//! Invariant: an adopted stream takes no number, name or subject that the catalog has.
+//! Invariant: an adopted stream never takes a number, name or subject that is already in the
+//! catalog.
 
 use super::ClusterView;
 use super::awaited::AwaitedAnswers;
@@ -17,8 +18,8 @@ use trunkline_consensus::Peer;
 use trunkline_jetstream::api::{self, Call, Success};
 use trunkline_jetstream::cluster::Assignment;
 
-/// Whether an account may be about to get a stream by adoption: that of this name, or any one
-/// while the leader is new or an operator waits for it.
+/// Whether `account` may be about to adopt a stream. That is the case if a stream named `name` is
+/// on offer, and for any name while the leader is new or an operator's adoption request is pending.
 pub(super) fn is_imminent(
     account: &str,
     name: &str,
@@ -37,12 +38,12 @@ pub(super) fn is_imminent(
         || round.led_for < offers::OFFER_FOR && has_offers()
 }
 
-/// Ends the wait for offers once all servers have made theirs.
+/// Stops waiting for offers once all servers have made theirs.
 pub(super) fn review_offers(offers: &mut Offers, round: &RoundContext<'_>) {
     if offers.is_empty() {
         return;
     }
-    // One that has no cluster is about to join this one.
+    // A server without a cluster is about to join this one.
     let others = round.view.detector.up();
     let others =
         others.filter(|(_, beat)| [0, round.context.known_peers.cluster].contains(&beat.cluster));
@@ -55,7 +56,7 @@ pub(super) fn review_offers(offers: &mut Offers, round: &RoundContext<'_>) {
     offers.review(&up, expected, round.context.time.now);
 }
 
-/// Takes a server's offer of a stream, and returns the stream if it is adopted now.
+/// Handles a server's offer of a stream. Returns the stream if it is adopted now.
 pub(super) fn handle_offer(
     from: Peer,
     stream: Assignment,
@@ -88,7 +89,7 @@ pub(super) fn handle_offer(
         .any(|(_, number)| number == stream.number);
     let is_first = offers.is_empty();
     offers.add(from, &stream, round.context.time.now);
-    // Two offers of one round could clash. The later one is made again.
+    // Two offers in one round could conflict. The later one will be repeated.
     let is_taken =
         drafted.all(|it| it.wanted == [from]) && (is_ordered || offers.take(from, &stream));
     if is_taken {
@@ -110,7 +111,8 @@ pub(super) fn handle_offer(
     is_taken.then_some(stream)
 }
 
-/// Lets the server with the newest declined copy of a stream offer it again.
+/// Handles an adoption request, by letting the server with the newest declined copy of the stream
+/// offer it again.
 pub(super) fn decide(
     account: &str,
     call: &Call<'_>,

@@ -1,6 +1,7 @@
-//! Decided requests whose answers wait for their streams. *Control path.*
+//! Holds decided requests whose responses must wait for their streams. *Control path.*
 //!
-//! Invariant: each waits for a revision, a removal or an adoption, and only for a limited time.
+//! Invariant: each request waits for a revision, a removal or an adoption, and only for a limited
+//! time.
 
 use super::outcome::Outcome;
 use crate::catalog::Catalog;
@@ -17,7 +18,7 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 #[derive(Debug, Default)]
 pub(super) struct AwaitedAnswers {
     waiting: Vec<Awaited>,
-    /// Why the leaders of these streams have refused a revision.
+    /// The errors with which stream leaders have rejected a revision, by stream number.
     refusals: BTreeMap<u64, ApiError>,
 }
 
@@ -29,7 +30,7 @@ struct Awaited {
 }
 
 impl AwaitedAnswers {
-    /// Lets a request wait if its outcome needs that, and concludes it otherwise.
+    /// Holds a request if its outcome has to wait, and completes it otherwise.
     pub(super) fn add(
         &mut self,
         asked: ClientRequest,
@@ -51,17 +52,17 @@ impl AwaitedAnswers {
         });
     }
 
-    /// The leader of a stream has refused its last revision.
+    /// Records that a stream's leader has rejected the latest revision.
     pub(super) fn record_refusal(&mut self, number: u64, error: ApiError) {
         self.refusals.insert(number, error);
     }
 
-    /// A stream gets a new revision, to which an earlier refusal does not apply.
+    /// Clears an earlier rejection, because the stream gets a new revision.
     pub(super) fn forget_refusal(&mut self, number: u64) {
         self.refusals.remove(&number);
     }
 
-    /// The streams whose adoption operators wait for: their accounts and their numbers.
+    /// The account and number of each stream whose adoption an operator is waiting for.
     pub(super) fn adoptions(&self) -> impl Iterator<Item = (&str, u64)> {
         self.waiting.iter().filter_map(|one| match one.outcome {
             Outcome::Adoption(number, _) => Some((one.asked.account.as_str(), number)),
@@ -69,7 +70,7 @@ impl AwaitedAnswers {
         })
     }
 
-    /// Concludes the requests whose streams are ready, and those that have waited too long.
+    /// Completes the requests whose streams are ready, and those that have timed out.
     pub(super) fn review(
         &mut self,
         catalog: &Catalog,
@@ -86,8 +87,8 @@ impl AwaitedAnswers {
                 let is_open = |it: &Assignment| {
                     it.phase == Phase::Creating || it.previous.is_some() && it.revision == *revision
                 };
-                // No new group helps a stream without most of its voters, so its client gets the
-                // error before it gives up.
+                // A new group cannot help a stream that has lost most of its voters, so return the
+                // error before the client times out.
                 let is_stuck = |it: &Assignment| {
                     let down = it
                         .voters
@@ -121,7 +122,8 @@ impl AwaitedAnswers {
                 one.outcome = if streams.contains_key(number) {
                     Outcome::Answer(payload.clone())
                 } else if records.any(|it| it.declined.contains(number)) {
-                    // Its name was free, and no creation has come between.
+                    // The name was free, and no stream was created in between, so the subjects must
+                    // overlap.
                     Outcome::Refuse(errors::STREAM_SUBJECT_OVERLAP)
                 } else {
                     return one.until <= now;
@@ -137,7 +139,7 @@ impl AwaitedAnswers {
         }
     }
 
-    /// Concludes all requests, because this server no longer leads.
+    /// Completes all requests, because this server is no longer the meta leader.
     pub(super) fn conclude_all(self, requests: &mut WaitingRequests, context: &mut Context) {
         for Awaited { asked, outcome, .. } in self.waiting {
             outcome.conclude(asked, requests, context);

@@ -1,13 +1,13 @@
-//! Chooses moves that even out the [levels](super::scale) of some servers. *Control path.* Pure.
+//! Chooses moves that balance the [levels](super::scale) of a set of servers. *Control path.* Pure.
 //!
-//! Invariant: a move leaves both its servers below the higher one's level, and an item moves at
-//! most once. So the moves come to an end.
+//! Invariant: a move leaves both of its servers below the previous level of the higher one, and an
+//! item moves at most once. The algorithm therefore terminates.
 
 use super::scale::Scale;
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::RangeInclusive;
 
-/// Something on a server that may move. Servers are known by their places in a list.
+/// A movable item on a server. Servers are identified by their index in a list.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Item {
     pub(super) id: usize,
@@ -22,11 +22,12 @@ pub(super) fn fair_levels(loads: &[u64], scales: &[Scale], percent: u64) -> Rang
     mean - margin..=mean.saturating_add(margin)
 }
 
-/// Moves items until each level is within `percent` of the mean, nothing helps, or `moves_max` are
-/// made. `try_move` gets an item and its new server, and says whether it has moved. Returns the
-/// number of moves.
+/// Moves items until every level is within `percent` of the mean, no move helps, or `moves_max` is
+/// reached. `try_move` is called with an item and its target server, and returns whether the item
+/// moved. Returns the number of moves.
 ///
-/// Items are tried in their order and not by size, so a new server gets a fair sample of them.
+/// Items are tried in the given order rather than by size, so that a new server gets a
+/// representative sample.
 pub(super) fn even_out(
     loads: &mut [u64],
     scales: &[Scale],
@@ -51,7 +52,7 @@ pub(super) fn even_out(
             break;
         };
 
-        // Small items do not leave a server for one large item that cannot.
+        // Do not move small items off a server to compensate for one large item that cannot move.
         let gap = level(from) - level(to);
         let queue = &mut queues[from];
         let least = gap / (10 * queue.len().max(1) as u64);
@@ -73,8 +74,8 @@ pub(super) fn even_out(
     moves
 }
 
-/// Where a few large items keep the `loads` apart, this evens out the `counts` of items. Only
-/// servers below their share of the load get some, so [`even_out`] never brings them back.
+/// Balances the `counts` of items when a few large items prevent balancing the `loads`. Only
+/// servers below their share of the load receive items, so [`even_out`] never moves them back.
 pub(super) fn spread(
     loads: &mut [u64],
     counts: &mut [u64],
@@ -108,7 +109,8 @@ pub(super) fn spread(
 mod tests {
     use super::*;
 
-    /// The loads after the moves, and their number. Each weight is on the first `copies` servers.
+    /// Returns the loads after balancing, and the number of moves. Each weight starts on the first
+    /// `copies` servers.
     fn evened(servers: usize, copies: usize, weights: &[u64]) -> (Vec<u64>, usize) {
         let mut places = vec![Vec::from_iter(0..copies); weights.len()];
         let mut loads = vec![0; servers];

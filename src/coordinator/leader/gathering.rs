@@ -1,7 +1,7 @@
-//! Answers that need the figures of many streams: lists, and the information about an account.
-//! *Control path.*
+//! Builds responses that need stats from many streams: stream lists and account info. *Control
+//! path.*
 //!
-//! Invariant: a gathering keeps at most one answer of each stream that it has asked.
+//! Invariant: a gathering keeps at most one response from each stream that it has queried.
 
 use super::round::leader_subject;
 use crate::catalog::Catalog;
@@ -23,18 +23,18 @@ use trunkline_jetstream::cluster::{Assignment, Phase, storage_index, subjects};
 
 #[derive(Debug, Default)]
 pub(crate) struct Gatherings {
-    /// By the number of the survey.
+    /// Keyed by survey number.
     open: BTreeMap<u64, Gathering>,
 }
 
-/// A request that waits for the leaders of some streams.
+/// A request that is waiting for responses from stream leaders.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     asked: ClientRequest,
-    /// `None`: the request is about the account.
+    /// `None` for an account info request.
     page: Option<Page>,
     streams: Vec<Arc<Assignment>>,
-    /// By the number of the stream.
+    /// Keyed by stream number.
     infos: BTreeMap<u64, Option<Value>>,
     awaited: usize,
     until: Option<Now>,
@@ -48,14 +48,15 @@ struct StreamList {
     missing: Vec<String>,
 }
 
-/// Clients wait 5 s. An account's figures are known roughly without any answer.
+/// Time limits for a gathering. Clients wait 5 s. An account's usage is approximately known even
+/// without any response.
 const LIST_WITHIN: Duration = Duration::from_secs(2);
 const ACCOUNT_WITHIN: Duration = Duration::from_millis(250);
-/// One account can have half of them.
+/// Maximum number of concurrent gatherings. One account can use half of them.
 const GATHERINGS_MAX: usize = 512;
 
 impl Gathering {
-    /// A gathering for a page of a list, or without one for the information about an account.
+    /// Creates a gathering for a page of a list or, if `page` is `None`, for account info.
     pub(super) fn new(page: Option<Page>, streams: Vec<Arc<Assignment>>) -> Box<Gathering> {
         Box::new(Gathering {
             page,
@@ -64,8 +65,9 @@ impl Gathering {
         })
     }
 
-    /// Limits the survey of an account with many streams to those that changed last, as far as the
-    /// meta leader or the client's server knows. The others count with their last heartbeat.
+    /// For an account with many streams, queries only those that the meta leader or the client's
+    /// server knows to have changed most recently. The other streams count with the usage from
+    /// their last heartbeat.
     pub(super) fn narrow(&mut self, request: &ClientRequest, catalog: &Catalog, usage: &Usage) {
         if self.page.is_some() || self.streams.len() <= RECENT_MAX {
             return;
@@ -87,7 +89,7 @@ impl Gatherings {
         !is_within_share(own.count() + 1, self.open.len() + 1, GATHERINGS_MAX)
     }
 
-    /// Asks the streams of a gathering.
+    /// Sends the queries of a gathering to its streams.
     pub(super) fn begin(
         &mut self,
         asked: ClientRequest,
@@ -104,7 +106,7 @@ impl Gatherings {
         });
         for stream in &gathering.streams {
             let cluster = context.known_peers.cluster;
-            // Without a leader, any replica shows a stream.
+            // If a stream has no leader, any replica can describe it.
             let up = stream
                 .active
                 .iter()
@@ -148,7 +150,7 @@ impl Gatherings {
         debug_assert!(gathering.infos.len() <= gathering.streams.len());
     }
 
-    /// Answers the requests that have all their figures, and those that have waited too long.
+    /// Responds to the requests that have all their stats, and to those that have timed out.
     pub(super) fn review(&mut self, usage: &Usage, context: &mut Context) {
         let now = context.time.now;
         let is_over = |it: &Gathering| {
@@ -184,7 +186,7 @@ impl Gatherings {
                             None => missing.push(stream.name().to_owned()),
                         }
                     }
-                    // Clients page by the number of streams that they have got.
+                    // Clients paginate by the number of streams that they have received.
                     let page = Page {
                         total: page.total - missing.len(),
                         ..page
@@ -206,7 +208,7 @@ impl Gatherings {
     }
 }
 
-/// A plain limit counts the bytes of each replica, and a tier those of one.
+/// An untiered limit counts the bytes of every replica, and a tier counts those of only one.
 fn account_stats(asked: &ClientRequest, usage: &Usage, server: &Server) -> Option<AccountStats> {
     let limits = AccountLimits::from_numbers(&asked.limits)?;
     let empty = |limits| Tier {

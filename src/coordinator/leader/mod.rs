@@ -1,32 +1,32 @@
-//! The catalog's leader. All of its state ends with its term. *Control path.*
+//! The meta leader. All of its state ends with its term. *Control path.*
 //!
-//! It works in *rounds*. A round begins when all entries are applied, so each decision sees the
-//! committed catalog. It takes the status updates of the servers, or requests up to the first one
-//! that changes something.
+//! The leader works in *rounds*. A round starts when all entries are applied, so every decision
+//! sees the committed catalog. A round processes either the servers' status updates, or requests up
+//! to the first one that changes something.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `round` | the cluster as a round sees it |
-//! | `decider` | decides about requests |
-//! | `outcome` | a decision, and how its client hears of it |
-//! | `awaited` | answers that wait for their streams |
-//! | `gathering` | answers that wait for the figures of many streams |
-//! | `upkeep` | the changes that no request asks for |
-//! | `servers` | admits servers, and moves streams off those that have gone |
-//! | `adoption` | takes in the streams that servers bring along |
+//! | `round` | a round's view of the cluster |
+//! | `decider` | decides requests |
+//! | `outcome` | a decision, and how it reaches the client |
+//! | `awaited` | responses that wait for their streams |
+//! | `gathering` | responses that wait for the stats of many streams |
+//! | `upkeep` | changes that are not triggered by a request |
+//! | `servers` | admits servers, and moves streams off departed ones |
+//! | `adoption` | adopts the streams that joining servers bring |
 //! | `offers` | which copy of a stream is adopted, and when |
-//! | `statuses` | hears replicas without a leader, and restarts their groups |
-//! | `restart` | whether a group that has lost its majority can begin anew |
-//! | `redefinitions` | takes the definitions of consumers into the catalog |
-//! | `rebalancing` | evens out the servers, step by step |
-//! | `rebalance_plan`, `evening` | which replicas and leads it moves |
-//! | `placer` | the servers of a stream, for each kind of change |
-//! | `placement` | the rules by which servers are chosen |
+//! | `statuses` | collects reports from leaderless replicas, and restarts their groups |
+//! | `restart` | whether a group that has lost its majority can be restarted |
+//! | `redefinitions` | stores consumer definitions in the catalog |
+//! | `rebalancing` | balances the servers, step by step |
+//! | `rebalance_plan`, `evening` | which replicas and leaders to move |
+//! | `placer` | a stream's servers, for each kind of change |
+//! | `placement` | the rules for choosing servers |
 //! | `scale` | compares the loads of servers with different capacities |
 //!
 //! Invariants
-//! - No answer leaves before its round is committed, or confirmed by a majority.
-//! - At most one round is under way, and only in the leader's own term.
+//! - No response is sent before its round is committed, or confirmed by a majority.
+//! - At most one round is in flight, and only in the leader's own term.
 
 mod adoption;
 mod awaited;
@@ -84,13 +84,13 @@ pub(super) struct Leader {
     pub(super) rebalancing: Rebalancing,
     awaited: AwaitedAnswers,
     round: Option<Round>,
-    /// Requests have had the last round.
+    /// Whether the last round was used for requests.
     were_requests_last: bool,
 }
 
 #[derive(Debug)]
 struct Round {
-    /// The index of its entry, or else the number of its read.
+    /// The index of the round's entry or, if it changes nothing, the number of its read.
     index: u64,
     read: u64,
     outcomes: Vec<(ClientRequest, Outcome)>,
@@ -99,12 +99,12 @@ struct Round {
 const REQUESTS_A_ROUND: usize = 32;
 
 impl Leader {
-    /// Takes office, and tells the system account.
+    /// Starts a term as meta leader, and publishes an advisory in the system account.
     pub(super) fn begin(own: &CatalogReplica, context: &mut Context) -> Leader {
         context.beat_timer.send_soon();
         context.has_work = true;
         let mut cluster = own.describe(&context.known_peers, context.time.now);
-        // Unlike the advisory of a stream, it has the peer id.
+        // Unlike a stream's advisory, this one contains the peer id.
         cluster.leader = context.known_peers.me.to_string();
         context.advise(&ClusterEvent::CatalogLeader(&cluster));
         Leader {
@@ -125,16 +125,16 @@ impl Leader {
         self.since
     }
 
-    /// Whether this server still leads the group, in the term in which it began.
+    /// Whether this server is still the group's leader, in the same term.
     pub(super) fn is_in_office(&self, group: &Group) -> bool {
         group.is_leader() && self.term == group.term()
     }
 
-    /// Requests that nothing was decided about go to the next leader.
+    /// Ends the term. Undecided requests are passed to the next leader.
     pub(super) fn end(mut self, requests: &mut WaitingRequests, context: &mut Context) {
         let is_read = self.round.as_ref().is_some_and(|round| round.read > 0);
         for (asked, _) in self.round.into_iter().flat_map(|round| round.outcomes) {
-            // The entry may be committed, or not. Only a creation can be made twice.
+            // The entry may or may not be committed. Only a creation is idempotent.
             let call = Call::of(asked.subject.as_bytes());
             if is_read || call.is_some_and(|call| call.kind == Kind::StreamCreate) {
                 requests.hold(asked, context)
@@ -149,7 +149,7 @@ impl Leader {
         context.beat_timer.send_soon();
     }
 
-    /// Ends the round that is over, answers what has waited, and begins the next round.
+    /// Completes a finished round, responds to waiting requests, and starts the next round.
     pub(super) fn run(
         &mut self,
         own: &mut CatalogReplica,
@@ -260,7 +260,7 @@ impl Leader {
                 outcomes,
             }),
         };
-        // A group of one has confirmed a read at once.
+        // A single-member group confirms a read immediately.
         context.has_work |= self.round.is_some();
     }
 }

@@ -1,8 +1,8 @@
-//! The streams that servers offer for adoption, as the catalog's leader knows them. *Control path.*
+//! The meta leader's record of the streams that servers offer for adoption. *Control path.*
 //!
-//! After a migration, several servers have a copy of one stream, and some copies may be behind. So
-//! nothing is adopted until all expected servers have made their offers, or [`WAIT_MAX`] is over.
-//! Then the copy with the highest last sequence wins.
+//! After a migration, several servers have a copy of the same stream, and some copies may be stale.
+//! So nothing is adopted until all expected servers have made their offers, or [`WAIT_MAX`] has
+//! passed. The copy with the highest last sequence then wins.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,14 +11,15 @@ use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::Assignment;
 
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
-/// A server repeats its offers with each beat, until they are taken or it withdraws them.
+/// How long an offer stays valid. A server repeats its offers with every heartbeat, until they are
+/// accepted or withdrawn.
 pub(super) const OFFER_FOR: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(super) struct Offers {
-    /// By account and name: the last sequence of each copy, and when it was last offered.
+    /// Keyed by account and name: each copy's last sequence, and when it was last offered.
     copies: BTreeMap<(String, String), BTreeMap<Peer, (u64, Now)>>,
-    /// When the first of them came.
+    /// When the first offer arrived.
     since: Option<Now>,
     is_decided: bool,
 }
@@ -46,7 +47,7 @@ impl Offers {
         copies.or_default().insert(from, (last, now));
     }
 
-    /// Ends the wait if it can. `up` has each server that is up, with the number of streams that it
+    /// Ends the wait if possible. `up` lists each live server with the number of streams that it
     /// offers.
     pub(super) fn review(&mut self, up: &[(Peer, usize)], expected: usize, now: Now) {
         let mut counts = BTreeMap::<Peer, usize>::new();
@@ -63,12 +64,13 @@ impl Offers {
             || self.since.is_some_and(|since| now.since(since) >= WAIT_MAX);
     }
 
-    /// Ends the offers of a name.
+    /// Discards all offers for the stream's name.
     pub(super) fn close(&mut self, stream: &Assignment) {
         self.copies.remove(&key(&stream.account, stream.name()));
     }
 
-    /// Whether this server's copy is to be adopted now. If so, the offers of its name are over.
+    /// Returns whether the copy on `from` should be adopted now. If so, discards all offers for its
+    /// name.
     pub(super) fn take(&mut self, from: Peer, stream: &Assignment) -> bool {
         let key = key(&stream.account, stream.name());
         let is_best = self.copies.get(&key).is_some_and(|copies| {

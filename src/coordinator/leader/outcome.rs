@@ -1,4 +1,4 @@
-//! The decision about one request, and how its client hears of it. *Control path.*
+//! The decision on one request, and how it reaches the client. *Control path.*
 
 use super::gathering::Gathering;
 use crate::context::Context;
@@ -7,31 +7,32 @@ use trunkline_api::errors::{self, ApiError};
 use trunkline_api::history::Event;
 use trunkline_jetstream::cluster::messages::ClientRequest;
 
-/// The leader's next step for a request when its round is over.
+/// What the meta leader does with a request once its round has completed.
 #[derive(Debug)]
 pub(super) enum Outcome {
     Answer(Vec<u8>),
     Refuse(ApiError),
-    /// Its stream exists, and has no leader at the moment.
+    /// The stream exists, but currently has no leader.
     AwaitLeader,
-    /// The stream answers when it has confirmed this revision. If the request created the revision,
-    /// there is an event for the stream's history.
+    /// The stream responds once it has confirmed this revision. If the request created the
+    /// revision, includes an event for the stream's history.
     Show(u64, u64, Option<Box<Event>>),
-    /// The answer leaves when the servers that are up have removed these streams.
+    /// Respond once all live servers have removed these streams.
     Removal(Vec<u64>, Vec<u8>, Vec<Event>),
-    /// The answer leaves when the stream with this number is adopted.
+    /// Respond once the stream with this number is adopted.
     Adoption(u64, Vec<u8>),
     Gather(Box<Gathering>),
-    /// The leader hands over to this member, if there is one.
+    /// Transfer leadership to this member, if there is one.
     StepDown(Option<u64>, Vec<u8>),
-    /// The founder of the stream answers.
+    /// The stream's founder responds.
     LeftToFounder(Box<Event>),
-    /// Another change of its stream is under way.
+    /// Retry later, because another change to the stream is in progress.
     Later,
 }
 
 impl Outcome {
-    /// Answers a request whose wait is over, or passes it on to the server that answers it.
+    /// Responds to a request that has finished waiting, or forwards it to the server that will
+    /// respond.
     pub(super) fn conclude(
         self,
         mut asked: ClientRequest,

@@ -1,10 +1,10 @@
-//! Chooses the servers of a stream. *Control path.* Pure.
+//! Chooses the servers for a stream. *Control path.* Pure.
 //!
-//! One rule serves creation, scaling and evacuation: among the servers that suit, it prefers those
-//! that would be least full with the stream, and then those with the fewest streams for their
-//! capacity. Rebalancing evens out the same [levels](super::scale).
+//! Creation, scaling and evacuation use the same rule. Among the eligible servers, it prefers those
+//! that would be least full with the stream, and then those with the fewest streams relative to
+//! their capacity. Rebalancing balances the same [levels](super::scale).
 //!
-//! Invariant: the servers that it chooses are in one cluster.
+//! Invariant: the chosen servers are all in one cluster.
 
 use super::scale::Scale;
 use crate::catalog::Load;
@@ -16,50 +16,53 @@ use trunkline_consensus::{Peer, Presence, majority};
 use trunkline_jetstream::catalog::reservation;
 use trunkline_jetstream::cluster::storage_index;
 
-/// A server that could get a replica.
+/// A server that could receive a replica.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Candidate<'a> {
     pub(super) peer: Peer,
     pub(super) presence: &'a Presence,
     pub(super) load: Load,
-    /// What its streams may reserve: in memory, and in files.
+    /// The bytes that its streams may reserve, in memory and in files.
     pub(super) capacity: [u64; 2],
-    /// What they take of that. Each counts with its size, or its reservation if that is larger.
+    /// How much of `capacity` is in use. Each stream counts with the larger of its size and its
+    /// reservation.
     pub(super) claimed: [u64; 2],
-    /// Its disk stands still, so a stream that it founds would wait.
+    /// Its disk is stalled, so a stream founded on it would have to wait.
     pub(super) is_stalled: bool,
 }
 
-/// Where a stream may go, and what the configuration says.
+/// Placement constraints, from the request and from the server configuration.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules<'a> {
-    /// The first of these that has room gets the stream, unless its placement names a cluster.
+    /// The first of these clusters with enough space gets the stream, unless its placement names a
+    /// cluster.
     pub(super) clusters: &'a [&'a str],
-    /// The replicas of a stream differ in their tags with this prefix. Empty: none.
+    /// A stream's replicas must differ in their tags with this prefix. Empty for no constraint.
     pub(super) unique_tag: &'a str,
-    /// Replicated streams on one server. 0: any number.
+    /// Maximum number of replicated streams per server, or 0 for no limit.
     pub(super) replicated_max: u64,
-    /// A minority of the servers may be down, or have full disks. They get their copies later.
+    /// Allows a minority of the chosen servers to be down or have full disks. They get their
+    /// replicas later.
     pub(super) takes_offline: bool,
     /// The size of the stream's messages.
     pub(super) bytes: u64,
 }
 
-/// Why servers were passed over, in all clusters that were tried.
+/// The reasons why servers were skipped, across all clusters that were tried.
 #[derive(Debug, Default)]
 struct Reasons<'a> {
-    /// Each with its place in the text.
+    /// Each reason with its position in the error text.
     texts: BTreeSet<(u8, &'static str)>,
     lacked: BTreeSet<&'a String>,
 }
 
-/// A server with this tag gets no stream.
+/// A server with this tag gets no streams.
 const EXCLUDED: &str = "!jetstream";
-/// Servers whose fill differs by less than this count as equally full. Otherwise all new streams
-/// would go to the same ones, because an empty stream changes nothing.
+/// Servers whose fill levels differ by less than this count as equally full. Otherwise all new
+/// streams would go to the same servers, because an empty stream does not change the fill level.
 const FILL_STEP_PERCENT: u64 = 10;
 
-/// The tags of a placement that a server does not meet. With `!` before it, a tag excludes.
+/// The placement tags that a server does not satisfy. A tag that starts with `!` is an exclusion.
 pub(super) fn unmet_tags<'t>(
     config: &'t StreamConfig,
     server: &Presence,
@@ -72,9 +75,9 @@ pub(super) fn unmet_tags<'t>(
 }
 
 impl<'a> Rules<'a> {
-    /// The prefix of the tags in which the servers of a stream must differ.
+    /// The prefix of the tags in which the stream's servers must differ.
     fn unique_prefix(&self, config: &StreamConfig) -> Option<&'a str> {
-        // A placement that names such a tag asks for its servers.
+        // A placement that names such a tag explicitly asks for the servers that share it.
         let mut tags = config.placement.iter().flat_map(|it| &it.tags);
         Some(self.unique_tag).filter(|prefix| {
             !prefix.is_empty() && !tags.any(|tag| tag.to_lowercase().starts_with(prefix))
@@ -83,7 +86,7 @@ impl<'a> Rules<'a> {
 }
 
 impl Candidate<'_> {
-    /// The tags of a placement that it does not meet.
+    /// The placement tags that this server does not satisfy.
     pub(super) fn lacks<'t>(&self, config: &'t StreamConfig) -> impl Iterator<Item = &'t String> {
         unmet_tags(config, self.presence)
     }
@@ -92,12 +95,13 @@ impl Candidate<'_> {
         self.presence.has_tag(EXCLUDED)
     }
 
-    /// Whether it should be given work that can wait.
+    /// Whether this server should be given non-urgent work.
     pub(super) fn is_ready(&self) -> bool {
         self.presence.is_up && !self.presence.is_leaving && !self.is_stalled
     }
 
-    /// Whether [`choose`] would add it to the `others`. This is quick enough to try many streams.
+    /// Whether [`choose`] would add this server to `others`. Fast enough to be called for many
+    /// streams.
     pub(super) fn can_join<'o>(
         &self,
         config: &StreamConfig,
@@ -123,14 +127,15 @@ impl Candidate<'_> {
         self.capacity[kind].saturating_sub(self.load.reserved[kind])
     }
 
-    /// Whether it has room for the stream's reservation, and for the messages that it has already.
+    /// Whether this server has space for the stream's reservation, and for the stream's existing
+    /// messages.
     fn has_room(&self, config: &StreamConfig, rules: &Rules<'_>) -> bool {
         let kind = storage_index(config.storage);
         self.free(config) >= reservation(config).max(1)
             && self.capacity[kind].saturating_sub(self.claimed[kind]) >= rules.bytes
     }
 
-    /// How full it would be with the stream.
+    /// How full this server would be with the stream.
     fn fill_percent(&self, config: &StreamConfig, rules: &Rules<'_>) -> u64 {
         let kind = storage_index(config.storage);
         let bytes = self.claimed[kind].saturating_add(rules.bytes.max(reservation(config)));
@@ -138,7 +143,7 @@ impl Candidate<'_> {
         u64::try_from(percent).unwrap_or(u64::MAX)
     }
 
-    /// Whether the stream needs files, and the server reports that its disk takes none.
+    /// Whether the stream uses file storage, and this server reports a full disk.
     fn has_full_disk(&self, config: &StreamConfig) -> bool {
         config.storage == Storage::File
             && self.presence.is_leaving
@@ -154,11 +159,11 @@ impl Candidate<'_> {
     }
 }
 
-/// Adds servers to those that are `kept`, until there are `count`. Without kept ones, the first
-/// one is meant to lead. A server in another cluster than the chosen one is not kept.
+/// Adds servers to `kept` until there are `count`. If `kept` is empty, the first server is the
+/// preferred leader. Servers outside the chosen cluster are not kept.
 ///
 /// # Errors
-/// If too few servers suit, with nats-server's reasons.
+/// If too few servers are eligible. The error lists the same reasons as nats-server's.
 pub(super) fn choose(
     config: &StreamConfig,
     count: usize,
@@ -197,7 +202,8 @@ pub(super) fn choose(
     Err(CLUSTER_NO_PEERS.with(text))
 }
 
-/// Puts the best server for a new replica first. `count` is the stream's number of replicas.
+/// Sorts servers from most to least preferred for a new replica. `count` is the stream's number of
+/// replicas.
 fn sort_by_preference(
     servers: &mut Vec<&Candidate<'_>>,
     config: &StreamConfig,
@@ -226,7 +232,7 @@ fn sort_by_preference(
     servers.extend(scaled.into_iter().map(|(server, _)| server));
 }
 
-/// [`choose`] within one cluster.
+/// Like [`choose`], but within one cluster.
 fn choose_among<'a>(
     config: &'a StreamConfig,
     count: usize,
@@ -247,7 +253,7 @@ fn choose_among<'a>(
     for it in new {
         let is_crowded = count > 1 && it.is_crowded(rules);
         let may_come_later = rules.takes_offline && up >= majority(count);
-        // The catalog cannot tell how much a server with a full disk can reserve.
+        // The meta leader cannot know how much a server with a full disk can reserve.
         let may_be_full = may_come_later && it.has_full_disk(config) && reservation(config) == 0;
         let reason = if kept.len() + chosen.len() >= count {
             break;

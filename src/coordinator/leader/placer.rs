@@ -1,7 +1,8 @@
-//! Chooses the servers of a stream: for its creation, a scaling, a move, or in the place of a peer.
-//! *Control path.*
+//! Chooses a stream's servers for creation, scaling, a move, or the replacement of a peer. *Control
+//! path.*
 //!
-//! It only changes the wanted servers. The stream's leader does the rest, after the answer.
+//! This only changes the set of desired servers. The stream's leader does the rest, after the
+//! response is sent.
 
 use super::placement::{self, Candidate, Rules, unmet_tags};
 use crate::catalog::Catalog;
@@ -16,7 +17,7 @@ use trunkline_consensus::Peer;
 use trunkline_jetstream::catalog::{read, reservation};
 use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
 
-/// Reads the catalog, the beats and the peers, and changes none of them.
+/// A read-only view of the catalog, the heartbeats and the peers, for placement decisions.
 pub(super) struct Placer<'a> {
     pub(super) catalog: &'a Catalog,
     pub(super) detector: &'a FailureDetector,
@@ -24,7 +25,7 @@ pub(super) struct Placer<'a> {
     pub(super) context: &'a Context,
 }
 
-/// Bytes of a server: of its memory store, its file store, its indexes, and its streams and
+/// Byte counts for a server: its memory store, its file store, its indexes, and its streams and
 /// consumers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Room([u64; 4]);
@@ -45,7 +46,7 @@ impl Room {
 }
 
 impl Placer<'_> {
-    /// The servers that may get replicas.
+    /// The servers that may receive replicas.
     pub(super) fn candidates(&self, excluded: &[Peer]) -> Vec<Candidate<'_>> {
         let catalog = self.catalog;
         let admitted = catalog
@@ -69,13 +70,13 @@ impl Placer<'_> {
         all.collect()
     }
 
-    /// The size of a stream's messages, as its leader has last reported it.
+    /// The size of a stream's messages, as last reported by its leader.
     pub(super) fn bytes_of(&self, stream: &Assignment) -> u64 {
         self.usage.of(stream.number).map_or(0, |(it, _)| it.bytes)
     }
 
-    /// The servers for a stream of `bytes` in one of `clusters`: those that are `kept`, and further
-    /// ones.
+    /// Chooses the servers for a stream of size `bytes` in one of `clusters`: those in `kept`, plus
+    /// as many more as needed.
     pub(super) fn place(
         &self,
         config: &StreamConfig,
@@ -93,7 +94,7 @@ impl Placer<'_> {
             .map_err(|error| self.with_absent(error))
     }
 
-    /// Adds one server to those that are `kept`. It is up, and not `excluded`.
+    /// Adds one server to `kept`. The new server is up, and not in `excluded`.
     pub(super) fn place_one(
         &self,
         config: &StreamConfig,
@@ -116,7 +117,7 @@ impl Placer<'_> {
         .map_err(|error| self.with_absent(error))
     }
 
-    /// Adds to a failed placement that servers are down, or have never joined.
+    /// Extends a placement error to mention servers that are down or have never joined.
     fn with_absent(&self, mut error: ApiError) -> ApiError {
         let records = self.catalog.servers.iter();
         let members = records.filter(|(_, it)| !it.is_removed);
@@ -142,8 +143,8 @@ impl Placer<'_> {
         }
     }
 
-    /// A stream with the servers that it needs for a new configuration, which a client of `origin`
-    /// has sent.
+    /// Returns `old` with the servers that it needs for the new `config`, which a client of
+    /// `origin` has sent.
     pub(super) fn replace(
         &self,
         old: &Assignment,
@@ -209,11 +210,11 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// Lets an unfinished scaling keep replicas that are up, in the place of those that have gone
-    /// down since it chose them. `None` if there is nothing to exchange.
+    /// During an unfinished scale-down, keeps live replicas in place of chosen ones that have since
+    /// gone down. Returns `None` if there is nothing to swap.
     pub(super) fn keep_running_replicas(&self, stream: &Assignment) -> Option<Assignment> {
         let (before, config) = stream.origin.as_ref()?;
-        // The operator may have given up one of the spare replicas.
+        // The operator may have abandoned one of the surplus replicas.
         if config.num_replicas <= stream.config.num_replicas || stream.is_forced {
             return None;
         }
@@ -237,7 +238,7 @@ impl Placer<'_> {
         })
     }
 
-    /// A stream with another server in the place of `peer`.
+    /// Returns the stream with `peer` replaced by another server.
     pub(super) fn without(
         &self,
         stream: &Assignment,
@@ -248,7 +249,7 @@ impl Placer<'_> {
         self.without_in(stream, config, peer, &[own])
     }
 
-    /// Replaces `peer` in a stream by a server of the first of `clusters` that has room.
+    /// Replaces `peer` with a server from the first of `clusters` that has space.
     fn without_in(
         &self,
         stream: &Assignment,
@@ -268,7 +269,7 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// The bytes that rebalancing may still bring to a server.
+    /// The bytes that rebalancing may still move to a server.
     pub(super) fn room_of(&self, server: &Candidate<'_>) -> Room {
         let [index, assets] = match self.detector.last_beat(server.peer) {
             Some(beat) => beat.spare_memory,
@@ -279,7 +280,7 @@ impl Placer<'_> {
         let streams = self.catalog.streams.values();
         for stream in streams.filter(|it| it.is_active_on(server.peer)) {
             let mut claim = self.claim_of(stream);
-            // The server's own figures have the memory of a replica that has arrived.
+            // The server's own report already includes the memory of a replica that has arrived.
             if stream
                 .origin
                 .as_ref()
@@ -292,8 +293,8 @@ impl Placer<'_> {
         room
     }
 
-    /// The bytes that a replica of a stream needs. A stream counts with its reservation, if that
-    /// is more than its messages take.
+    /// The bytes that one replica of a stream needs. A stream counts with the larger of its size
+    /// and its reservation.
     pub(super) fn claim_of(&self, stream: &Assignment) -> Room {
         let (figures, _) = self.usage.of(stream.number).unwrap_or_default();
         let mut claim = [0, 0, figures.memory[0], figures.memory[1]];
@@ -302,8 +303,8 @@ impl Placer<'_> {
         Room(claim)
     }
 
-    /// A stream with its replica on `from` moved to `to`, if that has room and the rules of
-    /// placement allow it.
+    /// Returns the stream with its replica moved from `from` to `to`, if `to` has space and the
+    /// placement rules allow it.
     pub(super) fn moved(&self, stream: &Assignment, from: Peer, to: Peer) -> Option<Assignment> {
         let mut kept = stream.wanted.clone();
         kept.remove(kept.iter().position(|it| *it == from)?);
@@ -319,7 +320,8 @@ impl Placer<'_> {
         Some(new)
     }
 
-    /// Replaces one server of a stream: the named one, or else preferably one that lacks a tag.
+    /// Replaces one of a stream's servers: the one named in the request, or else preferably one
+    /// that lacks a required tag.
     pub(super) fn move_off(
         &self,
         stream: &Assignment,
@@ -357,7 +359,7 @@ impl Placer<'_> {
         self.without_in(stream, &config, peer, &clusters)
     }
 
-    /// A stream back on the servers that it had before a move or a scaling.
+    /// Returns the stream with the servers that it had before its current move or scaling.
     pub(super) fn cancel_move(&self, stream: &Assignment) -> Result<Assignment, ApiError> {
         let (wanted, before) = stream
             .origin
@@ -371,8 +373,8 @@ impl Placer<'_> {
         Ok(new)
     }
 
-    /// A stream without a dismissed server, with fewer replicas if no other server suits. `None` if
-    /// its only replica is there, and cannot be copied.
+    /// Returns the stream without the dismissed server `peer`, with fewer replicas if no other
+    /// server is eligible. Returns `None` if its only replica is on `peer` and cannot be copied.
     pub(super) fn take_off(
         &self,
         stream: &Assignment,
@@ -395,7 +397,7 @@ impl Placer<'_> {
                     .collect();
                 new.move_to(kept, |peer| self.context.boot_of(peer));
                 if new.wanted.is_empty() && !stream.voters.contains(&peer) {
-                    // It was only the target of a move, which has nowhere else to go.
+                    // `peer` was only the target of a move, and there is no other target.
                     return self
                         .cancel_move(stream)
                         .ok()
@@ -409,7 +411,7 @@ impl Placer<'_> {
         Some(new)
     }
 
-    /// Checks that each stream can leave a server.
+    /// Checks that every stream can be moved off `server`.
     pub(super) fn check_evacuation(&self, server: Peer) -> Result<(), ApiError> {
         let streams = self.catalog.streams.values();
         let mut alone = streams.filter(|it| it.phase != Phase::Deleted && it.wanted == [server]);
@@ -428,8 +430,8 @@ impl Placer<'_> {
         })
     }
 
-    /// An operator gives up the replica on `peer`, although the stream has no leader. `moved` is
-    /// the stream with a spare server in its place.
+    /// Abandons the replica on `peer` at an operator's request, although the stream has no leader.
+    /// `moved` is the stream with a spare server in place of `peer`.
     pub(super) fn give_up_replica(
         &self,
         stream: &Assignment,
@@ -438,7 +440,7 @@ impl Placer<'_> {
     ) -> Result<Assignment, ApiError> {
         let is_up = self.context.known_peers.is_up(peer);
         if stream.active == [peer] && (stream.group == 0 || !is_up) {
-            // Nothing could be copied. The operator can delete the stream.
+            // There would be nothing to copy from. The operator can delete the stream instead.
             return Err(errors::STREAM_IS_OFFLINE);
         }
         let mut new = moved.unwrap_or_else(|_| stream.clone());

@@ -1,6 +1,7 @@
-//! The moves that would even out the fill levels and the leaders in each cluster. *Control path.*
+//! Plans the moves that would balance fill levels and leaders in each cluster. *Control path.*
 //!
-//! It only reads. A plan is soon outdated, so each step is checked again when its turn comes.
+//! Planning changes nothing. A plan soon becomes stale, so each step is rechecked just before it
+//! runs.
 
 use super::evening::{Item, even_out, fair_levels, spread};
 use super::placement::Candidate;
@@ -14,11 +15,11 @@ use trunkline_jetstream::cluster::{Assignment, Phase, storage_index};
 
 #[derive(Debug, Default)]
 pub(super) struct Plan {
-    /// Those of replicas come first.
+    /// Replica moves come before leader moves.
     pub(super) steps: Vec<Step>,
-    /// What each server has now, and after the steps.
+    /// What each server holds now, and after the steps.
     pub(super) servers: Vec<(Peer, [Held; 2])>,
-    /// The servers whose bytes are beyond [`UNEVEN_PERCENT`] even after the steps.
+    /// The servers whose bytes remain more than [`UNEVEN_PERCENT`] from the mean after the steps.
     pub(super) uneven: BTreeSet<Peer>,
 }
 
@@ -40,32 +41,32 @@ pub(super) enum What {
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Held {
-    /// In memory, and in files.
+    /// Bytes in memory and in files.
     pub(super) bytes: [u64; 2],
-    /// The streams with several replicas that it leads.
+    /// The number of replicated streams that the server leads.
     pub(super) leaders: u64,
 }
 
-/// Whether a replica or a lead of a stream has lately been sent to this server.
+/// Returns whether a stream's replica or leadership was recently moved to the given server.
 pub(super) type IsRecent<'a> = &'a dyn Fn(u64, What, Peer) -> bool;
 
-/// A server that is further from the mean of its cluster is *uneven*.
+/// A server that is further than this from its cluster's mean is *uneven*.
 pub(super) const UNEVEN_PERCENT: u64 = 15;
-/// A longer way takes several plans.
+/// Maximum number of steps in a plan. More moves take several plans.
 pub(super) const STEPS_MAX: usize = 1024;
-/// What a replica weighs beside its bytes. So empty streams spread too, and small changes of small
-/// streams move nothing.
+/// The weight of a replica in addition to its bytes. It makes empty streams spread too, and keeps
+/// small changes of small streams from triggering moves.
 const REPLICA_BYTES: u64 = 64 << 10;
-/// No sum of so many bytes overflows.
+/// Caps the size of a stream, so that sums cannot overflow.
 const STREAM_BYTES_MAX: u64 = 1 << 44;
 
-/// One cluster while its steps are planned. Servers are known by their places in `servers`.
+/// The planning state for one cluster. Servers are identified by their index in `servers`.
 struct Planning<'a> {
     placer: &'a Placer<'a>,
     servers: Vec<Candidate<'a>>,
     streams: Vec<Planned<'a>>,
     held: Vec<Held>,
-    /// A replica that leaves frees its room only for the next plan.
+    /// Space that a departing replica frees only counts in the next plan.
     room: Vec<Room>,
     is_recent: IsRecent<'a>,
     percent: u64,
@@ -79,7 +80,7 @@ struct Planned<'a> {
 }
 
 impl Plan {
-    /// A server that is within `percent` of the mean needs no step.
+    /// Servers within `percent` of the mean need no steps.
     pub(super) fn new(placer: &Placer<'_>, percent: u64, is_recent: IsRecent<'_>) -> Plan {
         let mut clusters: BTreeMap<&str, Vec<Candidate<'_>>> = BTreeMap::new();
         for server in placer.candidates(&[]) {
@@ -104,7 +105,7 @@ impl Plan {
     }
 }
 
-/// Whether a stream has all its replicas, and no other change is under way.
+/// Whether a stream has all of its replicas, and no other change is in progress.
 pub(super) fn is_movable(stream: &Assignment) -> bool {
     stream.phase == Phase::Ready
         && stream.is_settled()
@@ -152,7 +153,7 @@ impl<'a> Planning<'a> {
         }
     }
 
-    /// A replica that is on its way counts at its old server.
+    /// A replica that is being moved counts for its old server.
     fn held_now(&self) -> Vec<Held> {
         let mut held = self.held.clone();
         for one in &self.streams {
@@ -235,7 +236,7 @@ impl<'a> Planning<'a> {
         let load = &mut self.servers[to].load;
         load.reserved[kind] = load.reserved[kind].saturating_add(reservation(config));
         load.replicated += u64::from(one.places.len() > 1);
-        // The group chooses its next leader itself, so this is a guess.
+        // The group elects its next leader itself, so this is a guess.
         if one.counted_leader() == Some(from) {
             self.move_lead(item.id, to);
         }
@@ -311,7 +312,7 @@ impl Planned<'_> {
         storage_index(self.stream.config.storage)
     }
 
-    /// The only replica of a stream counts by its bytes alone.
+    /// A single-replica stream counts only by its bytes, not as a leader.
     fn counted_leader(&self) -> Option<usize> {
         self.leader.filter(|_| self.stream.replicas() > 1)
     }

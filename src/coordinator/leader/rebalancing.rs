@@ -1,12 +1,14 @@
-//! Carries out plans that even out the servers, by itself or on request. *Control path.*
+//! Executes plans that balance the servers, automatically or on request. *Control path.*
 //!
-//! A *run* takes the steps of one plan after the other, until a new plan has none.
+//! A *run* executes one plan after another, until a new plan has no steps.
 //!
 //! Invariants
-//! - A step is an ordinary move or handover, so a replica goes only when its successor votes.
-//! - What was sent to a server stays there for [`RESTS_FOR`], so a run ends.
-//! - Nothing begins while a server is down.
-//! - A move that hangs holds up the others only for a time, and its new server gets no more.
+//! - A step is an ordinary move or leadership transfer, so a replica is removed only once its
+//!   successor is a voter.
+//! - Whatever was moved to a server stays there for [`RESTS_FOR`], so every run terminates.
+//! - No step starts while a server is down.
+//! - A stuck move delays the others only for a limited time, and its target server gets no more
+//!   moves.
 
 use super::rebalance_plan::{Held, Plan, STEPS_MAX, Step, UNEVEN_PERCENT, What, is_movable};
 use super::round::RoundContext;
@@ -24,13 +26,13 @@ use trunkline_jetstream::cluster::{Assignment, Phase};
 #[derive(Debug, Default)]
 pub(crate) struct Rebalancing {
     run: Option<Run>,
-    /// Nothing is due before.
+    /// Nothing is due before this time.
     next_at: Option<Now>,
-    /// The last look has found the servers uneven.
+    /// Whether the last check found the servers unbalanced.
     was_uneven: bool,
-    /// When a replica or a lead of a stream was sent to a server.
+    /// When a stream's replica or leadership was moved to a server.
     sent: BTreeMap<(u64, What, Peer), Now>,
-    /// Steps for the leaders of streams, until the coordinator sends them.
+    /// Leadership transfers that the coordinator has yet to send to the streams' leaders.
     pub(crate) handovers: Vec<(Peer, u64, Peer)>,
 }
 
@@ -40,9 +42,9 @@ struct Run {
     steps: VecDeque<Step>,
     /// The streams whose replicas are moving, each with the time until which the run waits for it.
     moving: BTreeMap<u64, Now>,
-    /// When the last replica began to move, and its bytes.
+    /// The start time and size of the last replica move.
     last_move: Option<(Now, u64)>,
-    /// The leaders have had time to tell of the last steps.
+    /// Whether the stream leaders have had time to report the results of the last steps.
     has_rested: bool,
     replicas: usize,
     leaders: usize,
@@ -51,28 +53,28 @@ struct Run {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct RebalanceRequest {
-    /// Begins a run, or ends one.
+    /// `true` starts a run, and `false` stops one.
     run: Option<bool>,
 }
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct RebalanceAnswer {
-    /// Nothing runs, waits or is unknown, and no move would help.
+    /// No run is active, nothing is pending or unknown, and no move would help.
     done: bool,
     running: bool,
-    /// Streams whose replicas are on their way.
+    /// Number of streams whose replicas are being moved.
     moving: usize,
-    /// The first of these, and of those whose size is not known.
+    /// The first few streams that are moving or whose size is unknown.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     waiting_for: Vec<ShownStream>,
     #[serde(skip_serializing_if = "String::is_empty")]
     paused: String,
     servers: Vec<ShownServer>,
-    /// The servers whose bytes stay far from the mean, although all these moves are made.
+    /// The servers whose bytes remain far from the mean even after all of `moves`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     uneven: Vec<String>,
     moves: Vec<ShownStep>,
-    /// Further moves may follow these.
+    /// More moves may follow those in `moves`.
     #[serde(skip_serializing_if = "is_default")]
     more: bool,
 }
@@ -109,21 +111,24 @@ struct ShownStep {
     bytes: u64,
 }
 
-/// A run begins by itself when a server is uneven, and goes on until all are so near the mean.
+/// A run starts automatically when a server is uneven, and continues until all are within this
+/// percentage of the mean.
 const END_PERCENT: u64 = 5;
 const MOVING_MAX: usize = 4;
 const WAITING_SHOWN_MAX: usize = 16;
-/// A run waits so many peer timeouts for a move, and as long as the copy takes at this rate.
+/// A run waits for a move for this many peer timeouts, plus the time to copy it at
+/// `SLOW_BYTES_A_SECOND`.
 const MOVE_TIMEOUTS: u32 = 15;
 const SLOW_BYTES_A_SECOND: u64 = 1 << 20;
 const RESTS_FOR: Duration = Duration::from_secs(3600);
-/// The pauses after some handovers, and before the next plan of a run.
+/// Number of leadership transfers between pauses. `HANDOVER_REST` is that pause, and `PLAN_REST` is
+/// the pause before a run's next plan.
 const HANDOVERS_AT_ONCE: usize = 8;
 const HANDOVER_REST: Duration = Duration::from_millis(200);
 const PLAN_REST: Duration = Duration::from_secs(1);
 
 impl Rebalancing {
-    /// Adds to an empty round what is due.
+    /// Adds the steps that are due to an otherwise empty round.
     pub(super) fn draft(&mut self, round: &mut RoundContext<'_>, draft: &mut Draft) {
         let setup = &round.context.setup;
         let now = round.context.time.now;
@@ -131,7 +136,7 @@ impl Rebalancing {
         if !setup.rebalances && self.run.as_ref().is_none_or(|it| !it.is_requested) {
             return self.end("is switched off", round);
         }
-        // A new leader has yet to hear of all streams.
+        // A new meta leader has not yet received usage reports for all streams.
         if *self.next_at.get_or_insert_with(|| now.after(look_every)) > now {
             return;
         }
@@ -165,7 +170,7 @@ impl Rebalancing {
             (Some(false), Some(_)) => self.end("is stopped", round),
             _ => {}
         }
-        // Without a run, it shows what a request would do.
+        // Without a run, the response shows what a requested run would do.
         let plan = match self.run {
             Some(_) => self.plan(round, END_PERCENT),
             None => Plan::new(&round.placer(), END_PERCENT, &|_, _, _| false),
@@ -274,13 +279,13 @@ impl Rebalancing {
             return;
         }
 
-        // A step waits for an earlier one of its stream.
+        // A step waits for any earlier step of the same stream.
         while under_way < MOVING_MAX
             && self.handovers.len() < HANDOVERS_AT_ONCE
             && let Some(place) =
                 (run.steps.iter()).position(|it| !run.moving.contains_key(&it.number))
         {
-            // A reload may change the rate meanwhile.
+            // A configuration reload may change the rate during a run.
             let rate = round.context.setup.rebalance_rate.max(1);
             let is_early = |(at, bytes)| now.since(at) < Duration::from_millis(bytes * 1000 / rate);
             if run.steps[place].what == What::Replica && run.last_move.is_some_and(is_early) {
@@ -300,7 +305,7 @@ impl Rebalancing {
                 run.moving.insert(step.number, deadline(step.number, round));
                 run.last_move = Some((now, step.bytes));
                 run.replicas += 1;
-                // The loads of the servers count a move only when it is committed.
+                // The server loads include a move only once it is committed.
                 return;
             }
         }
@@ -337,7 +342,7 @@ impl Rebalancing {
     }
 }
 
-/// The time after which a run takes a move that begins now to hang.
+/// The time after which a move that starts now is considered stuck.
 fn deadline(number: u64, round: &RoundContext<'_>) -> Now {
     let bytes = round.view.usage.of(number).map_or(0, |(it, _)| it.bytes);
     let copy = Duration::from_secs(bytes / SLOW_BYTES_A_SECOND);

@@ -1,6 +1,6 @@
-//! Takes the definitions of consumers from the leaders of streams into the catalog. *Control path.*
+//! Stores the consumer definitions from stream leaders in the catalog. *Control path.*
 //!
-//! Invariant: `bytes` is the sum over the waiting messages.
+//! Invariant: `bytes` is the total size of the pending messages.
 
 use crate::catalog::{Catalog, Draft};
 use crate::definitions;
@@ -9,18 +9,19 @@ use std::collections::BTreeMap;
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::messages::DefinitionChanges;
 
-/// The catalog's leader keeps the last message of each stream here until it commits the changes.
+/// The latest message from each stream, which the meta leader holds until it commits the changes.
 #[derive(Debug, Default)]
 pub(crate) struct Redefinitions {
     waiting: BTreeMap<u64, (Peer, DefinitionChanges)>,
     bytes: usize,
 }
 
-/// Leaders of streams repeat what is dropped beyond this.
+/// Maximum size of the pending messages. Further ones are dropped, and the stream leaders resend
+/// them.
 const WAITING_BYTES_MAX: usize = 4 << 20;
-/// A catalog with so many bytes of states takes no further definitions.
+/// Once the catalog's states reach this size, no more definitions are accepted.
 const CATALOG_BYTES_MAX: u64 = 256 << 20;
-/// Definitions of deleted streams that one round removes.
+/// Maximum number of definitions of deleted streams that one round removes.
 const REMOVALS_A_ROUND: usize = 1024;
 
 impl Redefinitions {
@@ -32,7 +33,7 @@ impl Redefinitions {
         }
     }
 
-    /// Adds to a round what has changed, and removes the definitions of streams that are gone.
+    /// Adds the pending changes to a round, and removes the definitions of deleted streams.
     pub(super) fn draft(&mut self, catalog: &Catalog, draft: &mut Draft, outbox: &mut Outbox) {
         let Redefinitions { waiting, bytes } = std::mem::take(self);
         debug_assert_eq!(

@@ -1,21 +1,23 @@
-//! Whether a stream's group that cannot elect a leader is restarted, and from which replica.
+//! Decides whether to restart a stream's group that cannot elect a leader, and from which replica.
 //! *Control path.* Pure.
 //!
-//! A restart takes two steps, and each needs [`is_vote_won`]. The replicas' statuses lead to
-//! [`Verdict::Close`], which the catalog commits. A replica that has seen that entry never acts in
-//! the old group again, so its next status is a promise. Only promises lead to [`Verdict::Found`].
+//! A restart takes two steps, each of which requires [`is_vote_won`]. The replicas' statuses lead
+//! to [`Verdict::Close`], which is committed to the catalog. A replica that has seen that entry
+//! never acts in the old group again, so its next status is a promise. Only promises lead to
+//! [`Verdict::Found`].
 //!
-//! | the replicas that answer | what follows |
+//! | the responding replicas | result |
 //! |---|---|
-//! | show that one of them has every committed entry | That one founds a new group. |
+//! | prove that one of them has every committed entry | That replica founds a new group. |
 //! | win the vote, and a majority has data | The best one does, and reports a possible loss. |
-//! | win the vote, but too many are empty | The same, if an operator or the policy says so. |
+//! | win the vote, but too many are empty | The same, if an operator or the policy allows it. |
 //! | are too few | They wait. |
 //!
-//! Before a loss, an absent replica is awaited for [`trunkline_consensus::ABSENT_WAIT`].
+//! Before it accepts a loss, the group waits [`trunkline_consensus::ABSENT_WAIT`] for an absent
+//! replica.
 //!
-//! Invariant: a stream that restarts from a replica which may lack an acknowledged message reports
-//! that. The exception is a stream in memory of which nothing is left.
+//! Invariant: a stream that restarts from a replica that may lack an acknowledged message reports a
+//! loss. The exception is a memory stream of which nothing is left.
 
 use std::collections::BTreeMap;
 use trunkline_api::config::Storage;
@@ -27,9 +29,9 @@ use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Wait(Wait),
-    /// The replicas are to leave their group, and then report again what they have.
+    /// The replicas must leave their group, and then report their state again.
     Close,
-    /// This server founds the group of this number.
+    /// `founder` founds a new group with the number `group`.
     Found {
         founder: Peer,
         group: u64,
@@ -37,28 +39,29 @@ pub(super) enum Verdict {
     },
 }
 
-/// What a stream without a leader waits for.
+/// What a leaderless stream is waiting for.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Wait {
-    /// Its members can elect one.
+    /// Its members can elect a leader themselves.
     Election,
-    /// It has no majority without one of these servers.
+    /// It needs one of these servers for a majority.
     Majority(Vec<Peer>),
-    /// These servers may have more than the others. The wait has a deadline.
+    /// These servers may have more entries than the others. This wait has a deadline.
     Absent(Vec<Peer>),
-    /// These servers have lost its data, and the policy is to wait.
+    /// The servers in `empty` have lost the stream's data, and the policy is to wait.
     Operator { empty: Vec<Peer>, absent: Vec<Peer> },
     /// No replica can open its files.
     Files,
 }
 
-/// A stream, and what its replicas that know no leader have told.
+/// A stream, and the statuses reported by its leaderless replicas.
 pub(super) struct Situation<'a> {
     pub(super) stream: &'a Assignment,
     pub(super) heard: &'a BTreeMap<Peer, ReplicaStatus>,
-    /// Whether a server is down so briefly that even a restart without a loss waits for it.
+    /// Returns whether a server has been down so briefly that even a lossless restart should wait
+    /// for it.
     pub(super) may_return: &'a dyn Fn(Peer) -> bool,
-    /// The deadline of [`Wait::Absent`] is over.
+    /// Whether the deadline of [`Wait::Absent`] has passed.
     pub(super) is_overdue: bool,
     pub(super) continues_without_majority: bool,
 }
@@ -100,7 +103,7 @@ impl Situation<'_> {
         let needs_no_data = self.continues_without_majority
             || stream.is_forced
             || stream.config.storage == Storage::Memory
-            // One replica has no more to lose than a server alone.
+            // A single replica has no more to lose than a standalone server.
             || stream.active == [founder];
         if with_data.len() < needed && !needs_no_data {
             return Verdict::Wait(Wait::Operator { empty, absent });
@@ -119,7 +122,7 @@ impl Situation<'_> {
         self.restart(founder, newest, loss)
     }
 
-    /// The absent voters whose logs, with those that are here, would rule out a loss.
+    /// The absent voters whose logs, together with the present ones, would rule out a loss.
     pub(super) fn witnesses(&self) -> Option<Witnesses> {
         let (newest, (_, best)) = self.newest().zip(self.best())?;
         let absent = self.absent_voters(newest);
@@ -136,20 +139,20 @@ impl Situation<'_> {
         })
     }
 
-    /// The status with the latest log, and so with the latest member list.
+    /// The status with the most recent log, and therefore the most recent membership.
     fn newest(&self) -> Option<&ReplicaStatus> {
         let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
         (self.heard.values()).max_by_key(|it| (it.applied > 0, it.group, last(it), it.rank()))
     }
 
-    /// The servers that may run a member, and have not answered.
+    /// The servers that may be running a member and have not responded.
     fn silent_servers(&self) -> impl Iterator<Item = Peer> {
         let active = self.stream.active.iter().copied();
         active.filter(|it| !self.heard.contains_key(it) && !self.stream.given_up.contains(it))
     }
 
-    /// Whether the silent servers cannot be a quorum. The group may have changed its members
-    /// without the catalog's knowledge, so the vote is among all servers that run a replica.
+    /// Whether the silent servers cannot form a quorum. The group may have changed its membership
+    /// without the catalog's knowledge, so the vote includes all servers that run a replica.
     fn is_won(&self, newest: &ReplicaStatus) -> bool {
         let silent: Vec<Peer> = self.silent_servers().collect();
         let lists = member_lists(newest).map(|it| it.voters().count());
@@ -157,13 +160,13 @@ impl Situation<'_> {
         is_vote_won(&self.stream.active, fewest, |it| !silent.contains(&it))
     }
 
-    /// With stand-ins, which count for the majority.
+    /// The number of voters, including placeholders, which count towards the majority size.
     fn voter_count(&self, newest: &ReplicaStatus) -> usize {
         let latest = member_lists(newest).next();
         latest.map_or(self.stream.voters.len(), |it| it.voters().count())
     }
 
-    /// The servers that have answered, of the one list that [`Situation::voter_count`] counts.
+    /// The voters that have responded, from the same list that [`Situation::voter_count`] counts.
     fn present_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
         let mut servers: Vec<Peer> = match member_lists(newest).next() {
             Some(members) => members.voting_replicas().collect(),
@@ -175,7 +178,8 @@ impl Situation<'_> {
         servers
     }
 
-    /// The silent servers that vote by any known list, and so may have committed entries.
+    /// The silent servers that are voters in any known membership, and so may have committed
+    /// entries.
     fn absent_voters(&self, newest: &ReplicaStatus) -> Vec<Peer> {
         let votes = |peer: &Peer| {
             let mut lists = member_lists(newest);
@@ -187,8 +191,9 @@ impl Situation<'_> {
         absent
     }
 
-    /// Whether `best` has every committed entry. Each is on a majority, so the newest log has it if
-    /// fewer than a majority are unknown. The members in `assumed` count as known.
+    /// Whether `best` has every committed entry. Each such entry is on a majority, so the newest
+    /// log has it if fewer than a majority of the logs are unknown. The members in `assumed` count
+    /// as known.
     fn has_all(
         &self,
         newest: &ReplicaStatus,
@@ -208,10 +213,10 @@ impl Situation<'_> {
         reaches_end && best.applied > 0 && lists.peek().is_some() && lists.all(is_covered)
     }
 
-    /// Whether `best` has all that was acknowledged, when no voter is absent.
+    /// Whether `best` has everything that was acknowledged, given that no voter is absent.
     fn has_lost_nothing(&self, newest: &ReplicaStatus, best: &ReplicaStatus) -> bool {
         let stream = self.stream;
-        // No client has had an answer from a group that the catalog has not heard of.
+        // A group that has never reported to the catalog cannot have responded to any client.
         let has_just_begun = stream.committed == 0 && best.applied == 1 && newest.log.is_none();
         let was_alone = self.voter_count(newest) <= 1
             && best.group == newest.group
@@ -222,7 +227,7 @@ impl Situation<'_> {
         was_alone || is_unused || self.has_all(newest, best, |it| !it.is_suspect, &[])
     }
 
-    /// Closes the group first, unless the statuses are promises already.
+    /// Returns `Close` first, and `Found` only once the statuses are promises.
     fn restart(&self, founder: Peer, newest: &ReplicaStatus, loss: Option<LostEnd>) -> Verdict {
         let stream = self.stream;
         let is_running = |it: &&ReplicaStatus| {
@@ -233,7 +238,7 @@ impl Situation<'_> {
             .active
             .iter()
             .filter(|it| !self.heard.contains_key(it));
-        // The members of an unfinished restart serve no client, but may still commit entries.
+        // The members of an unfinished restart serve no clients, but may still commit entries.
         let may_commit = newest.group == stream.group
             && running + unheard.count() >= majority(self.voter_count(newest));
         if stream.phase != Phase::Restarting || may_commit {
@@ -246,7 +251,7 @@ impl Situation<'_> {
         }
     }
 
-    /// What the members wait for, if they can find a leader themselves.
+    /// What the members are waiting for, if they can elect a leader themselves.
     fn wait_for_election(
         &self,
         newest: &ReplicaStatus,
@@ -263,7 +268,7 @@ impl Situation<'_> {
         if members.filter(|it| !it.is_suspect && !it.is_torn).count() >= needed {
             return Some(Wait::Election);
         }
-        // Suspect members cannot compare their logs with that of a stale replica.
+        // Suspect members cannot compare their logs with a stale replica's.
         let has_stale_data = all.into_iter().any(|it| !it.is_whole && it.applied > 0);
         (!has_stale_data).then(|| match absent {
             [] => Wait::Election,
@@ -271,14 +276,15 @@ impl Situation<'_> {
         })
     }
 
-    /// The replica that can give a new group the most.
+    /// The replica from which a new group would retain the most data.
     fn best(&self) -> Option<(Peer, &ReplicaStatus)> {
         let able = || self.heard.iter().filter(|(_, it)| it.can_found);
         let (peer, best) = able().max_by_key(|(_, it)| {
             let (has_data, group, reach, applied) = it.rank();
             (has_data, group, reach, !it.is_damaged, it.is_whole, applied)
         })?;
-        // Files have only committed entries, also if no Raft log is left that knows their terms.
+        // Stream files contain only committed entries, even if no remaining Raft log knows their
+        // terms.
         let reached = best.reach().map_or(best.applied, |(_, index)| index);
         let further = able().filter(|(_, it)| it.group == best.group && it.applied > reached);
         let (peer, best) = further
@@ -287,10 +293,10 @@ impl Situation<'_> {
         Some((*peer, best))
     }
 
-    /// How a stream goes on without a loss although voters are absent. Of two voters, each has
-    /// every committed entry, yet neither can be elected alone. So the stream needs a new group
-    /// when a majority of its wanted servers is there: a third one has come, or an operator has
-    /// lowered the number of replicas.
+    /// Decides whether a stream can continue without loss although voters are absent. With two
+    /// voters, each has every committed entry, but neither can be elected alone. So the stream
+    /// needs a new group once a majority of its desired servers is present: either a third server
+    /// has joined, or an operator has lowered the number of replicas.
     fn without_absent(&self) -> Option<Verdict> {
         let stream = self.stream;
         let heard = self.heard;
@@ -299,7 +305,7 @@ impl Situation<'_> {
         let last = |it: &ReplicaStatus| it.log.map(|(_, last)| last);
         let (founder, newest) =
             of_group().max_by_key(|(_, it)| (last(it), it.is_whole, it.applied))?;
-        // A log that is cut or old may know too few voters.
+        // A truncated or stale log may list too few voters.
         let is_recent = last(newest).is_some_and(|(_, index)| index >= stream.committed);
         let whole = |members: &Members| {
             let sure = of_group().filter(|(_, it)| it.is_whole && !it.is_suspect && !it.is_torn);
@@ -331,7 +337,7 @@ impl Situation<'_> {
     }
 }
 
-/// The member lists that a replica knows: the committed one, and that of its last entry.
+/// The memberships that a replica knows: the committed one, and the one as of its last entry.
 fn member_lists(status: &ReplicaStatus) -> impl Iterator<Item = &Members> {
     let lists = [&status.members].into_iter().chain(&status.last_members);
     lists.filter(|it| !it.0.is_empty())

@@ -1,6 +1,6 @@
-//! The cluster as the catalog's leader sees it while it drafts a round. *Control path.*
+//! The meta leader's view of the cluster while it prepares a round. *Control path.*
 //!
-//! Invariant: all entries of the catalog are applied, so a round sees the committed state.
+//! Invariant: all catalog entries are applied, so a round sees the committed state.
 
 use super::placer::Placer;
 use crate::catalog::{Catalog, Draft};
@@ -15,7 +15,7 @@ use std::time::Duration;
 use trunkline_consensus::{Group, Peer, Peers};
 use trunkline_jetstream::cluster::{Assignment, subjects};
 
-/// The other parts of the coordinator, which the leader only reads.
+/// Read-only references to the other parts of the coordinator.
 #[derive(Clone, Copy)]
 pub(crate) struct ClusterView<'a> {
     pub(crate) detector: &'a FailureDetector,
@@ -25,21 +25,23 @@ pub(crate) struct ClusterView<'a> {
 }
 
 pub(super) struct RoundContext<'a> {
-    /// A round changes it only by a draft. It is mutable because a check of subjects tries them.
+    /// A round changes the catalog only through a draft. The reference is mutable because checking
+    /// subjects claims them temporarily.
     pub(super) catalog: &'a mut Catalog,
     pub(super) group: &'a Group,
     pub(super) view: ClusterView<'a>,
     pub(super) context: &'a mut Context,
-    /// How long this server has led the catalog.
+    /// How long this server has been the meta leader.
     pub(super) led_for: Duration,
 }
 
-/// Streams that one round changes.
+/// Maximum number of streams that one round changes.
 pub(super) const CHANGES_A_ROUND: usize = 256;
-/// A group begins anew without a server after this silence. That server then needs a new copy.
+/// A group restarts without a server once that server has been silent for this long. The server
+/// then needs a new snapshot.
 const RETURN_WITHIN: Duration = Duration::from_secs(3);
 
-/// Returns the subject of a stream's leader, if it has one that serves.
+/// Returns the subject of a stream's leader, if it has one that is serving requests.
 pub(super) fn leader_subject(
     stream: &Assignment,
     known_peers: &Peers,
@@ -63,7 +65,7 @@ impl RoundContext<'_> {
         self.view.founding.quorum(self.view.detector, self.context)
     }
 
-    /// A stream as the round has it so far.
+    /// A stream, including the changes drafted so far in this round.
     pub(super) fn drafted<'a>(&'a self, number: u64, draft: &'a Draft) -> Option<&'a Assignment> {
         draft
             .streams
@@ -71,13 +73,13 @@ impl RoundContext<'_> {
             .or_else(|| self.catalog.streams.get(&number).map(|it| &**it))
     }
 
-    /// Whether a stream has a leader that serves.
+    /// Whether a stream has a leader that is serving requests.
     pub(super) fn is_led(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
         leader_subject(stream, &self.context.known_peers, network).is_some()
     }
 
-    /// Whether some servers of a replicated stream are down, and others are up. Without a leader,
-    /// other servers may be just what it needs.
+    /// Whether some servers of a replicated stream are down while others are up. If it has no
+    /// leader, moving it to other servers may be exactly what it needs.
     pub(super) fn lacks_server(&self, stream: &Assignment) -> bool {
         let up = stream
             .active
@@ -86,7 +88,7 @@ impl RoundContext<'_> {
         (1..stream.active.len()).contains(&up.count())
     }
 
-    /// Whether no server of an earlier release is a member, or can become one.
+    /// Whether no server of an earlier release is a member or can become one.
     pub(super) fn can_spread_sessions(&self) -> bool {
         let known = &self.context.known_peers;
         let can = |peer: Peer| {
@@ -98,7 +100,7 @@ impl RoundContext<'_> {
             || servers.all(|(peer, record)| can(*peer) || record.is_removed && !known.is_up(*peer))
     }
 
-    /// The name of a member whose last beat was that of a release without consistent reads.
+    /// The name of a member whose last heartbeat came from a release without consistent reads.
     pub(super) fn server_without_consistent_reads(&self) -> Option<&str> {
         let lacks = |peer: Peer| {
             let beat = self.view.detector.last_beat(peer);
@@ -109,7 +111,7 @@ impl RoundContext<'_> {
         found.map(|(_, record)| &*record.name)
     }
 
-    /// Whether a server is up, or has only just gone.
+    /// Whether a server is up, or went down only moments ago.
     pub(super) fn may_return(&self, server: Peer) -> bool {
         let silence = self.view.detector.silence(server, self.context.time.now);
         let silence = silence.unwrap_or(self.led_for);

@@ -3,19 +3,20 @@
 //! Placement and rebalancing both compare *levels*: a server's load, scaled to what it would be on
 //! the largest server if that were equally full.
 
-/// The capacity of the largest server as a multiple of this one's, in units of [`ONE`].
+/// The capacity of the largest server divided by this server's, in fixed point with [`ONE`] as 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Scale(u128);
 
 const ONE: u128 = 16;
-/// Capacities that default to the free space of equal disks differ by less than this part.
+/// Capacities within this fraction (1/8) of the largest count as equal. That covers capacities that
+/// default to the free space of identical disks.
 const TOLERANCE_DIVISOR: u64 = 8;
 
 impl Scale {
     pub(super) const EQUAL: Scale = Scale(ONE);
 
-    /// The scales of servers with these capacities. A capacity of 0 is unknown: a server reports
-    /// that while its disk is full.
+    /// Computes the scales for servers with these capacities. A capacity of 0, which a server
+    /// reports while its disk is full, means unknown.
     pub(super) fn of_all(capacities: &[u64]) -> Vec<Scale> {
         let largest = capacities.iter().copied().max().unwrap_or(0);
         let scale = |capacity: &u64| {

@@ -1,15 +1,15 @@
-//! Keeps the catalog in step with servers that come and go. *Control path.*
+//! Updates the catalog as servers join and leave. *Control path.*
 
 use super::round::{CHANGES_A_ROUND, RoundContext};
 use crate::catalog::{Draft, ServerRecord};
 use trunkline_consensus::Peer;
 use trunkline_jetstream::cluster::{Assignment, Phase};
 
-/// One round places so many streams of up to this size, or a single larger one.
+/// One round places up to this many streams of at most `SMALL_BYTES`, or a single larger stream.
 const SMALL_PLACEMENTS_MAX: usize = 16;
 const SMALL_BYTES: u64 = 64 << 10;
 
-/// Drafts the records of servers that have joined, come back, or changed their cluster.
+/// Drafts the records of servers that have joined, returned, or changed their cluster.
 pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
     let records = &round.catalog.servers;
     let group = round.group;
@@ -30,7 +30,7 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
         .iter()
         .filter(|(_, server)| server.is_up)
     {
-        // A dismissed server comes back with its next start.
+        // A dismissed server is readmitted after its next restart.
         let is_back =
             |record: &ServerRecord| record.dismissed.is_some_and(|boot| boot != server.boot);
         if records.get(peer).is_none_or(is_back) {
@@ -55,7 +55,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
             draft.servers.insert(*peer, record);
         }
     }
-    // A founder whose beats have not come yet is no stranger to be removed from the group.
+    // A founder whose heartbeats have not arrived yet must not be removed from the group as
+    // unknown.
     if records.is_empty() {
         for member in &group.members().0 {
             let name = round
@@ -75,8 +76,8 @@ pub(super) fn admit(round: &RoundContext<'_>, draft: &mut Draft) {
     }
 }
 
-/// Moves streams off dismissed servers, and gives those that lack replicas further servers. One
-/// that is scaled down keeps the servers that are up.
+/// Moves streams off dismissed servers, and adds servers to under-replicated streams. A stream that
+/// is scaling down keeps the servers that are up.
 pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
     let catalog = &*round.catalog;
     let placer = round.placer();
@@ -129,7 +130,7 @@ pub(super) fn repair_streams(round: &RoundContext<'_>, draft: &mut Draft) {
         } else if stream.phase == Phase::Ready {
             new = placer.keep_running_replicas(stream);
         }
-        // The loads of the servers count a placement only when it is committed.
+        // The server loads include a placement only once it is committed.
         has_placed |= new.as_ref().is_some_and(|it| it.wanted != stream.wanted)
             && (draft.streams.len() >= SMALL_PLACEMENTS_MAX
                 || placer.bytes_of(stream) > SMALL_BYTES);

@@ -1,7 +1,7 @@
-//! The statuses of replicas that have no leader, and the restart of their groups. *Control path.*
+//! Collects the statuses of leaderless replicas, and restarts their groups. *Control path.*
 //!
-//! Invariant: a stream has an entry only while it has a status, and a status counts only for the
-//! revision and the group that its replica knew.
+//! Invariant: a stream has an entry only while it has a status, and a status is valid only for the
+//! revision and group that its replica knew.
 
 use super::restart::{Situation, Verdict, Wait};
 use super::round::RoundContext;
@@ -19,28 +19,28 @@ use trunkline_jetstream::cluster::{Assignment, LostEnd, Phase};
 
 #[derive(Debug, Default)]
 pub(super) struct ReplicaStatuses {
-    /// By the number of the stream.
+    /// Keyed by stream number.
     streams: BTreeMap<u64, Leaderless>,
-    /// Of the streams that were restarted lately. A founder may fail again and again.
+    /// Backoff for recently restarted streams, because a founder may fail repeatedly.
     restarts: BTreeMap<u64, Backoff>,
 }
 
 /// A stream without a leader.
 #[derive(Debug, Default)]
 struct Leaderless {
-    /// Each with the time at which it came.
+    /// Each status with its arrival time.
     statuses: BTreeMap<Peer, (ReplicaStatus, Now)>,
-    /// What it waits for, and since when.
+    /// What the stream is waiting for, and since when.
     wait: Option<(Wait, Now)>,
-    /// Since when it has waited for absent replicas, whichever they were.
+    /// Since when the stream has been waiting for any absent replicas.
     absent_since: Option<Now>,
-    /// The wait as the log has told it.
+    /// The wait as it was logged.
     told: Option<WaitReport>,
 }
 
-/// A replica without a leader repeats its status each second.
+/// How long a status stays valid. A leaderless replica repeats its status every second.
 const STATUS_FOR: Duration = Duration::from_millis(2500);
-/// Shorter waits belong to each start of a cluster.
+/// A wait is logged after this long. Shorter waits are normal whenever a cluster starts.
 const TELL_AFTER: Duration = Duration::from_secs(3);
 
 impl ReplicaStatuses {
@@ -50,7 +50,7 @@ impl ReplicaStatuses {
         stream.is_some()
     }
 
-    /// A stream has a leader again.
+    /// Forgets a stream that has a leader again.
     pub(super) fn forget(&mut self, number: u64) {
         self.streams.remove(&number);
     }
@@ -65,12 +65,12 @@ impl ReplicaStatuses {
         });
     }
 
-    /// The streams that have waited for some time.
+    /// The streams whose wait has lasted long enough to be reported.
     pub(super) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
         self.streams.values().filter_map(|it| it.told.as_ref())
     }
 
-    /// Records a status, and returns the stream's new assignment if its group can go on now.
+    /// Records a status. Returns the stream's new assignment if its group can now make progress.
     pub(super) fn handle_status(
         &mut self,
         from: Peer,
@@ -88,7 +88,7 @@ impl ReplicaStatuses {
             return None;
         }
         if let Some((founder, _)) = stream.founder {
-            // The founder tells its status only when it has failed.
+            // The founder sends its status only if founding has failed.
             let has_failed = from == founder && status.has_given_up_founding;
             return has_failed.then_some(Assignment {
                 founder: None,
@@ -114,7 +114,7 @@ impl ReplicaStatuses {
             continues_without_majority: known_peers.continues_without_majority,
         };
         let verdict = situation.judge();
-        // A second loss is not the witnesses' to withdraw.
+        // Witnesses cannot withdraw a second loss.
         let witnesses = situation.witnesses().filter(|_| stream.loss.is_none());
         let lists_losses = |peer| {
             known_peers
@@ -123,7 +123,7 @@ impl ReplicaStatuses {
                 .is_some_and(|it| !it.lacks_repairs)
         };
         let verdict = match verdict {
-            // A founder of an earlier release would go on without a word.
+            // A founder of an earlier release would continue without reporting the loss.
             Verdict::Found {
                 founder,
                 loss: Some(LostEnd::Unknown),
@@ -192,10 +192,10 @@ impl ReplicaStatuses {
 }
 
 impl Leaderless {
-    /// Keeps the time of a wait, and logs one that lasts.
+    /// Tracks how long a wait has lasted, and logs a long one.
     fn note_wait(&mut self, wait: Wait, stream: &Assignment, round: &mut RoundContext<'_>) {
         let now = round.context.time.now;
-        // After a close, the replicas need a moment to tell their statuses again.
+        // After the group is closed, the replicas need a moment to resend their statuses.
         let goes_on = matches!(wait, Wait::Absent(_)) || stream.closed_group.is_some();
         self.absent_since = goes_on.then(|| self.absent_since.unwrap_or(now));
         if self.wait.take_if(|(before, _)| *before != wait).is_some() {
@@ -219,7 +219,8 @@ impl Leaderless {
     }
 }
 
-/// The rest of a sentence about a stream that waits. `None` for an election, which is repeated.
+/// Describes a wait, as the predicate of a sentence about the stream. Returns `None` for an
+/// election, which is simply retried.
 fn explain(wait: &Wait, known_peers: &Peers) -> Option<String> {
     Some(match wait {
         Wait::Election => return None,

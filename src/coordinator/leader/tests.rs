@@ -1,4 +1,5 @@
-//! The pure decisions of the catalog, as tables: placement, restarts of groups, and assignments.
+//! Table-driven tests of the meta leader's pure decisions: placement, group restarts, and
+//! assignments.
 
 use super::placement::{Candidate, Rules, choose};
 use super::restart::{Situation, Verdict, Wait};
@@ -18,10 +19,10 @@ fn texts(texts: &[&str]) -> Vec<String> {
     texts.iter().map(|text| (*text).to_owned()).collect()
 }
 
-/// The servers 1 to 4 and a stream of three replicas, before a case changes them.
+/// The default fixture: servers 1 to 4, and a stream with three replicas.
 struct Placing {
     servers: [(Presence, Load); 4],
-    /// Of files, as is the next field.
+    /// `capacities` and `stored` are for file storage.
     capacities: [u64; 4],
     stored: [u64; 4],
     config: StreamConfig,
@@ -109,7 +110,8 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
         it.presence(2).tags = texts(&["!jetstream"])
     });
     case(&[1, 3, 4], |it| it.rules.unique_tag = "az:");
-    // Replicated streams count first, but only for another replicated one.
+    // The number of replicated streams takes priority, but only when placing another replicated
+    // stream.
     case(&[3, 4, 1], |it| {
         it.load(1).streams = 9;
         it.load(2).replicated = 1;
@@ -119,7 +121,7 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
         it.load(1).replicated = 9;
         it.rules.replicated_max = 1;
     });
-    // The first server leads: one that leads few, and that stays.
+    // The first server is the leader. It should lead few streams, and not be leaving.
     case(&[2, 3, 1], |it| it.load(1).first = 1);
     case(&[3, 4, 2, 1], |it| {
         it.count = 4;
@@ -131,7 +133,7 @@ fn a_stream_goes_to_suitable_servers_with_the_least_load() {
         it.rules.unique_tag = "az:";
         it.place("", &["AZ:a"]);
     });
-    // A server that is kept need not suit, and its zone is taken.
+    // A kept server need not be eligible, and it occupies its zone.
     case(&[2, 3, 4], |it| {
         it.kept = peers(&[2]);
         it.rules.unique_tag = "az:";
@@ -246,7 +248,7 @@ fn ready(servers: &[u64]) -> Assignment {
     }
 }
 
-/// A voter among the servers 1 to 3, with the term and the index of its last entry.
+/// A voter among servers 1 to 3, with the term and index of its last entry.
 fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let id_on = |server: u64| 2 * server + 1;
     let voter = |server| Member {
@@ -266,7 +268,7 @@ fn whole(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     (Peer(server), standing)
 }
 
-/// Its stream is damaged, and its Raft log is not.
+/// A voter whose stream is corrupt, but whose Raft log is intact.
 fn damaged(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let (peer, mut standing) = whole(server, last);
     standing.is_whole = false;
@@ -285,7 +287,7 @@ fn wiped(server: u64) -> (Peer, ReplicaStatus) {
 
 type Heard = [(Peer, ReplicaStatus)];
 
-/// The verdict after the group was closed, if that is the first step.
+/// The final verdict, after closing the group if that is the first step.
 fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -> Verdict {
     let closed = Assignment {
         phase: Phase::Restarting,
@@ -300,7 +302,7 @@ fn outcome(stream: &Assignment, heard: &Heard, change: fn(&mut Situation<'_>)) -
     }
 }
 
-/// With the default policy, just after the absent servers have gone for good.
+/// The verdict under the default policy, just after the absent servers have gone permanently.
 fn judge(stream: &Assignment, heard: &Heard) -> Verdict {
     judge_with(stream, heard, |_| {})
 }
@@ -332,7 +334,7 @@ fn needs_operator(empty: &[u64], absent: &[u64]) -> Verdict {
     Verdict::Wait(Wait::Operator { empty, absent })
 }
 
-/// Damage has taken the end of its Raft log.
+/// A voter whose Raft log has lost its tail to corruption.
 fn cut(server: u64, last: (u64, u64)) -> (Peer, ReplicaStatus) {
     let (peer, mut standing) = damaged(server, last);
     standing.log = None;
@@ -355,7 +357,7 @@ fn a_group_reports_no_loss_only_where_nothing_is_lost() {
     let election = Verdict::Wait(Wait::Election);
     case(&election, &[], |_| {});
     case(&election, &[whole(1, NEW), whole(2, OLD), wiped(3)], |_| {});
-    // Two of three logs are known, so the newer one has all that is committed.
+    // Two of the three logs are known, so the newer one has every committed entry.
     for other in [OLD, NEW] {
         case(
             &found(1, 3, None),
@@ -368,7 +370,7 @@ fn a_group_reports_no_loss_only_where_nothing_is_lost() {
         &[whole(1, OLD), damaged(2, NEW), wiped(3)],
         |_| {},
     );
-    // Its files are older than its Raft log.
+    // The replica's files are older than its Raft log.
     let mut heard = [whole(1, OLD), damaged(2, NEW), wiped(3)];
     heard[1].1.reach = None;
     case(&found(1, 3, UNKNOWN), &heard, |_| {});
@@ -377,7 +379,7 @@ fn a_group_reports_no_loss_only_where_nothing_is_lost() {
         &[whole(1, OLD), cut(2, NEW), cut(3, OLD)],
         |_| {},
     );
-    // The founder of group 2 has crashed before it began.
+    // The founder of group 2 crashed before it started.
     let mut heard = [whole(1, OLD), whole(2, NEW), whole(3, OLD)];
     case(&found(2, 4, None), &heard, |it| it.group = 2);
     heard[1].1.can_found = false;
@@ -425,7 +427,7 @@ fn an_empty_majority_waits_for_an_operator_or_a_policy() {
         |it: &mut Situation<'_>| (it.continues_without_majority, it.is_overdue) = (true, true);
     let stream = ready(&[1, 2, 3]);
     assert_eq!(outcome(&stream, &heard, continues), found(1, 3, UNKNOWN));
-    // The two others may be running in another part of the network.
+    // The other two may be running in another network partition.
     let minority = Verdict::Wait(Wait::Majority(peers(&[2, 3])));
     assert_eq!(judge_with(&stream, &heard[..1], continues), minority);
     case(&minority, &heard[..1], |it| it.is_forced = true);
@@ -461,7 +463,7 @@ fn servers_of_two_member_lists_are_no_majority() {
     let heard = [damaged(3, OLD), (Peer(4), successor)];
     assert_eq!(outcome(&stream, &heard, overdue), waits);
 
-    // Three of five servers answer, but the two others may be a quorum of three voters.
+    // Three of five servers respond, but the other two may be a quorum of three voters.
     let stream = moved(stream, &[1, 4, 5]);
     let mut heard = [damaged(3, OLD), wiped(4), wiped(5)];
     heard[0].1.members.0.extend([4, 5].map(|it| Member {
@@ -499,7 +501,7 @@ fn the_server_of_a_stand_in_is_not_awaited() {
         judge(&stream, &one_silent),
         Verdict::Wait(Wait::Majority(peers(&[3])))
     );
-    // Two of four voters cannot elect.
+    // Two of four voters cannot elect a leader.
     assert_eq!(
         outcome(&stream, &[voter(1), voter(2), wiped(3)], |_| {}),
         found(1, 3, None)
@@ -512,7 +514,7 @@ fn the_server_of_a_stand_in_is_not_awaited() {
 
 #[test]
 fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
-    /// The servers 1 and 2 vote, and 1 is gone. `None`: the stream waits for it.
+    /// Servers 1 and 2 are voters, and server 1 is down. `None` means that the stream waits for it.
     #[track_caller]
     fn case(wanted: Option<Verdict>, change: fn(&mut Assignment, &mut ReplicaStatus)) {
         let mut stream = ready(&[1, 2, 3]);
@@ -538,18 +540,18 @@ fn one_of_two_voters_goes_on_with_a_majority_of_the_wanted_servers() {
     case(Some(Verdict::Close), |stream, _| {
         stream.wanted = peers(&[2])
     });
-    // Its log may lack what is committed.
+    // The voter's log may lack committed entries.
     case(None, |_, voter| voter.is_whole = false);
     case(None, |stream, _| stream.committed = 10);
     case(None, |stream, _| stream.group = 2);
-    // The two others may have committed more, before the third one was wiped.
+    // The other two may have committed more entries before the third was wiped.
     case(None, |_, voter| {
         voter.last_members = Some(whole(1, (0, 0)).1.members);
     });
     case(None, |_, voter| voter.last_members = None);
 }
 
-/// The leader has done all that the assignment says.
+/// The report of a leader that has completed everything in the assignment.
 fn done(stream: &Assignment) -> LeaderReport {
     LeaderReport {
         group: stream.group,

@@ -1,7 +1,7 @@
-//! The changes that the catalog's leader makes without a request: for the status updates of
-//! servers, and for servers that come and go. *Control path.*
+//! The changes that the meta leader makes without a request: in response to the servers' status
+//! updates, and to servers joining and leaving. *Control path.*
 //!
-//! Invariant: a round that changes which servers are admitted changes nothing else.
+//! Invariant: a round that changes the set of admitted servers changes nothing else.
 
 use super::awaited::AwaitedAnswers;
 use super::offers::Offers;
@@ -24,13 +24,13 @@ pub(crate) struct Upkeep {
     pub(super) offers: Offers,
     pub(super) statuses: ReplicaStatuses,
     pub(crate) redefinitions: Redefinitions,
-    /// Since when it has seen streams wait for their founders.
+    /// For each stream that is waiting for its founder, when the wait was first observed.
     creating: BTreeMap<u64, Now>,
-    /// Servers have come, gone or changed, so any stream may need something.
+    /// Servers have joined, left or changed, so any stream may need repair.
     must_review: bool,
 }
 
-/// Updates that wait. Servers repeat those that are dropped.
+/// Maximum number of pending updates. Servers resend the dropped ones.
 const UPDATES_MAX: usize = 1 << 16;
 const CREATION_MAX: Duration = Duration::from_secs(10);
 
@@ -53,7 +53,7 @@ impl Upkeep {
         }
     }
 
-    /// The streams that have waited for some time.
+    /// The streams whose wait has lasted long enough to be reported.
     pub(crate) fn waits(&self) -> impl Iterator<Item = &WaitReport> {
         self.statuses.waits()
     }
@@ -62,7 +62,7 @@ impl Upkeep {
         self.must_review = true;
     }
 
-    /// Adds to a round what is due.
+    /// Adds the changes that are due to a round.
     pub(super) fn draft(
         &mut self,
         awaited: &mut AwaitedAnswers,
@@ -146,7 +146,7 @@ impl Upkeep {
             StatusUpdate::Adopt(stream) => {
                 let new =
                     adoption::handle_offer(from, *stream, &mut self.offers, awaited, round, draft);
-                // A stream from the archive comes with one copy, and may want more.
+                // A stream restored from the archive arrives with one replica, and may need more.
                 self.must_review |= new.as_ref().is_some_and(|it| it.replicas() > 1);
                 new
             }
@@ -154,7 +154,8 @@ impl Upkeep {
         new.into_iter().for_each(|new| draft.put(new));
     }
 
-    /// Gives up the founders that have failed. No client has heard of a stream that is created.
+    /// Gives up on founders that have failed. A stream that is still being created can be deleted,
+    /// because no client knows of it yet.
     fn watch_founders(&mut self, round: &RoundContext<'_>, draft: &mut Draft) {
         let catalog = &*round.catalog;
         let now = round.context.time.now;
@@ -179,7 +180,7 @@ impl Upkeep {
                 .filter(|server| server.is_up);
             let has_restarted = server.is_some_and(|server| server.boot != boot);
             let since = self.creating.entry(stream.number).or_insert(now);
-            // The founder of a later group may need long, so only its absence counts.
+            // The founder of a later group may take a long time, so only its absence counts.
             if stream.phase != Phase::Creating && server.is_some() {
                 *since = now;
             }

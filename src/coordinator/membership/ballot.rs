@@ -1,23 +1,23 @@
-//! One server's part in the vote that replaces the meta group. Pure, and checked exhaustively in
+//! One server's state in the vote that replaces the meta group. Pure, and checked exhaustively in
 //! `ballot_model`.
 //!
 //! A *candidate* opens a ballot, and announces it in its heartbeats. A server with an older catalog
-//! answers with a [`Promise`] in its own. No timer ends a promise: only a later heartbeat of the
-//! candidate itself can show that the ballot is closed and was not won.
+//! responds with a [`Promise`] in its own heartbeats. A promise never times out: only a later
+//! heartbeat from the candidate can show that the ballot was closed without being won.
 //!
-//! Invariant: a server is a candidate or has promised, but never both.
+//! Invariant: a server is never both a candidate and bound by a promise.
 
 use serde::{Deserialize, Serialize};
 use trunkline_consensus::Peer;
 
-/// The number of a catalog's group, and the term and the index of its last entry.
+/// A meta group's number, and the term and index of its last entry.
 pub(crate) type Position = (u64, u64, u64);
 
-/// Heartbeats carry this, so the names of the fields must stay.
+/// Sent in heartbeats, so field names must not change.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Ballot {
-    /// Counts the ballots that the server has opened since its start.
+    /// The number of ballots that the server has opened since startup.
     pub(super) number: u64,
     pub(super) stage: Stage,
     pub(super) promise: Option<Promise>,
@@ -33,7 +33,7 @@ pub(super) enum Stage {
     Won,
 }
 
-/// The server takes no part in the candidate's old group, and backs no other ballot.
+/// A promise to take no part in the candidate's old group, and to support no other ballot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) struct Promise {
     pub(super) candidate: Peer,
@@ -42,7 +42,7 @@ pub(super) struct Promise {
     pub(super) position: Position,
 }
 
-/// A server as one of its heartbeats shows it.
+/// A server's state, as shown by one of its heartbeats.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Voter {
     pub(super) peer: Peer,
@@ -52,7 +52,7 @@ pub(super) struct Voter {
 }
 
 impl Voter {
-    /// Opens a ballot, unless the server has one or has promised.
+    /// Opens a ballot, unless the server already has one or has made a promise.
     pub(super) fn stand(&mut self) {
         let ballot = &mut self.ballot;
         if ballot.stage == Stage::Closed && ballot.promise.is_none() {
@@ -67,7 +67,7 @@ impl Voter {
         }
     }
 
-    /// Promises, if this server is free and the other one is a better candidate.
+    /// Makes a promise to `other`, if this server is free and `other` is a better candidate.
     pub(super) fn promise_to(&mut self, other: &Voter) {
         let is_free = self.ballot.stage == Stage::Closed && self.ballot.promise.is_none();
         let is_better = (other.position, other.peer) > (self.position, self.peer);
@@ -76,14 +76,14 @@ impl Voter {
         }
     }
 
-    /// Ends the promise if the other server is its candidate, and has given that ballot up.
+    /// Releases the promise if `other` is its candidate and has abandoned that ballot.
     pub(super) fn release_by(&mut self, other: &Voter) {
         let Ballot { number, stage, .. } = other.ballot;
         self.ballot.promise.take_if(|promise| {
             let is_over = if other.boot == promise.boot {
                 number > promise.number || number == promise.number && stage == Stage::Closed
             } else {
-                // A candidate that has lost its store cannot say whether it had won.
+                // A candidate that has lost its store cannot know whether it had won.
                 other.position >= promise.position
             };
             let has_won = stage == Stage::Won || other.position.0 != promise.position.0;
@@ -91,7 +91,7 @@ impl Voter {
         });
     }
 
-    /// Whether the other server has promised for the open ballot of this one.
+    /// Whether `other` has made a promise for this server's open ballot.
     pub(super) fn is_backed_by(&self, other: &Voter) -> bool {
         let own = (self.peer, self.boot, self.ballot.number);
         let promised = other

@@ -1,20 +1,20 @@
-//! Explores every order of events in a vote among three servers.
+//! Model-checks the vote among three servers, by exploring every order of events.
 //!
-//! A heartbeat may be delayed for any time or never arrive, which covers all partitions, pauses and
-//! timeouts. Any server may stand or withdraw at any moment, and one may restart.
+//! A heartbeat may be delayed indefinitely or lost, which covers all partitions, pauses and
+//! timeouts. Any server may open or withdraw a ballot at any moment, and one server may restart.
 
 use super::ballot::{Ballot, Stage, Voter};
 use std::collections::BTreeSet;
 use trunkline_consensus::{Peer, is_vote_won};
 
 const SERVERS: usize = 3;
-/// The ballots that all servers together may open.
+/// Maximum number of ballots that all servers together may open.
 const BALLOTS_MAX: u8 = 3;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct State {
     servers: [Voter; SERVERS],
-    /// The last heartbeat that each server has from each other one.
+    /// The last heartbeat that each server has received from each other server.
     heard: [[Option<Voter>; SERVERS]; SERVERS],
     ballots: u8,
     has_restarted: bool,
@@ -42,7 +42,7 @@ impl State {
         }
     }
 
-    /// At most one new group begins, and then the old one has no quorum left.
+    /// Whether at most one new group starts, and the old group then has no quorum left.
     fn is_safe(&self) -> bool {
         let ballots = self.servers.map(|it| it.ballot);
         let winners = ballots.iter().filter(|it| it.stage == Stage::Won).count();
@@ -91,7 +91,8 @@ impl State {
         all
     }
 
-    /// Keeps only what the receiver can act on, which merges states that behave alike.
+    /// Delivers a heartbeat. Keeps only what the receiver can act on, which merges equivalent
+    /// states.
     fn receive(&mut self, place: usize, sender: usize) {
         let mut heartbeat = self.servers[sender];
         let receiver = self.servers[place].peer;
@@ -121,7 +122,7 @@ impl State {
     }
 }
 
-/// Returns an unsafe state, or else all states.
+/// Returns all reachable states, or an unsafe state as the error.
 fn explore(restart: Restart) -> Result<BTreeSet<State>, Box<State>> {
     let mut seen = BTreeSet::from([State::new()]);
     let mut open = vec![State::new()];

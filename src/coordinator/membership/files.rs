@@ -1,7 +1,8 @@
-//! Opens the catalog and its member at a start, and says when its log writes. *Control path.*
+//! Opens the catalog and its member at startup, and schedules the writes of its log. *Control
+//! path.*
 //!
-//! Invariant: a replica is opened only if its log is sound and fits its Raft log. Otherwise both
-//! stay untouched until the server can fetch the catalog again.
+//! Invariant: a replica is opened only if its log is intact and consistent with its Raft log.
+//! Otherwise both stay untouched until the server can fetch the catalog again.
 
 use crate::catalog;
 use crate::catalog_replica::{CATALOG, CatalogReplica};
@@ -18,32 +19,33 @@ use trunkline_jetstream::restored::Restored;
 use trunkline_log::{Applied, Log, Shortage, StreamDirectory};
 use trunkline_wal::Member;
 
-/// The catalog as the start has found it.
+/// The catalog as found at startup.
 #[derive(Debug, Default)]
 pub(super) struct OpenedCatalog {
     pub(super) replica: Option<CatalogReplica>,
-    /// The cluster of a replica that is damaged, if that is known. Otherwise 0.
+    /// The cluster id of a damaged replica, or 0 if it is unknown.
     pub(super) former_cluster: u64,
-    /// A rescue has stored the number of this group, and has not begun it.
+    /// The number of a group that a rescue has persisted but not yet started.
     pub(super) rescued_group: Option<u64>,
     pub(super) stale: Option<StaleCatalog>,
 }
 
-/// Files of the catalog that make no replica. They may be the best copy that is left.
+/// Catalog files that cannot be opened as a replica. They may still be the best remaining copy.
 #[derive(Debug)]
 pub(super) struct StaleCatalog {
     log: Log,
     member: Option<Member>,
-    /// Its last entry, if the log is sound, and only its Raft log is damaged or missing.
+    /// The last applied entry, if the log is intact and only the Raft log is damaged or missing.
     mark: Option<Applied>,
-    /// Its member, if that makes sense.
+    /// The decoded member, if it is valid.
     saved: Option<Box<Saved>>,
-    /// The voters that this member knows, or else the servers that the log names.
+    /// The voters known to that member, or else the servers recorded in the log.
     members: Members,
 }
 
 impl StaleCatalog {
-    /// As [`CatalogReplica::position`]. `None` unless a rescue can go on from it.
+    /// Like [`CatalogReplica::position`]. Returns `None` unless a rescue can continue from these
+    /// files.
     pub(super) fn position(&self) -> Option<(u64, u64, u64)> {
         let mark = self.mark?;
         let (term, index) = self
@@ -56,18 +58,20 @@ impl StaleCatalog {
         &self.members
     }
 
-    /// Without its Raft log, a server counts as empty: its operator may yet put that log back.
+    /// Without its Raft log, a server counts as empty, because its operator may still restore that
+    /// log.
     pub(super) fn has_raft_log(&self) -> bool {
         self.saved.is_some()
     }
 
-    /// Its member, if the entries of that continue the log.
+    /// The saved member, if its entries continue the log.
     fn continuation(&self) -> Option<&Saved> {
         let (mark, saved) = self.mark.zip(self.saved.as_deref())?;
         (saved.identity.group == mark.group && saved.base() <= mark.index).then_some(saved)
     }
 
-    /// `is_replaced`: a leader has all that is committed. Otherwise the files are set aside.
+    /// Discards the files. `is_replaced` means that a leader has everything that is committed.
+    /// Otherwise the files are set aside instead of deleted.
     pub(super) fn give_up(mut self, is_replaced: bool, removals: &mut Removals) {
         if let Some(member) = &self.member {
             removals.remove_member(CATALOG, member);
@@ -78,8 +82,8 @@ impl StaleCatalog {
         removals.remove_log(self.log, LogId::Stream(StreamId::CATALOG), 0);
     }
 
-    /// A replica for a rescue. If the id of its cluster is lost with the Raft log, it takes the one
-    /// that another server knows, or a new one.
+    /// Builds a replica from these files for a rescue. If the cluster id was lost with the Raft
+    /// log, uses the id that another server knows, or a new one.
     pub(super) fn revive(mut self, cluster: Option<u64>, context: &mut Context) -> CatalogReplica {
         let mark = self.mark.expect("it has a position");
         let rng = &mut context.rng;
@@ -104,20 +108,20 @@ impl StaleCatalog {
     }
 }
 
-/// When the catalog's log writes, and when it tries again what has failed.
+/// When to flush the catalog's log, and when to retry failed operations.
 #[derive(Debug)]
 pub(super) struct WriteTimers {
     flush_at: Now,
     retry_at: Now,
 }
 
-/// The coordinator lives on the first shard.
+/// The coordinator runs on the first shard.
 const SHARD: ShardId = ShardId(0);
 
 const FLUSH_AFTER: Duration = Duration::from_millis(500);
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// Takes in the catalog's directory and its member, as far as the start has found them.
+/// Opens the catalog from whatever directory and member were found at startup.
 pub(super) fn open(
     found: Option<(Arc<StreamDirectory>, Restored)>,
     member: Option<Member>,
@@ -127,7 +131,7 @@ pub(super) fn open(
     let (directory, restored) = found.unzip();
     let (log, is_sound) = match restored {
         Some(Restored::Read(opened)) => {
-            // A record that a later one has replaced costs nothing.
+            // Damage to a superseded record loses nothing.
             let is_sound = !opened.report.has_losses();
             let log = (Applied::among(&opened.states), opened.log);
             (Some(log), is_sound)
@@ -166,7 +170,7 @@ pub(super) fn open(
                 ..OpenedCatalog::default()
             };
         }
-        // The files of a young catalog may have nothing yet, while its Raft log has all.
+        // A young catalog's files may still be empty, while its Raft log has everything.
         mark = mark.or_else(|| empty.filter(|_| saved.has_holes()));
         unusable = Some(Box::new(saved));
     }
@@ -201,7 +205,7 @@ pub(super) fn open(
     }
 }
 
-/// The servers that a catalog names, as voters whose ids are unknown.
+/// The servers recorded in a catalog, as voters with unknown ids.
 fn servers_in(log: &Log) -> Members {
     let servers = log
         .states()
@@ -221,7 +225,7 @@ impl WriteTimers {
         retry_at: Now::NEVER,
     };
 
-    /// `now` is [`Now::NEVER`] when the server stops.
+    /// `now` is [`Now::NEVER`] during shutdown.
     pub(super) fn submit_file_ops(
         &mut self,
         own: &mut CatalogReplica,

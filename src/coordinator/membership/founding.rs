@@ -1,15 +1,15 @@
 //! How servers without a cluster agree to found one, and which servers they wait for. *Control
 //! path.*
 //!
-//! Each offers to found a cluster with all such servers that it hears. When these agree, wait for
-//! no further server, and are a quorum, they do. They wait because a majority with empty stores
-//! cannot know whether an absent server has a catalog or streams.
+//! Each such server offers to found a cluster with all others whose heartbeats it receives. They
+//! found it once they agree, are waiting for no other server, and form a quorum. They wait because
+//! a majority with empty stores cannot know whether an absent server has a catalog or streams.
 //!
 //! Invariants
-//! - A server agrees to no founding while one that it knows of is absent, unless an operator says
-//!   so, or the log has warned for [`ABSENCE_MAX`].
-//! - The id of a member is never 0, which in a beat means that there is no offer.
-//! - A server is a voter of the cluster that it founds.
+//! - A server does not agree to found a cluster while a known server is absent, unless an operator
+//!   says so or warnings have been logged for [`ABSENCE_MAX`].
+//! - A member id is never 0, which in a heartbeat means that there is no offer.
+//! - A server is a voter in any cluster that it founds.
 
 use super::quorum::FoundingQuorum;
 use crate::context::Context;
@@ -29,26 +29,28 @@ use trunkline_consensus::{Member, Members, Peer};
 
 #[derive(Debug)]
 pub(crate) struct Founding {
-    /// The id of this server's next member of the catalog's group.
+    /// The id of this server's next member of the meta group.
     member: u64,
-    /// The founders that it wants, as a hash, and since when. 0 while it waits for further ones.
+    /// A hash of the proposed founders, and when it last changed. The hash is 0 while waiting for
+    /// more servers.
     proposal: (u64, Now),
-    /// Since when the configured clusters have their links.
+    /// For each configured cluster with a gateway link, when the link came up.
     gateways: BTreeMap<String, Now>,
-    /// While enough founders wait for further servers: their number, and those servers.
+    /// Set while there are enough founders but other servers are absent: the number of founders,
+    /// and a description of the absent servers.
     waiting: Option<(usize, String)>,
-    /// When they have first waited, and when the log has last said so.
+    /// When the wait started, and when the last warning was logged.
     waiting_since: Option<Now>,
     warned_at: Option<Now>,
-    /// The wait is over, whichever servers are absent.
+    /// The wait is over, regardless of which servers are absent.
     is_released: bool,
 }
 
-/// How long founders wait for further ones, unless all configured servers are there.
+/// How long founders wait for more to appear, unless all configured servers are present.
 const SETTLE_FOR: Duration = Duration::from_millis(500);
 /// Servers that start together find each other within this time.
 const STARTED_WITHIN: Duration = Duration::from_secs(2);
-/// Kubernetes replaces the last pod of a rollout within this time.
+/// Maximum wait for absent servers. Kubernetes replaces the last pod of a rollout within this time.
 const ABSENCE_MAX: Duration = Duration::from_secs(300);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 
@@ -65,12 +67,12 @@ impl Founding {
         }
     }
 
-    /// The id of its next member and the founders that it wants, for a beat.
+    /// The next member id and the hash of the proposed founders, for a heartbeat.
     pub(crate) fn offer(&self) -> (u64, u64) {
         (self.member, self.proposal.0)
     }
 
-    /// The absent servers, unless they may only be starting a moment later.
+    /// Describes the absent servers, unless they may just be starting slightly later.
     pub(crate) fn awaited(&self) -> Option<&str> {
         let waiting = self.waiting.as_ref().filter(|_| self.warned_at.is_some());
         waiting.map(|(_, absent)| absent.as_str())
@@ -88,13 +90,13 @@ impl Founding {
         }
     }
 
-    /// Returns the id for a new member, and draws the next one.
+    /// Returns the id for a new member, and generates the next one.
     pub(super) fn take_member_id(&mut self, rng: &mut Rng) -> u64 {
         assert_ne!(self.member, 0);
         std::mem::replace(&mut self.member, rng.next_u64() | 1)
     }
 
-    /// Begins a run. The founders wait only if that run finds it again.
+    /// Starts a run. Clears `waiting`, which the run sets again if it still applies.
     pub(super) fn begin_run(
         &mut self,
         is_established: bool,
@@ -113,8 +115,8 @@ impl Founding {
         }
     }
 
-    /// Returns the id and the founders of a new cluster, once they agree. `is_overdue`: the server
-    /// has waited so long that the log should say why.
+    /// Returns the id and the founders of a new cluster, once the founders agree. `is_overdue`
+    /// means that the server has waited long enough to log the reason.
     pub(super) fn negotiate(
         &mut self,
         is_overdue: bool,
@@ -173,7 +175,7 @@ impl Founding {
         None
     }
 
-    /// Whether this server agrees to a cluster of these founders. If not, the log says why.
+    /// Whether this server agrees to found a cluster with `founders`. If not, logs why.
     fn accepts(
         &mut self,
         founders: &[Peer],
@@ -215,10 +217,10 @@ impl Founding {
         false
     }
 
-    /// An operator ends the wait, if `needed` founders are there.
+    /// Ends the wait at an operator's request, if at least `needed` founders are present.
     ///
     /// # Errors
-    /// Why no cluster can be founded.
+    /// The reason why no cluster can be founded.
     pub(super) fn end_wait(&mut self, needed: usize, outbox: &mut Outbox) -> Result<(), String> {
         match self.waiting.clone() {
             None => Err("the server has not joined a cluster".to_owned()),

@@ -1,6 +1,6 @@
-//! Since when the catalog has no leader, and what the log has said about that. *Control path.*
+//! Tracks how long the meta group has been leaderless, and logs leader changes. *Control path.*
 //!
-//! Invariant: the log names each new leader once, and each lasting loss of one once.
+//! Invariant: each new leader is logged once, and so is each lasting loss of a leader.
 
 use crate::context::Context;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use trunkline_consensus::{Group, Peer};
 #[derive(Debug)]
 pub(super) struct LeaderWatch {
     leaderless_since: Now,
-    /// The leader that the log has named last.
+    /// The leader that was logged last.
     told_leader: Option<Peer>,
-    /// The log has said that there is none.
+    /// Whether the absence of a leader has been logged.
     has_told_loss: bool,
 }
 
-/// The log tells of a missing leader or cluster after this time.
+/// A missing leader or cluster is logged after this time.
 const TELL_AFTER: Duration = Duration::from_secs(10);
 
 impl LeaderWatch {
@@ -29,7 +29,7 @@ impl LeaderWatch {
         }
     }
 
-    /// A new replica begins to look for its leader.
+    /// Restarts the timer for a new replica.
     pub(super) fn restart(&mut self, now: Now) {
         self.leaderless_since = now;
     }
@@ -38,7 +38,7 @@ impl LeaderWatch {
         self.leaderless_since.after(time) <= now
     }
 
-    /// Whether the server has been without a leader for so long that the log should say why.
+    /// Whether the server has been leaderless for long enough to log the reason.
     pub(super) fn is_overdue(&self, now: Now) -> bool {
         self.is_leaderless_for(TELL_AFTER, now)
     }

@@ -1,8 +1,9 @@
-//! Whether this server asks for a vote on a new meta group without an operator. *Control path.*
+//! Decides whether this server starts a vote on a new meta group without an operator. *Control
+//! path.*
 //!
-//! As for streams (`leader/restart.rs`), a majority of the group's servers must be running. Those
-//! with a damaged catalog always count, and those without one only with `on_lost_majority:
-//! continue`. The timers here only start the vote.
+//! As for streams (`leader/restart.rs`), a majority of the group's servers must be running. Servers
+//! with a damaged catalog always count. Servers without a catalog count only with
+//! `on_lost_majority: continue`. The timers here only start the vote.
 
 use crate::beat::Beat;
 use crate::context::Context;
@@ -11,22 +12,22 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{ABSENT_WAIT, Member, Members, Peer, is_vote_won, majority};
 
-/// A server's own part in the catalog.
+/// The state of this server's own catalog.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct OwnCatalog<'a> {
     pub(super) members: &'a Members,
-    /// The members as of its last entry, which may be committed without its knowledge.
+    /// The membership as of its last entry, which may be committed without its knowledge.
     pub(super) last_members: Option<&'a Members>,
-    /// As in a beat.
+    /// The same position as in a heartbeat.
     pub(super) position: (u64, u64, u64),
-    /// The id under which it votes, or 0.
+    /// The member id under which it votes, or 0.
     pub(super) member: u64,
-    /// It does not vote, but has a Raft log.
+    /// The server does not vote, but has a Raft log.
     pub(super) is_damaged: bool,
 }
 
 impl OwnCatalog<'_> {
-    /// Whether these promises win the vote, by each member list that may be in force.
+    /// Whether the promises of `backers` win the vote under every membership that may be in force.
     pub(super) fn is_won_by(&self, backers: &[Peer]) -> bool {
         let mut lists = [self.members].into_iter().chain(self.last_members);
         lists.all(|members| {
@@ -38,9 +39,9 @@ impl OwnCatalog<'_> {
 
 #[derive(Debug, Default)]
 pub(super) struct LostMajority {
-    /// Since when the running servers could go on by the rule.
+    /// Since when enough servers have been running for a vote.
     since: Option<Now>,
-    /// Why they do not yet, for the log and the monitor.
+    /// Why no vote has started yet, for the log and the monitor.
     wait: Option<String>,
 }
 
@@ -52,7 +53,7 @@ enum Voter {
     Absent,
 }
 
-/// Servers that start together have told each other what they have within this time.
+/// Servers that start together have exchanged their state within this time.
 const SETTLE_FOR: Duration = Duration::from_secs(2);
 
 impl LostMajority {
@@ -60,8 +61,8 @@ impl LostMajority {
         self.wait.as_deref()
     }
 
-    /// Returns whether this server is a candidate. `own` is `None` while it has a leader, or
-    /// nothing to go on from.
+    /// Returns whether this server is a candidate. `own` is `None` while it has a leader, or has no
+    /// catalog to continue from.
     pub(super) fn review(
         &mut self,
         own: Option<OwnCatalog<'_>>,
@@ -136,7 +137,7 @@ impl LostMajority {
 
 fn state_in(beat: &Beat, voter: Member) -> Voter {
     match beat.member {
-        // Releases before 0.6 do not say it.
+        // Releases before 0.6 do not report their member id.
         None => Voter::Voting,
         Some(id) if id == voter.id => Voter::Voting,
         Some(_) if beat.has_damaged_catalog => Voter::Damaged,

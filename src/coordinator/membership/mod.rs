@@ -1,26 +1,27 @@
-//! How a server gets and keeps its replica of the catalog. *Control path.*
+//! How a server obtains and keeps its replica of the catalog. *Control path.*
 //!
 //! - Servers without a cluster found one together.
 //! - A cluster is *established* once a majority of the configured servers has an entry. Other
-//!   servers then join it. One that does not get so far is given up.
-//! - A damaged replica joins anew. Its files stay until a server with the catalog is up.
-//! - A rescue begins a new group on the server with the newest log.
+//!   servers then join it. A cluster that never gets that far is abandoned.
+//! - A damaged replica rejoins as a new member. Its files are kept until a server with the catalog
+//!   is up.
+//! - A rescue starts a new group on the server with the newest log.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `founding` | agrees with other servers on the founders, and waits for absent ones |
+//! | `founding` | agrees on the founders with other servers, and waits for absent ones |
 //! | `quorum` | which servers are enough to found a cluster |
-//! | `rescue` | goes on without a majority, if an operator says so |
-//! | `lost_majority` | says when that needs no operator |
-//! | `ballot`, `vote` | the promises that a rescue needs; when they are given, and stored |
-//! | `leader_watch` | since when the catalog has no leader; logs its leaders |
-//! | `files` | opens the catalog at a start, and says when its log writes |
+//! | `rescue` | continues without a majority, at an operator's request |
+//! | `lost_majority` | decides when that needs no operator |
+//! | `ballot`, `vote` | the promises that a rescue needs; when they are made and persisted |
+//! | `leader_watch` | how long the meta group has been leaderless; logs its leaders |
+//! | `files` | opens the catalog at startup, and schedules the writes of its log |
 //!
 //! Invariants
-//! - A server that has streams of a cluster founds no other one.
-//! - A new replica begins only when the files of the last one are gone.
-//! - Only a server with a replica has been current, or is between the two groups of a rescue. Only
-//!   one without has a former cluster.
+//! - A server that has streams from a cluster never founds another cluster.
+//! - A new replica starts only after the files of the previous one are gone.
+//! - Only a server with a replica can have caught up, or be between the two groups of a rescue.
+//!   Only a server without a replica has a former cluster.
 
 mod ballot;
 #[cfg(test)]
@@ -71,42 +72,43 @@ pub(super) struct Membership {
     /// `None` until the server has founded or joined a cluster.
     pub(super) replica: Option<CatalogReplica>,
     stale: Option<StaleCatalog>,
-    /// The cluster of a server whose replica is being removed. Otherwise 0.
+    /// The cluster id of a server whose replica is being removed, or else 0.
     former_cluster: u64,
-    /// When it has begun or opened its replica.
+    /// When the replica was created or opened.
     joined_at: Now,
-    /// Its subscription for frames, and the cluster of that.
+    /// The subscription for Raft frames, and the cluster that it is for.
     inbox: (InterestId, u64),
     rescue: Rescue,
     lost_majority: LostMajority,
     vote: Vote,
     leader_watch: LeaderWatch,
     write_timers: WriteTimers,
-    /// Its catalog has found no leader since the start, and a server of another one is up.
+    /// The local catalog has found no leader since startup, and a server with a different catalog
+    /// is up.
     is_shut_out: bool,
-    /// The catalog has been current since the start.
+    /// Whether the catalog has caught up at any time since startup.
     has_been_current: bool,
     trouble: Option<String>,
 }
 
-/// The changes of one run that other parts must hear of.
+/// The changes in one run that other parts must react to.
 #[derive(Debug, Default)]
 pub(super) struct CatalogChanges {
     pub(super) have_servers_changed: bool,
     pub(super) has_new_leader: bool,
 }
 
-/// A cluster that is not established is given up after so long without a leader.
+/// A cluster that is not established is abandoned after this long without a leader.
 const FOUNDING_MAX: Duration = Duration::from_secs(3);
 
 impl Membership {
-    /// Takes the catalog's member and the promise out of what the start has found.
+    /// Removes the catalog's member and the stored promise from `replay`.
     pub(super) fn take_members(replay: &mut Replay) -> [Option<trunkline_wal::Member>; 2] {
         [StreamId::CATALOG, StreamId::PROMISE].map(|it| replay.members.remove(&it.0))
     }
 
-    /// `found` is the catalog's directory. Each cluster that the server is in gets a further
-    /// subscription, whose ids follow `inbox`.
+    /// `found` is the catalog's directory. Each cluster that the server joins gets a new
+    /// subscription, with ids that follow `inbox`.
     pub(super) fn open(
         found: Option<(Arc<StreamDirectory>, Restored)>,
         [member, promise]: [Option<trunkline_wal::Member>; 2],
@@ -153,7 +155,7 @@ impl Membership {
         !self.rescue.is_between_groups() && self.vote.promised_in(self.position().0).is_none()
     }
 
-    /// Of the replica, or of the files that a rescue could go on from.
+    /// The position of the replica, or else of the files that a rescue could continue from.
     fn position(&self) -> (u64, u64, u64) {
         let of_replica = self.replica().map(CatalogReplica::position);
         of_replica
@@ -179,12 +181,12 @@ impl Membership {
             .map_or(self.former_cluster, |own| own.group().identity().cluster)
     }
 
-    /// The position of a catalog without its Raft log, from which a rescue could go on.
+    /// The position of a catalog without a usable Raft log, from which a rescue could continue.
     pub(super) fn stale_position(&self) -> Option<(u64, u64, u64)> {
         self.stale.as_ref()?.position()
     }
 
-    /// Whether it has a catalog and a Raft log, and cannot go on with them.
+    /// Whether the server has a catalog and a Raft log, but cannot continue from them.
     pub(super) fn has_damaged_catalog(&self) -> bool {
         self.stale.as_ref().is_some_and(StaleCatalog::has_raft_log)
     }
@@ -209,14 +211,14 @@ impl Membership {
         self.rescue.is_requested(now)
     }
 
-    /// The server of the catalog's leader.
+    /// The meta leader's server.
     pub(super) fn catalog_leader(
         &self,
         detector: &FailureDetector,
         known_peers: &Peers,
     ) -> Option<Peer> {
         let of_group = self.replica().and_then(|own| own.group().leader());
-        // A server that is no member knows it from the beats.
+        // A server that is not a member learns the leader from heartbeats.
         let is_member = self.replica().is_some_and(|own| {
             let record = own.catalog.servers.get(&known_peers.me);
             own.group().is_voter() && !record.is_some_and(|record| record.is_removed)
@@ -228,7 +230,7 @@ impl Membership {
         of_group.or_else(|| leading.filter(|_| !is_member).map(|(_, peer)| peer))
     }
 
-    /// Whether the catalog has all that its leader had applied at its last beat.
+    /// Whether the catalog has everything that the meta leader had applied at its last heartbeat.
     pub(super) fn is_current(
         &self,
         is_leading: bool,
@@ -245,13 +247,13 @@ impl Membership {
         has_all && catalog.servers.contains_key(&me)
     }
 
-    /// Records that the catalog is current. Returns whether it is so for the first time.
+    /// Records that the catalog has caught up. Returns `true` the first time.
     pub(super) fn mark_current(&mut self) -> bool {
         assert!(self.replica.is_some(), "only a replica can be current");
         !std::mem::replace(&mut self.has_been_current, true)
     }
 
-    /// Founds, joins, leaves or rescues a cluster, as the beats of the other servers suggest.
+    /// Founds, joins, leaves or rescues a cluster, based on the other servers' heartbeats.
     pub(super) fn review(
         &mut self,
         founding: &mut Founding,
@@ -342,7 +344,7 @@ impl Membership {
                 }
                 (Some((cluster, ..)), Some(stale)) => {
                     let has_leader = detector.up_in(cluster).any(|(_, it)| it.lead.is_some());
-                    // Without a leader, the cluster may have to go on from these files.
+                    // Without a leader, the cluster may have to continue from these files.
                     if has_leader || !stale.has_raft_log() {
                         stale.give_up(has_leader && known.is_some(), removals)
                     } else {
@@ -359,7 +361,8 @@ impl Membership {
         }
     }
 
-    /// Stands or promises in a vote on a new group. Returns whether this server has won it.
+    /// Takes part in a vote on a new group, as candidate or by promising. Returns whether this
+    /// server has won.
     fn review_vote(&mut self, detector: &FailureDetector, context: &mut Context) -> bool {
         let of_replica = self.replica.as_ref().filter(|own| {
             own.is_established()
@@ -423,8 +426,8 @@ impl Membership {
         }
     }
 
-    /// Gives up a replica that leads nowhere, or goes on with its rescue. `known_group` is the
-    /// newest established group of the cluster on another server.
+    /// Abandons a replica that cannot make progress, or continues its rescue. `known_group` is the
+    /// cluster's newest established group on any other server.
     fn review_replica(
         &mut self,
         known_group: Option<u64>,
@@ -435,7 +438,7 @@ impl Membership {
         let own = self.replica.as_mut().expect("the server has a replica");
         let group = own.group();
         let now = context.time.now;
-        // A founder that has lost its replica is a new server, which cannot join yet.
+        // A founder that has lost its replica counts as a new server, which cannot join yet.
         let has_others = self.joined_at.after(FOUNDING_MAX) <= now
             && detector.up().any(|(_, beat)| beat.cluster == 0);
         let is_stuck = self.leader_watch.is_leaderless_for(FOUNDING_MAX, now)
@@ -455,7 +458,8 @@ impl Membership {
         }
     }
 
-    /// Begins a replica without entries: as one of these founders, or without any as a joiner.
+    /// Creates a replica without entries: as one of `founders`, or as a joining member if
+    /// `founders` is empty.
     fn join(
         &mut self,
         cluster: u64,
@@ -486,8 +490,8 @@ impl Membership {
         own.remove_files(removals);
     }
 
-    /// Subscribes to the frames of the cluster that the server is in now. Returns whether that is
-    /// another one than before.
+    /// Subscribes to the frames of the server's current cluster. Returns whether the cluster has
+    /// changed.
     pub(super) fn update_inbox(&mut self, context: &mut Context) -> bool {
         let (id, before) = self.inbox;
         let cluster = self.cluster();
@@ -506,8 +510,8 @@ impl Membership {
         true
     }
 
-    /// Takes an operator's request for a rescue. Without a catalog, it ends the wait for founders.
-    /// Returns the servers that the catalog has needed, and those that the rescue needs.
+    /// Handles an operator's rescue request. Without a catalog, this ends the wait for founders.
+    /// Returns the previous quorum and the quorum of the rescue.
     pub(super) fn handle_rescue(
         &mut self,
         body: &[u8],
@@ -554,7 +558,7 @@ impl Membership {
         Ok((before, needed))
     }
 
-    /// Applies what is committed, and keeps the group's members in step with the servers.
+    /// Applies committed entries, and keeps the group's membership in sync with the server records.
     pub(super) fn run_replica(&mut self, context: &mut Context) -> CatalogChanges {
         let is_running = self.is_running();
         let Some(own) = self.replica.as_mut().filter(|_| is_running) else {
@@ -575,7 +579,7 @@ impl Membership {
         }
     }
 
-    /// `now` is [`Now::NEVER`] when the server stops.
+    /// `now` is [`Now::NEVER`] during shutdown.
     pub(super) fn submit_file_ops(&mut self, now: Now, context: &mut Context) {
         if let Some(own) = &mut self.replica {
             self.write_timers.submit_file_ops(own, now, context);

@@ -1,12 +1,12 @@
-//! Which servers are enough to found a cluster. *Control path.*
+//! Decides which servers are enough to found a cluster. *Control path.*
 //!
-//! A super-cluster is one JetStream cluster. Each route and each URL of a gateway stands for a
-//! server, as in nats-server, unless it leads to one without JetStream. That count alone would let
-//! two clusters with short lists of URLs each found their own, so the founders must also be from a
-//! majority of the configured clusters.
+//! A super-cluster is one JetStream cluster. As in nats-server, each route and each gateway URL
+//! counts as one server, unless it leads to a server without JetStream. That count alone would let
+//! two clusters with short URL lists each found their own JetStream cluster, so the founders must
+//! also come from a majority of the configured clusters.
 //!
-//! A cluster that has a link and sends no beats has no JetStream of this kind, and does not count.
-//! If it gets one later, those servers hear of the catalog over that link, and join it.
+//! A cluster that has a link but sends no heartbeats has no compatible JetStream, and does not
+//! count. If it enables JetStream later, its servers learn of the catalog over that link and join.
 
 use crate::beat::Beat;
 use crate::context::Context;
@@ -16,19 +16,19 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, majority};
 
-/// Counts the configured servers and clusters, as far as this server knows them now.
+/// Counts the configured servers and clusters, according to this server's current knowledge.
 pub(crate) struct FoundingQuorum<'a> {
-    /// Since when the configured clusters have their links.
+    /// For each configured cluster with a gateway link, when the link came up.
     pub(super) linked_since: &'a BTreeMap<String, Now>,
     pub(super) detector: &'a FailureDetector,
     pub(super) context: &'a Context,
 }
 
-/// The other cluster dials back within this time, and its first beats come.
+/// Time allowed for the other cluster to dial back, and for its first heartbeats to arrive.
 const BEATS_WITHIN: Duration = Duration::from_secs(3);
 
 impl FoundingQuorum<'_> {
-    /// The other clusters that may have JetStream, each with the number of its URLs.
+    /// The other clusters that may have JetStream, each with its number of URLs.
     fn other_clusters(&self) -> impl Iterator<Item = &(String, usize)> {
         self.context.setup.gateways.iter().filter(|(name, _)| {
             let linked_at = self.linked_since.get(name);
@@ -43,7 +43,7 @@ impl FoundingQuorum<'_> {
         beats.filter(move |(_, beat)| beat.cluster_name == cluster)
     }
 
-    /// The servers with JetStream that the URLs of another cluster stand for.
+    /// The number of JetStream servers that another cluster's URLs represent.
     fn expected_in(&self, (cluster, urls): &(String, usize)) -> usize {
         let plain = self.beats_of(cluster).map(|(_, beat)| beat.plain_servers);
         urls.saturating_sub(plain.max().unwrap_or(0)).max(1)
@@ -55,7 +55,7 @@ impl FoundingQuorum<'_> {
         self.context.setup.routes.saturating_sub(plain) + others.sum::<usize>()
     }
 
-    /// The servers that this one knows of, and that are not among the founders.
+    /// Describes the known servers that are not among `founders`.
     pub(super) fn absent(&self, founders: &[Peer]) -> Vec<String> {
         let routed = &self.context.setup.routed;
         let routes = routed.unanswered.iter();
@@ -72,13 +72,13 @@ impl FoundingQuorum<'_> {
             .collect()
     }
 
-    /// The servers, and the clusters that they must be from.
+    /// The minimum number of founders, and of clusters that they must come from.
     fn founders_needed(&self) -> (usize, usize) {
         let clusters = self.other_clusters().count() + 1;
         (majority(self.servers_expected()).max(2), majority(clusters))
     }
 
-    /// Whether these servers are enough. This one is among them.
+    /// Whether `founders`, which includes this server, is enough.
     pub(crate) fn may_found(&self, founders: impl Iterator<Item = Peer>) -> bool {
         let heard: Vec<_> = founders.map(|it| self.detector.last_beat(it)).collect();
         let beats = heard.iter().flatten();

@@ -1,10 +1,10 @@
-//! Begins a new group for a catalog that has lost its majority for good. *Control path.*
+//! Starts a new meta group for a catalog that has permanently lost its majority. *Control path.*
 //!
-//! An operator asks all servers that are left, or `lost_majority` decides. The server with the
-//! newest log then needs the promises of the others. It applies all of its log, and goes on alone.
-//! The others join its group.
+//! Either an operator sends a request to all remaining servers, or `lost_majority` decides. The
+//! server with the newest log then needs promises from the others. It applies its whole log and
+//! continues alone, and the others join its group.
 //!
-//! Invariant: the new group begins only when the catalog's log has stored the group's number.
+//! Invariant: the new group starts only after the catalog's log has persisted the group's number.
 
 use crate::beat::Beat;
 use crate::catalog_replica::CatalogReplica;
@@ -20,13 +20,13 @@ use trunkline_log::Applied;
 
 #[derive(Debug, Default)]
 pub(super) struct Rescue {
-    /// Until when a rescue may begin a group, and the servers that it needs.
+    /// An operator's request: when it expires, and how many servers it requires.
     request: Option<(Now, usize)>,
-    /// The group that begins when the catalog's log has stored its mark.
+    /// The group to start once the catalog's log has persisted its mark.
     next_group: Option<u64>,
-    /// The replica applies its entries, and then leaves its group.
+    /// The replica is applying its entries, and will then leave its group.
     is_leaving: bool,
-    /// When the catalog has last gone on from this server.
+    /// When the catalog was last rescued from this server.
     pub(super) done_at: Option<Now>,
 }
 
@@ -41,23 +41,25 @@ impl Rescue {
         self.request.is_some_and(|(until, _)| until > now)
     }
 
-    /// Whether the replica has left its old group, and must rest until the new one begins.
+    /// Whether the replica has left its old group, and must stay idle until the new one starts.
     pub(super) fn is_between_groups(&self) -> bool {
         self.next_group.is_some() || self.is_leaving
     }
 
-    /// The catalog goes on from this server.
+    /// Starts continuing the catalog from this server.
     pub(super) fn begin(&mut self) {
         self.is_leaving = self.next_group.is_none();
     }
 
-    /// Sets the group that a restart has kept from beginning, or clears it with its replica.
+    /// Sets the group whose start was interrupted by a restart, or clears it when the replica is
+    /// removed.
     pub(super) fn set_next_group(&mut self, group: Option<u64>) {
         self.next_group = group;
         self.is_leaving = false;
     }
 
-    /// Whether a rescue was asked for, enough servers take part, and this one has the newest log.
+    /// Whether a rescue was requested, enough servers take part, and this server has the newest
+    /// log.
     pub(super) fn is_due(
         &self,
         position: (u64, u64, u64),
@@ -67,15 +69,15 @@ impl Rescue {
         let rescue = self.request.filter(|(until, _)| *until > context.time.now);
         let others = || detector.up_in(context.known_peers.cluster);
         let is_behind = |(peer, beat): (Peer, &Beat)| {
-            // A server without a catalog refuses the request.
+            // A server without a catalog rejects the request.
             let takes_part = beat.is_rescuing || beat.cluster == 0 && beat.log.0 == 0;
             takes_part && (beat.log, peer) < (position, context.known_peers.me)
         };
         rescue.is_some_and(|(_, needed)| others().count() + 1 >= needed) && others().all(is_behind)
     }
 
-    /// Whether as many servers as the operator has named back this one. A release that does not
-    /// vote counts once it has got the request.
+    /// Whether as many servers support this one as the operator required. A release that does not
+    /// vote counts once it has received the request.
     pub(super) fn is_won_by(
         &self,
         backers: &[Peer],
@@ -89,7 +91,7 @@ impl Rescue {
         !backers.is_empty() && self.request.is_some_and(|(_, needed)| count >= needed)
     }
 
-    /// Lets the catalog's log store the number of the next group.
+    /// Writes the next group's number to the catalog's log.
     fn leave_group(&mut self, own: &mut CatalogReplica) {
         let group = own.position().0 + 1;
         let first = Applied {

@@ -1,10 +1,10 @@
-//! Runs this server's [`Ballot`]: when it stands or promises, and how its promise is stored.
-//! *Control path.*
+//! Drives this server's [`Ballot`]: when it becomes a candidate or makes a promise, and how the
+//! promise is persisted. *Control path.*
 //!
-//! The promise is a member without entries in the write-ahead log, so a server without a catalog
-//! can keep one too.
+//! The promise is stored in the write-ahead log as a member without entries, so a server without a
+//! catalog can persist one too.
 //!
-//! Invariant: a heartbeat shows a promise only when it is durable.
+//! Invariant: a heartbeat shows a promise only once it is durable.
 
 use super::ballot::{Ballot, Position, Promise, Stage, Voter};
 use crate::beat::Beat;
@@ -21,30 +21,30 @@ use trunkline_wal::{Change, Member, News, Receipt, State, Update};
 #[derive(Debug, Default)]
 pub(super) struct Vote {
     ballot: Ballot,
-    /// When the open ballot is given up, or else when the next one may open.
+    /// When the open ballot is abandoned, or else when the next ballot may open.
     due_at: Now,
-    /// The updates that were given to the WAL, and those that are durable.
+    /// The number of updates submitted to the WAL, and how many of them are durable.
     submitted: u64,
     durable: u64,
     receipt: Option<Receipt>,
 }
 
-/// This server during one run.
+/// This server's state during one run.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Standing {
     pub(super) position: Position,
     pub(super) has_leader: bool,
-    /// It has the newest catalog, and the policy or an operator lets it go on.
+    /// It has the newest catalog, and the policy or an operator allows it to continue.
     pub(super) is_candidate: bool,
     pub(super) has_won: bool,
 }
 
-/// Two candidates that do not hear each other may split the promises. So a ballot ends after this
-/// time, and the next one opens after a random part of it.
+/// Lifetime of a ballot. Two candidates that cannot reach each other may split the promises, so a
+/// ballot ends after this time, and the next one opens after a random fraction of it.
 const BALLOT_MILLIS: u32 = 5_000;
 
 impl Vote {
-    /// `stored` is what the start has found under [`StreamId::PROMISE`].
+    /// `stored` is the member found under [`StreamId::PROMISE`] at startup.
     pub(super) fn new(stored: Option<&Member>) -> Vote {
         let ballot = Ballot {
             promise: stored.and_then(|it| messages::read(&it.state.head)),
@@ -67,13 +67,13 @@ impl Vote {
         }
     }
 
-    /// The candidate to whom this server has promised to take no part in this group.
+    /// The candidate to which this server has promised to take no part in `group`.
     pub(super) fn promised_in(&self, group: u64) -> Option<Peer> {
         let promise = self.ballot.promise.filter(|it| group <= it.position.0);
         promise.map(|it| it.candidate)
     }
 
-    /// Returns the servers that back this one's ballot, itself included.
+    /// Updates the ballot. Returns the servers that support this server's ballot, including itself.
     pub(super) fn review(
         &mut self,
         standing: Standing,
@@ -127,8 +127,8 @@ impl Vote {
         }
     }
 
-    /// An operator's rescue vouches that the absent servers are gone. That ends a promise to one of
-    /// them, or to one that has lost its catalog since.
+    /// With a rescue request, an operator asserts that the absent servers are gone. That releases a
+    /// promise to one of them, or to a server that has since lost its catalog.
     pub(super) fn handle_rescue(&mut self, detector: &FailureDetector, context: &mut Context) {
         let mut ballot = self.ballot;
         ballot.promise.take_if(|promise| {
@@ -180,7 +180,7 @@ impl Vote {
     }
 }
 
-/// `None` for a release up to 0.6, which does not vote.
+/// Returns `None` for a release up to 0.6, which does not vote.
 fn voter_in(peer: Peer, beat: &Beat) -> Option<Voter> {
     Some(Voter {
         peer,

@@ -1,4 +1,4 @@
-//! Chooses the streams that a list or the information about an account needs. *Control path.*
+//! Selects the streams needed for a list request or an account info request. *Control path.*
 
 use super::Decider;
 use crate::leader::gathering::Gathering;

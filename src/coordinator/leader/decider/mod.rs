@@ -1,13 +1,13 @@
-//! Decides about requests. This file has those for new, changed and deleted streams. *Control
+//! Decides API requests. This file handles the creation, update and deletion of streams. *Control
 //! path.*
 //!
 //! | file | the requests that it decides |
 //! |---|---|
-//! | `lists` | lists of streams, and the information about an account |
-//! | `peers` | removing or evacuating a peer of a stream, and cancelling a move |
-//! | `operators` | those of the system account: about the leader, servers and whole accounts |
+//! | `lists` | stream lists and account info |
+//! | `peers` | removing or evacuating a stream's peer, and cancelling a move |
+//! | `operators` | system account requests, about the meta leader, servers and whole accounts |
 //!
-//! Invariant: a request that is refused or put off leaves the draft as it is.
+//! Invariant: a request that is rejected or deferred leaves the draft unchanged.
 
 mod lists;
 mod operators;
@@ -39,7 +39,7 @@ use trunkline_jetstream::cluster::messages::ClientRequest;
 use trunkline_jetstream::cluster::{Assignment, Phase, is_for_stream};
 use trunkline_jetstream::stream::Request;
 
-/// Decides the requests of one round, with the parts of the leader that bear on them.
+/// Decides the requests of one round. Borrows the parts of the meta leader that this requires.
 pub(super) struct Decider<'a> {
     pub(super) round: RoundContext<'a>,
     pub(super) awaited: &'a mut AwaitedAnswers,
@@ -50,7 +50,7 @@ pub(super) struct Decider<'a> {
 }
 
 impl Decider<'_> {
-    /// Decides about a request. It changes `draft` only if it succeeds.
+    /// Decides one request. Changes `draft` only on success.
     pub(super) fn decide(
         &mut self,
         asked: &ClientRequest,
@@ -77,7 +77,8 @@ impl Decider<'_> {
             .named(&asked.account, call.stream)
             .cloned();
         let found = || stream.as_deref().ok_or(errors::STREAM_NOT_FOUND);
-        // A stream that waits for its adoption is not absent, and no empty one takes its place.
+        // A stream that awaits adoption must not be reported as missing, or be replaced by an empty
+        // one.
         if stream.is_none()
             && adoption::is_imminent(
                 &asked.account,
@@ -176,7 +177,7 @@ impl Decider<'_> {
         Ok(config)
     }
 
-    /// Refuses to turn consistent reads on while a server would ignore them.
+    /// Rejects enabling consistent reads while any server would ignore the setting.
     fn check_servers_for_reads(
         &self,
         old: Option<&StreamConfig>,
@@ -230,7 +231,7 @@ impl Decider<'_> {
                 .known_peers
                 .clusters_from(&[asked.origin]),
         )?;
-        // Half of all numbers are those of Raft logs.
+        // Half of all numbers are reserved for Raft logs.
         let number = (self.round.context.rng.next_u64() >> 1).max(2);
         let now = Time::since_epoch(self.round.context.time.wall);
         let action = if is_restore {
@@ -316,8 +317,9 @@ impl Decider<'_> {
         Ok(outcome)
     }
 
-    /// Checks that an account has room for a stream, in the place of the one of its name. `own`
-    /// are the subjects of that one. A plain limit counts each replica, and a tier counts one.
+    /// Checks that a stream fits within the account's limits, replacing any existing stream with
+    /// the same name. `own` are the existing stream's subjects. An untiered limit counts every
+    /// replica, and a tier counts only one.
     fn check_account(
         &mut self,
         account: &str,

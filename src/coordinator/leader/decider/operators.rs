@@ -1,5 +1,5 @@
-//! Decides the requests of the system account: about the catalog's leader, servers, and whole
-//! accounts. *Control path.*
+//! Decides system account requests: about the meta leader, servers, and whole accounts. *Control
+//! path.*
 
 use super::Decider;
 use crate::catalog::{Draft, ServerRecord};
@@ -107,7 +107,7 @@ impl Decider<'_> {
         Ok(Outcome::Answer(api::answer(answer, Ok(Success::DONE))))
     }
 
-    /// A server gets no more streams, and loses those that it has.
+    /// Removes or evacuates a server. It gets no new streams, and its existing streams move away.
     fn dismiss(
         &mut self,
         body: &[u8],

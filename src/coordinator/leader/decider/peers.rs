@@ -1,4 +1,4 @@
-//! Decides the requests of an account about the servers of one of its streams. *Control path.*
+//! Decides an account's requests about the peers of one of its streams. *Control path.*
 
 use super::Decider;
 use crate::catalog::Draft;
@@ -19,7 +19,7 @@ struct PeerRequest {
 }
 
 impl Decider<'_> {
-    /// Decides about a request to remove or evacuate a peer, or to cancel a move.
+    /// Decides a request to remove or evacuate a peer, or to cancel a move.
     pub(super) fn decide_about_peers(
         &self,
         stream: Result<&Assignment, ApiError>,
@@ -44,12 +44,12 @@ impl Decider<'_> {
             let is_given_up = is_removal && self.is_stranded(stream, network);
             let peer = self.round.context.known_peers.find(&peer);
             let peer = peer.ok_or(errors::CLUSTER_PEER_NOT_MEMBER)?;
-            // A stream without a leader may wait for a replica that it no longer wants.
+            // A leaderless stream may be waiting for a replica that it no longer wants.
             let is_awaited =
                 is_removal && stream.active.contains(&peer) && !self.round.is_led(stream, network);
             match (stream.wanted.contains(&peer), is_awaited) {
                 (false, false) => return Err(errors::CLUSTER_PEER_NOT_MEMBER),
-                // Its replicas have yet to say that they find no leader.
+                // The replicas have not yet reported that they have no leader.
                 (false, true) if !is_given_up => return Ok(Outcome::Later),
                 _ => {}
             }
@@ -83,7 +83,7 @@ impl Decider<'_> {
         }
     }
 
-    /// Whether a stream has no leader, and gets none by waiting for an election.
+    /// Whether a stream has no leader, and will not get one by waiting for an election.
     fn is_stranded(&self, stream: &Assignment, network: &mut dyn Network) -> bool {
         let has_statuses = self.statuses.has(stream.number);
         let is_down = !stream
