@@ -1,15 +1,15 @@
-//! Enters in the ledger what the stream and the user do to the messages of a consumer, and decides
-//! which of these are lost work. *Hot path* of removals.
+//! Records in a consumer's ledger what the stream and the user do to its messages, and decides
+//! which of that is lost work. *Hot path* of removals.
 
 use super::progress::Recount;
 use super::{Consumer, Moment};
 use trunkline_api::ledger::{Cause, ConsumerLedger, LostWork};
 use trunkline_log::Sequence;
 
-/// With the name of a consumer behind it, this names the state of its lost work.
+/// Followed by a consumer's name, this is the name of the state that stores its lost work.
 pub const LOST_WORK_PREFIX: &[u8] = b".ledger.";
 
-/// The name of the state with the lost work of a consumer.
+/// Returns the name of the state that stores a consumer's lost work.
 pub fn lost_work_of(consumer: &str) -> Vec<u8> {
     [LOST_WORK_PREFIX, consumer.as_bytes()].concat()
 }
@@ -24,34 +24,34 @@ impl Consumer {
         self.progress.ledger().has_lost_work()
     }
 
-    /// Takes the losses that the stream's history does not have yet.
+    /// Takes the losses that are not yet in the stream's history.
     pub fn take_unrecorded_losses(&mut self) -> Vec<(Cause, u64)> {
         self.progress.ledger_mut().take_unrecorded()
     }
 
-    /// The value of the state with its lost work, if it has lost any.
+    /// Serializes the consumer's lost work. Returns `None` if there is none.
     pub fn lost_work_state(&self) -> Option<Vec<u8>> {
         self.progress.ledger().state()
     }
 
-    /// Takes over the losses from before a restart.
+    /// Restores the losses that were saved before a restart.
     pub fn restore_lost_work(&mut self, work: LostWork) {
         self.progress.ledger_mut().restore(work);
     }
 
-    /// The messages that are pending or wait.
+    /// Returns the number of messages that are pending or not yet delivered.
     pub(super) fn open_count(&self) -> u64 {
         self.progress.pending().len() as u64 + self.left()
     }
 
-    /// A message is gone that it had yet to deliver.
+    /// Counts a message that was removed before it was delivered.
     #[inline]
     pub(super) fn count_undelivered(&mut self, cause: Cause, time: Moment) {
         self.progress.ledger_mut().removed_undelivered(cause, 1);
         self.count_if_lost(cause, 1, time);
     }
 
-    /// A message has ended unfinished while it was pending.
+    /// Counts a pending message that ended without an ack.
     pub(super) fn count_unacknowledged(&mut self, sequence: Sequence, cause: Cause, time: Moment) {
         if self.is_loss(cause) {
             self.progress.ledger_mut().lose(cause, 1, time);
@@ -59,7 +59,7 @@ impl Consumer {
         }
     }
 
-    /// So many messages have ended unfinished.
+    /// Counts `count` unfinished messages as lost, if `cause` qualifies.
     #[inline]
     fn count_if_lost(&mut self, cause: Cause, count: u64, time: Moment) {
         if self.is_loss(cause) && count > 0 {
@@ -67,15 +67,15 @@ impl Consumer {
         }
     }
 
-    /// An unfinished message is a loss only if a client relies on getting each.
+    /// Whether `cause` loses work. It can only do so if clients rely on receiving every message.
     #[inline]
     fn is_loss(&self, cause: Cause) -> bool {
         let is_queue = self.terms.releases;
         cause.loses_work(is_queue) && (self.config.is_durable() || is_queue && self.awaits_acks())
     }
 
-    /// Whether it could tell how many of the messages up to `last` it had yet to get, if they went
-    /// at once.
+    /// Whether the consumer could work out how many undelivered messages it lost, if all messages
+    /// up to `last` were removed at once.
     pub(super) fn can_count_range(&self, last: Sequence) -> bool {
         match self.progress.ledger().recount() {
             None | Some(Recount::Removed(..)) => true,
@@ -83,7 +83,7 @@ impl Consumer {
         }
     }
 
-    /// The number of messages that wait has changed, or will when they are counted.
+    /// Records that the number of undelivered messages has changed, or will once they are counted.
     pub(super) fn begin_recount(&mut self, why: Recount) {
         self.progress.ledger_mut().begin_recount(why);
         self.end_recount_if_prepared();

@@ -1,4 +1,4 @@
-//! What a client says about a delivered message, in the body of its ack. *Hot path.*
+//! Parses the body of an ack. *Hot path.*
 
 use crate::json::{Nanos, UnknownFields, read};
 use serde::Deserialize;
@@ -10,22 +10,22 @@ use trunkline_protocols::protocol::route::delivery::DISCONNECTED;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ack<'a> {
     Done,
-    /// Deliver it again: at once, or after a delay.
+    /// `-NAK`: redeliver the message, immediately or after a delay.
     Again(Option<Duration>),
-    /// The client still works on it.
+    /// `+WPI`: the client is still working on the message.
     Progress,
-    /// Done, and the rest is a pull request.
+    /// `+NXT`: an ack, followed by a pull request.
     Next(&'a [u8]),
-    /// Never deliver it again, with a reason.
+    /// `+TERM`: never redeliver the message. Holds the reason.
     Terminate(&'a [u8]),
-    /// The worker's server says that the connection has ended.
+    /// The worker's server reports that the worker has disconnected.
     Disconnected,
-    /// nats-server ignores other bodies, but answers them.
+    /// Any other body. nats-server ignores it, but still replies.
     Other,
 }
 
 impl<'a> Ack<'a> {
-    /// Whether a body is that of [`Ack::Done`].
+    /// Whether `body` parses as [`Ack::Done`].
     #[inline]
     pub(super) fn is_plain(body: &[u8]) -> bool {
         matches!(body, b"" | b"+ACK" | b"+OK")
@@ -51,7 +51,8 @@ impl<'a> Ack<'a> {
     }
 }
 
-/// A Go duration, or an object with nanoseconds. What is neither is no delay.
+/// Parses a nak's delay: a Go duration, or a JSON object with nanoseconds. Anything else means no
+/// delay.
 fn read_delay(text: &[u8]) -> Option<Duration> {
     #[derive(Default, Deserialize)]
     #[serde(default)]
@@ -64,7 +65,7 @@ fn read_delay(text: &[u8]) -> Option<Duration> {
         options.delay.duration()
     } else {
         let text = std::str::from_utf8(text).ok()?;
-        // Options may be plain seconds, delays may not.
+        // `parse_duration` accepts plain seconds for options, but a delay needs a unit.
         parse_duration(text).filter(|_| text.ends_with(['s', 'm', 'h']))?
     };
     (delay > Duration::ZERO).then_some(delay)

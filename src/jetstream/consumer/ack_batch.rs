@@ -1,9 +1,10 @@
-//! Plain acks that come one after the other. *Hot path.*
+//! A fast path for consecutive plain acks. *Hot path.*
 //!
-//! Each takes its message out of the pending ones. The floor, the progress log and the stream hear
-//! once of each range of sequences. An ack that finds no pending message takes the general way.
+//! Each ack removes its message from the pending set, but the ack floor, the progress log and the
+//! stream are updated only once per range of sequences. An ack that matches no pending message
+//! takes the general path.
 //!
-//! Gain: `stream-consume-ack` takes 84 % more processor time without it.
+//! Without this, `stream-consume-ack` uses 84 % more CPU time.
 
 use super::config::AckPolicy;
 use super::progress::AckedRange;
@@ -12,7 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::Log;
 
 impl Consumer {
-    /// Does what [`Consumer::handle_ack`] does for each of these acks.
+    /// Equivalent to calling [`Consumer::handle_ack`] for each of `acks`.
     #[inline]
     pub fn handle_plain_acks<'a>(
         &mut self,

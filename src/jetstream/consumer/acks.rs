@@ -1,7 +1,8 @@
-//! Acks of all kinds. *Hot path.*
+//! Handles all kinds of acks. *Hot path.*
 //!
-//! A message is found by its sequence in the stream. The other numbers in an ack subject come back
-//! from the client. Only the count of deliveries matters, which shows an answer that has come late.
+//! A message is looked up by its stream sequence. The other numbers in an ack subject are merely
+//! echoed by the client. Of those, only the delivery count matters, because it reveals an ack for
+//! an earlier delivery.
 
 use super::ack::Ack;
 use super::activity::Retry;
@@ -19,16 +20,17 @@ use trunkline_api::ledger;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// Messages that one ack takes out of the pending ones at once. [`Consumer::run`] does the rest.
+/// Maximum number of messages that one ack removes from the pending set immediately.
+/// [`Consumer::run`] removes the rest.
 const SETTLED_AT_ONCE: usize = 1024;
 
 impl Consumer {
-    /// Whether acks have a receiver. Without one, clients are told that there are no responders.
+    /// Whether the consumer listens for acks. If not, clients get a "no responders" status.
     pub fn takes_acks(&self) -> bool {
         matches!(self.config.ack_policy, AckPolicy::Explicit | AckPolicy::All)
     }
 
-    /// An ack. `reply` is empty unless the client wants an answer.
+    /// Handles an ack. `reply` is empty unless the client wants a confirmation.
     pub fn ack(
         &mut self,
         numbers: &DeliveryNumbers,
@@ -47,14 +49,14 @@ impl Consumer {
         }
         self.answer_for_lingering(numbers, &ack, time.now);
         match ack {
-            // The worker that has the later delivery decides about the key.
+            // The worker that holds the later delivery controls the key.
             Ack::Again(_) | Ack::Progress | Ack::Terminate(_)
                 if self.orders_keys() && self.is_superseded(numbers) => {}
             Ack::Disconnected => self.take_back(numbers, time.now),
             Ack::Done => self.settle(numbers, Ending::Acknowledged, time.now, outputs),
             Ack::Next(request) => {
                 self.settle(numbers, Ending::Acknowledged, time.now, outputs);
-                // The reply is for the messages, not for the ack.
+                // The reply subject is for the pulled messages, not for confirming the ack.
                 return self.request(request, reply, time, interest, outputs);
             }
             Ack::Again(delay) => {
@@ -109,26 +111,28 @@ impl Consumer {
                 }
             }
         }
-        // nats-server does not answer acks of messages that it has not delivered.
+        // nats-server does not confirm acks for messages that it has not delivered.
         if !is_ahead || !matches!(ack, Ack::Done | Ack::Terminate(_)) {
             self.progress.answer_when_durable(reply, time.now);
         }
     }
 
-    /// Whether a pending message has been delivered again since the delivery with these numbers.
+    /// Whether the message is pending, and was redelivered after the delivery that `numbers`
+    /// describes.
     pub(super) fn is_superseded(&self, numbers: &DeliveryNumbers) -> bool {
         let entry = self.progress.pending().get(numbers.stream_sequence);
         entry.is_some_and(|it| u64::from(it.deliveries) > numbers.deliveries)
     }
 
-    /// `None` after the last delivery, as there is nothing to wait for.
+    /// Returns the backoff delay for a nak. It is `None` after the last allowed delivery, as there
+    /// is nothing to wait for.
     fn backoff_after_nak(&self, sequence: Sequence) -> Option<Duration> {
         let deliveries = self.progress.pending().get(sequence)?.deliveries;
         let waits = self.redelivery.has_nak_backoff && deliveries < self.deliveries_max();
         self.progress.waits().after(deliveries).filter(|_| waits)
     }
 
-    /// Shortens the ack wait of a delivery whose connection has ended.
+    /// Shortens the ack wait of a delivery whose worker has disconnected.
     fn take_back(&mut self, numbers: &DeliveryNumbers, now: Now) {
         let sequence = numbers.stream_sequence;
         if let Some(until) = self.redelivery.grace.map(|grace| now.after(grace))
@@ -141,7 +145,7 @@ impl Consumer {
         }
     }
 
-    /// A message needs no further delivery, because its client says so.
+    /// Settles a message that its client has acked or terminated.
     pub(super) fn settle(
         &mut self,
         numbers: &DeliveryNumbers,
@@ -163,7 +167,7 @@ impl Consumer {
             let is_terminated = ending == Ending::Terminated
                 && self.progress.pending().get(sequence).is_some()
                 && sequence > self.progress.floor().stream_sequence;
-            // The ack may be that of a later delivery than the first one.
+            // The ack may refer to a redelivery.
             self.settle_through(sequence, numbers.consumer_sequence, now, outputs);
             if is_terminated {
                 self.progress.ledger_mut().terminated_among_acknowledged();
@@ -180,7 +184,7 @@ impl Consumer {
         if let Some(entry) = settled.as_ref().filter(|_| may_sample) {
             self.sample(entry, now, outputs);
         }
-        // An ack can also come after the last delivery that was allowed.
+        // An ack can also arrive after the message was given up.
         if self.progress.forget_given_up(sequence, now) || settled.is_some() {
             self.release(sequence, sequence, outputs);
         } else if self.terms.releases {
@@ -188,8 +192,8 @@ impl Consumer {
         }
     }
 
-    /// A message and all before it need no further delivery. `delivery` is the one that was
-    /// acknowledged, or 0.
+    /// Settles a message and all earlier ones. `delivery` is the consumer sequence that was acked,
+    /// or 0.
     pub(super) fn settle_through(
         &mut self,
         sequence: Sequence,
@@ -211,8 +215,8 @@ impl Consumer {
         }
     }
 
-    /// Takes some of the messages out that an ack for a later one has settled. Returns whether
-    /// these were all.
+    /// Removes a bounded number of pending messages that a cumulative ack has settled. Returns
+    /// whether all were removed.
     pub(super) fn drop_below_floor(&mut self, outputs: &mut Vec<Output>) -> bool {
         for _ in 0..SETTLED_AT_ONCE {
             let Some(first) = self.progress.drop_first_settled() else {
@@ -223,7 +227,7 @@ impl Consumer {
         false
     }
 
-    /// Lets a message be delivered again, unless that was the last time.
+    /// Queues a message for redelivery, or gives it up if it has no deliveries left.
     pub(super) fn deliver_again(
         &mut self,
         sequence: Sequence,
@@ -244,7 +248,7 @@ impl Consumer {
         }
     }
 
-    /// A message was delivered as often as allowed, or is dead already.
+    /// Gives up on a message that has reached `max_deliver` or is already a dead letter.
     pub(super) fn give_up(&mut self, sequence: Sequence, now: Now, outputs: &mut Vec<Output>) {
         if !self.make_dead(sequence, Cause::MaxDeliver, now, outputs)
             && let Some(deliveries) = self.give_up_without_letter(sequence, now)
@@ -257,7 +261,7 @@ impl Consumer {
         }
     }
 
-    /// Returns the deliveries of the message, if it was pending.
+    /// Gives up on a message without a dead letter. Returns its delivery count if it was pending.
     pub(super) fn give_up_without_letter(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
         let deliveries = self.progress.give_up(sequence, now)?;
         self.count_unacknowledged(
@@ -268,7 +272,7 @@ impl Consumer {
         Some(deliveries)
     }
 
-    /// Tells the stream that it need not keep these messages for this consumer.
+    /// Notifies the stream that this consumer no longer needs the messages `first..=last`.
     pub(super) fn release(&self, first: Sequence, last: Sequence, outputs: &mut Vec<Output>) {
         if !self.terms.releases {
             return;
@@ -279,7 +283,7 @@ impl Consumer {
         }
     }
 
-    /// Tells others about some of the acks.
+    /// Emits an ack metric for the configured percentage of acks.
     pub(super) fn sample(&mut self, entry: &Unacked, now: Now, outputs: &mut Vec<Output>) {
         let (percent, progress) = &mut self.sampling;
         *progress += (*percent).min(100);

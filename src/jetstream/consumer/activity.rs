@@ -1,7 +1,7 @@
-//! Whether clients still use a consumer. *Off the hot path.*
+//! Tracks whether clients still use a consumer. *Off the hot path.*
 //!
-//! Its threshold counts from the end of the last use. A pull request is a use as long as it waits,
-//! and a pending message until it is due again.
+//! The inactive threshold counts from the end of the last use. A pull request counts as use while
+//! it waits, and a pending message until it is due for redelivery.
 
 use super::Moment;
 use std::time::Duration;
@@ -9,25 +9,25 @@ use trunkline_base::clock::Now;
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Activity {
-    /// A consumer without clients for this long is deleted. Zero: never.
+    /// The consumer is deleted after this long without clients. Zero means never.
     threshold: Duration,
-    /// Differs between consumers, so that they do not all go at once.
+    /// Jitter, so that consumers do not all expire at once.
     extra: Duration,
-    /// The end of the last use so far.
+    /// The end of the latest use.
     last: Now,
-    /// While pull requests wait: when to look next whether their clients are still there.
+    /// While pull requests are waiting: when to next check that their clients are still subscribed.
     next_look: Option<Now>,
     last_delivery: Now,
     has_delivered: bool,
     last_ack: Option<Now>,
-    /// When a client last said that it works on a message. At first, when the consumer began.
+    /// When a client last sent an in-progress ack. Initially, when the consumer started.
     last_progress: Now,
-    /// Why a message was last due again.
+    /// The cause of the latest redelivery.
     last_retry: Option<Retry>,
     /// When a client last sent a nak.
     last_nak: Now,
     last_pull: Option<Pull>,
-    /// What earlier leaders of the stream have done.
+    /// The activity under previous leaders of the stream.
     pub(super) earlier: LastActive,
 }
 
@@ -38,7 +38,7 @@ struct Pull {
     had_backlog: bool,
 }
 
-/// Why a message is to be delivered again.
+/// Why a message is due for redelivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Retry {
     Nak,
@@ -46,10 +46,10 @@ pub(super) enum Retry {
     AckWait,
 }
 
-/// The last delivery and the last ack, in nanoseconds since the epoch.
+/// The times of the last delivery and the last ack, in nanoseconds since the epoch.
 pub type LastActive = [Option<u64>; 2];
 
-/// How often a consumer looks for its clients at most.
+/// Minimum interval between checks for a consumer's clients.
 pub const LOOK_EVERY_MIN: Duration = Duration::from_millis(50);
 
 impl Activity {
@@ -80,7 +80,7 @@ impl Activity {
         }
     }
 
-    /// Only a delivery, or the end of a pull request, takes the time back.
+    /// Sets the expected end of use. Only a delivery, or the end of a pull request, moves it back.
     pub(super) fn expect_until(&mut self, until: Now) {
         self.last = until;
     }
@@ -89,7 +89,7 @@ impl Activity {
         self.last = at.max(self.last);
     }
 
-    /// Says whether pull requests wait.
+    /// Records whether any pull requests are waiting.
     pub(super) fn set_waiting(&mut self, is_waiting: bool, now: Now) {
         match (is_waiting, self.next_look) {
             (true, Some(next)) if next > now => {}
@@ -100,7 +100,7 @@ impl Activity {
         }
     }
 
-    /// When to look whether the clients of waiting requests are still there.
+    /// Returns when to check that the clients of waiting requests are still subscribed.
     pub(super) fn next_look(&self) -> Now {
         self.next_look.unwrap_or(Now::NEVER)
     }
@@ -125,12 +125,12 @@ impl Activity {
         }
     }
 
-    /// A client has settled a message.
+    /// Records that a client settled a message.
     pub(super) fn acked(&mut self, now: Now) {
         self.last_ack = Some(now);
     }
 
-    /// A client is still working on a message.
+    /// Records an in-progress ack.
     pub(super) fn progressed(&mut self, now: Now) {
         self.last_progress = now;
     }
@@ -150,7 +150,8 @@ impl Activity {
         self.last_nak
     }
 
-    /// Since when there has been no delivery, and no ack or sign of progress.
+    /// Returns the time since which there has been no delivery, and the time since which there has
+    /// been no ack of either completion or progress.
     pub(super) fn quiet_since(&self) -> [Now; 2] {
         [
             self.last_delivery,
@@ -158,14 +159,15 @@ impl Activity {
         ]
     }
 
-    /// When the last delivery and the last ack were, if there were any since the start.
+    /// Returns the times of the last delivery and the last ack, if any happened since the consumer
+    /// started.
     pub(super) fn last_times(&self) -> [Option<Now>; 2] {
         let delivery = self.has_delivered.then_some(self.last_delivery);
         [delivery, self.last_ack]
     }
 
-    /// When the consumer is deleted, if nothing happens until then. `last_due` is when the clients'
-    /// time for their last message is over.
+    /// Returns when the consumer expires unless it is used before then. `last_due` gives the latest
+    /// ack deadline of its pending messages.
     pub(super) fn ends_at(&self, last_due: impl FnOnce() -> Option<Now>) -> Now {
         if self.threshold.is_zero() || self.next_look.is_some() {
             return Now::NEVER;

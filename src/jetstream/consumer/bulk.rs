@@ -1,4 +1,5 @@
-//! Acks for many messages at once. Only the adapter for NATS Streaming sends them. *Its hot path.*
+//! Bulk acks, which cover many messages at once. Only the NATS Streaming adapter sends them. *Hot
+//! path* of the adapter.
 
 use super::output::Output;
 use super::progress::Ending;
@@ -6,27 +7,29 @@ use super::{Consumer, DeliveryNumbers, Side};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// Begins the reply subjects of the client that sends bulk acks.
+/// The prefix of the adapter's reply subjects.
 pub const BULK_CLIENT_PREFIX: &str = "$STAN.";
 
-/// The kind of a bulk ack. Its body has `$STAN`, this byte, and the sequences in 8 bytes each.
+/// The kind of a bulk ack. The body consists of `$STAN`, this byte, and 8 bytes for each sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Bulk {
     Done = b'+',
-    /// Their client has left. No advisory tells of that.
+    /// Redeliver the messages, because their client has left. No advisory is published.
     Again = b'-',
-    /// The adapter has no pending message, and no pull. It has no sequences.
+    /// Redeliver everything, because the adapter holds no pending message and no pull request. The
+    /// body lists no sequences.
     AllAgain = b'*',
 }
 
 const BEGIN: &[u8] = b"$STAN";
 
-/// Further pending messages come again when their ack wait is over.
+/// Maximum number of messages that `AllAgain` redelivers. The rest are redelivered when their ack
+/// wait expires.
 const AGAIN_MAX: usize = 1 << 16;
 
 impl Bulk {
-    /// Sequences in one body.
+    /// Maximum number of sequences in one body.
     pub const MAX: usize = 512;
 
     pub fn body(self, sequences: &[Sequence]) -> Vec<u8> {
@@ -66,10 +69,10 @@ impl Consumer {
             Bulk::Again => sequences.for_each(|it| self.deliver_again(it, now, outputs)),
             Bulk::AllAgain => {
                 if let Side::Pull(requests) = &mut self.side {
-                    // A server that is lost seems to listen until its routes time out.
+                    // A failed server appears to be subscribed until its routes time out.
                     requests.drop_if(|reply| reply.starts_with(BULK_CLIENT_PREFIX.as_bytes()));
                 }
-                // JetStream clients may still work on some of the messages.
+                // JetStream clients may still be processing some of the messages.
                 if !self.has_other_clients {
                     self.progress.deliver_first_again(AGAIN_MAX);
                 }

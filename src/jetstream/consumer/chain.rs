@@ -1,5 +1,5 @@
-//! Doubly linked lists through the entries of a slab: an entry leaves the middle of a list at once,
-//! without a search. *Hot path.*
+//! Intrusive doubly linked lists over the entries of a slab, with O(1) removal from the middle.
+//! *Hot path.*
 
 use trunkline_base::slab::Slab;
 
@@ -10,20 +10,20 @@ pub(super) struct Links {
     after: u32,
 }
 
-/// An entry of the list number `LIST`. An entry can be in several lists.
+/// An entry that can be linked into list number `LIST`. An entry can be in several lists at once.
 pub(super) trait Linked<const LIST: usize> {
     fn links(&self) -> &Links;
     fn links_mut(&mut self) -> &mut Links;
 }
 
-/// The ends of a list.
+/// The head and tail of a list.
 #[derive(Debug)]
 pub(super) struct Chain<const LIST: usize> {
     first: u32,
     last: u32,
 }
 
-/// Slabs have no such key.
+/// The null link. Slabs never use this key.
 const NONE: u32 = u32::MAX;
 
 impl Links {
@@ -32,7 +32,7 @@ impl Links {
         after: NONE,
     };
 
-    /// The next entry of the list.
+    /// Returns the key of the next entry.
     #[inline]
     pub(super) fn after(&self) -> Option<u32> {
         (self.after != NONE).then_some(self.after)
@@ -59,7 +59,7 @@ impl<const LIST: usize> Chain<LIST> {
         (self.last != NONE).then_some(self.last)
     }
 
-    /// Adds an entry at the end. It must not be in the list.
+    /// Appends an entry, which must not already be in the list.
     #[inline]
     pub(super) fn push<T: Linked<LIST>>(&mut self, entries: &mut Slab<T>, key: u32) {
         *entries[key].links_mut() = Links {
@@ -73,7 +73,7 @@ impl<const LIST: usize> Chain<LIST> {
         self.last = key;
     }
 
-    /// Takes an entry out. It must be in the list.
+    /// Unlinks an entry, which must be in the list.
     #[inline]
     pub(super) fn remove<T: Linked<LIST>>(&mut self, entries: &mut Slab<T>, key: u32) {
         let links = *entries[key].links();
@@ -87,7 +87,7 @@ impl<const LIST: usize> Chain<LIST> {
         }
     }
 
-    /// The keys from the first to the last.
+    /// Iterates over the keys from head to tail.
     pub(super) fn iter<'a, T: Linked<LIST>>(
         &self,
         entries: &'a Slab<T>,

@@ -1,5 +1,5 @@
-//! What happens to a consumer from outside: messages come and go, and its configuration changes.
-//! *Appends and removals: hot path.*
+//! Handles external changes to a consumer: messages being appended and removed, and configuration
+//! updates. *Appends and removals: hot path.*
 
 use super::config::{self, ConsumerConfig, DeliverPolicy};
 use super::output::Output;
@@ -13,16 +13,16 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::clock::Now;
 use trunkline_log::{Leading, Log, Sequence};
 
-/// Why a message is gone.
+/// How a message was removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// By its age or by request.
+    /// Individually, by age or by request.
     Single(Cause),
-    /// By a limit, to make room for a newer message.
+    /// By a limit, to make space for a newer message.
     Displaced(Cause),
-    /// With many others.
+    /// As part of a purge.
     Purge(Cause),
-    /// With all others that a newer message replaces.
+    /// By a rollup, together with all other messages that the newer one replaces.
     Rollup(Cause),
 }
 
@@ -37,32 +37,33 @@ impl Removal {
         }
     }
 
-    /// Whether a newer message has caused it.
+    /// Whether a newer message caused the removal.
     pub fn is_displacement(self) -> bool {
         matches!(self, Removal::Displaced(_) | Removal::Rollup(_))
     }
 
-    /// Whether an advisory tells that the message was pending. nats-server has none for purges.
+    /// Whether removing a pending message this way publishes an advisory. nats-server publishes
+    /// none for purges.
     fn is_reported(self) -> bool {
         matches!(self, Removal::Single(_) | Removal::Displaced(_))
     }
 }
 
 impl Consumer {
-    /// A message was appended that matches the filter.
+    /// Handles an appended message that matches the filter.
     #[inline]
     pub fn appended(&mut self, sequence: Sequence) {
         self.appended_range(sequence, 1);
     }
 
-    /// So many messages with consecutive sequences were appended, and all match the filter.
+    /// Handles `count` appended messages with consecutive sequences, which all match the filter.
     #[inline]
     pub fn appended_range(&mut self, first: Sequence, count: u64) {
         let ahead = self.cursor.appended(first, count);
         self.progress.ledger_mut().arrived(ahead);
     }
 
-    /// A message was removed that matches the filter.
+    /// Handles the removal of a message that matches the filter.
     pub fn removed(
         &mut self,
         sequence: Sequence,
@@ -76,7 +77,8 @@ impl Consumer {
         self.forget(sequence, why, time, outputs);
     }
 
-    /// The leading segment of the log is gone, with so many messages that match the filter.
+    /// Handles the removal of the log's leading segment, in which `matching` messages matched the
+    /// filter.
     pub fn dropped(
         &mut self,
         segment: &Leading,
@@ -96,7 +98,8 @@ impl Consumer {
         }
     }
 
-    /// A message was removed that the consumer may have delivered. It need not match the filter.
+    /// Drops the delivery state of a removed message, if it has any. The message need not match the
+    /// filter.
     pub fn forget(
         &mut self,
         sequence: Sequence,
@@ -115,7 +118,7 @@ impl Consumer {
 
         self.count_unacknowledged(sequence, why.cause(), time);
         if !entry.is_due() && !self.config.is_push() {
-            // A client has worked on it until now.
+            // A client was processing the message until now.
             self.activity.seen(time.now);
         }
         if why.is_reported() {
@@ -131,11 +134,11 @@ impl Consumer {
         }
     }
 
-    /// A purge has left no message before `first` that matches the filter. What it has removed
-    /// counts as delivered and acknowledged.
+    /// Handles a purge that left no matching message before `first`. The purged messages count as
+    /// delivered and acknowledged.
     pub fn purged(&mut self, first: Sequence, time: Moment) {
         if self.displaced.len() > 0 || self.cursor.lasts_end() > 0 {
-            // Their deliveries move the numbers.
+            // Delivering those messages will advance the positions.
             return;
         }
         self.cursor.skip_to(first);
@@ -143,7 +146,8 @@ impl Consumer {
             .follow_purge(first, self.cursor.next(), time.now);
     }
 
-    /// Replaces the configuration. The new one is complete, and [`config::update`] allows it.
+    /// Replaces the configuration. `new` must have its defaults filled in, and have passed
+    /// [`config::update`].
     pub fn update(&mut self, new: ConsumerConfig, time: Moment, outputs: &mut Vec<Output>) {
         let old = std::mem::take(&mut *self.config);
         let has_new_filter = filter_of(&old) != filter_of(&new);
@@ -174,7 +178,7 @@ impl Consumer {
             }
         }
         if has_new_receiver {
-            // The new receiver gets everything that the old one has not acknowledged.
+            // The new receiver gets everything that the old one did not acknowledge.
             let waiting = self
                 .progress
                 .pending()
@@ -192,7 +196,8 @@ impl Consumer {
         }
     }
 
-    /// Its `inactive_threshold` counts from this time, or from an earlier use.
+    /// Makes `inactive_threshold` count from `until`, or from the client's use if that comes
+    /// earlier.
     pub(crate) fn expect_client_until(&mut self, until: Now) {
         self.activity.expect_until(until);
     }
@@ -217,19 +222,19 @@ impl Consumer {
         Some(time.when(date))
     }
 
-    /// The clock has stepped. A pause ends at its date, and all waits keep their lengths. Returns
-    /// whether [`Consumer::next_time`] may have changed.
+    /// Handles a step of the wall clock. A pause still ends at its wall-clock time, and all waits
+    /// keep their durations. Returns whether [`Consumer::next_time`] may have changed.
     pub fn follow_clock(&mut self, time: Moment) -> bool {
         self.progress.follow_clock(time);
         self.paused_until = self.paused_until.and_then(|_| self.end_of_pause(time));
         self.paused_until.is_some()
     }
 
-    /// Where a reset begins again: behind the ack floor, or at `from`. `None` while an index is on
-    /// its way.
+    /// Returns the sequence at which a reset resumes: `from`, or else the one after the ack floor.
+    /// Returns `None` while an index is being read.
     ///
     /// # Errors
-    /// If the deliver policy does not allow `from`.
+    /// Fails if the deliver policy does not allow `from`.
     pub fn place_after_reset(
         &self,
         from: Option<Sequence>,
@@ -255,7 +260,7 @@ impl Consumer {
         }
     }
 
-    /// Forgets all deliveries, and begins again at `next`.
+    /// Discards all delivery state, and restarts at `next`.
     pub fn reset(&mut self, next: Sequence, time: Moment) {
         self.first_pending_seen.set((0, time.now));
         self.inherited = Vec::new();

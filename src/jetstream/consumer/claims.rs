@@ -1,13 +1,13 @@
-//! Which messages of a short range a consumer still needs, told by their sequences alone. A stream
-//! that keeps messages for its consumers asks once for the range. *Hot path.*
+//! Determines which messages of a short range consumers still need, from their sequences alone. A
+//! work queue or interest stream thus queries each consumer once per range. *Hot path.*
 //!
-//! Gain: `stream-queue-4` takes 10 % more processor time without it.
+//! Without this, `stream-queue-4` uses 10 % more CPU time.
 
 use super::Consumer;
 use trunkline_log::Sequence;
 
-/// The claims of consumers on up to [`Claims::SPAN`] sequences. Each mask has a bit for each of
-/// them, the lowest for the first.
+/// The claims of consumers on up to [`Claims::SPAN`] sequences. Bit `n` of each mask stands for the
+/// sequence `first + n`.
 #[derive(Clone, Copy, Debug)]
 pub struct Claims {
     first: Sequence,
@@ -19,18 +19,18 @@ pub struct Claims {
 /// The claim on one message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claim {
-    /// A consumer needs it.
+    /// A consumer needs the message.
     Needed,
-    /// No consumer needs it, or would notice its removal.
+    /// No consumer needs the message, or would notice its removal.
     Free,
-    /// The consumers must be asked with its subject, and must hear of its removal.
+    /// The consumers must be queried with the message's subject, and notified of its removal.
     Unsure,
 }
 
 impl Claims {
     pub const SPAN: u64 = u64::BITS as u64;
 
-    /// No claims on the sequences from `first` on, up to `last` at most.
+    /// Creates empty claims for a range that starts at `first` and ends at `last` at the latest.
     pub fn none(first: Sequence, last: Sequence) -> Claims {
         Claims {
             first,
@@ -44,22 +44,22 @@ impl Claims {
         self.last
     }
 
-    /// The number of sequences.
+    /// Returns the number of sequences covered.
     pub fn span(&self) -> usize {
         usize::try_from(self.last - self.first + 1).unwrap_or(usize::MAX)
     }
 
-    /// Whether no further claim can change anything.
+    /// Whether every message is needed, so that further claims cannot change the result.
     pub fn are_all_needed(&self) -> bool {
         self.needed == self.mask_from(self.first)
     }
 
-    /// No message is free.
+    /// Marks every message as at least `Unsure`.
     pub fn doubt_all(&mut self) {
         self.unsure = u64::MAX;
     }
 
-    /// The claim on one of the messages, and the last of those behind it that have the same.
+    /// Returns the claim on `sequence`, and the end of the run of messages with the same claim.
     pub fn at(&self, sequence: Sequence) -> (Claim, Sequence) {
         let shift = sequence - self.first;
         let needed = self.needed >> shift;
@@ -73,7 +73,7 @@ impl Claims {
         (claim, last.min(self.last))
     }
 
-    /// The bits of the sequences from this one on.
+    /// Returns the mask of `sequence` and all later sequences in the range.
     fn mask_from(&self, sequence: Sequence) -> u64 {
         if sequence > self.last {
             return 0;
@@ -84,8 +84,8 @@ impl Claims {
 }
 
 impl Consumer {
-    /// Adds its claims. If it is a worker, it needs no message whose work `is_done`. Returns how
-    /// many sequences it has looked up.
+    /// Adds this consumer's claims. If `is_done`, the work on these messages is finished, and a
+    /// worker does not need them. Returns the number of sequences looked up.
     pub fn claim(&self, claims: &mut Claims, is_done: bool) -> usize {
         let first = claims.first;
         let last = claims.last;

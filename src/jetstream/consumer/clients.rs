@@ -1,4 +1,5 @@
-//! What clients do beside acknowledging: they ask for messages, come and go. *Once per batch.*
+//! Handles client activity other than acks: pull requests, flow control, and subscribers coming and
+//! going. *Once per batch.*
 
 use super::BULK_CLIENT_PREFIX;
 use super::config::AckPolicy;
@@ -12,7 +13,7 @@ use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 impl Consumer {
-    /// A pull request. The messages go to `reply`.
+    /// Handles a pull request. The messages are delivered to `reply`.
     pub fn request(
         &mut self,
         body: &[u8],
@@ -48,14 +49,15 @@ impl Consumer {
         {
             return say_status(outputs, reply, Status::PinMismatch);
         }
-        // Until the messages are counted, a request that does not wait learns its fate in its turn.
+        // Until the messages are counted, a no-wait request is queued and decided when its turn
+        // comes.
         if is_prepared && let Some(status) = refusal(&request, requests, ahead, interest) {
             return say_status(outputs, reply, status);
         }
         if !requests.make_room(time.now, interest)
             || self.terms.is_short_of_memory && !requests.are_few()
         {
-            // A client that waits for heartbeats would ask again at once after an error.
+            // A client that expects heartbeats would retry immediately after an error.
             if request.idle_heartbeat.0 <= 0 {
                 say_status(outputs, reply, Status::TooManyWaiting);
             }
@@ -65,7 +67,7 @@ impl Consumer {
         requests.add(&request, reply, time.now);
     }
 
-    /// Refuses a pull request that needs a later server.
+    /// Rejects a pull request that requires a higher API level.
     pub fn refuse_level(&self, reply: &[u8], outputs: &mut Vec<Output>) {
         let status = match self.side {
             Side::Pull(_) => Status::RequiredApiLevel,
@@ -76,7 +78,7 @@ impl Consumer {
         }
     }
 
-    /// Takes the pin from the client that has it.
+    /// Unpins the pinned client.
     pub fn unpin(&mut self, outputs: &mut Vec<Output>) {
         if let Side::Pull(requests) = &mut self.side
             && let Some(unpinned) = requests.pins.as_mut().and_then(|pins| pins.take("admin"))
@@ -85,7 +87,7 @@ impl Consumer {
         }
     }
 
-    /// The client that has the pin, and since when in nanoseconds since the epoch.
+    /// Returns the pinned client's ID, and when it was pinned in nanoseconds since the epoch.
     pub fn pinned(&self) -> Option<(Arc<str>, u64)> {
         match &self.side {
             Side::Pull(requests) => requests
@@ -97,7 +99,8 @@ impl Consumer {
         }
     }
 
-    /// Looks which clients are still there, before an answer shows them or depends on them.
+    /// Checks which clients are still subscribed. Call this before a response that reports them or
+    /// depends on them.
     pub fn look_for_clients(&mut self, time: Moment, interest: &mut dyn Interest) {
         match &mut self.side {
             Side::Pull(requests) => requests.drop_unheard(interest),
@@ -105,26 +108,28 @@ impl Consumer {
         }
     }
 
-    /// Looks whether the receiver of a push consumer has a subscriber. Returns that it has none.
+    /// Checks whether a push consumer's deliver subject has a subscriber. Returns `true` if it has
+    /// none.
     pub fn look_for_receiver(&mut self, time: Moment, interest: &mut dyn Interest) -> bool {
         if !self.config.is_push() {
             return false;
         }
         let subject = self.config.deliver_subject.as_bytes();
-        // Without heartbeats, a source asks again, and so learns the reason.
+        // When its heartbeats stop, a source repeats its request, and so learns the reason.
         let is_listening = !self.is_forbidden()
             && interest.has_receiver(subject, self.config.deliver_group.as_bytes());
         self.set_listening(is_listening, time);
         !is_listening
     }
 
-    /// Whether its owner has lost a grant that it needs.
+    /// Whether the consumer's owner has lost a required grant.
     #[inline]
     pub(super) fn is_forbidden(&self) -> bool {
         matches!(self.owner_verdict, Some(Err(_)))
     }
 
-    /// Whether the receiver of a push consumer has a subscriber, in its queue group if it has one.
+    /// Records whether a push consumer's deliver subject has a subscriber, in the deliver group if
+    /// there is one.
     pub fn set_listening(&mut self, is_listening: bool, time: Moment) {
         if let Side::Push(receiver) = &mut self.side
             && std::mem::replace(&mut receiver.is_listening, is_listening) != is_listening
@@ -134,8 +139,8 @@ impl Consumer {
         }
     }
 
-    /// An answer to flow control. `question` is the end of its subject, and `handled` what the
-    /// client has handled, if it says so.
+    /// Handles a flow control response. `question` is the last token of its subject, and `handled`
+    /// is the last sequence that the client reports as processed, if any.
     pub fn flow_control_answered(
         &mut self,
         question: &[u8],
@@ -155,8 +160,8 @@ impl Consumer {
         }
     }
 
-    /// A delivery has not reached any client. The message is delivered again at once, or lost if
-    /// the consumer wants no acks.
+    /// Handles a delivery that reached no client. The message is redelivered immediately, or is
+    /// lost if the consumer uses no acks.
     pub fn undelivered(&mut self, to: &[u8], sequence: Sequence, now: Now) {
         match &mut self.side {
             Side::Pull(requests) => requests.give_up(to),
@@ -166,8 +171,8 @@ impl Consumer {
     }
 }
 
-/// Why a request that does not wait ends at once. `ahead` is the number of messages for all
-/// requests.
+/// Returns the status with which a no-wait request ends immediately, if any. `ahead` is the number
+/// of messages available to all requests.
 fn refusal(
     request: &PullRequest,
     requests: &mut Requests,
@@ -181,7 +186,7 @@ fn refusal(
         return (request.expires.0 <= 0).then_some(Status::NoMessages);
     }
     if ahead < requests.wanted() {
-        // Clients that have gone want nothing.
+        // Do not count the demand of clients that have left.
         requests.drop_unheard(interest);
     }
     (ahead < requests.wanted()).then_some(Status::RequestsPending)

@@ -1,8 +1,8 @@
-//! The work of a consumer, in slices: above all, delivering. *Hot path.*
+//! Runs a consumer in bounded slices of work, most of which is delivery. *Hot path.*
 //!
-//! Messages to deliver again come first, and need no room among the pending ones. New ones go in
-//! `delivery_batch`. Where a delivery batch cannot go on, this file delivers one message, or finds
-//! out why none can go.
+//! Redeliveries come first, and do not count against the limit on pending acks. New messages are
+//! delivered by `delivery_batch`. Where a batch cannot continue, this module delivers a single
+//! message, or determines why none can be delivered.
 
 use super::config::AckPolicy;
 use super::cursor::Next;
@@ -21,21 +21,21 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::route::delivery::tracked_len;
 
-/// Why a slice of work has ended.
+/// Why a slice of work ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Rest {
-    /// There is more to do: call again in a later turn.
+    /// More work remains. Call again in a later turn.
     More,
-    /// A message is being read from a file: call again when that is done.
+    /// A message is being read from a file. Call again when the read completes.
     Reading,
     /// The next message is not durable yet.
     Undurable,
-    /// Nothing to do before the next event, or [`Consumer::next_time`].
+    /// There is nothing to do until the next event or [`Consumer::next_time`].
     Idle,
 }
 
 impl Rest {
-    /// Why a search of the log has ended without a result.
+    /// Returns why a search of the log ended without a result.
     pub(super) fn of_search(log: &Log) -> Rest {
         if log.awaits_index() {
             Rest::Reading
@@ -45,7 +45,7 @@ impl Rest {
     }
 }
 
-/// Messages, and their bytes as clients see them.
+/// A number of messages, and their total size as clients see them.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Amount {
     pub(super) messages: u64,
@@ -69,26 +69,26 @@ impl AddAssign for Amount {
     }
 }
 
-/// One slice of work.
+/// The most that one slice delivers.
 const SLICE: Amount = Amount {
     messages: 256,
     bytes: 64 * 1024,
 };
 
-/// Requests that one slice looks at.
+/// Maximum number of pull requests that one slice examines.
 const REQUESTS_A_SLICE: usize = 2048;
 
 /// A message that can be delivered now.
 struct Candidate {
     numbers: DeliveryNumbers,
     is_again: bool,
-    /// As the client sees it, with the ack subject.
+    /// The size as the client sees it, including the ack subject.
     size: u64,
-    /// The message, if a newer one has displaced it.
+    /// A copy of the message, if a newer one has displaced it.
     copy: Option<Arc<MessageCopy>>,
 }
 
-/// What all deliveries of a slice have in common.
+/// The settings shared by all deliveries of a slice.
 #[derive(Clone, Copy)]
 pub(super) struct DeliveryFormat {
     pub(super) headers_only: bool,
@@ -97,7 +97,7 @@ pub(super) struct DeliveryFormat {
 }
 
 impl DeliveryFormat {
-    /// Subject, headers and payload as the client gets them.
+    /// Returns the size of the subject, headers and payload as the client receives them.
     #[inline]
     pub(super) fn shown_size(self, parts: [&[u8]; 3]) -> usize {
         let [subject, mut headers, payload] = parts.map(<[u8]>::len);
@@ -139,7 +139,7 @@ pub(super) enum Stop {
     Rest(Rest),
     /// There are no further messages.
     End,
-    /// The clients have as many messages as allowed.
+    /// The limit on pending acks is reached.
     Full,
 }
 
@@ -163,7 +163,7 @@ impl Consumer {
         if prepared == Rest::More || !self.drop_below_floor(outputs) {
             return Rest::More;
         }
-        // Requests expire and heartbeats go on while the count waits for a read.
+        // Requests still expire and heartbeats are still sent while the count waits for a read.
         let has_more_due = self.do_due(time, interest, outputs);
         let stop = match prepared {
             Rest::Idle if self.orders_keys() => self.deliver_in_order(time, log, interest, outputs),
@@ -202,9 +202,9 @@ impl Consumer {
         }
     }
 
-    /// Whether a `no_wait` pull that has got only some messages ends with 408 instead of 404.
-    /// nats-server does that for consumers whose deliveries wait for their replicas. An ephemeral
-    /// one has none there, unless it asks for them or its stream needs them.
+    /// Whether a partly filled `no_wait` pull ends with 408 instead of 404. nats-server does this
+    /// for consumers whose deliveries wait for replication. There, an ephemeral consumer is not
+    /// replicated unless it asks to be or its stream requires it.
     fn times_out_partial_pulls(&self) -> bool {
         let is_replicated = || match self.config.num_replicas {
             0 => self.config.is_durable() || self.terms.releases,
@@ -213,7 +213,7 @@ impl Consumer {
         self.terms.has_replicas && self.awaits_acks() && is_replicated()
     }
 
-    /// Delivers, beside the search for deferred messages.
+    /// Delivers with per-key ordering, and advances the search for deferred messages.
     fn deliver_in_order(
         &mut self,
         time: Moment,
@@ -284,8 +284,8 @@ impl Consumer {
         }
     }
 
-    /// Delivers the next message of any kind, and returns its size. `steps` are the requests that
-    /// this slice may still look at.
+    /// Delivers the next message of any kind, and returns its size. `steps` is the number of
+    /// requests that this slice may still examine.
     fn deliver_one(
         &mut self,
         time: Moment,
@@ -297,7 +297,7 @@ impl Consumer {
         let candidate = self.candidate(time, log, outputs)?;
         let format = self.format();
         let ack_pending = self.progress.pending().len();
-        // A client that helps out with a long queue cannot help with deferred messages.
+        // An overflow client can help with a long backlog, but not with deferred messages.
         let queued = (candidate.numbers.pending + 1).saturating_sub(self.deferred());
         let mut ended = Vec::new();
         match &mut self.side {
@@ -327,7 +327,7 @@ impl Consumer {
         Ok(candidate.size)
     }
 
-    /// The next message, if it can be delivered now.
+    /// Returns the next message, if it can be delivered now.
     fn candidate(
         &mut self,
         time: Moment,
@@ -369,7 +369,8 @@ impl Consumer {
                 }
                 Lookup::Reading => return Err(Stop::Rest(Rest::Reading)),
                 Lookup::Gone | Lookup::Damaged if is_again => {
-                    // The stream tells of removals. This one was lost with a damaged file.
+                    // The stream reports ordinary removals, so this message was lost with a corrupt
+                    // file.
                     let why = super::Removal::Single(Cause::Damaged);
                     self.removed(sequence, why, time, outputs);
                     continue;
@@ -384,7 +385,7 @@ impl Consumer {
         }
     }
 
-    /// The next message, unless the rate limit or its original pause holds it back.
+    /// Builds the candidate, unless the rate limit or the replay policy holds it back.
     fn when_ready(
         &mut self,
         numbers: DeliveryNumbers,
@@ -412,12 +413,12 @@ impl Consumer {
         })
     }
 
-    /// Whether the clients have as many messages as allowed.
+    /// Whether the limit on pending acks is reached.
     pub(super) fn is_full(&self) -> bool {
         self.room_for_pending() == 0
     }
 
-    /// How many new messages the clients may get before they acknowledge one.
+    /// Returns how many more new messages may be delivered before one must be acked.
     #[inline]
     pub(super) fn room_for_pending(&self) -> u64 {
         if !self.awaits_acks() {
@@ -433,7 +434,7 @@ impl Consumer {
         limit.saturating_sub(self.progress.pending().len() as u64)
     }
 
-    /// The next message that was not delivered yet.
+    /// Returns the next message that has not been delivered yet.
     fn next_new(&mut self, now: Now, log: &Log) -> Result<Sequence, Stop> {
         match self.orders_keys() {
             _ if self.is_full() => Err(Stop::Full),
@@ -442,7 +443,7 @@ impl Consumer {
         }
     }
 
-    /// The next message that the consumer has not looked at.
+    /// Returns the next message that the consumer has not examined yet.
     pub(super) fn next_ahead(&mut self, log: &Log) -> Result<Sequence, Stop> {
         let stored = self.cursor.peek(log);
         if let Some((sequence, copy)) = self.displaced.first()
@@ -486,7 +487,8 @@ impl Consumer {
         self.progress.note_delivery(sequence, deliveries, now);
     }
 
-    /// Counts what is on its way to a receiver with flow control, and asks it for an answer.
+    /// Charges a delivery to the receiver's flow control window, and sends a flow control request
+    /// if the window is half full.
     pub(super) fn ask_if_half_full(&mut self, size: u64, now: Now, outputs: &mut Vec<Output>) {
         if let Side::Push(receiver) = &mut self.side
             && let Some(question) = receiver.sent(size, now)
@@ -496,7 +498,7 @@ impl Consumer {
         }
     }
 
-    /// Asks a receiver whose answers are its acks.
+    /// Sends a flow control request if the responses serve as acks and messages are pending.
     pub(super) fn ask_for_acks(&mut self, outputs: &mut Vec<Output>) {
         if self.config.ack_policy == AckPolicy::FlowControl
             && !self.progress.pending().is_empty()
@@ -517,7 +519,7 @@ impl Consumer {
     }
 }
 
-/// The size of a header block after the size of the payload was added to it.
+/// Returns the size of a header block once `Nats-Msg-Size` is added to it.
 fn headers_with_size(headers: usize, payload: usize) -> usize {
     const VERSION: usize = "NATS/1.0\r\n\r\n".len();
     const LINE: usize = "Nats-Msg-Size: \r\n".len();

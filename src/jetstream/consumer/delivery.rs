@@ -1,5 +1,5 @@
-//! A batch of messages on its way to the clients of a consumer. It names the messages,
-//! which are read when they leave. *Hot path.*
+//! A batch of messages to send to a consumer's clients. It holds only sequences: the messages are
+//! read when they are sent. *Hot path.*
 
 use super::ack_subject::DeliveryNumbers;
 use super::displaced::MessageCopy;
@@ -8,39 +8,39 @@ use std::sync::Arc;
 use trunkline_log::Sequence;
 use trunkline_log::Stored;
 
-/// A subject that a client has chosen for answers. Many outputs go to the same one.
+/// A client's reply subject. It is reference-counted because many outputs share it.
 pub type ReplySubject = Arc<[u8]>;
 
-/// Messages in stream order. The subject of each is its own, and its reply subject is that of its
-/// numbers. Only first deliveries come in delivery batches of more than one.
+/// A batch of messages in stream order. Each keeps its own subject, and gets its ack subject as
+/// reply subject. Only first deliveries are batched, so a redelivery is always a single message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Delivery {
     pub to: Recipients,
-    /// Those of the first message.
+    /// The numbers of the first message.
     pub numbers: DeliveryNumbers,
     pub sequences: Sequences,
-    /// Send the headers only, and the size of the payload as one of them.
+    /// Send only the headers, with the payload size as an extra header.
     pub headers_only: bool,
-    /// The worker's server must tell when the connection ends.
+    /// Whether the worker's server must report when the worker disconnects.
     pub is_tracked: bool,
-    /// The pin that the client shall name in its next request.
+    /// The pin ID that the client must include in its next request.
     pub pin: Option<Arc<str>>,
-    /// The only message, if it is no longer in the log.
+    /// A copy of the batch's only message, if it is no longer in the log.
     pub copy: Option<Arc<MessageCopy>>,
-    /// Copies of those of its messages that the stream has removed before they could leave.
+    /// Copies of the batch's messages that the stream removed before they could be sent.
     pub removed: Vec<(Sequence, Arc<MessageCopy>)>,
-    /// No ack follows: the messages are released when they have left.
+    /// Whether the messages are released once they are sent, because no ack follows.
     pub releases: bool,
 }
 
-/// The subjects that get the messages of a delivery batch, each one in turn.
+/// The subjects that receive the messages of a batch, round-robin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Recipients {
     pub(super) first: ReplySubject,
     pub(super) others: Box<[ReplySubject]>,
 }
 
-/// Ascending sequences, at least one. Without a gap they need no allocation.
+/// A non-empty list of ascending sequences. It does not allocate unless there is a gap.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sequences {
     earlier: Vec<Range<Sequence>>,
@@ -48,7 +48,7 @@ pub struct Sequences {
 }
 
 impl DeliveryNumbers {
-    /// The numbers of the message at `index` in a delivery batch that begins with these.
+    /// Returns the numbers of the message at `index` in a batch whose first message has `self`.
     #[inline]
     #[must_use]
     pub fn in_batch(&self, index: u64, sequence: Sequence, time: u64) -> DeliveryNumbers {
@@ -70,7 +70,7 @@ impl Recipients {
         }
     }
 
-    /// The subject that gets the message at `index`.
+    /// Returns the subject that receives the message at `index`.
     #[inline]
     pub fn at(&self, index: u64) -> &ReplySubject {
         if self.others.is_empty() {
@@ -95,7 +95,8 @@ impl Sequences {
         }
     }
 
-    /// Adds a higher sequence. At most `further` ones follow it, so one allocation serves all gaps.
+    /// Appends a higher sequence. At most `further` more will follow, which lets one allocation
+    /// cover all gaps.
     #[inline]
     pub(super) fn push(&mut self, sequence: Sequence, further: u64) {
         if sequence != self.last.end {
@@ -118,27 +119,29 @@ impl Sequences {
         sequence < self.last.end && self.ranges().any(|range| range.contains(&sequence))
     }
 
-    /// The ranges without a gap, ascending. None is empty.
+    /// Iterates over the contiguous, non-empty ranges in ascending order.
     #[inline]
     pub fn ranges(&self) -> impl Iterator<Item = Range<Sequence>> {
         self.earlier.iter().chain([&self.last]).cloned()
     }
 }
 
-/// Where the messages of a batch come from. They ascend.
+/// Supplies the messages of a batch, in ascending order.
 pub(super) trait Source<'a> {
-    /// The next message, if it can be read at once. The batch ends unless it is taken.
+    /// Returns the next message, if it can be read immediately. The batch ends unless the message
+    /// is taken.
     fn offer(&mut self) -> Option<Stored<'a>>;
 
     fn taken(&mut self, sequence: Sequence);
 }
 
-/// What a run has taken and passed.
+/// What a batch delivered and how far it moved the cursor.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Outcome {
-    /// So many of its first messages were deferred before.
+    /// The number of previously deferred messages at the start of the batch.
     pub(super) late: u64,
-    /// The messages ahead of the cursor that are delivered or deferred now, and the last of them.
+    /// The number of messages ahead of the cursor that were delivered or deferred. `last` is the
+    /// last of them.
     pub(super) passed: u64,
     pub(super) last: Sequence,
     pub(super) searched_to: Option<Sequence>,
@@ -146,7 +149,7 @@ pub(super) struct Outcome {
 
 #[cfg(test)]
 impl Delivery {
-    /// The recipient and the numbers of each message. They must be in the log, except the first.
+    /// Returns the recipient and the numbers of each message. All but the first must be in the log.
     pub(super) fn messages(
         &self,
         log: &trunkline_log::Log,

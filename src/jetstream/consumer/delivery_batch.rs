@@ -1,11 +1,11 @@
-//! First deliveries, as batches: the limits are looked at once, and the outcome is noted
-//! once. A single message is a batch of one. *Hot path.*
+//! Batches first deliveries, so that limits are checked once and the result is recorded once. A
+//! single message is a batch of one. *Hot path.*
 //!
-//! A delivery batch has the result that its messages would have one by one. It stops before
-//! anything unusual, and `deliver` deals with that: a message to deliver again, a copy, a pause, a
-//! read, a request that ends without a message.
+//! A batch has the same effect as delivering its messages one by one. It stops before anything
+//! unusual, which `deliver` handles: a redelivery, a displaced message's copy, a pause, a read, or
+//! a request that ends without a message.
 //!
-//! Gain: `stream-consume` takes 2.8 times the processor time with batches of one message.
+//! With batches of one message, `stream-consume` uses 2.8 times the CPU time.
 
 use super::ack_subject::AckLength;
 use super::cursor::Ahead;
@@ -17,19 +17,19 @@ use super::{Action, Consumer, DeliveryNumbers, Interest, Output, Side, say, say_
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
-/// Whether a recipient takes a message.
+/// Whether a recipient accepts a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Taken {
     No,
     Yes,
-    /// Yes, and the batch ends with it.
+    /// Accepted, as the last message of the batch.
     AsLast,
 }
 
-/// The messages ahead of the cursor, one after the other.
+/// A `Source` that yields the messages ahead of the cursor in order.
 struct Plain<'a> {
     ahead: Ahead<'a>,
-    /// Where the search has stopped, if it has run out of messages.
+    /// Where the search stopped, if it ran out of messages.
     searched_to: Option<Sequence>,
 }
 
@@ -47,29 +47,29 @@ impl<'a> Source<'a> for Plain<'a> {
     fn taken(&mut self, _: Sequence) {}
 }
 
-/// Chooses the messages of a batch.
+/// Selects the messages of a batch.
 struct Gatherer<'a> {
     log: &'a Log,
     format: DeliveryFormat,
-    /// The numbers of the first message, without its sequence and its time.
+    /// The numbers of the first message, except for its sequence and timestamp.
     numbers: DeliveryNumbers,
     ack_length: AckLength,
-    /// The batch ends with the message that reaches one of the two.
+    /// The batch ends with the message that reaches either limit.
     limit: Amount,
-    /// It also ends before this sequence.
+    /// The batch also ends before this sequence.
     end: Sequence,
 }
 
-/// The chosen messages.
+/// The messages selected for a batch.
 struct DeliveryBatch {
-    /// Those of the first one.
+    /// The numbers of the first message.
     numbers: DeliveryNumbers,
     sequences: Sequences,
     amount: Amount,
 }
 
 impl<'a> Gatherer<'a> {
-    /// Gathers a batch for the clients, and returns it with those that get it.
+    /// Gathers a batch, and returns it together with its recipients.
     #[inline]
     fn share(
         &mut self,
@@ -91,7 +91,8 @@ impl<'a> Gatherer<'a> {
         }
     }
 
-    /// Offers the messages with their sizes, until a limit is reached. `None` if none is taken.
+    /// Calls `offer` with the size of each message until a limit is reached. Returns `None` if no
+    /// message is accepted.
     #[inline]
     fn gather(
         &mut self,
@@ -141,8 +142,8 @@ impl<'a> Gatherer<'a> {
 }
 
 impl Consumer {
-    /// Delivers new messages within `limit`, and returns how much that was. If it neither delivers
-    /// nor searches, the cursor stays where it is.
+    /// Delivers new messages within `limit`, and returns the amount delivered. The cursor only
+    /// moves if the call delivers or searches.
     pub(super) fn deliver_batch(
         &mut self,
         limit: Amount,
@@ -233,8 +234,8 @@ impl Consumer {
         amount
     }
 
-    /// How long a batch may become within `limit`, and the sequence before which it ends.
-    /// `None` if the next delivery cannot be part of one.
+    /// Returns the maximum size of a batch within `limit`, and the sequence before which it must
+    /// end. Returns `None` if the next delivery cannot be batched.
     #[inline]
     fn limits_of_batch(&self, limit: Amount, log: &Log) -> Option<(Amount, Sequence)> {
         let ready = self.deliverable_deferred().min(self.deferred());
@@ -244,7 +245,7 @@ impl Consumer {
         if messages == 0 || self.progress.pending().has_again() || self.replay.paces(next) {
             return None;
         }
-        // A copy leaves in stream order among the stored messages.
+        // A copy must be delivered in stream order among the stored messages.
         let end = self.displaced.first().map_or(Sequence::MAX, |(at, _)| at);
         if next >= end || ready == 0 && log.position_of(next) > log.durable() {
             return None;

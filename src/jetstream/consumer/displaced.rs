@@ -1,30 +1,29 @@
-//! Messages that newer ones have displaced before the consumer could deliver them. *Hot path* for
-//! watchers of keys that change often.
+//! Copies of messages that newer ones displaced before the consumer could deliver them. *Hot path*
+//! for watchers of frequently updated keys.
 //!
-//! No message is delivered before it is durable. In that time, a stream that keeps one message of
-//! each subject may replace it many times. A consumer whose clients wait for messages gets copies,
-//! so that they see each value.
+//! No message is delivered before it is durable. In the meantime, a stream that keeps one message
+//! per subject may replace it many times. A consumer whose clients are waiting for messages gets
+//! copies, so that the clients see every value.
 //!
 //! Invariants
-//! - The copies are of messages that the consumer has not delivered, and leave in stream order
-//!   among the stored ones.
-//! - They are dropped as soon as the clients fall behind.
-//! - A copy is never pending: it cannot be delivered again.
+//! - Copies are of undelivered messages, and are delivered in stream order among the stored ones.
+//! - Copies are dropped as soon as the clients fall behind.
+//! - A copy is never pending, so it cannot be redelivered.
 
 use super::{Consumer, Side};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use trunkline_log::{Position, Sequence, Stored};
 
-/// A message that is no longer in the log.
+/// A copy of a message that is no longer in the log.
 #[derive(Debug, PartialEq, Eq)]
 pub struct MessageCopy {
-    /// Subject, headers and payload.
+    /// The subject, headers and payload, concatenated.
     bytes: Box<[u8]>,
     headers_at: usize,
     payload_at: usize,
     pub(super) time: u64,
-    /// It may be delivered when the log is durable up to here.
+    /// The copy may be delivered once the log is durable up to this position.
     pub(super) position: Position,
 }
 
@@ -32,16 +31,16 @@ pub struct MessageCopy {
 pub(super) struct Displaced {
     copies: BTreeMap<Sequence, Arc<MessageCopy>>,
     bytes: usize,
-    /// Whether the clients have had all that they may at the last run. The removal of a pending
-    /// message makes room for stored ones only.
+    /// Whether the limit on pending acks was reached at the end of the last run. Capacity that the
+    /// removal of a pending message frees is for stored messages only.
     pub(super) was_full: bool,
 }
 
-/// A consumer with more messages left than this does not keep up.
+/// A consumer with a larger backlog than this is not keeping up.
 pub(crate) const KEEPING_UP_LEFT_MAX: u64 = 16_384;
-/// The same for the bytes of its copies.
+/// A consumer whose copies use this many bytes is not keeping up either.
 const BYTES_MAX: usize = 4 << 20;
-/// What a copy takes beside its content, with its place in the tree.
+/// The overhead of a copy, including its entry in the tree.
 const COPY_BYTES: usize = size_of::<MessageCopy>() + 64;
 
 impl MessageCopy {
@@ -57,14 +56,14 @@ impl MessageCopy {
         }
     }
 
-    /// Subject, headers and payload.
+    /// Returns the subject, headers and payload.
     pub fn parts(&self) -> [&[u8]; 3] {
         let (head, payload) = self.bytes.split_at(self.payload_at);
         let (subject, headers) = head.split_at(self.headers_at);
         [subject, headers, payload]
     }
 
-    /// When it was stored.
+    /// Returns the message's timestamp.
     pub fn time(&self) -> u64 {
         self.time
     }
@@ -79,7 +78,7 @@ impl Displaced {
         self.copies.len() as u64
     }
 
-    /// About the memory that they take.
+    /// Returns the approximate memory used by the copies.
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -115,7 +114,7 @@ impl Displaced {
 }
 
 impl Consumer {
-    /// Whether this message, which matches the filter, would be delivered soon if it stayed.
+    /// Whether this matching message would be delivered soon if it stayed in the stream.
     pub fn keeps_up_with(&self, sequence: Sequence) -> bool {
         let is_awaited = match &self.side {
             Side::Pull(requests) => requests.wanted() > self.displaced.len(),
@@ -134,7 +133,8 @@ impl Consumer {
             && !self.orders_keys()
     }
 
-    /// A message that it [keeps up with](Consumer::keeps_up_with) is about to be displaced.
+    /// Keeps a copy of a message that is about to be displaced, and that the consumer [keeps up
+    /// with](Consumer::keeps_up_with).
     pub fn keep_copy(&mut self, sequence: Sequence, copy: &Arc<MessageCopy>) {
         self.displaced.bytes += copy.memory();
         let before = self.displaced.copies.insert(sequence, Arc::clone(copy));

@@ -1,5 +1,5 @@
-//! What a consumer does because of the time: messages whose wait is over, heartbeats, requests that
-//! expire, and its own end. *Off the hot path.*
+//! A consumer's timers: ack wait expiry, heartbeats, pull request expiry, and deletion for
+//! inactivity. *Off the hot path.*
 
 use super::activity::Retry;
 use super::delivery::ReplySubject;
@@ -12,14 +12,14 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// Messages whose wait for an ack can end in one slice.
+/// Maximum number of expired ack waits that one slice handles.
 const EXPIRIES_A_SLICE: usize = 256;
-/// A delivery that waits for the log uses up at most this part of its wait for an ack.
+/// A delivery that is held back for the log uses up at most `1 / HELD_PART` of its ack wait.
 const HELD_PART: u32 = 10;
 const RENEW_EVERY_MIN: Duration = Duration::from_millis(1);
 
 impl Consumer {
-    /// When [`Consumer::run`] has something to do, if no event comes first.
+    /// Returns when [`Consumer::run`] next has work to do, unless an event arrives first.
     pub fn next_time(&self) -> Now {
         let side = match &self.side {
             Side::Pull(requests) => requests.next_wake(),
@@ -46,13 +46,13 @@ impl Consumer {
         times.into_iter().fold(Now::NEVER, Now::min)
     }
 
-    /// A delivery of this message has not left the server yet, so the wait for its ack begins anew.
+    /// Restarts the ack wait of a message whose delivery has not left the server yet.
     pub fn renew_wait(&mut self, sequence: Sequence, now: Now) {
         self.progress.renew_wait(sequence, now);
     }
 
-    /// When [`Consumer::renew_wait`] is due for the deliveries that are held now, if they still
-    /// are.
+    /// Returns when to call [`Consumer::renew_wait`] for the deliveries held now, if they are still
+    /// held then.
     pub fn next_renewal(&self, now: Now) -> Now {
         let waits = self.progress.waits();
         let shortest = waits.steps.iter().min().unwrap_or(&waits.usual);
@@ -63,7 +63,7 @@ impl Consumer {
         }
     }
 
-    /// Returns whether there is more.
+    /// Handles the timers that have expired. Returns `true` if more may be due.
     pub(super) fn do_due(
         &mut self,
         time: Moment,
@@ -107,7 +107,7 @@ impl Consumer {
         due.len() >= EXPIRIES_A_SLICE
     }
 
-    /// Tells the clock of its activity whether pull requests wait.
+    /// Updates the inactivity timer with whether any pull requests are waiting.
     pub(super) fn note_waiting(&mut self, now: Now) {
         let is_waiting = matches!(&self.side, Side::Pull(requests) if !requests.is_empty());
         self.activity.set_waiting(is_waiting, now);
@@ -165,7 +165,7 @@ impl Consumer {
         }
     }
 
-    /// When the consumer is deleted, unless a client uses it before.
+    /// Returns when the consumer is deleted, unless a client uses it before then.
     fn inactive_at(&self) -> Now {
         match &self.side {
             Side::Push(receiver) if receiver.is_listening => Now::NEVER,

@@ -1,13 +1,13 @@
-//! What a consumer does beyond others if it keeps each key in order (docs/decisions/0043). *Hot
-//! path* of such consumers.
+//! The extra logic of consumers with per-key ordering (docs/decisions/0043). *Hot path* of such
+//! consumers.
 //!
 //! Invariants
-//! - A message is delivered for the first time only when its key has no other one in flight, and no
-//!   earlier one deferred.
-//! - Deferred messages whose turn has come go before new ones, in stream order.
-//! - The ack floor lies below all pending and deferred messages, and the stream keeps both.
-//! - A delivery leaves when the record that notes it is durable. So no crash takes back an ack
-//!   after the next message of its key has left.
+//! - A message is first delivered only when its key has no other message in flight, and no earlier
+//!   one deferred.
+//! - Deferred messages that have become deliverable go before new ones, in stream order.
+//! - The ack floor is below all pending and deferred messages, and the stream retains both kinds.
+//! - A delivery is sent only once its progress record is durable. A crash therefore cannot undo an
+//!   ack after the next message of the same key was sent.
 
 use super::Removal;
 use super::ack::Ack;
@@ -17,23 +17,24 @@ use super::{Consumer, Moment};
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence};
 
-/// Blocked keys that an answer names.
+/// Maximum number of blocked keys listed in a response.
 const SHOWN_MAX: usize = 10;
 
-/// What tools show of the keys.
+/// Per-key ordering statistics, for display.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct KeyCounts {
     pub deferred: u64,
-    /// The keys whose messages wait behind one in flight.
+    /// The number of keys with messages waiting behind one in flight.
     pub blocked: usize,
     pub longest_blocked: Vec<BlockedKey>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BlockedKey {
-    /// A filter that matches its subjects.
+    /// A filter that matches the key's subjects.
     pub key: String,
-    /// The message in flight, its deliveries, and the date of the first one in nanoseconds.
+    /// The message in flight. `deliveries` is its delivery count, and `since` the wall-clock time
+    /// of its first delivery in nanoseconds.
     pub sequence: Sequence,
     pub deliveries: u32,
     pub since: u64,
@@ -41,40 +42,40 @@ pub struct BlockedKey {
 }
 
 impl Consumer {
-    /// Whether it keeps each key in order.
+    /// Whether the consumer uses per-key ordering.
     #[inline]
     pub fn orders_keys(&self) -> bool {
         self.progress.keys().is_some()
     }
 
-    /// The number of deferred messages.
+    /// Returns the number of deferred messages.
     #[inline]
     pub(super) fn deferred(&self) -> u64 {
         self.progress.keys().map_or(0, |keys| keys.deferred())
     }
 
-    /// How many of them can be delivered.
+    /// Returns how many deferred messages can be delivered now.
     #[inline]
     pub(super) fn deliverable_deferred(&self) -> u64 {
         self.progress.keys().map_or(0, |keys| keys.deliverable())
     }
 
-    /// Whether a message up to `last` may be deferred.
+    /// Whether any message up to `last` may be deferred.
     #[inline]
     pub(super) fn may_defer_up_to(&self, last: Sequence) -> bool {
         self.progress.keys().is_some_and(|keys| keys.may_defer())
             && self.progress.floor().stream_sequence < last
     }
 
-    /// Whether the messages up to `last` must be removed one by one, because it needs their
-    /// subjects or their content, or could not count them otherwise.
+    /// Whether the messages up to `last` must be removed one by one, because the consumer needs
+    /// their subjects or contents, or could not count them otherwise.
     pub fn needs_single_removals(&self, last: Sequence) -> bool {
         self.may_defer_up_to(last)
             || self.orders_keys() && self.pending_up_to(last).next().is_some()
             || !self.can_count_range(last)
     }
 
-    /// Whether a message is deferred. It matches the filter, and is indexed.
+    /// Whether a message is deferred. The message must match the filter and be indexed.
     #[inline]
     pub fn defers(&mut self, sequence: Sequence, log: &Log) -> bool {
         self.deferring_key(sequence, log).is_some()
@@ -88,7 +89,8 @@ impl Consumer {
         self.progress.deferring_key(sequence, log)
     }
 
-    /// The stream is about to remove such a message. [`Consumer::removed`] follows.
+    /// Updates the deferred messages before the stream removes a matching, indexed message.
+    /// [`Consumer::removed`] must follow.
     #[inline]
     pub fn before_removal(&mut self, sequence: Sequence, why: Removal, log: &Log, time: Moment) {
         if let Some(key) = self.deferring_key(sequence, log) {
@@ -97,13 +99,13 @@ impl Consumer {
         }
     }
 
-    /// Whether it has delivered a message in order, and waits for the ack.
+    /// Whether the consumer uses per-key ordering and is waiting for this message's ack.
     #[inline]
     pub fn has_in_flight(&self, sequence: Sequence) -> bool {
         self.orders_keys() && self.progress.pending().get(sequence).is_some()
     }
 
-    /// The next message that was not delivered yet, and whose key is free.
+    /// Returns the next undelivered message whose key is free.
     pub(super) fn next_in_order(&mut self, now: Now, log: &Log) -> Result<Sequence, Stop> {
         let slice = log.slice();
         loop {
@@ -122,7 +124,8 @@ impl Consumer {
         }
     }
 
-    /// An ack may be for such a message. Only the answer to its last delivery counts.
+    /// Applies an ack to a lingering message, if it refers to one. Only an ack for the message's
+    /// last delivery counts.
     #[inline]
     pub(super) fn answer_for_lingering(
         &mut self,
@@ -148,7 +151,7 @@ impl Consumer {
         self.progress.answer_for_lingering(sequence, ends_at, now);
     }
 
-    /// `None` unless it keeps each key in order.
+    /// Returns `None` unless the consumer uses per-key ordering.
     pub fn key_counts(&self, time: Moment) -> Option<KeyCounts> {
         let keys = self.progress.keys()?;
         let (blocked, longest) = keys.blocked();

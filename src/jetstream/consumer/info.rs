@@ -1,4 +1,4 @@
-//! A consumer as requests and the monitor show it. *Control path.*
+//! Builds a consumer's info for API responses and the monitor. *Control path.*
 
 use super::config::{ConsumerConfig, ORDER_KEY};
 use super::in_order::KeyCounts;
@@ -10,7 +10,6 @@ use trunkline_api::requests::{
 };
 
 impl Consumer {
-    /// The consumer as requests show it.
     pub fn info(&self, created: Time, time: Moment) -> ConsumerInfo {
         let config = self.config();
         let counts = self.counts(time);

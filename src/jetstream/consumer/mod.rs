@@ -1,71 +1,72 @@
-//! A consumer: which messages of a stream its clients have, which they have acknowledged, and which
+//! A consumer: tracks which messages of a stream were delivered, which were acknowledged, and which
 //! come next. *Hot path.*
 //!
-//! It is pure. Messages, acks, requests and the time come in as values; what it wants to send goes
-//! out as [`Output`]s. Texts and numbers are those that nats-server shows.
+//! It is sans-IO. Messages, acks, requests and the time are passed in as values, and everything to
+//! be sent is returned as [`Output`]s. Texts and numbers match those that nats-server reports.
 //!
 //! | deliveries | |
 //! |---|---|
-//! | `deliver` | the work of a consumer, in slices |
-//! | `delivery_batch`, `delivery` | first deliveries as runs; a run on its way to the clients |
+//! | `deliver` | runs the consumer, in slices |
+//! | `delivery_batch`, `delivery` | batches first deliveries; a batch to be sent to clients |
 //! | `cursor` | the next message to deliver for the first time, and how many are left |
-//! | `in_order`, `keys` | deliveries in the order of each key; the keys and their backlogs |
-//! | `displaced` | messages that newer ones have displaced before their delivery |
-//! | `replay` | replay with the pauses of the original |
-//! | `due` | timers: ack waits, heartbeats, expired requests, and the consumer's end |
-//! | `changes` | messages that the stream adds or removes, and updates of the configuration |
-//! | `output`, `status` | the outputs for the stream; status messages with a code and a text |
+//! | `in_order`, `keys` | delivery with per-key ordering; the keys and their backlogs |
+//! | `displaced` | copies of messages that newer ones displaced before delivery |
+//! | `replay` | replay with the original timing |
+//! | `due` | timers: ack waits, heartbeats, request expiry and inactivity |
+//! | `changes` | appended and removed messages, and configuration updates |
+//! | `output`, `status` | outputs for the stream; status messages with a code and a text |
 //!
 //! | clients | |
 //! |---|---|
-//! | `clients` | the calls for clients that ask for messages, come and go |
-//! | `pull_request`, `requests` | the body of a pull request; the requests that wait for messages |
+//! | `clients` | handles pull requests, flow control and changes of interest |
+//! | `pull_request`, `requests` | the body of a pull request; the queue of waiting requests |
 //! | `pin` | the pin of a consumer that serves one client at a time |
-//! | `push` | the subject of a push consumer, and the pace at which it sends |
+//! | `push` | a push consumer's deliver subject and pacing |
 //! | `activity` | whether clients still use the consumer |
 //!
 //! | acks | |
 //! |---|---|
 //! | `ack`, `ack_subject` | the body of an ack; the reply subjects of deliveries |
-//! | `acks` | the handling of acks of all kinds |
-//! | `plain_ack`, `ack_batch` | plain acks that come as a run: their reading, and their handling |
+//! | `acks` | handles all kinds of acks |
+//! | `plain_ack`, `ack_batch` | parses and handles batches of plain acks |
 //! | `bulk` | acks for many messages at once, for NATS Streaming |
-//! | `pending` | delivered messages that wait for an ack, and when each is delivered again |
+//! | `pending` | delivered messages that await an ack, and their redelivery timers |
 //! | `claims` | which messages of a range the consumer still needs |
-//! | `dead_letters` | messages that were terminated or delivered too often, for another stream |
+//! | `dead_letters` | forwards terminated or exhausted messages to another stream |
 //!
 //! | saved progress | |
 //! |---|---|
-//! | `progress` | the one owner of the floor, the pending and given-up messages, and the keys |
+//! | `progress` | sole owner of the ack floor, the pending and given-up messages, and the keys |
 //! | `noting` | writes the progress to the log |
-//! | `restart` | the progress that a consumer takes over after a restart |
+//! | `restart` | restores the progress after a restart |
 //!
 //! | other files | |
 //! |---|---|
-//! | `accounting` | enters removals in the ledger, and tells which of them are lost work |
-//! | `stall` | why a consumer with work to do makes no progress, for operators |
-//! | `info` | the consumer as requests show it |
-//! | `chain` | linked lists through a slab |
+//! | `accounting` | records removals in the ledger, and decides which are lost work |
+//! | `stall` | diagnoses why a consumer with work to do makes no progress |
+//! | `info` | the consumer's info for API responses |
+//! | `chain` | linked lists over a slab |
 //!
 //! How to use a [`Consumer`]
-//! - The stream tells it what happens to messages that [`Consumer::filter`] lets through, with
+//! - The stream reports changes to messages that match [`Consumer::filter`], with
 //!   [`Consumer::appended`], and with [`Consumer::before_removal`] and [`Consumer::removed`].
-//! - Clients talk to it through [`Consumer::handle_ack`], [`Consumer::handle_plain_acks`],
-//!   [`Consumer::request`] and [`Consumer::flow_control_answered`]; subscriptions through
+//! - Client input arrives through [`Consumer::handle_ack`], [`Consumer::handle_plain_acks`],
+//!   [`Consumer::request`] and [`Consumer::flow_control_answered`], and changes of interest through
 //!   [`Consumer::set_listening`].
-//! - [`Consumer::run`] does one slice of all other work: it delivers, and does what is due. It is
-//!   called after each of these events, again while it returns [`Rest::More`], and at
+//! - [`Consumer::run`] does one slice of all other work: it delivers messages and handles timers.
+//!   Call it after each of these events, again while it returns [`Rest::More`], and at
 //!   [`Consumer::next_time`].
 //! - [`Consumer::note`] writes the consumer's progress to the log.
 //!
 //! Invariants
 //! - No message is delivered before it is durable.
-//! - A message is pending from its first delivery until it is acknowledged, terminated, removed, or
-//!   delivered as often as allowed. One with a dead letter is pending until that is stored.
-//! - The ack floor is just below the first pending or deferred message, as soon as one was
-//!   acknowledged.
-//! - The number of messages left is exact, and so is the one in each ack subject.
-//! - An ack that asks for an answer gets it when the ack is durable.
+//! - A message is pending from its first delivery until it is acknowledged, terminated or removed,
+//!   or reaches `max_deliver`. A message with a dead letter stays pending until the letter is
+//!   stored.
+//! - Once any message has been acknowledged, the ack floor is just below the first pending or
+//!   deferred message.
+//! - The number of messages left is exact, including the one in each ack subject.
+//! - An ack that requests a confirmation gets it once the ack is durable.
 
 mod accounting;
 mod ack;
@@ -147,7 +148,7 @@ use trunkline_base::clock::{Now, WallClock};
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Log, Position, Sequence};
 
-/// The time of a turn on both clocks. Periods go by `now`, dates by `wall`.
+/// The time of a turn on both clocks. Durations use the monotonic `now`, and dates use `wall`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Moment {
     pub now: Now,
@@ -162,13 +163,14 @@ impl Moment {
         Moment { now, wall }
     }
 
-    /// The wall clock that it was read from.
+    /// Returns the wall clock from which this moment was read.
     #[inline]
     pub fn clock(self) -> WallClock {
         WallClock::showing(Duration::from_nanos(self.wall), self.now)
     }
 
-    /// When a date comes, unless the clock is stepped before. Now, if it is past.
+    /// Converts a wall-clock time to monotonic time, assuming that the clock is not stepped. A past
+    /// time maps to now.
     #[inline]
     pub fn when(self, date: u64) -> Now {
         self.now
@@ -176,38 +178,38 @@ impl Moment {
     }
 }
 
-/// What a consumer needs to know of its stream.
+/// The properties of its stream that a consumer needs.
 #[derive(Clone, Copy, Debug)]
 pub struct ParentStream<'a> {
     pub name: &'a str,
     /// See [`AckForm::stream_tokens`].
     pub ack_tokens: &'a str,
-    /// Whether each subject has one message at most.
+    /// Whether the stream keeps at most one message per subject.
     pub keeps_one_per_subject: bool,
-    /// The size of the largest message that it takes.
+    /// The size of the largest message that the stream accepts.
     pub message_bytes_max: u64,
 }
 
-/// What may change for a consumer from one call to the next.
+/// The conditions that may change between calls into a consumer.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ConsumerContext {
-    /// Whether the stream keeps messages only for its consumers.
+    /// Whether the stream keeps messages only while its consumers need them.
     pub releases: bool,
-    /// Whether the consumers of the account have all the memory that they may take. Then each one
-    /// goes on with few pending messages and waiting requests.
+    /// Whether the account's consumers have exhausted their memory budget. Each is then limited to
+    /// a few pending messages and waiting requests.
     pub is_short_of_memory: bool,
     /// Whether the stream has several replicas.
     pub has_replicas: bool,
 }
 
-/// What a consumer takes beside its configuration, its messages and its requests.
+/// The base memory usage of a consumer, excluding its configuration, messages and requests.
 pub const OWN_BYTES: usize = 2560;
-/// The same with a usual configuration.
+/// `OWN_BYTES` plus a typical configuration.
 pub const USUAL_BYTES: usize = OWN_BYTES + 1024;
 
-/// Pending messages that a consumer may have while memory is short, and waiting requests too.
+/// The limit on a consumer's pending messages, and on its waiting requests, while memory is short.
 const FEW: usize = 32;
-/// The same for the reply subjects of these requests.
+/// The limit on the total size of those requests' reply subjects.
 const FEW_REPLY_BYTES: usize = 2 << 10;
 
 /// One consumer of a stream.
@@ -217,52 +219,55 @@ pub struct Consumer {
     ack_tokens: Box<str>,
     name: Box<str>,
     config: Box<ConsumerConfig>,
-    /// The memory that it takes.
+    /// The memory used by `config`.
     config_bytes: usize,
-    /// The stream sets them before each call.
+    /// Set by the stream before each call.
     pub terms: ConsumerContext,
     message_bytes_max: u64,
     redelivery: config::Redelivery,
-    /// Sampled acks in percent, and how far the next one is.
+    /// The percentage of acks to sample, and an accumulator that triggers a sample at 100.
     sampling: (u32, u32),
     cursor: Cursor,
     progress: Progress,
-    /// Pending messages of an earlier receiver that the present one has yet to get, last first.
+    /// The previous receiver's pending messages that the current one has yet to get, in descending
+    /// order.
     inherited: Vec<Sequence>,
 
-    /// Delivered messages before this one may be those of an earlier filter.
+    /// Delivered messages before this sequence may have matched an earlier filter only.
     filtered_since: Sequence,
-    /// Messages before this one may have been delivered before a crash, without a note in the log.
+    /// Messages before this sequence may have been delivered before a crash, without a record in
+    /// the log.
     unnoted_before: Sequence,
 
     early_acks: EarlyAcks,
     displaced: Displaced,
-    /// `None` while no dead letter waits.
+    /// `None` while there are no dead letters to store.
     dead_letters: Option<Box<dead_letters::DeadLetters>>,
 
     side: Side,
     replay: Replay,
-    /// Whether another client than the adapter for NATS Streaming has pulled.
+    /// Whether any client other than the NATS Streaming adapter has pulled.
     has_other_clients: bool,
     activity: Activity,
-    /// The first pending message at the last look for a [`Stall`], and the first look that saw it.
+    /// The first pending message at the latest [`Stall`] check, and the time of the first check
+    /// that saw it.
     first_pending_seen: Cell<(Sequence, Now)>,
     paused_until: Option<Now>,
-    /// Whether the grants of its owner allow it, or why not. It delivers nothing after a refusal.
-    /// `None` until its next turn, before which the stream asks.
+    /// Whether the owner's grants allow this consumer, or why not. Nothing is delivered after a
+    /// rejection. `None` until the stream checks, which it does before the consumer's next turn.
     pub(crate) owner_verdict: Option<Result<(), Box<str>>>,
-    /// The next message must not leave earlier: its rate or its original pause forbids it.
+    /// The earliest time at which the rate limit and the replay policy allow the next delivery.
     not_before: Option<Now>,
 }
 
-/// How messages reach the clients.
+/// The pull-specific or push-specific state.
 #[derive(Debug)]
 enum Side {
     Pull(Box<Requests>),
     Push(Box<Receiver>),
 }
 
-/// What tools show of a consumer.
+/// The counters reported in a consumer's info.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerCounts {
     pub delivered: SequencePair,
@@ -273,12 +278,12 @@ pub struct ConsumerCounts {
     pub pending: u64,
     /// For push consumers: whether there is a subscriber.
     pub is_bound: bool,
-    /// How long the consumer still pauses.
+    /// The remaining duration of the pause.
     pub pause_remaining: Option<Duration>,
 }
 
 impl Consumer {
-    /// A new consumer. Its configuration is checked and complete.
+    /// Creates a consumer from a validated configuration with its defaults filled in.
     pub fn new(
         name: &str,
         config: ConsumerConfig,
@@ -302,7 +307,8 @@ impl Consumer {
         consumer
     }
 
-    /// A consumer that a log has remembered. Waits for acks and delays go on.
+    /// Restores a consumer from its state in the log. Ack waits and delays continue where they left
+    /// off.
     pub fn restored(
         name: &str,
         config: ConsumerConfig,
@@ -371,15 +377,15 @@ impl Consumer {
         consumer
     }
 
-    /// Messages that are stored already may keep their pauses.
+    /// Applies the replay policy, which only paces the messages that are already stored.
     fn replay_from(&mut self, log: &Log) {
         if self.config.replay_policy == ReplayPolicy::Original {
             self.replay = Replay::until(log.state().last + 1);
         }
     }
 
-    /// Finds out where to begin, and how many messages there are. [`Rest::Idle`]: this is known.
-    /// Answers that show the consumer wait for it.
+    /// Resolves the start position and counts the messages. Returns [`Rest::Idle`] once both are
+    /// known. Responses that include the consumer's info wait for this.
     #[inline]
     pub fn prepare(&mut self, log: &Log) -> Rest {
         if self.is_prepared() {
@@ -404,13 +410,13 @@ impl Consumer {
         rest
     }
 
-    /// Whether [`Consumer::prepare`] is done.
+    /// Whether [`Consumer::prepare`] has finished.
     #[inline]
     pub fn is_prepared(&self) -> bool {
         self.cursor.is_prepared() && self.progress.keys().is_none_or(|keys| keys.is_prepared())
     }
 
-    /// The number of stored messages that it has yet to deliver for the first time.
+    /// Returns the number of stored messages that still await their first delivery.
     #[inline]
     fn left(&self) -> u64 {
         self.cursor.left() + self.deferred()
@@ -424,7 +430,7 @@ impl Consumer {
         &self.config
     }
 
-    /// About the memory that it takes.
+    /// Returns the approximate memory usage.
     pub fn bytes(&self) -> usize {
         let requests = match &self.side {
             Side::Pull(requests) => requests.bytes(),
@@ -437,13 +443,13 @@ impl Consumer {
         OWN_BYTES + self.config_bytes + requests + messages + copies + letters
     }
 
-    /// The messages that the consumer wants to hear of.
+    /// Returns the filter for the messages that the consumer must be notified of.
     pub fn filter(&self) -> &Filter {
         self.cursor.filter()
     }
 
-    /// Whether a stream that keeps messages for its consumers must keep this one, which matches the
-    /// filter. It must also keep those that the consumer [defers](Consumer::defers).
+    /// Whether a work queue or interest stream must keep this matching message for the consumer. It
+    /// must also keep the messages that the consumer [defers](Consumer::defers).
     pub fn needs(&self, sequence: Sequence) -> bool {
         self.cursor.will_deliver(sequence)
             || self.progress.given_up().contains(sequence)
@@ -451,7 +457,7 @@ impl Consumer {
                 && self.progress.pending().get(sequence).is_some())
     }
 
-    /// Whether it needs no message up to `last`, of any subject.
+    /// Whether the consumer needs no message up to `last`, on any subject.
     pub fn is_past(&self, last: Sequence) -> bool {
         let pending = self.progress.pending().first().map(|entry| entry.sequence);
         let firsts = [
@@ -462,14 +468,14 @@ impl Consumer {
         firsts.into_iter().flatten().all(|first| first > last) && !self.may_defer_up_to(last)
     }
 
-    /// The pending messages up to `last`, ascending.
+    /// Iterates over the pending messages up to `last`, in ascending order.
     pub fn pending_up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         let all = self.progress.pending().iter().map(|entry| entry.sequence);
         all.take_while(move |sequence| *sequence <= last)
     }
 
-    /// Whether it may have delivered messages that its filter no longer lets through. It must hear
-    /// of their removal too, with [`Consumer::forget`].
+    /// Whether the consumer may have delivered messages that no longer match its filter. It must be
+    /// notified of their removal too, with [`Consumer::forget`].
     pub fn has_earlier_filter(&self) -> bool {
         let pending = self.progress.pending().first().map(|entry| entry.sequence);
         let firsts = [pending, self.progress.given_up().first()];
@@ -479,14 +485,15 @@ impl Consumer {
             .any(|first| first < self.filtered_since)
     }
 
-    /// The numbers for `time`. Clients that have gone count until [`Consumer::look_for_clients`].
+    /// Returns the counters at `time`. Departed clients are counted until
+    /// [`Consumer::look_for_clients`] is called.
     pub fn counts(&self, time: Moment) -> ConsumerCounts {
         let mut delivered = self.progress.delivered();
         if delivered.stream_sequence == 0 {
-            // nats-server shows how far the search for a first message has come.
+            // nats-server reports how far the search for the first message has got.
             delivered.stream_sequence = self.cursor.next().saturating_sub(1);
         }
-        // Without redeliveries, messages that were given up are not shown as redelivered.
+        // If redelivery is disabled, given-up messages are not reported as redelivered.
         let redelivered = match self.config.max_deliver {
             1 => 0,
             _ => self.progress.pending().redelivered() as u64 + self.progress.given_up().len(),
@@ -516,13 +523,14 @@ impl Consumer {
         [delivered.or(earlier[0]), acked.or(earlier[1])]
     }
 
-    /// Says when it was last active under other leaders.
+    /// Sets the times of the last activity under previous leaders.
     pub fn set_earlier_activity(&mut self, [delivered, acked]: LastActive) {
         // Without acks, deliveries move the floor.
         self.activity.earlier = [delivered, acked.filter(|_| self.awaits_acks())];
     }
 
-    /// The consumer ends, or the server does: tells the waiting clients why.
+    /// Ends all waiting pull requests with `status`, because the consumer or the server is
+    /// stopping.
     pub fn end(&mut self, status: impl Fn(Unfilled) -> Status, outputs: &mut Vec<Output>) {
         if let Side::Pull(requests) = &mut self.side {
             let mut ended = Vec::new();
@@ -531,14 +539,15 @@ impl Consumer {
         }
     }
 
-    /// Gives `visit` the reply subject of each pull request that waits.
+    /// Calls `visit` with the reply subject of each waiting pull request.
     pub fn visit_pulls(&self, visit: impl FnMut(&[u8])) {
         if let Side::Pull(requests) = &self.side {
             requests.replies().for_each(visit);
         }
     }
 
-    /// Takes out the pull requests that another leader can go on with: reply subjects and bodies.
+    /// Removes the pull requests that another leader can continue, and returns their reply subjects
+    /// and bodies.
     pub fn hand_over_pulls(&mut self, now: Now) -> Vec<(ReplySubject, String)> {
         match &mut self.side {
             Side::Pull(requests) => requests.hand_over(self.config.priority_groups.first(), now),
@@ -557,7 +566,7 @@ impl Consumer {
         if limited { max } else { u32::MAX }
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the consumer's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Consumer {
             config,
@@ -571,7 +580,7 @@ impl Consumer {
             side,
             sampling,
             paused_until,
-            // These follow from the stream and the configuration.
+            // Derived from the stream and the configuration.
             stream: _,
             ack_tokens: _,
             name: _,
@@ -580,7 +589,7 @@ impl Consumer {
             message_bytes_max: _,
             redelivery: _,
             owner_verdict: _,
-            // Any value of these is right.
+            // Any value is valid for these.
             unnoted_before: _,
             replay: _,
             has_other_clients: _,
@@ -622,13 +631,13 @@ impl Consumer {
     }
 }
 
-/// What the configuration lets through. Its patterns are checked.
+/// Builds the filter of a configuration whose patterns are already validated.
 fn filter_of(config: &ConsumerConfig) -> Filter {
     let patterns = config.filters().map(str::as_bytes);
     Filter::new(patterns.filter_map(Pattern::new))
 }
 
-/// Adds an output that rests on nothing that could be lost.
+/// Queues an output that does not have to wait for the log to be durable.
 fn say(outputs: &mut Vec<Output>, action: Action) {
     outputs.push(Output {
         waits_for: Position::default(),
@@ -641,7 +650,7 @@ fn say_status(outputs: &mut Vec<Output>, to: ReplySubject, status: Status) {
     say(outputs, Action::Status { to, reply, status });
 }
 
-/// Tells clients that their requests have ended.
+/// Queues the final status for each pull request in `ended`.
 #[inline]
 fn say_ended(ended: &mut Vec<requests::Ended>, outputs: &mut Vec<Output>) {
     if ended.is_empty() {

@@ -1,5 +1,4 @@
-//! Writes the progress of a consumer to the log, and answers the acks that wait for that. *Both
-//! paths.*
+//! Writes a consumer's progress to the log, and confirms the acks that wait for it. *Both paths.*
 
 use super::Consumer;
 use super::lost_work_of;
@@ -10,8 +9,8 @@ use trunkline_base::clock::Now;
 use trunkline_log::{Log, Position};
 
 impl Consumer {
-    /// When [`Consumer::note`] has to be called at the latest. It may be called earlier, if the log
-    /// is about to write anyway.
+    /// Returns the deadline for calling [`Consumer::note`]. It may be called earlier, if the log is
+    /// about to write anyway.
     pub fn note_due(&self) -> Option<Now> {
         let of_progress = self.progress.record_due(&self.cursor);
         match self.progress.ledger().save_due() {
@@ -20,15 +19,15 @@ impl Consumer {
         }
     }
 
-    /// The whole state as a record, for a log that wants to forget the earlier ones.
+    /// Encodes the full state as one record, so that the log can discard the earlier records.
     pub fn whole_state(&mut self) -> Vec<u8> {
         self.progress.whole_state(&self.cursor)
     }
 
-    /// Writes what has changed since the last call to the log. Acks are answered when that is
+    /// Writes the changes since the last call to the log. Acks are confirmed once that write is
     /// durable.
     pub fn note(&mut self, log: &mut Log, outputs: &mut Vec<Output>) {
-        // Otherwise a restart ends the consumer.
+        // Any other consumer does not survive a restart.
         let is_stored = !self.config.mem_storage || log.is_replicated();
         if let Some(state) = self.progress.ledger_mut().take_unsaved_state() {
             if is_stored {
@@ -50,15 +49,15 @@ impl Consumer {
         self.answer_acks(log.end(), outputs);
     }
 
-    /// The same with its whole state, for a log that may have none of it.
+    /// Like `note`, but writes the full state, for a log that may have none of it.
     pub fn note_whole(&mut self, log: &mut Log, now: Now, outputs: &mut Vec<Output>) {
         self.progress.record_whole(now);
         self.note(log, outputs);
     }
 
-    /// Lets the next record tell another leader which messages are due, if nats-server would give
-    /// the consumer one replica. There, such a consumer notices no stepdown of its stream, while a
-    /// replicated one waits for the acks of these messages again.
+    /// Makes the next record tell the next leader which messages are due for redelivery, if
+    /// nats-server would give this consumer a single replica. There, such a consumer is unaffected
+    /// by a stepdown of its stream, whereas a replicated one waits for these messages' acks again.
     pub fn hand_over_due(&mut self, retention: Retention, now: Now) {
         let is_single = match self.config.num_replicas {
             0 => !self.config.is_durable() && retention == Retention::Limits,
@@ -69,15 +68,15 @@ impl Consumer {
         }
     }
 
-    /// Whether the log hears of its deliveries at once: for the other replicas, or for the order of
-    /// its keys. A feed notices a repeated delivery itself.
+    /// Whether deliveries are written to the log immediately, for the other replicas or for per-key
+    /// ordering. A feed detects repeated deliveries by itself.
     #[inline]
     pub fn notes_deliveries(&self, is_replicated: bool) -> bool {
         let is_shared = is_replicated && self.config.num_replicas != 1;
         is_shared && (self.awaits_acks() || !self.config.direct) || self.orders_keys()
     }
 
-    /// Answers all acks so far, as soon as the log is durable up to `waits_for`.
+    /// Confirms all acks so far, once the log is durable up to `waits_for`.
     pub fn answer_acks(&mut self, waits_for: Position, outputs: &mut Vec<Output>) {
         let answers = self.progress.take_answers();
         outputs.extend(answers.into_iter().map(|to| Output {

@@ -1,4 +1,4 @@
-//! What a consumer wants to have done. *Hot path.*
+//! The outputs of a consumer, which its stream executes. *Hot path.*
 
 use super::delivery::{Delivery, ReplySubject};
 use super::status::Status;
@@ -6,8 +6,7 @@ use crate::advisory::Event;
 use crate::ledger::Cause;
 use trunkline_log::{Position, Sequence};
 
-/// One thing that a consumer wants to have done. It may leave when the log is durable up to
-/// `waits_for`.
+/// An action that may be executed once the log is durable up to `waits_for`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Output {
     pub waits_for: Position,
@@ -17,28 +16,28 @@ pub struct Output {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     Deliver(Delivery),
-    /// A message without payload. `reply` is empty unless the client shall answer.
+    /// A status message, which has no payload. `reply` is empty unless the client must respond.
     Status {
         to: ReplySubject,
         reply: Box<[u8]>,
         status: Status,
     },
-    /// An empty message: the client wants to know that its ack has arrived.
+    /// An empty message that confirms an ack to the client.
     AnswerAck {
         to: Box<[u8]>,
     },
-    /// A message for the subject of dead letters. Its stream acknowledges it.
+    /// A message for the dead-letter subject. The target stream acknowledges it.
     DeadLetter(Box<super::DeadLetter>),
-    /// For the advisories, if they have a subscriber.
+    /// Published as an advisory, if there is a subscriber.
     Event(Event),
-    /// For the stream's history: the consumer has just stored this much lost work.
+    /// For the stream's history: the consumer has just recorded this many lost messages.
     RecordLoss(Cause, u64),
-    /// The consumer has delivered all these messages, first to last, and needs them no longer.
-    /// Streams that keep messages for their consumers can remove them, whatever its filter is now.
+    /// The consumer has delivered all messages in this inclusive range, and no longer needs them. A
+    /// work queue or interest stream can remove them, whatever the consumer's filter is now.
     Release(Sequence, Sequence),
-    /// A client has acknowledged a message that is not pending: a reset may have made the consumer
-    /// forget its delivery. It is released if the filter lets it through.
+    /// A client acked a message that is not pending, possibly because a reset discarded its
+    /// delivery. The message is released if it matches the filter.
     ReleaseIfMatching(Sequence),
-    /// No client has used the consumer for a long time: it is to be deleted.
+    /// Delete the consumer, because it has reached its inactive threshold.
     DeleteInactive,
 }

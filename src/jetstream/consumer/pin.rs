@@ -1,6 +1,7 @@
-//! The pin of consumers that serve one client at a time. The first client that is served gets it
-//! and names it in its further requests. Without such a request the pin goes to another client
-//! after a while. *Off the hot path.*
+//! The pin of a consumer that serves one client at a time. *Off the hot path.*
+//!
+//! The first client to be served gets the pin, and includes its ID in later requests. If no such
+//! request arrives within the timeout, the pin goes to another client.
 
 use super::Moment;
 use super::config::ConsumerConfig;
@@ -17,7 +18,7 @@ pub(super) struct Pins {
     group: Box<str>,
     timeout: Duration,
     current: Option<Pin>,
-    /// How many pins there were.
+    /// The number of pins issued so far.
     given: u64,
     hasher: Keyed,
 }
@@ -43,7 +44,7 @@ impl Pins {
         }
     }
 
-    /// Takes the group and the timeout of a new configuration. The client keeps its pin.
+    /// Applies the group and timeout of a new configuration. The pinned client keeps its pin.
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
         let Pins { group, timeout, .. } = Pins::new(config);
         if let Some(pin) = self.current.as_mut().filter(|_| timeout != self.timeout) {
@@ -61,17 +62,17 @@ impl Pins {
         self.current.as_ref().map(|pin| Arc::clone(&pin.id))
     }
 
-    /// When the present client got the pin, in nanoseconds since the epoch.
+    /// Returns when the current client was pinned, in nanoseconds since the epoch.
     pub(super) fn since(&self) -> Option<u64> {
         self.current.as_ref().map(|pin| pin.since)
     }
 
-    /// When the pin ends, unless its client asks again.
+    /// Returns when the pin expires, unless its client pulls again.
     pub(super) fn ends_at(&self) -> Now {
         self.current.as_ref().map_or(Now::NEVER, |pin| pin.ends)
     }
 
-    /// Gives a pin to a new client.
+    /// Issues a pin to a new client.
     pub(super) fn give(&mut self, time: Moment) -> Event {
         self.given += 1;
         let seed = self.hasher.hash_one((time.wall, self.given));
@@ -85,14 +86,14 @@ impl Pins {
         Event::Pinned { group, pin: id }
     }
 
-    /// A request names the pin `id`. Returns whether that is the present one.
+    /// Extends the pin if `id` is the current one, and returns whether it is.
     pub(super) fn renew(&mut self, id: &str, now: Now) -> bool {
         let ends = now.after(self.timeout);
         let current = self.current.as_mut().filter(|pin| *pin.id == *id);
         current.map(|pin| pin.ends = ends).is_some()
     }
 
-    /// Takes the pin away.
+    /// Revokes the pin.
     pub(super) fn take(&mut self, reason: &'static str) -> Option<Event> {
         self.current.take()?;
         let group = self.group.to_string();

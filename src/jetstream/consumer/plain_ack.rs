@@ -1,33 +1,34 @@
-//! Reads plain acks for one consumer: of each subject only the sequence in the stream. *Hot path.*
+//! A fast parser for the plain acks of one consumer, which extracts only the stream sequence from
+//! each subject. *Hot path.*
 //!
-//! Gain: `stream-consume-ack` takes 9 % more processor time if the dots are counted byte by byte.
+//! Counting the dots byte by byte makes `stream-consume-ack` use 9 % more CPU time.
 //!
-//! Invariant: it reads only subjects that [`read_ack`](super::read_ack) reads, with the same
-//! consumer and the same numbers.
+//! Invariant: it accepts only subjects that [`read_ack`](super::read_ack) accepts, and yields the
+//! same consumer and the same numbers.
 
 use super::ack::Ack;
 use super::ack_subject::{ConsumerAddress, DeliveryNumbers, read_numbers, split_ack, take_decimal};
 use trunkline_log::Sequence;
 
-/// The start that the ack subjects of one consumer share, up to their first number.
+/// The prefix shared by all ack subjects of one consumer, up to the first number.
 #[derive(Clone, Copy, Debug)]
 pub struct AckPrefix<'a>(&'a [u8]);
 
-/// An ack which says no more than that a message is done.
+/// An ack that only reports a message as done.
 #[derive(Clone, Copy, Debug)]
 pub struct PlainAck<'a> {
     pub(super) sequence: Sequence,
-    /// The end of its subject.
+    /// The part of the subject after the prefix.
     numbers: &'a [u8],
-    /// Empty unless the client wants an answer.
+    /// Empty unless the client wants a confirmation.
     pub(super) reply: &'a [u8],
 }
 
-/// The dots between the five numbers.
+/// The number of dots between the five numbers.
 const DOTS: u64 = 4;
 
 impl<'a> AckPrefix<'a> {
-    /// The start of an ack subject, with the consumer that it names.
+    /// Returns the prefix of an ack subject, and the consumer that it names.
     #[inline]
     pub fn of(subject: &'a [u8]) -> Option<(AckPrefix<'a>, ConsumerAddress<'a>)> {
         let (address, numbers) = split_ack(subject)?;
@@ -35,7 +36,8 @@ impl<'a> AckPrefix<'a> {
         Some((AckPrefix(prefix), address))
     }
 
-    /// Reads a message, if it is a plain ack for this consumer with no token behind its numbers.
+    /// Parses a message if it is a plain ack for this consumer, with no extra tokens after the
+    /// numbers.
     #[inline]
     pub fn read<'b>(self, subject: &'b [u8], body: &[u8], reply: &'b [u8]) -> Option<PlainAck<'b>> {
         let numbers = subject.strip_prefix(self.0)?;
@@ -60,12 +62,13 @@ impl PlainAck<'_> {
     }
 }
 
-/// Counts eight bytes at a time. A text that is shorter, or longer than any five numbers, has none.
+/// Counts the dots in `text`, eight bytes at a time. Returns 0 if `text` is shorter than that, or
+/// longer than five numbers can be.
 #[inline]
 fn count_dots(text: &[u8]) -> u64 {
     const EACH: u64 = u64::from_le_bytes([1; 8]);
     const LOW_BITS: u64 = EACH * 0x7f;
-    // The result has 1 in each byte that is a dot.
+    // Sets each byte to 1 if it is a dot, and to 0 otherwise.
     let dots_in = |word: &[u8; 8]| {
         let other = u64::from_le_bytes(*word) ^ (EACH * u64::from(b'.'));
         !(((other & LOW_BITS) + LOW_BITS) | other | LOW_BITS) >> 7

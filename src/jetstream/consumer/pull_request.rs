@@ -1,18 +1,18 @@
-//! Reads the body of a pull request, and checks it against the consumer's configuration. *Once per
-//! batch.*
+//! Parses the body of a pull request, and validates it against the consumer's configuration. *Once
+//! per batch.*
 
 use super::config::{ConsumerConfig, PriorityPolicy};
 use super::status::Status;
 use crate::json::{Nanos, UnknownFields, read};
 use serde::Deserialize;
 
-/// What a client asks for. The names are those of the JSON.
+/// A pull request. The field names match the JSON.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default, rename = "")]
 pub(super) struct PullRequest {
-    /// A request for less than one message gets one.
+    /// A value below 1 is treated as 1.
     pub(super) batch: i64,
-    /// How long the request may wait; zero: for ever.
+    /// How long the request may wait. Zero means forever.
     pub(super) expires: Nanos,
     pub(super) max_bytes: i64,
     /// End the request as soon as there are no more messages.
@@ -21,16 +21,16 @@ pub(super) struct PullRequest {
     pub(super) group: String,
     pub(super) min_pending: i64,
     pub(super) min_ack_pending: i64,
-    /// The pin, for consumers that serve one client at a time.
+    /// The pin ID, for consumers that serve one client at a time.
     pub(super) id: String,
     pub(super) priority: i64,
-    /// Whether the body was an object. Others have no part in priorities.
+    /// Whether the body was a JSON object. Other requests do not take part in priority groups.
     #[serde(skip)]
     pub(super) is_object: bool,
 }
 
 impl PullRequest {
-    /// Reads an object, a number, or nothing. Other texts ask for one message.
+    /// Parses a JSON object, a number or an empty body. Any other text requests one message.
     pub(super) fn read(body: &[u8]) -> Result<PullRequest, Status> {
         let body = body.trim_ascii();
         if body.starts_with(b"{") {
@@ -51,7 +51,7 @@ impl PullRequest {
         })
     }
 
-    /// The first mistake, in nats-server's order.
+    /// Validates the request, checking in nats-server's order.
     pub(super) fn check(&self, config: &ConsumerConfig) -> Result<(), Status> {
         let exceeds = |asked: i64, limit: i64| limit > 0 && asked > limit;
         if exceeds(self.batch, config.max_batch) {
@@ -87,8 +87,8 @@ impl PullRequest {
     }
 }
 
-/// nats-server reads these bodies with another function of Go than API requests. It has its own
-/// words for the end of a text.
+/// nats-server parses pull requests with a different Go function than API requests, which words its
+/// error for truncated input differently.
 fn of_unmarshal(text: &str) -> &str {
     if text == "unexpected EOF" {
         "unexpected end of JSON input"
@@ -105,7 +105,7 @@ fn bad(reason: &str) -> Status {
 mod tests {
     use super::*;
 
-    /// The statuses are those of nats-server 2.15.1.
+    /// The expected statuses come from nats-server 2.15.1.
     #[test]
     fn bodies_are_read_as_nats_server_reads_them() {
         let config = ConsumerConfig {

@@ -1,58 +1,60 @@
-//! How a push consumer sends: to one subject, while that has a subscriber, and no faster than the
-//! client allows. *Hot path.*
+//! The pacing of a push consumer, which sends to one subject while it has a subscriber, and no
+//! faster than the client allows. *Hot path.*
 
 use super::config::ConsumerConfig;
 use super::delivery::ReplySubject;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// The receiving side of a push consumer.
+/// A push consumer's view of its subscriber.
 #[derive(Debug)]
 pub(super) struct Receiver {
     pub(super) subject: ReplySubject,
-    /// Whether the subject has a subscriber, in the right queue group if there is one.
+    /// Whether the subject has a subscriber, in the deliver group if there is one.
     pub(super) is_listening: bool,
-    /// Zero: none.
+    /// The heartbeat interval. Zero disables heartbeats.
     heartbeat: Duration,
     pub(super) next_heartbeat: Now,
     pub(super) window: Option<Window>,
     rate: Option<Rate>,
 }
 
-/// Flow control: how many bytes may be on their way to the client.
+/// The flow control window, which limits the bytes in flight to the client.
 ///
-/// When half of the window is used, the client is asked for an answer. It answers when it has
-/// handled everything before the question.
+/// When half of the window is used, the client is sent a flow control request. It responds once it
+/// has processed everything before that request.
 #[derive(Debug)]
 pub(super) struct Window {
     bytes_max: u64,
-    /// Sent, and not covered by an answer yet.
+    /// The bytes sent and not yet covered by a response.
     sent: u64,
     question: Option<Question>,
     next_number: u32,
-    /// It is that of a mirror or a source, whose heartbeats come each second.
+    /// Whether the receiver is a mirror or source, which gets a heartbeat every second.
     is_of_feed: bool,
 }
 
 #[derive(Debug)]
 struct Question {
     number: u32,
-    /// Bytes that the answer covers.
+    /// The bytes that the response will cover.
     covers: u64,
-    /// A feed has left it open for a whole heartbeat. A larger window would only fill the link.
+    /// Whether a feed has left the request unanswered for a whole heartbeat interval. A larger
+    /// window would then only fill up the link.
     is_overdue: bool,
 }
 
-/// A limit on bytes per second. After a pause, `burst` may be sent at once.
+/// A rate limit in bytes per second. After an idle period, `burst` worth of data may be sent at
+/// once.
 #[derive(Debug)]
 struct Rate {
     bytes_per_second: u64,
     burst: Duration,
-    /// When everything that was sent would have been sent at an even speed.
+    /// The time at which everything sent so far would have been sent at a steady rate.
     even: Now,
 }
 
-/// The window begins small and doubles with each answer, as nats-server's does.
+/// The window starts small and doubles with each response, as in nats-server.
 const WINDOW_BYTES_FIRST: u64 = 2 << 20;
 const WINDOW_BYTES_MAX: u64 = 32 << 20;
 
@@ -80,13 +82,13 @@ impl Receiver {
         self.rate = Rate::new(bits_per_second, burst, now);
     }
 
-    /// Whether a message may be on its way now, as far as the receiver is concerned.
+    /// Whether the receiver can accept a message now.
     pub(super) fn has_room(&self) -> bool {
         self.is_listening && self.window.as_ref().is_none_or(Window::is_open)
     }
 
-    /// The bytes at which a delivery batch must end, because a question is due or the window is
-    /// full. `None` with a rate limit, which lets messages go one by one.
+    /// Returns the size at which a batch must end, because a flow control request is due or the
+    /// window is full. Returns `None` with a rate limit, under which messages are sent one by one.
     pub(super) fn bytes_of_batch(&self) -> Option<u64> {
         let bytes = self
             .window
@@ -95,14 +97,15 @@ impl Receiver {
         self.rate.is_none().then_some(bytes)
     }
 
-    /// When the next message of this size may leave.
+    /// Returns when a message of this size may be sent.
     pub(super) fn ready_at(&self, size: u64, now: Now) -> Now {
         self.rate
             .as_ref()
             .map_or(now, |rate| rate.ready_at(size, now))
     }
 
-    /// Notes that `size` bytes were sent. Returns the number of a new question for the client.
+    /// Records that `size` bytes were sent. Returns the number of a new flow control request, if
+    /// one is due.
     pub(super) fn sent(&mut self, size: u64, now: Now) -> Option<u32> {
         self.next_heartbeat = after(now, self.heartbeat);
         if let Some(rate) = &mut self.rate {
@@ -111,7 +114,7 @@ impl Receiver {
         self.window.as_mut()?.sent(size)
     }
 
-    /// Notes that a heartbeat was sent.
+    /// Records that a heartbeat was sent.
     pub(super) fn beat(&mut self, now: Now) {
         self.next_heartbeat = after(now, self.heartbeat);
         if let Some(window) = &mut self.window
@@ -140,7 +143,7 @@ impl Window {
         (self.question.is_none() && self.sent > self.bytes_max / 2).then(|| self.ask())
     }
 
-    /// Returns the number of a new question, which covers everything that was sent.
+    /// Starts a flow control request that covers everything sent so far, and returns its number.
     pub(super) fn ask(&mut self) -> u32 {
         let number = self.next_number;
         self.next_number = number.wrapping_add(1);
@@ -152,12 +155,12 @@ impl Window {
         number
     }
 
-    /// The number of the question that has no answer yet.
+    /// Returns the number of the outstanding flow control request.
     pub(super) fn open_question(&self) -> Option<u32> {
         self.question.as_ref().map(|question| question.number)
     }
 
-    /// Returns whether this is the answer to the open question.
+    /// Handles a flow control response. Returns whether it matches the outstanding request.
     pub(super) fn answered(&mut self, number: u32) -> bool {
         let is_it = |question: &mut Question| question.number == number;
         let Some(question) = self.question.take_if(is_it) else {
@@ -196,13 +199,13 @@ impl Rate {
     }
 }
 
-/// The time that `bytes` take.
+/// Returns how long sending `bytes` takes at this rate.
 fn time_for(bytes: u64, bytes_per_second: u64) -> Duration {
     let nanos = u128::from(bytes) * 1_000_000_000 / u128::from(bytes_per_second);
     Duration::from_nanos(u64::try_from(nanos).unwrap_or(u64::MAX))
 }
 
-/// The end of a period. A period of zero never ends.
+/// Returns the end of a period. A period of zero never ends.
 fn after(now: Now, period: Duration) -> Now {
     if period.is_zero() {
         Now::NEVER

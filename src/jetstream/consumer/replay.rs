@@ -1,5 +1,5 @@
-//! Replay with the pauses of the original: messages that were stored before the consumer began come
-//! no faster than they were published. *Off the hot path.*
+//! Replay with the original timing: messages that were stored before the consumer started are
+//! delivered no faster than they were published. *Off the hot path.*
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
@@ -7,13 +7,13 @@ use trunkline_log::Sequence;
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Replay {
-    /// The first message that comes without a pause.
+    /// The first sequence that is not paced.
     until: Sequence,
-    /// When the last message was stored, and when it was delivered.
+    /// The timestamp of the last delivered message, and the time of its delivery.
     last: Option<(u64, Now)>,
 }
 
-/// Shorter pauses are left out, as nats-server does.
+/// Shorter intervals are skipped, as in nats-server.
 const SHORTEST: Duration = Duration::from_millis(1);
 
 impl Replay {
@@ -21,12 +21,12 @@ impl Replay {
         Replay { until, last: None }
     }
 
-    /// Whether a message may have to wait for its pause.
+    /// Whether this message is paced.
     pub(super) fn paces(&self, sequence: Sequence) -> bool {
         sequence < self.until
     }
 
-    /// When a message may be delivered that was stored at `time`.
+    /// Returns when a message with the timestamp `time` may be delivered.
     pub(super) fn ready_at(&self, sequence: Sequence, time: u64, now: Now) -> Now {
         let Some((last_time, delivered)) = self.last.filter(|_| self.paces(sequence)) else {
             return now;

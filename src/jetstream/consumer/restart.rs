@@ -1,5 +1,5 @@
-//! What a consumer takes over from before a restart: what the log has noted, and the deliveries
-//! that a crash has kept from being noted. *Control path.*
+//! Recovers a consumer after a restart: restores the progress in the log, and infers the deliveries
+//! that a crash left unrecorded. *Control path.*
 
 use super::cursor::Next;
 use super::{Consumer, DeliveryNumbers, Interest, Moment, Output, Rest};
@@ -9,22 +9,24 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Filter, Log, Sequence};
 
-/// Deliveries that one ack can bring back. A client that gets no answer repeats its ack.
+/// Maximum number of deliveries that one ack can recover. A client that gets no confirmation
+/// repeats its ack.
 const RECALLED_AT_ONCE: usize = 8192;
 
-/// Bytes of the acks that wait. Further ones are dropped, and their messages are delivered again.
+/// Maximum total size of buffered early acks. Further acks are dropped, and their messages are
+/// redelivered.
 const EARLY_BYTES_MAX: usize = 1 << 20;
 
-/// An ack as a client has sent it.
+/// An ack as received from a client.
 #[derive(Clone, Copy, Debug)]
 pub struct ClientAck<'a> {
     pub numbers: DeliveryNumbers,
     pub body: &'a [u8],
-    /// Empty unless the client wants an answer.
+    /// Empty unless the client wants a confirmation.
     pub reply: &'a [u8],
 }
 
-/// Acks that have come after a restart, before the consumer could look at their messages.
+/// Acks that arrived after a restart, before the consumer could examine their messages.
 #[derive(Debug, Default)]
 pub(super) struct EarlyAcks {
     acks: VecDeque<EarlyAck>,
@@ -78,7 +80,7 @@ impl EarlyAcks {
 }
 
 impl Consumer {
-    /// Takes over a saved state, as far as its messages still exist.
+    /// Restores a saved state, omitting messages that no longer exist.
     pub(super) fn restore(&mut self, state: &ConsumerState, log: &Log, now: Now) {
         let filter = self.cursor.filter();
         let mut name = Vec::new();
@@ -90,14 +92,14 @@ impl Consumer {
             is_stored
         };
         self.progress.restore(state, is_stored, now);
-        // With keys, no delivery has left without its record.
+        // With per-key ordering, no delivery is sent before its record is durable.
         if !self.orders_keys() {
             self.unnoted_before = log.state().last + 1;
         }
     }
 
-    /// [`Consumer::ack`] for an ack that may be from before a crash. It waits, in order, until the
-    /// consumer can tell which deliveries it shows.
+    /// Like [`Consumer::ack`], for an ack that may refer to a delivery from before a crash. Such
+    /// acks are queued in order until the consumer can tell which deliveries they imply.
     #[inline]
     pub fn handle_ack(
         &mut self,
@@ -119,7 +121,7 @@ impl Consumer {
         }
     }
 
-    /// Does one slice of the acks that wait.
+    /// Processes one slice of the queued early acks.
     pub(super) fn take_early_acks(
         &mut self,
         log: &Log,
@@ -144,9 +146,10 @@ impl Consumer {
         Rest::Idle
     }
 
-    /// An ack for a message that the consumer has yet to deliver shows that the message was
-    /// delivered just before a crash, and so were those before it. They are pending again, so that
-    /// their acks count. An ack from before a reset shows nothing. [`Rest::Idle`]: it is done.
+    /// Recovers the deliveries that an ack implies. An ack for a seemingly undelivered message
+    /// proves that it, and all messages before it, were delivered just before a crash. They become
+    /// pending again, so that their acks count. An ack from before a reset proves nothing. Returns
+    /// [`Rest::Idle`] when finished.
     #[inline]
     fn recall_delivery(&mut self, numbers: &DeliveryNumbers, log: &Log, time: Moment) -> Rest {
         let acked = numbers.stream_sequence;
@@ -186,7 +189,8 @@ impl Consumer {
     }
 }
 
-/// Whether a stored message is known to match, without a read. `name` is a buffer.
+/// Whether a stored message is known to match the filter, without reading from disk. `name` is a
+/// scratch buffer.
 fn matches(filter: &Filter, sequence: Sequence, log: &Log, name: &mut Vec<u8>) -> bool {
     let subject = log.is_indexed(sequence).then(|| log.subject_of(sequence));
     subject.flatten().is_some_and(|subject| {

@@ -1,4 +1,4 @@
-//! Why a consumer with work to do makes no progress. *Control path*, for operators.
+//! Diagnoses why a consumer with work to do makes no progress. *Control path*, for operators.
 
 use super::activity::Retry;
 use super::pending::Unacked;
@@ -9,30 +9,31 @@ use trunkline_api::requests::Stall;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence};
 
-/// A consumer that is short of clients or of acks for less than this is only busy, however short
-/// its own times are.
+/// A consumer that lacks clients or acks for less than this is considered busy, not stalled,
+/// however short its own timeouts are.
 const PATIENCE: Duration = Duration::from_secs(10);
 /// A batch worker pulls, finishes its messages and disconnects. It counts as missing only if it has
 /// not returned within this time.
 pub const BATCH_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
-/// A message holds the ack floor back from this delivery on. One retry is usual.
+/// The delivery count from which a message is considered to hold back the ack floor. One retry is
+/// normal.
 const DELIVERIES_TO_STALL: u32 = 3;
 
-/// A delivered message without an ack, as operators see it.
+/// A pending message, as shown to operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub struct PendingMessage {
     pub stream_seq: Sequence,
-    /// Of its first delivery.
+    /// The consumer sequence of the first delivery.
     pub consumer_seq: u64,
     pub deliveries: u32,
-    /// What it waits for: `ack`, `delay`, `client` or `dead_letter`.
+    /// What the message is waiting for: `ack`, `delay`, `client` or `dead_letter`.
     pub awaits: &'static str,
-    /// While it waits for its ack: the time since its delivery, or the last sign of progress.
+    /// While it awaits its ack: the time since its delivery or the latest in-progress ack.
     pub held_ms: u128,
 }
 
 impl Consumer {
-    /// Why it is stuck, if it is.
+    /// Returns why the consumer is stalled, if it is.
     pub fn stall(&self, now: Now) -> Option<Stall> {
         if let Some(Err(why)) = &self.owner_verdict {
             return Some(Stall::Forbidden(why.clone()));
@@ -55,7 +56,7 @@ impl Consumer {
             .pending()
             .first()
             .map_or(0, |first| first.deliveries);
-        // A job may take the whole wait for its ack, and its worker is silent meanwhile.
+        // A job may take the whole ack wait, during which its worker is silent.
         let ack_wait = self.progress.waits().after(deliveries.max(1));
         let patience = PATIENCE.max(ack_wait.unwrap_or_default());
         let silent = acked.min(now.since(self.activity.last_nak()));
@@ -65,7 +66,7 @@ impl Consumer {
             && silent >= patience;
         let has_work = self.cursor.left() + self.deliverable_deferred() > 0
             || self.progress.pending().has_again();
-        // Clients that work on their messages do not pull meanwhile.
+        // Clients do not pull while they are processing messages.
         let is_worked_on = self.progress.pending().len() > self.progress.pending().again_len();
         if has_work && !has_client && !is_worked_on && delivered.min(acked) >= patience {
             (!self.is_between_batches(now)).then_some(Stall::NoClient)
@@ -96,13 +97,13 @@ impl Consumer {
             && last_pull.is_some_and(|at| now.since(at) < BATCH_INTERVAL_MAX)
     }
 
-    /// Whether a message has had more deliveries than are usual, and than `backoff` plans.
+    /// Whether a delivery count exceeds both what is normal and what `backoff` plans for.
     fn is_beyond_retries(&self, deliveries: u32) -> bool {
         deliveries >= DELIVERIES_TO_STALL && deliveries as usize > self.progress.waits().steps.len()
     }
 
-    /// Acks must not pay for a clock of the floor. So its time counts from the first look that has
-    /// found the same message at the front.
+    /// Detects a stuck ack floor. To keep acks cheap, the floor has no timestamp. Its age counts
+    /// from the first check that found the current message at the front.
     fn floor_stall(&self, now: Now) -> Option<Stall> {
         let first = self.progress.pending().first()?;
         if self.first_pending_seen.get().0 != first.sequence {
@@ -114,12 +115,12 @@ impl Consumer {
         (is_failing && !self.is_dead(first.sequence)).then_some(Stall::AckFloor { deliveries })
     }
 
-    /// The message that the ack floor waits for.
+    /// Returns the message that holds back the ack floor.
     pub fn first_pending(&self) -> Option<Sequence> {
         self.progress.pending().first().map(|first| first.sequence)
     }
 
-    /// The messages without an ack, in stream order.
+    /// Iterates over the pending messages in stream order.
     pub fn pending_messages(&self, now: Now) -> impl Iterator<Item = PendingMessage> {
         let awaits = |one: &Unacked| match one.ack_deadline(self.progress.waits()) {
             _ if self.is_dead(one.sequence) => "dead_letter",
@@ -139,7 +140,7 @@ impl Consumer {
             })
     }
 
-    /// The age of the oldest message that it has yet to deliver, or to get an ack for.
+    /// Returns the age of the oldest message that is undelivered or unacked.
     pub fn age_of_backlog(&self, log: &Log, time: Moment) -> Option<Duration> {
         let next = (self.cursor.left() > 0).then(|| self.cursor.next());
         let first = self.first_pending().into_iter().chain(next).min()?;

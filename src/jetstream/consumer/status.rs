@@ -1,5 +1,5 @@
-//! Messages of the consumer itself: header blocks with a code and a text. Clients compare the
-//! texts, so they are nats-server's. *Both paths.*
+//! The status messages that a consumer sends: header blocks with a code and a text. Clients match
+//! on the texts, so they are the same as nats-server's. *Both paths.*
 
 use crate::json::Nanos;
 use std::fmt;
@@ -7,7 +7,7 @@ use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_log::Sequence;
 
-/// What a pull request has not got yet.
+/// The part of a pull request that was not delivered.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unfilled {
     pub messages: i64,
@@ -19,7 +19,7 @@ pub enum Status {
     IdleHeartbeat {
         consumer_sequence: u64,
         stream_sequence: Sequence,
-        /// The subject whose answer the consumer waits for.
+        /// The reply subject of the outstanding flow control request.
         stalled: Option<Box<[u8]>>,
     },
     FlowControl,
@@ -38,14 +38,15 @@ pub enum Status {
     LeadershipChange,
     ServerShutdown(Unfilled),
     RequiredApiLevel,
-    /// The request has a pin that is no longer valid.
+    /// The request's pin ID is no longer valid.
     WrongPin(Unfilled),
-    /// The request has a pin, but another client has the valid one.
+    /// The request has a pin ID, but another client is pinned.
     PinMismatch,
 }
 
 impl Status {
-    /// `None` if it refuses nothing: most pulls end with a status.
+    /// Returns the failure to report, or `None` if this status is not a rejection. Most pulls end
+    /// with some status.
     #[inline]
     pub fn failure(&self) -> Option<Failure> {
         let (name, is_expected) = match self {
@@ -63,7 +64,7 @@ impl Status {
             Status::ExpiresTooLate(_) => ("max_expires", false),
             Status::BytesTooMany(_) => ("max_bytes", false),
             Status::TooManyWaiting => ("max_waiting", false),
-            // A pull for so many bytes ends like this whenever the next message does not fit.
+            // A pull with a byte limit ends this way whenever the next message does not fit.
             Status::MessageTooLarge(_) => ("message_exceeds_pull", true),
             Status::ConsumerDeleted => ("consumer_deleted", true),
             Status::WrongPin(_) | Status::PinMismatch => ("wrong_pin", true),
@@ -79,7 +80,7 @@ impl Status {
     }
 }
 
-/// The header block.
+/// Formats the status as a header block.
 impl fmt::Display for Status {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("NATS/1.0 ")?;
@@ -140,7 +141,7 @@ impl fmt::Display for Unfilled {
 mod tests {
     use super::*;
 
-    /// Expected blocks are those of nats-server 2.15.1.
+    /// The expected blocks come from nats-server 2.15.1.
     #[test]
     fn blocks_are_nats_servers() {
         let unfilled = Unfilled {

@@ -1,9 +1,13 @@
-//! The reply subjects of deliveries, which clients answer to: `$JS.ACK.…` for acks and `$JS.FC.…`
-//! for flow control. *Hot path.*
+//! The reply subjects of deliveries: `$JS.ACK.…` for acks and `$JS.FC.…` for flow control. *Hot
+//! path.*
 //!
-//! There are two forms. The older one is what nats-server writes unless told otherwise, and so do
-//! we. The newer one (`js_ack_fc_v2`) also names the domain and the account, and may get further
-//! tokens at its end. Both are always read.
+//! ```text
+//! older:  $JS.ACK.stream.consumer.deliveries.stream_seq.consumer_seq.time.pending
+//! newer:  $JS.ACK.domain.account_hash.stream.consumer.(the same five numbers)
+//! ```
+//!
+//! Like nats-server, we write the older form by default. The newer form (`js_ack_fc_v2`) adds the
+//! domain and the account, and may gain more tokens at its end. Both forms are always accepted.
 
 mod template;
 
@@ -14,11 +18,11 @@ use trunkline_base::bytes::write_decimal;
 use trunkline_log::Sequence;
 use trunkline_protocols::events::server_hash;
 
-/// Which form a server writes, and what the newer one has before the name of a stream.
+/// Which form the server writes, and the tokens that precede the stream name in the newer form.
 #[derive(Clone, Debug, Default)]
 pub struct AckForm {
     writes_newer: bool,
-    /// The domain and the hash of the account. Empty until the account is known.
+    /// The domain and the account hash. Empty until the account is known.
     origin: Box<str>,
 }
 
@@ -30,7 +34,7 @@ impl AckForm {
         }
     }
 
-    /// The form for the streams of one account.
+    /// Specializes the form for the streams of one account.
     #[must_use]
     pub fn of_account(&self, domain: &str, account: &str) -> AckForm {
         let domain = if domain.is_empty() { "_" } else { domain };
@@ -40,7 +44,7 @@ impl AckForm {
         }
     }
 
-    /// The tokens that stand for a stream in the subjects that the server writes.
+    /// Returns the tokens that identify a stream in the subjects that this server writes.
     pub fn stream_tokens(&self, stream: &str) -> Box<str> {
         if self.writes_newer {
             self.newer_tokens(stream).into()
@@ -49,29 +53,29 @@ impl AckForm {
         }
     }
 
-    /// The tokens that stand for a stream in the newer form.
+    /// Returns the tokens that identify a stream in the newer form.
     pub fn newer_tokens(&self, stream: &str) -> String {
         format!("{}.{stream}", self.origin)
     }
 }
 
-/// What the ack subject of a delivery tells the client.
+/// The delivery metadata encoded in an ack subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DeliveryNumbers {
-    /// How often the message was delivered, with this time.
+    /// The message's delivery count, including this delivery.
     pub deliveries: u64,
     pub stream_sequence: Sequence,
     pub consumer_sequence: u64,
     /// When the message was stored, in nanoseconds since the epoch.
     pub time: u64,
-    /// Messages that the consumer has not delivered yet.
+    /// The number of messages that the consumer has yet to deliver.
     pub pending: u64,
 }
 
 /// The consumer that a reply subject names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConsumerAddress<'a> {
-    /// `None` in the older form, and where the server has no domain.
+    /// `None` in the older form, or if the server has no domain.
     pub domain: Option<&'a [u8]>,
     /// `None` in the older form.
     pub account_hash: Option<&'a [u8]>,
@@ -82,13 +86,13 @@ pub struct ConsumerAddress<'a> {
 const ACK: &[u8] = b"$JS.ACK.";
 const FLOW_CONTROL: &[u8] = b"$JS.FC.";
 
-/// Tokens after the consumer's name.
+/// The number of tokens after the consumer's name.
 const NUMBERS: usize = 5;
 
-/// Digits of the highest number.
+/// The number of digits in `u64::MAX`.
 const DIGITS_MAX: usize = 20;
 
-/// The two digits of each number below 100.
+/// Lookup table with the two ASCII digits of each number below 100.
 const PAIRS: [[u8; 2]; 100] = {
     let mut pairs = [[0; 2]; 100];
     let mut number = 0;
@@ -100,13 +104,13 @@ const PAIRS: [[u8; 2]; 100] = {
 };
 
 impl DeliveryNumbers {
-    /// Appends the subject to `subject`. `stream` is from [`AckForm::stream_tokens`].
+    /// Appends the ack subject to `subject`. `stream` comes from [`AckForm::stream_tokens`].
     pub fn write(&self, stream: &str, consumer: &str, subject: &mut Vec<u8>) {
         subject.extend_from_slice(ACK);
         subject.extend_from_slice(stream.as_bytes());
         subject.push(b'.');
         subject.extend_from_slice(consumer.as_bytes());
-        // From the end, so that all numbers are one copy.
+        // Format backwards into a buffer, so that all numbers are appended with one copy.
         let mut numbers = [0; NUMBERS * (1 + DIGITS_MAX)];
         let mut start = numbers.len();
         for number in self.in_order().into_iter().rev() {
@@ -116,7 +120,7 @@ impl DeliveryNumbers {
         subject.extend_from_slice(&numbers[start..]);
     }
 
-    /// The length of the subject.
+    /// Returns the length of the ack subject.
     pub(super) fn subject_len(&self, stream: &str, consumer: &str) -> usize {
         let numbers = self.in_order().map(|number| 1 + digits(number));
         ACK.len() + stream.len() + 1 + consumer.len() + numbers.iter().sum::<usize>()
@@ -133,21 +137,21 @@ impl DeliveryNumbers {
     }
 }
 
-/// Reads an ack subject. `None` if the number of tokens is wrong.
+/// Parses an ack subject. Returns `None` if it has the wrong number of tokens.
 ///
-/// Clients may send anything. A token that is no number, or too large a one, becomes the highest
-/// number: no message has it.
+/// Clients may send anything. A token that is not a number, or that overflows, becomes `u64::MAX`,
+/// which matches no message.
 pub fn read_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, DeliveryNumbers)> {
     let (address, numbers) = split_ack(subject)?;
     Some((address, read_numbers(numbers)))
 }
 
-/// The consumer of an ack subject, and the tokens behind its name.
+/// Splits an ack subject into the consumer's address and the tokens after its name.
 pub(super) fn split_ack(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
     read_address(subject.strip_prefix(ACK)?, NUMBERS, true)
 }
 
-/// Reads the tokens behind the name of a consumer.
+/// Parses the tokens after the consumer's name.
 pub(super) fn read_numbers(mut rest: &[u8]) -> DeliveryNumbers {
     let mut number = || take_decimal(&mut rest);
     DeliveryNumbers {
@@ -159,12 +163,14 @@ pub(super) fn read_numbers(mut rest: &[u8]) -> DeliveryNumbers {
     }
 }
 
-/// Reads the subject of an answer to flow control: the consumer, and the number of the question.
+/// Parses the subject of a flow control response into the consumer's address and the request's
+/// number.
 pub fn read_flow_control(subject: &[u8]) -> Option<(ConsumerAddress<'_>, &[u8])> {
     read_address(subject.strip_prefix(FLOW_CONTROL)?, 1, false)
 }
 
-/// The subject that asks a client to answer when it has handled everything so far.
+/// Builds the reply subject of a flow control request, which the client answers once it has
+/// processed all earlier messages.
 pub(super) fn flow_control(stream: &str, consumer: &str, question: u32) -> Vec<u8> {
     let mut subject = FLOW_CONTROL.to_vec();
     subject.extend_from_slice(stream.as_bytes());
@@ -175,7 +181,8 @@ pub(super) fn flow_control(stream: &str, consumer: &str, question: u32) -> Vec<u
     subject
 }
 
-/// Splits the names off. The older form has `tail` tokens after them, the newer one too, or more.
+/// Splits off the consumer's address. Exactly `tail` tokens must follow, except that the newer form
+/// may have more if `may_have_more` is set.
 fn read_address(
     subject: &[u8],
     tail: usize,
@@ -204,7 +211,7 @@ fn read_address(
     Some((address, parts.next()?))
 }
 
-/// Takes the next token off, with its dot, and reads it as a number.
+/// Consumes the next token and its dot, and parses the token as a number.
 #[inline]
 pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
     let mut number = 0_u64;
@@ -221,7 +228,7 @@ pub(super) fn take_decimal(rest: &mut &[u8]) -> u64 {
     number
 }
 
-/// Reads any token.
+/// The slow path of `take_decimal`, which handles any token.
 #[cold]
 fn read_decimal(token: &[u8]) -> u64 {
     let digit = |byte: u8| byte.is_ascii_digit().then(|| u64::from(byte - b'0'));
@@ -230,7 +237,7 @@ fn read_decimal(token: &[u8]) -> u64 {
     number.filter(|_| !token.is_empty()).unwrap_or(u64::MAX)
 }
 
-/// Writes a number to the end of `room`. Returns where it begins.
+/// Formats a number at the end of `room`. Returns the offset of its first digit.
 #[inline]
 fn write_before(mut number: u64, room: &mut [u8]) -> usize {
     let mut start = room.len();
@@ -258,7 +265,7 @@ mod tests {
         read_ack(subject.as_bytes()).map(|(_, numbers)| numbers.stream_sequence)
     }
 
-    /// As nats-server 2.15.1 wrote it.
+    /// The expected subject comes from nats-server 2.15.1.
     #[test]
     fn writes_what_nats_server_writes() {
         let numbers = DeliveryNumbers {

@@ -1,31 +1,31 @@
-//! The ack subjects of consecutive deliveries, which differ in a few digits. *Hot path.*
+//! Fast formatting of the ack subjects of consecutive deliveries, which differ in only a few
+//! digits. *Hot path.*
 //!
-//! Gain: `stream-consume` takes 26 % more processor time without the template, and 6 % more without
-//! `AckLength`.
+//! `stream-consume` uses 26 % more CPU time without the template, and 6 % more without `AckLength`.
 
 use super::{ACK, DeliveryNumbers, NUMBERS, PAIRS, digits};
 
-/// Writes the first ack subject of a delivery batch, and changes its digits in place for the
-/// further ones.
+/// Formats the first ack subject of a delivery batch, and then patches its digits in place for each
+/// later one.
 #[derive(Debug)]
 pub struct AckTemplate<'a> {
     stream: &'a str,
     consumer: &'a str,
-    /// Empty before the first subject.
+    /// Empty until the first subject is formatted.
     text: &'a mut Vec<u8>,
     fields: [Field; NUMBERS],
 }
 
-/// A number in the text.
+/// One number in the formatted subject.
 #[derive(Clone, Copy, Debug, Default)]
 struct Field {
     number: u64,
-    /// The place of its last digit.
+    /// The offset of the number's last digit.
     last: usize,
 }
 
 impl<'a> AckTemplate<'a> {
-    /// `stream` is from [`AckForm::stream_tokens`](super::AckForm::stream_tokens).
+    /// `stream` comes from [`AckForm::stream_tokens`](super::AckForm::stream_tokens).
     #[inline]
     pub fn new(stream: &'a str, consumer: &'a str, buffer: &'a mut Vec<u8>) -> AckTemplate<'a> {
         buffer.clear();
@@ -37,7 +37,7 @@ impl<'a> AckTemplate<'a> {
         }
     }
 
-    /// The subject with these numbers.
+    /// Returns the ack subject for `numbers`.
     #[inline]
     pub fn subject(&mut self, numbers: &DeliveryNumbers) -> &[u8] {
         let text = &mut self.text[..];
@@ -60,7 +60,8 @@ impl<'a> AckTemplate<'a> {
 }
 
 impl Field {
-    /// Returns `false` if the new number has another length. Then the text must be written anew.
+    /// Patches the number in `text`. Returns `false` if its digit count changes, in which case the
+    /// subject must be reformatted.
     #[inline]
     fn change(&mut self, new: u64, text: &mut [u8]) -> bool {
         let old = std::mem::replace(&mut self.number, new);
@@ -78,8 +79,8 @@ impl Field {
     }
 }
 
-/// Turns the number `old` at the end of `text` into `new`, from the last digit up to the highest
-/// one that differs. Returns whether both have the same length.
+/// Overwrites the number `old` at the end of `text` with `new`, from the last digit up to the most
+/// significant one that differs. Returns whether both have the same digit count.
 #[inline]
 fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
     let mut end = text.len();
@@ -100,14 +101,14 @@ fn overwrite(mut old: u64, mut new: u64, text: &mut [u8]) -> bool {
     true
 }
 
-/// Tells the length of ack subjects. It counts digits only when a number has got another length.
+/// Computes the lengths of ack subjects, recounting a number's digits only when its width changes.
 #[derive(Debug)]
 pub(in crate::consumer) struct AckLength {
     total: usize,
     widths: [Width; NUMBERS],
 }
 
-/// All numbers with so many digits.
+/// The range of numbers that have `digits` digits.
 #[derive(Clone, Copy, Debug, Default)]
 struct Width {
     digits: usize,
@@ -145,7 +146,7 @@ impl AckLength {
         }
     }
 
-    /// The length of the subject with these numbers.
+    /// Returns the length of the ack subject for `numbers`.
     #[inline]
     pub(in crate::consumer) fn of(&mut self, numbers: &DeliveryNumbers) -> usize {
         for (width, number) in self.widths.iter_mut().zip(numbers.in_order()) {
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    /// A number of any length, often near a power of ten or the highest one.
+    /// Generates numbers of any length, often close to a power of ten or to `u64::MAX`.
     fn number() -> impl Strategy<Value = u64> {
         prop_oneof![
             (any::<u64>(), 0..64).prop_map(|(number, shift)| number >> shift),

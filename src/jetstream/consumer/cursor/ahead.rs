@@ -1,20 +1,21 @@
-//! The messages ahead of a cursor, as far as they can be read at once. *Hot path.*
+//! Iterates over the messages ahead of a cursor, as long as they can be read immediately. *Hot
+//! path.*
 //!
-//! Gain: `stream-filtered` takes 26 % more processor time if it does not remember which subjects
-//! match.
+//! Without the cache of matching subjects, `stream-filtered` uses 26 % more CPU time.
 
 use super::{Cursor, Lasts};
 use trunkline_log::{Log, Sequence, Stored, Verdicts};
 
-/// A consumer with wildcards that is so many sequences behind remembers which subjects match.
+/// A consumer with wildcard filters caches which subjects match once it lags by this many
+/// sequences.
 const FAR_BEHIND: u64 = 1024;
 
-/// Gives the messages that [`Cursor::peek`] would name one after the other. It ends early where
-/// that needs a read or a longer search, and behind the last messages of subjects.
+/// Yields the messages that successive calls to [`Cursor::peek`] would return. It stops early where
+/// that would need a read or a longer search, and at the end of the last-per-subject list.
 #[derive(Debug)]
 pub(in crate::consumer) struct Ahead<'a> {
     stored: trunkline_log::Cursor<'a>,
-    /// The last messages of subjects, with the place of the next one.
+    /// The last-per-subject list, and the index of its next entry.
     lasts: Option<(&'a Lasts, usize)>,
 }
 
@@ -45,7 +46,7 @@ impl Cursor {
         self.verdicts = are_useful.then(|| Verdicts::before(end));
     }
 
-    /// Goes on behind the first `count` messages ahead, of which `last` is the last one.
+    /// Advances past the next `count` messages, the last of which is `last`.
     #[inline]
     pub(in crate::consumer) fn pass_batch(&mut self, count: u64, last: Sequence) {
         self.next = last + 1;
@@ -65,7 +66,8 @@ impl Cursor {
 }
 
 impl Ahead<'_> {
-    /// No further message matches before this sequence. `None` among the last ones of subjects.
+    /// Returns the sequence before which no further message matches, or `None` within the
+    /// last-per-subject list.
     pub(in crate::consumer) fn searched_to(&self) -> Option<Sequence> {
         self.lasts.is_none().then(|| self.stored.next_sequence())
     }

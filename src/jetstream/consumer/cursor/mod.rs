@@ -1,10 +1,11 @@
-//! Which message a consumer delivers next for the first time, and how many are left. *Hot path.*
+//! Tracks the next message that a consumer delivers for the first time, and how many are left. *Hot
+//! path.*
 //!
 //! Invariants
-//! - The number of messages left is exact as soon as [`Cursor::prepare`] is done. Appends, removals
-//!   and deliveries keep it so. It is counted again only if the segment of the cursor is dropped.
-//! - With the policy "last per subject", the cursor has a list of the last messages at the time of
-//!   its creation. After these it goes on like any other.
+//! - The number of messages left is exact once [`Cursor::prepare`] has finished. Appends, removals
+//!   and deliveries keep it up to date. It is only recounted if the cursor's segment is dropped.
+//! - With the last-per-subject policy, the cursor lists the last message of each subject as of its
+//!   creation. After that list, it continues like any other cursor.
 
 mod ahead;
 
@@ -18,23 +19,23 @@ use trunkline_log::{Count, Filter, Found, Leading, Listing, Log, Sequence, Subje
 #[derive(Debug)]
 pub(super) struct Cursor {
     filter: Filter,
-    /// The first message that was not looked at.
+    /// The first sequence not yet examined.
     next: Sequence,
     work: Work,
-    /// Messages that match, at or after `next` and behind `lasts`.
+    /// The number of matching messages at or after `next`, excluding those in `lasts`.
     left: u64,
-    /// The last messages of subjects that are still to come.
+    /// The last-per-subject messages that are still to be delivered.
     lasts: Option<Box<Lasts>>,
-    /// Which subjects match, while it is far behind.
+    /// Caches which subjects match, while the cursor lags far behind.
     verdicts: Option<Box<Verdicts>>,
 }
 
-/// What is left to do before the first delivery.
+/// The preparation that remains before the first delivery.
 #[derive(Debug)]
 enum Work {
-    /// Find the first message that is not older than this time.
+    /// Find the first message stored at or after this time.
     Time(u64),
-    /// Look at the subjects: for their last messages, or only for the last one of all.
+    /// Scan the subjects for their last messages or, if `only_last`, for the latest of these.
     Subjects {
         at: Listing,
         only_last: bool,
@@ -43,44 +44,45 @@ enum Work {
     Done,
 }
 
-/// Last messages of their subjects, ascending.
+/// The last message of each subject, in ascending order.
 #[derive(Debug, Default)]
 struct Lasts {
-    /// A message that is removed keeps its place.
+    /// A removed message keeps its slot.
     sequences: Vec<Sequence>,
-    /// For each of them, whether it is removed.
+    /// For each entry of `sequences`, whether the message was removed.
     are_gone: Vec<bool>,
-    /// The first one that is not delivered.
+    /// The index of the first undelivered entry.
     at: usize,
-    /// Those not delivered that still exist.
+    /// The number of undelivered messages that still exist.
     left: u64,
-    /// All are before this sequence, and the cursor goes on here after them.
+    /// All entries are below this sequence, at which the cursor continues afterwards.
     end: Sequence,
-    /// While the list is not complete: how long it may become.
+    /// While the list is being built, an upper bound on its length.
     len_max: usize,
-    /// Messages that were removed before the list was complete and in order.
+    /// Messages that were removed before the list was complete and sorted.
     removed_early: Vec<Sequence>,
-    /// All messages up to this one were.
+    /// All messages up to this sequence were dropped before the list was complete.
     dropped_early: Sequence,
 }
 
-/// The next message, if there is one.
+/// The result of searching for the next message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Message(Sequence),
-    /// The search goes on in a later slice.
+    /// The search continues in a later slice.
     Searching,
     End,
 }
 
 impl Cursor {
-    /// A cursor at the place that the policy names. `start` is the sequence or the time for
+    /// Creates a cursor at the start position of `policy`. `start` is the sequence or time, for
     /// policies that need one.
     pub(super) fn new(filter: Filter, policy: DeliverPolicy, start: u64, log: &Log) -> Cursor {
         let state = log.state();
         let end = state.last + 1;
         let mut work = Work::Done;
-        // After a loss, a stream ends in skipped sequences. The cursor then searches before them.
+        // After a loss, a stream ends in skipped sequences, and the last message must be searched
+        // for.
         let has_skipped = || {
             let skipped = end.saturating_sub(EARLY_SEQUENCES_MAX);
             state.first < skipped && log.first_in(skipped, state.last).is_none()
@@ -96,7 +98,7 @@ impl Cursor {
                 };
                 state.first
             }
-            // A start in the future stays.
+            // A start beyond the end of the stream is kept.
             DeliverPolicy::ByStartSequence => start,
             DeliverPolicy::ByStartTime => log.find_time(start).unwrap_or_else(|| {
                 work = Work::Time(start);
@@ -113,7 +115,7 @@ impl Cursor {
         cursor
     }
 
-    /// A cursor that goes on at `next`.
+    /// Creates a cursor that resumes at `next`.
     pub(super) fn at(filter: Filter, next: Sequence) -> Cursor {
         Cursor {
             filter,
@@ -125,8 +127,8 @@ impl Cursor {
         }
     }
 
-    /// A cursor that was on its way through the last messages of subjects before `lasts_end`.
-    /// Subjects with newer messages since are left out: the newer ones come later.
+    /// Resumes a cursor within the last-per-subject messages before `lasts_end`. Subjects that have
+    /// received newer messages since are omitted, because the newer messages are delivered later.
     pub(super) fn among_lasts(filter: Filter, next: Sequence, lasts_end: Sequence) -> Cursor {
         let mut cursor = Cursor::at(filter, next);
         if next < lasts_end {
@@ -139,7 +141,8 @@ impl Cursor {
         cursor
     }
 
-    /// About the memory for its verdicts and the last messages of subjects, found or not.
+    /// Returns the approximate memory used by the match cache and the last-per-subject list,
+    /// including entries not found yet.
     pub(super) fn bytes(&self) -> usize {
         let lasts = self.lasts.as_ref().map_or(0, |lasts| {
             lasts.sequences.len().max(lasts.len_max) * (size_of::<Sequence>() + 1)
@@ -151,27 +154,27 @@ impl Cursor {
         &self.filter
     }
 
-    /// The first message that was not looked at.
+    /// Returns the first sequence not yet examined.
     pub(super) fn next(&self) -> Sequence {
         self.next
     }
 
-    /// Where the part with last messages ends; 0 if the cursor is past it.
+    /// Returns the end of the last-per-subject range, or 0 if the cursor is past it.
     pub(super) fn lasts_end(&self) -> Sequence {
         self.lasts.as_ref().map_or(0, |lasts| lasts.end)
     }
 
-    /// Messages left to deliver.
+    /// Returns the number of messages left to deliver.
     pub(super) fn left(&self) -> u64 {
         self.left + self.lasts.as_ref().map_or(0, |lasts| lasts.left)
     }
 
-    /// Whether [`Cursor::prepare`] is done.
+    /// Whether [`Cursor::prepare`] has finished.
     pub(super) fn is_prepared(&self) -> bool {
         matches!(self.work, Work::Done)
     }
 
-    /// Whether it is known where the deliver policy begins.
+    /// Whether the start position of the deliver policy has been resolved.
     pub(super) fn is_placed(&self) -> bool {
         !matches!(
             self.work,
@@ -183,7 +186,8 @@ impl Cursor {
         )
     }
 
-    /// Does one slice of the work before the first delivery. [`Rest::Idle`]: all is done.
+    /// Does one slice of the preparation for the first delivery. Returns [`Rest::Idle`] when
+    /// finished.
     #[inline]
     pub(super) fn prepare(&mut self, log: &Log) -> Rest {
         match &mut self.work {
@@ -232,7 +236,7 @@ impl Cursor {
         }
     }
 
-    /// The next message. It stays the next one until [`Cursor::pass`].
+    /// Returns the next message without consuming it. [`Cursor::pass`] consumes it.
     pub(super) fn peek(&mut self, log: &Log) -> Next {
         if let Some(sequence) = self.lasts.as_mut().and_then(|lasts| lasts.peek()) {
             return Next::Message(sequence);
@@ -253,7 +257,7 @@ impl Cursor {
         }
     }
 
-    /// Goes on behind the message that [`Cursor::peek`] has named.
+    /// Advances past the message that [`Cursor::peek`] returned.
     pub(super) fn pass(&mut self, sequence: Sequence) {
         self.next = sequence + 1;
         match &mut self.lasts {
@@ -272,19 +276,20 @@ impl Cursor {
         }
     }
 
-    /// So many messages that match were appended, with consecutive sequences. Returns how many of
-    /// them it will deliver.
+    /// Handles `count` appended, matching messages with consecutive sequences. Returns how many of
+    /// them the cursor will deliver.
     #[inline]
     pub(super) fn appended(&mut self, first: Sequence, count: u64) -> u64 {
         let ahead = count.saturating_sub(self.next.saturating_sub(first));
-        // A count that is under way will find them.
+        // Otherwise the pending count will include them.
         if matches!(self.work, Work::Done) {
             self.left += ahead;
         }
         ahead
     }
 
-    /// A message that matches is gone. Returns whether the cursor is known to have had it ahead.
+    /// Handles the removal of a matching message. Returns whether it is known to have been ahead of
+    /// the cursor.
     pub(super) fn removed(&mut self, sequence: Sequence) -> bool {
         let is_listing = matches!(self.work, Work::Subjects { .. });
         let was_ahead = !is_listing && self.is_placed() && self.will_deliver(sequence);
@@ -304,7 +309,7 @@ impl Cursor {
         was_ahead
     }
 
-    /// The leading segment is gone, with so many messages that match.
+    /// Handles the removal of the leading segment, in which `matching` messages matched.
     pub(super) fn dropped(&mut self, segment: &Leading, matching: u64) {
         let counted_from = self.lasts.as_ref().map_or(self.next, |lasts| lasts.end);
         match &mut self.work {
@@ -326,7 +331,7 @@ impl Cursor {
         }
     }
 
-    /// Whether a message that matches will be delivered for the first time.
+    /// Whether a matching message still awaits its first delivery.
     pub(super) fn will_deliver(&self, sequence: Sequence) -> bool {
         let is_listing = matches!(self.work, Work::Subjects { .. });
         match &self.lasts {
@@ -335,18 +340,18 @@ impl Cursor {
         }
     }
 
-    /// No message before `first` matches.
+    /// Skips ahead, given that no message before `first` matches.
     pub(super) fn skip_to(&mut self, first: Sequence) {
         assert!(self.lasts.is_none(), "the lasts decide about the place");
         self.next = self.next.max(first);
     }
 
-    /// Goes on at `next`, before or behind the present place.
+    /// Moves the cursor to `next`, backwards or forwards.
     pub(super) fn restart(&mut self, next: Sequence) {
         *self = Cursor::at(std::mem::take(&mut self.filter), next);
     }
 
-    /// Looks for other messages from here on.
+    /// Replaces the filter, keeping the position.
     pub(super) fn set_filter(&mut self, filter: Filter) {
         let new = Cursor::among_lasts(filter, self.next, self.lasts_end());
         let before = std::mem::replace(self, new);
@@ -368,7 +373,7 @@ impl Lasts {
         })
     }
 
-    /// Adds the last message of each subject, if it is at or after `from` and before the end.
+    /// Adds the last message of each of `subjects`, if it is in `from..self.end`.
     fn add(&mut self, log: &Log, from: Sequence, subjects: &[SubjectId]) {
         let states = subjects.iter().filter_map(|id| log.subject_state(*id));
         let wanted = from..self.end;
@@ -381,7 +386,7 @@ impl Lasts {
         self.len_max = usize::try_from(log.state().subjects).unwrap_or(0);
     }
 
-    /// All subjects were looked at.
+    /// Finalizes the list after all subjects have been scanned.
     fn complete(&mut self) {
         self.len_max = 0;
         self.sequences.sort_unstable();
@@ -419,7 +424,7 @@ impl Lasts {
         }
     }
 
-    /// Where the message is, if it exists and is not delivered.
+    /// Returns the index of the message, if it still exists and is undelivered.
     fn find(&self, sequence: Sequence) -> Option<usize> {
         let rest = self.sequences.get(self.at..)?;
         let index = self.at + rest.binary_search(&sequence).ok()?;

@@ -1,11 +1,13 @@
-//! Dead letters: messages that were delivered too often or were terminated, on their way to
-//! another stream. *Off the hot path.*
+//! Dead letters: forwards messages that reached `max_deliver` or were terminated to another stream.
+//! *Off the hot path.*
 //!
 //! Invariants
-//! - Such a message stays pending until a stream has acknowledged its letter. So the log needs no
-//!   record of letters: after a crash, the message reaches its limit or is terminated again.
-//! - It is not delivered to a client any more, and a `+TERM` is answered only after its letter.
-//! - A letter that is sent twice has the same id, so its stream stores it once.
+//! - Such a message stays pending until a stream has acknowledged its dead letter. The log
+//!   therefore needs no record of dead letters: after a crash, the message reaches its limit or is
+//!   terminated again.
+//! - The message is no longer delivered to clients, and a `+TERM` is confirmed only once its dead
+//!   letter is stored.
+//! - A dead letter that is sent twice has the same ID, so the target stream deduplicates it.
 
 mod queue;
 
@@ -25,38 +27,38 @@ use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::events::rfc3339;
 use trunkline_protocols::protocol::headers;
 
-/// A message for the subject of dead letters.
+/// A message to publish on the dead-letter subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeadLetter {
     pub sequence: Sequence,
     pub to: Box<[u8]>,
-    /// Its stream fills it in.
+    /// Filled in by the consumer's stream.
     pub reply: String,
     pub headers: Vec<u8>,
     pub payload: Vec<u8>,
 }
 
 impl Consumer {
-    /// Why its dead letters are not stored, if so.
+    /// Returns why dead letters are not being stored, if they are failing.
     pub fn dead_letter_refusal(&self) -> Option<&LetterFailure> {
         self.dead_letters.as_ref()?.refusal()
     }
 
-    /// Whether any of its letters is not stored yet.
+    /// Whether any dead letter is not stored yet.
     pub fn has_dead_letters(&self) -> bool {
         let letters = self.dead_letters.as_ref();
         letters.is_some_and(|letters| !letters.is_empty())
     }
 
-    /// Whether a message waits for its letter to be stored.
+    /// Whether a message is waiting for its dead letter to be stored.
     #[inline]
     pub(super) fn is_dead(&self, sequence: Sequence) -> bool {
         let letters = self.dead_letters.as_ref();
         letters.is_some_and(|letters| letters.cause_of(sequence).is_some())
     }
 
-    /// Makes a pending message a dead letter, or keeps it one. Returns `false` if the consumer has
-    /// no subject for them, or the message is not pending.
+    /// Turns a pending message into a dead letter, or renews its hold if it already is one. Returns
+    /// `false` if the consumer has no dead-letter subject, or the message is not pending.
     pub(super) fn make_dead(
         &mut self,
         sequence: Sequence,
@@ -94,7 +96,7 @@ impl Consumer {
         true
     }
 
-    /// Sends the letters that are due, for one slice.
+    /// Sends the dead letters that are due, for one slice.
     #[cold]
     pub(super) fn send_dead_letters(
         &mut self,
@@ -125,7 +127,7 @@ impl Consumer {
                     letters.note_sent(bytes, now);
                     say(outputs, Action::DeadLetter(Box::new(letter)));
                 }
-                // Without a letter, the message has its usual end.
+                // Without a dead letter, the message ends in the usual way.
                 Ok(None) => match letters.drop_next() {
                     Some(Cause::Terminated(_, reply)) => {
                         self.let_go(sequence, Ending::Terminated, &reply, now, outputs)
@@ -141,14 +143,15 @@ impl Consumer {
         rest
     }
 
-    /// A stream was too busy for a letter.
+    /// Handles a response that says the target stream was too busy for a dead letter.
     pub fn defer_dead_letter(&mut self, sequence: Sequence, now: Now) {
         if let Some(letters) = &mut self.dead_letters {
             letters.defer(sequence, now);
         }
     }
 
-    /// A stream has stored a letter, or has refused it for a reason.
+    /// Handles the target stream's response to a dead letter. `refusal` is the reason if it was
+    /// rejected.
     pub fn dead_letter_answered(
         &mut self,
         sequence: Sequence,
@@ -171,7 +174,7 @@ impl Consumer {
         }
     }
 
-    /// Settles a dead message, and answers the ack that has terminated it.
+    /// Settles a dead-lettered message, and confirms the ack that terminated it.
     fn let_go(
         &mut self,
         sequence: Sequence,
@@ -187,7 +190,8 @@ impl Consumer {
         self.progress.answer_when_durable(reply, now);
     }
 
-    /// The letter of a message. `None` if it is settled or gone, or letters were switched off.
+    /// Builds the dead letter for a message. Returns `None` if the message is settled or removed,
+    /// or if dead letters were disabled.
     fn dead_letter(
         &self,
         sequence: Sequence,
@@ -251,7 +255,8 @@ impl Consumer {
                 add("Nats-Dead-Letter-", name.as_bytes(), value);
             }
         }
-        // The stream of the letters must not follow the orders that were meant for this one.
+        // Rename `Nats-` headers, so that the target stream does not obey directives meant for this
+        // one.
         for (name, value) in headers::iter(message.headers()) {
             let is_order = name
                 .get(..5)

@@ -1,56 +1,57 @@
-//! The dead letters of one consumer that are not stored yet, and when each is sent.
+//! The queue of a consumer's dead letters that are not stored yet, and their retry timers.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// A letter without an acknowledgement is sent again after this time.
+/// The minimum time after which an unacknowledged dead letter is resent.
 const AGAIN_AFTER: Duration = Duration::from_secs(2);
-/// Large letters may still be on a narrow link, and their repetitions would fill it. So the time
-/// doubles with each silence, up to what the letters on their way take at this speed.
+/// The assumed speed of a slow link. Large dead letters may still be in transit on such a link, and
+/// retries would saturate it. The retry interval therefore doubles with each timeout, up to the
+/// time that the letters in flight take at this speed.
 const SLOW_BYTES_A_SECOND: usize = 16 << 10;
 const AGAIN_AFTER_MAX: Duration = Duration::from_secs(64);
-/// The wait of a letter's pending message, which matters only after a crash or a change of the
-/// leader. It is renewed until the letter is stored.
+/// The redelivery delay of a dead letter's pending message. It is renewed until the letter is
+/// stored, so it only matters after a crash or a leader change.
 pub(super) const HOLD: Duration = Duration::from_secs(5);
 const HOLD_MAX: Duration = Duration::from_secs(60);
-/// Letters on their way at a time, and their bytes.
+/// Limits on the number and the total size of dead letters in flight.
 const OUT_MAX: usize = 256;
 const OUT_BYTES_MAX: usize = 4 << 20;
-/// Bytes of a client's reason that a letter has.
+/// Maximum length of the client's reason in a dead letter.
 const REASON_BYTES_MAX: usize = 1024;
-/// About the memory of a letter that waits, with its reason.
+/// The approximate memory used by a queued dead letter, including its reason.
 const LETTER_BYTES: usize = 256;
 
-/// The letters of a consumer that are not stored yet.
+/// A consumer's dead letters that are not stored yet.
 #[derive(Debug, Default)]
 pub(in crate::consumer) struct DeadLetters {
     waiting: BTreeMap<Sequence, Cause>,
     unsent: VecDeque<Sequence>,
-    /// Those on their way, in the order of their times: when to send each again, and its bytes.
+    /// The letters in flight as (retry time, sequence, size), sorted by retry time.
     out: VecDeque<(Now, Sequence, usize)>,
-    /// Those of them that their stream was too busy for. One leaves again for each letter that is
-    /// stored, so that they come as fast as that stream takes them.
+    /// The letters in flight that the target stream was too busy for. One is resent for each letter
+    /// that is stored, which paces them at the rate that the stream accepts.
     deferred: BTreeSet<Sequence>,
-    /// The stored letters for which none has left again.
+    /// The number of stored letters for which no deferred letter has been resent yet.
     credit: usize,
-    /// Why the last letter was not stored.
+    /// Why the latest letter was not stored.
     refusal: Option<LetterFailure>,
-    /// How often letters had to be sent again, and when the last of these rounds ends.
+    /// The number of retry rounds so far. `round_ends_at` is the end of the latest one.
     silences: u32,
     round_ends_at: Now,
 }
 
-/// Why a message is dead.
+/// Why a message became a dead letter.
 #[derive(Debug)]
 pub(in crate::consumer) enum Cause {
     MaxDeliver,
-    /// With the client's reason, and the subject for the answer to its ack.
+    /// Holds the client's reason, and the reply subject of its ack.
     Terminated(Box<[u8]>, Box<[u8]>),
 }
 
-/// Why the dead letters of a consumer are not stored.
+/// Why a consumer's dead letters are not being stored.
 #[derive(Debug, PartialEq, Eq)]
 pub enum LetterFailure {
     Unanswered,
@@ -69,7 +70,7 @@ impl LetterFailure {
 impl Cause {
     pub(in crate::consumer) fn terminated(reason: &[u8], reply: &[u8]) -> Cause {
         let text = String::from_utf8_lossy(&reason[..reason.len().min(REASON_BYTES_MAX)]);
-        // A line end would begin another header.
+        // A line break would start another header.
         let text = text.replace(char::is_control, " ");
         Cause::Terminated(text.into_bytes().into(), reply.into())
     }
@@ -94,9 +95,10 @@ impl DeadLetters {
         self.out.len() < OUT_MAX && self.out_bytes() < OUT_BYTES_MAX
     }
 
-    /// The next wait of a message whose letter is overdue. The stall that delays a letter often
-    /// costs the lead too, and the next leader sits the wait out. So it grows only with the number
-    /// of letters, which keeps their renewals cheaper than their repetitions.
+    /// Returns the next hold of a message whose dead letter is overdue. The stall that delays a
+    /// letter often costs the leadership too, and the next leader has to wait out the hold. So the
+    /// hold grows only with the number of letters, which keeps renewing them cheaper than resending
+    /// them.
     pub(super) fn renewed_hold(&self) -> Duration {
         let rounds = u32::try_from(self.waiting.len().div_ceil(OUT_MAX)).unwrap_or(u32::MAX);
         HOLD.saturating_mul(rounds).min(HOLD_MAX)
@@ -106,8 +108,8 @@ impl DeadLetters {
         (AGAIN_AFTER * (1 << self.silences.min(8))).min(AGAIN_AFTER_MAX)
     }
 
-    /// Notes that a letter is overdue. Letters that left one after another are overdue one after
-    /// another, which is one silence: the wait doubles again only after it has passed.
+    /// Records a timeout. Letters that were sent in a row time out in a row, which counts as one
+    /// round: the retry interval doubles again only after it has elapsed.
     fn note_silence(&mut self, now: Now) {
         if self.round_ends_at <= now {
             self.silences = self.silences.saturating_add(1);
@@ -115,7 +117,7 @@ impl DeadLetters {
         }
     }
 
-    /// Notes that the next letter is on its way.
+    /// Marks the next unsent letter as in flight.
     pub(super) fn note_sent(&mut self, bytes: usize, now: Now) {
         let sequence = self.unsent.pop_front().expect("a letter is next");
         let on_slow_link = (self.out_bytes() + bytes) / SLOW_BYTES_A_SECOND;
@@ -151,8 +153,8 @@ impl DeadLetters {
         self.waiting.get(&sequence)
     }
 
-    /// Adds a letter, or takes the news of a client that has lost patience and asks again. Returns
-    /// whether the letter is new.
+    /// Adds a letter, or updates its cause if the client timed out and terminated the message
+    /// again. Returns whether the letter is new.
     pub(super) fn add(&mut self, sequence: Sequence, cause: Cause) -> bool {
         match (self.waiting.get_mut(&sequence), cause) {
             (Some(_), Cause::MaxDeliver) => {}
@@ -166,7 +168,7 @@ impl DeadLetters {
         false
     }
 
-    /// Lets the letters without an answer be sent again.
+    /// Requeues the letters in flight that have timed out.
     pub(super) fn take_back_overdue(&mut self, now: Now) {
         if self.next_time() <= now {
             self.note_silence(now);
@@ -180,19 +182,20 @@ impl DeadLetters {
         }
     }
 
-    /// The letter that may leave now. [`DeadLetters::note_sent`] or [`DeadLetters::drop_next`]
-    /// follows.
+    /// Returns the next letter, if it may be sent now. The caller must then call
+    /// [`DeadLetters::note_sent`] or [`DeadLetters::drop_next`].
     pub(super) fn next_unsent(&self) -> Option<Sequence> {
         self.unsent.front().copied().filter(|_| self.has_room())
     }
 
-    /// That letter is not needed any more. Returns its cause, unless it is stored already.
+    /// Discards the next unsent letter. Returns its cause, unless it was already stored.
     pub(super) fn drop_next(&mut self) -> Option<Cause> {
         let sequence = self.unsent.pop_front().expect("a letter is next");
         self.waiting.remove(&sequence)
     }
 
-    /// A stream was too busy for a letter. That is on no link any more, so it need not wait long.
+    /// Defers a letter that the target stream was too busy for. It is no longer in transit, so its
+    /// retry need not wait long.
     pub(super) fn defer(&mut self, sequence: Sequence, now: Now) {
         if let Some(place) = self.out.iter().position(|it| it.1 == sequence)
             && let Some((again_at, _, bytes)) = self.out.remove(place)
@@ -207,7 +210,7 @@ impl DeadLetters {
         self.refusal = Some(LetterFailure::Refused(reason));
     }
 
-    /// A stream has stored a letter. Returns its cause, unless that is a second answer.
+    /// Records that a letter was stored. Returns its cause, or `None` for a duplicate response.
     pub(super) fn note_stored(&mut self, sequence: Sequence) -> Option<Cause> {
         self.refusal = None;
         self.out.retain(|(_, other, _)| *other != sequence);
@@ -224,7 +227,7 @@ impl DeadLetters {
             out,
             deferred,
             credit,
-            // They only stretch the waits, or are shown.
+            // These only affect retry intervals and status reports.
             refusal: _,
             silences: _,
             round_ends_at: _,

@@ -1,7 +1,12 @@
-//! The deferred messages of one key. *Hot path* of keys whose messages wait.
+//! The deferred messages of one key. *Hot path* of keys with waiting messages.
 //!
-//! They lie in three parts, in stream order: those whose sequences are known, those that are only
-//! counted, and, during a count, those that are not even that.
+//! The messages form three consecutive parts of the stream:
+//!
+//! ```text
+//! known                 rest                     uncounted (only during a count)
+//! sequences in memory   only their number        not even their number
+//!                       ^ rest_from              ^ uncounted_from
+//! ```
 
 use std::collections::VecDeque;
 use trunkline_api::progress::state::SavedKey;
@@ -11,24 +16,24 @@ use trunkline_log::Sequence;
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     known: VecDeque<Sequence>,
-    /// So many further ones lie at or behind `rest_from`.
+    /// The number of further deferred messages, all at or after `rest_from`.
     rest: u64,
     rest_from: Sequence,
-    /// During a count, where those begin that it has not reached. Otherwise 0.
+    /// During a count, the first sequence that it has not reached. Otherwise 0.
     uncounted_from: Sequence,
-    /// The message in flight that the stream has removed, or 0.
+    /// The in-flight message that the stream has removed, or 0.
     pub(super) lingering: Sequence,
     pub(super) listed: Listed,
-    /// Whether a search for its next sequences is asked for or under way.
+    /// Whether a refill is requested or in progress.
     pub(super) is_sought: bool,
-    /// The last search that has found a message for which it had no room.
+    /// The number of the last pass that found a message while `known` was full.
     missed_in: u64,
-    /// Its last record, and whether the next one is asked for.
+    /// The backlog as last saved. `is_unsaved` is set while it is queued for the next record.
     saved: SavedKey,
     is_unsaved: bool,
 }
 
-/// Where the lists of the keys have a backlog.
+/// A backlog's current entries in the indexes of `Keys`.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Listed {
     pub(super) ready: Option<Sequence>,
@@ -37,16 +42,16 @@ pub(super) struct Listed {
     pub(super) is_incomplete: bool,
 }
 
-/// One pass through a part of the stream.
+/// One scan over a part of the stream.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pass {
-    /// From 1 on.
+    /// Numbers start at 1.
     pub(super) number: u64,
     pub(super) start: Sequence,
 }
 
 impl Backlog {
-    /// One whose messages are yet to be counted.
+    /// Restores a backlog, whose messages still have to be counted.
     pub(super) fn restored(saved: SavedKey) -> Backlog {
         Backlog {
             uncounted_from: saved.first_deferred,
@@ -60,8 +65,8 @@ impl Backlog {
         self.known.len() as u64 + self.rest
     }
 
-    /// The first deferred message. If its sequence is not known, a lower one that lies behind all
-    /// delivered messages of the key.
+    /// Returns the sequence of the first deferred message or, if that is unknown, a lower bound
+    /// that is above all delivered messages of the key.
     pub(super) fn head(&self) -> Option<Sequence> {
         let rest = (self.rest > 0).then_some(self.rest_from);
         let uncounted = Some(self.uncounted_from).filter(|from| *from > 0);
@@ -84,7 +89,7 @@ impl Backlog {
         }
     }
 
-    /// Whether it has a message of its key that lies behind the cursor.
+    /// Whether the backlog contains a message, which must have this key and precede the cursor.
     pub(super) fn contains(&self, sequence: Sequence) -> bool {
         self.is_uncounted(sequence)
             || self.rest > 0 && sequence >= self.rest_from
@@ -95,7 +100,7 @@ impl Backlog {
         self.uncounted_from > 0 && sequence >= self.uncounted_from
     }
 
-    /// Adds the next message. Returns whether it keeps the sequence.
+    /// Appends a message. Returns whether its sequence is kept in memory.
     pub(super) fn push(&mut self, sequence: Sequence, known_max: usize) -> bool {
         if self.uncounted_from > 0 {
             self.uncounted_from = sequence + 1;
@@ -112,7 +117,8 @@ impl Backlog {
         false
     }
 
-    /// Takes a message out. Returns whether its sequence was known. `None` if it was not counted.
+    /// Removes a message. Returns whether its sequence was in memory, or `None` if it was not
+    /// counted.
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<bool> {
         if self.is_uncounted(sequence) {
             return None;
@@ -127,7 +133,7 @@ impl Backlog {
         Some(true)
     }
 
-    /// Forgets its messages, so that they are counted anew. Returns where that begins.
+    /// Discards the messages so that they are recounted. Returns where the count must start.
     pub(super) fn begin_count(&mut self) -> Option<Sequence> {
         let head = self.head();
         self.count_from(head.unwrap_or(0));
@@ -144,23 +150,24 @@ impl Backlog {
         self.uncounted_from = 0;
     }
 
-    /// Whether its next sequences should be looked for.
+    /// Whether the backlog needs a refill.
     pub(super) fn runs_low(&self, known_max: usize) -> bool {
         self.rest > 0 && self.known.len() * 2 <= known_max
     }
 
-    /// Where a search for them must begin.
+    /// Returns where a refill must start.
     pub(super) fn rest_from(&self) -> Sequence {
         self.rest_from
     }
 
-    /// Whether the next message of its key that a pass finds at or behind `rest_from` is the first
-    /// of the rest.
+    /// Whether `pass` can refill this backlog: the next message of this key that it finds at or
+    /// after `rest_from` must be the first of the rest.
     pub(super) fn takes_part_in(&self, pass: Pass) -> bool {
         self.rest > 0 && self.rest_from >= pass.start && self.missed_in != pass.number
     }
 
-    /// A pass has found a message of its key. Returns whether it knows one more sequence now.
+    /// Handles a message of this key found by `pass`. Returns whether its sequence was added to
+    /// `known`.
     pub(super) fn found(&mut self, sequence: Sequence, pass: Pass, known_max: usize) -> bool {
         if !self.takes_part_in(pass) || sequence < self.rest_from {
             return false;
@@ -175,13 +182,13 @@ impl Backlog {
         true
     }
 
-    /// A pass in which it takes part has ended before this sequence.
+    /// Records that a pass in which this backlog took part ended before `end`.
     pub(super) fn passed_to(&mut self, end: Sequence) {
         self.rest_from = self.rest_from.max(end);
     }
 
-    /// A pass has reached the cursor without finding the rest, which damage has taken. Returns how
-    /// many messages these were.
+    /// Drops the rest after a pass reached the cursor without finding it, which means that it was
+    /// lost to corruption. Returns the number of messages dropped.
     pub(super) fn give_up_rest(&mut self) -> u64 {
         std::mem::take(&mut self.rest)
     }
@@ -197,7 +204,7 @@ impl Backlog {
         self.saved != SavedKey::default()
     }
 
-    /// Returns `true` once between two records, if the next one must have it.
+    /// Returns `true` if the backlog has changed since it was last saved, but only once per record.
     pub(super) fn begins_to_differ_from_record(&mut self) -> bool {
         self.record() != self.saved && !std::mem::replace(&mut self.is_unsaved, true)
     }

@@ -1,14 +1,17 @@
-//! The keys of a consumer that keeps each key in order: which are busy, and which messages are
-//! *deferred* behind them. *Hot path* of such consumers.
+//! The state of per-key ordering: which keys are busy, and which messages are *deferred* behind
+//! them. *Hot path* of consumers with per-key ordering.
 //!
-//! A key is here while it has a message in flight, or deferred ones. A backlog has their number and
-//! the first few sequences. `search` finds the rest in the stream, and `saving` writes the records.
+//! A key is tracked while it has a message in flight or deferred messages. Its backlog holds their
+//! number and the first few sequences. `search` finds the rest in the stream, and `saving` writes
+//! the records.
 //!
 //! Invariants
-//! - The deferred messages of a key are all that the filter lets through, from its first deferred
-//!   one up to the cursor. Among the last messages of subjects they are listed one by one instead.
-//! - The pending message of a key lies before its deferred ones.
-//! - A key has one message in flight. Only progress that another server has made can have more.
+//! - A key's deferred messages are all of its messages that match the filter, from the first
+//!   deferred one up to the cursor. Within the last-per-subject range, they are listed individually
+//!   instead.
+//! - A key's pending message precedes its deferred ones.
+//! - A key has at most one message in flight. Only progress imported from another server can have
+//!   more.
 
 mod backlog;
 mod saving;
@@ -34,16 +37,18 @@ pub(super) struct Keys {
     by_name: KeyTable,
     flights: Slab<Flight>,
     by_sequence: KeyTable,
-    /// The keys whose first deferred message can be delivered, by its sequence.
+    /// The keys whose first deferred message can be delivered, ordered by its sequence.
     ready: BTreeSet<(Sequence, u32)>,
-    /// The other keys with deferred messages and no pending one, by [`Backlog::head`].
+    /// The other keys with deferred messages and no pending one, ordered by [`Backlog::head`].
     unready: BTreeSet<(Sequence, u32)>,
-    /// The keys with deferred messages behind one in flight, by the time of its first delivery.
+    /// The keys with deferred messages behind one in flight, ordered by the time of its first
+    /// delivery.
     blocked: BTreeSet<(Now, u32)>,
-    /// The messages in flight that the stream has removed, by the end of their ack waits.
+    /// The in-flight messages that the stream has removed, ordered by ack deadline.
     removed: BTreeSet<(Now, Sequence)>,
     deferred: u64,
-    /// The sequences that all backlogs have in memory, and the backlogs that have only some.
+    /// The total number of sequences that backlogs hold in memory. `incomplete` counts the backlogs
+    /// that hold only some of theirs.
     known: usize,
     incomplete: usize,
     name_bytes: usize,
@@ -51,13 +56,13 @@ pub(super) struct Keys {
     lasts_end: Sequence,
     is_short_of_memory: bool,
     search: Search,
-    /// The keys whose next record differs from their last one, and the names of those that need
-    /// none any more.
+    /// The keys that have changed since the last record. `ended` names the keys that the next
+    /// record must delete.
     unsaved: Vec<u32>,
     ended: Vec<Box<[u8]>>,
-    /// The key of the last look-up.
+    /// The key of the latest lookup.
     name: Vec<u8>,
-    /// A buffer.
+    /// Scratch buffer for subject names.
     subject: Vec<u8>,
 }
 
@@ -65,31 +70,32 @@ pub(super) struct Keys {
 struct Key {
     name: Box<[u8]>,
     hash: u64,
-    /// The number of its pending messages.
+    /// The number of pending messages with this key.
     pending: u32,
-    /// Its last message in flight, and the time of the first delivery.
+    /// The key's latest in-flight message. `since` is the time of its first delivery.
     blocker: Sequence,
     since: Now,
     backlog: Option<Box<Backlog>>,
 }
 
-/// A message that holds its key.
+/// An in-flight message, which keeps its key busy.
 #[derive(Debug)]
 struct Flight {
     sequence: Sequence,
     key: u32,
-    /// If it lingers: the end of its ack wait, and its deliveries. A restart forgets the latter.
+    /// The ack deadline and the delivery count of a lingering message. The count is lost in a
+    /// restart.
     ends_at: Option<Now>,
     deliveries: u32,
 }
 
-/// What a message finds that the consumer looks at for the first time.
+/// The state of a new message's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Turn {
     NoKey,
-    /// Its key is not in use, and has this hash.
+    /// The key is not in use. Holds its hash.
     Free(u64),
-    /// It must wait behind the messages of the key in this slot.
+    /// The message must wait behind the messages of the key in this slot.
     Busy(u32),
 }
 
@@ -102,10 +108,10 @@ pub(super) struct Blocked {
     pub(super) deferred: u64,
 }
 
-/// A key with its backlog and its places in the tables, beside its name and the sequences.
+/// The memory used by a key with its backlog and index entries, excluding its name and sequences.
 const KEY_BYTES: usize = 320;
-/// The sequences that a backlog can always have in memory, those that it has at most, and those
-/// that all share.
+/// Limits on the sequences held in memory: the guaranteed minimum per backlog, the maximum per
+/// backlog, and the total shared by all backlogs.
 const KNOWN_MIN: usize = 2;
 const KNOWN_MAX: usize = if cfg!(test) { 3 } else { 1024 };
 const KNOWN_SHARED: usize = 1 << 18;
@@ -137,7 +143,7 @@ impl Keys {
         })
     }
 
-    /// Begins again without a busy key.
+    /// Returns a fresh state with the same rule and no busy keys.
     pub(super) fn renewed(self: Box<Keys>, lasts_end: Sequence) -> Box<Keys> {
         Keys::new(self.rule, lasts_end)
     }
@@ -146,7 +152,7 @@ impl Keys {
         self.is_short_of_memory = is_short;
     }
 
-    /// About the memory that they take.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         let keys = self.entries.len().max(self.entries.further_capacity());
         let buffers = self.name.capacity() + self.subject.capacity();
@@ -157,30 +163,30 @@ impl Keys {
         self.deferred
     }
 
-    /// Whether messages may be deferred. Their number is not known during a count.
+    /// Whether any message may be deferred. During a count, their number is unknown.
     pub(super) fn may_defer(&self) -> bool {
         self.deferred > 0 || !self.is_prepared()
     }
 
-    /// The deferred message whose turn it is.
+    /// Returns the deferred message to deliver next.
     #[inline]
     pub(super) fn first_ready(&self) -> Option<Sequence> {
         self.ready.first().map(|(sequence, _)| *sequence)
     }
 
-    /// How many deferred messages can be delivered now, or as soon as they are found.
+    /// Returns how many deferred messages can be delivered now, or as soon as they are found.
     pub(super) fn deliverable(&self) -> u64 {
         let sought = self.is_seeking().then_some(self.unready.len());
         (self.ready.len() + sought.unwrap_or(0)) as u64
     }
 
-    /// No deferred message lies before this sequence, except behind a pending one.
+    /// Returns a lower bound on the deferred messages whose keys have no pending message.
     pub(super) fn first_unpinned(&self) -> Option<Sequence> {
         let firsts = [self.ready.first(), self.unready.first()];
         firsts.into_iter().flatten().map(|(at, _)| *at).min()
     }
 
-    /// The number of blocked keys, and the keys themselves, longest first.
+    /// Returns the number of blocked keys, and an iterator over them, longest blocked first.
     pub(super) fn blocked(&self) -> (usize, impl Iterator<Item = Blocked>) {
         let all = self.blocked.iter().map(|(since, slot)| {
             let key = &self.entries[*slot];
@@ -203,7 +209,7 @@ impl Keys {
         }
     }
 
-    /// The same for a stored message, which must be indexed.
+    /// Looks up the key of a stored message, which must be indexed.
     pub(super) fn look_up_stored(&mut self, sequence: Sequence, log: &Log) -> Turn {
         match log.subject_of(sequence) {
             Some(subject) => self.look_up_subject(subject, log),
@@ -211,7 +217,7 @@ impl Keys {
         }
     }
 
-    /// Leaves the name of the subject in the buffer.
+    /// Looks up the key of a subject, and leaves the subject's name in `self.subject`.
     fn look_up_subject(&mut self, subject: SubjectId, log: &Log) -> Turn {
         log.subject_name(subject, &mut self.subject);
         (log.meter).count(price::IN_RUN + self.subject.len() / price::SUBJECT_BYTES);
@@ -229,7 +235,7 @@ impl Keys {
         (self.by_name.find(hash, is_it)).map_or(Turn::Free(hash), Turn::Busy)
     }
 
-    /// The slot of the key of the last look-up, which is added if it is not in use.
+    /// Returns the slot of the key of the latest lookup, inserting the key if it is not in use.
     #[inline]
     fn slot_of(&mut self, turn: Turn, now: Now) -> Option<u32> {
         let hash = match turn {
@@ -250,7 +256,7 @@ impl Keys {
         Some(slot)
     }
 
-    /// The message of the last look-up is pending from now on.
+    /// Records that the message of the latest lookup is now pending.
     #[inline]
     pub(super) fn delivered(&mut self, turn: Turn, sequence: Sequence, now: Now) {
         if let Some(slot) = self.slot_of(turn, now) {
@@ -258,14 +264,14 @@ impl Keys {
         }
     }
 
-    /// The message that [`Keys::first_ready`] names is pending from now on.
+    /// Records that the message returned by [`Keys::first_ready`] is now pending.
     pub(super) fn deliver_ready(&mut self, now: Now) {
         let (sequence, slot) = *self.ready.first().expect("a key is ready");
         self.take_out(slot, sequence);
         self.hold(slot, sequence, now);
     }
 
-    /// That message cannot be read.
+    /// Skips the first ready message, because it cannot be read.
     pub(super) fn skip_ready(&mut self) {
         let (sequence, slot) = *self.ready.first().expect("a key is ready");
         self.take_out(slot, sequence);
@@ -309,7 +315,8 @@ impl Keys {
         self.review(slot);
     }
 
-    /// Takes a message out of a backlog, if it is counted there. [`Keys::review`] must follow.
+    /// Removes a message from a backlog, if it is counted there. The caller must then call
+    /// [`Keys::review`].
     fn take_out(&mut self, slot: u32, sequence: Sequence) {
         let backlog = self.entries[slot].backlog.as_mut();
         if let Some(was_known) = backlog.and_then(|backlog| backlog.remove(sequence)) {
@@ -318,7 +325,8 @@ impl Keys {
         }
     }
 
-    /// The key that defers a message behind the cursor. The message matches, and is indexed.
+    /// Returns the key that defers a message, which must precede the cursor, match the filter and
+    /// be indexed.
     pub(super) fn deferring(&mut self, sequence: Sequence, log: &Log) -> Option<u32> {
         let Turn::Busy(slot) = self.look_up_stored(sequence, log) else {
             return None;
@@ -327,13 +335,14 @@ impl Keys {
         backlog?.contains(sequence).then_some(slot)
     }
 
-    /// The stream removes a message that this key defers.
+    /// Handles the stream's removal of a message that this key defers.
     pub(super) fn remove_deferred(&mut self, slot: u32, sequence: Sequence) {
         self.take_out(slot, sequence);
         self.review(slot);
     }
 
-    /// A message has left the pending ones. It frees its key, unless it [lingers](Keys::linger).
+    /// Handles a message that is no longer pending. This frees its key, unless it
+    /// [lingers](Keys::linger).
     #[inline]
     pub(super) fn settled(&mut self, sequence: Sequence) {
         if let Some(flight) = self.flight_of(sequence)
@@ -343,8 +352,8 @@ impl Keys {
         }
     }
 
-    /// A message that a client works on leaves the pending ones. It holds its key until that client
-    /// answers, or until `ends_at`.
+    /// Makes a message linger: it is no longer pending, but a client is still processing it. It
+    /// keeps its key busy until that client responds, or until `ends_at`.
     pub(super) fn linger(&mut self, sequence: Sequence, deliveries: u32, ends_at: Now) {
         let Some(flight) = self.flight_of(sequence) else {
             return;
@@ -362,8 +371,8 @@ impl Keys {
         }
     }
 
-    /// A client has answered for a message. If that lingers, it does so until `ends_at`, or frees
-    /// its key. Returns whether it has lingered.
+    /// Handles a client's response for a message. A lingering message continues to linger until
+    /// `ends_at` or, if that is `None`, frees its key. Returns whether the message was lingering.
     #[inline]
     pub(super) fn answered(&mut self, sequence: Sequence, ends_at: Option<Now>) -> bool {
         let flight = (!self.removed.is_empty()).then(|| self.flight_of(sequence));
@@ -382,7 +391,7 @@ impl Keys {
         true
     }
 
-    /// The deliveries of a lingering message, and the end of its ack wait.
+    /// Returns the delivery count and the ack deadline of a lingering message.
     #[inline]
     pub(super) fn lingering(&self, sequence: Sequence) -> Option<(u32, Now)> {
         self.removed.first()?;
@@ -390,7 +399,7 @@ impl Keys {
         Some((flight.deliveries, flight.ends_at?))
     }
 
-    /// The lingering message whose ack wait ends first, with that time.
+    /// Returns the earliest ack deadline among the lingering messages, and its message.
     pub(super) fn first_lingering(&self) -> Option<(Now, Sequence)> {
         self.removed.first().copied()
     }
@@ -418,7 +427,7 @@ impl Keys {
         self.review(ended.key);
     }
 
-    /// The sequences that a backlog may have in memory now.
+    /// Returns how many sequences a backlog may currently hold in memory.
     #[inline]
     fn known_max(&self) -> usize {
         if self.is_short_of_memory || self.known >= KNOWN_SHARED {
@@ -428,7 +437,7 @@ impl Keys {
         }
     }
 
-    /// Brings the lists up to date with a key that has changed, and forgets it if it is not in use.
+    /// Updates the indexes after a key has changed, and removes the key if it is no longer in use.
     #[inline]
     fn review(&mut self, slot: u32) {
         if self.entries[slot].backlog.is_some() {
@@ -480,7 +489,7 @@ impl Keys {
             known,
             incomplete,
             name_bytes,
-            // Records and searches skip the keys that have gone since.
+            // These may refer to removed keys, which records and searches skip.
             unsaved: _,
             ended: _,
             search: _,

@@ -1,7 +1,7 @@
-//! The keys in the records of a consumer. *Once per record.*
+//! Saves and restores the keys in a consumer's records. *Once per record.*
 //!
-//! A record has only the first deferred sequence of a key, however long the backlog is. The keys of
-//! pending messages follow from their subjects.
+//! A record stores only a key's first deferred sequence, however long its backlog is. The keys of
+//! pending messages are derived from their subjects.
 
 use super::Keys;
 use super::backlog::Backlog;
@@ -10,8 +10,8 @@ use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
 impl Keys {
-    /// Takes over a saved state and its pending messages, which ascend. The ack waits of lingering
-    /// messages end at `ends_at`.
+    /// Restores a saved state. `pending` lists its pending messages in ascending order. Lingering
+    /// messages get the ack deadline `ends_at`.
     pub(in crate::consumer) fn restore(
         &mut self,
         saved: &SavedKeys,
@@ -24,7 +24,7 @@ impl Keys {
             self.name.clear();
             self.name.extend_from_slice(name);
             let slot = self.slot_of(self.find_name(), now).expect("it has a name");
-            // A record comes from a file, and may name one message twice.
+            // A record comes from a file, and may list a message twice.
             let is_taken = pending.binary_search(&key.lingering).is_ok();
             if is_taken || self.flight_of(key.lingering).is_some() {
                 key.lingering = 0;
@@ -40,7 +40,7 @@ impl Keys {
         self.begin_keying(pending, now);
     }
 
-    /// What has changed since the last record, or else all of it.
+    /// Returns the changes since the last record or, if `is_whole`, the full state.
     pub(in crate::consumer) fn take_record(&mut self, is_whole: bool) -> SavedKeys {
         let mut record = SavedKeys {
             lasts_end: self.lasts_end,

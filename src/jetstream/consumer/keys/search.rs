@@ -1,8 +1,8 @@
-//! Finds deferred messages again, in the index of the stream and in slices. *Off the hot path.*
+//! Finds deferred messages by scanning the stream's index, in slices. *Off the hot path.*
 //!
-//! A *count* follows a restart or a new filter, and goes from the first deferred message to the
-//! cursor. A *refill* finds the next sequences of a backlog that has run low. It fills all other
-//! backlogs that it passes, so keys that advance together share one pass.
+//! A *count* follows a restart or a filter change, and scans from the first deferred message to the
+//! cursor. A *refill* finds the next sequences of a backlog that has run low. It also refills all
+//! other backlogs that it passes, so keys that advance together share one pass.
 
 use super::backlog::Pass;
 use super::{Keys, Turn};
@@ -13,12 +13,12 @@ use trunkline_log::{Filter, Log, Sequence, SubjectId};
 
 #[derive(Debug, Default)]
 pub(super) struct Search {
-    /// Pending messages from before a restart whose keys are not known yet, the last one first.
+    /// Restored pending messages whose keys are not known yet, in descending order.
     unkeyed: Vec<Sequence>,
     restored_at: Now,
-    /// Where the count goes on.
+    /// The sequence at which the count continues.
     count: Option<Sequence>,
-    /// The keys that wait for a refill, in turn.
+    /// The queue of keys waiting for a refill.
     sought: VecDeque<u32>,
     refill: Option<Refill>,
     passes: u64,
@@ -26,15 +26,15 @@ pub(super) struct Search {
 
 #[derive(Clone, Copy, Debug)]
 struct Refill {
-    /// The key for which it has begun.
+    /// The key for which the refill was started.
     slot: u32,
     pass: Pass,
     next: Sequence,
-    /// Here it gives way to other keys, however few messages it has found.
+    /// The refill yields to other keys at this sequence, however few messages it has found.
     end: Sequence,
 }
 
-/// The sequences that one refill passes for its key at most.
+/// Maximum number of sequences that one refill scans for its key.
 const REFILL_SPAN: u64 = if cfg!(test) { 8 } else { 1 << 18 };
 
 impl Search {
@@ -44,24 +44,24 @@ impl Search {
 }
 
 impl Keys {
-    /// Whether all keys and their numbers are known. Nothing is delivered before that.
+    /// Whether all keys and their counts are known. Nothing is delivered until then.
     pub(in crate::consumer) fn is_prepared(&self) -> bool {
         self.search.unkeyed.is_empty() && self.search.count.is_none()
     }
 
-    /// Whether a backlog waits for a refill.
+    /// Whether any backlog is waiting for a refill.
     pub(in crate::consumer) fn is_seeking(&self) -> bool {
         self.search.refill.is_some() || !self.search.sought.is_empty()
     }
 
-    /// Lets [`Keys::prepare`] find the keys of these pending messages, which ascend.
+    /// Schedules [`Keys::prepare`] to find the keys of `pending`, which is in ascending order.
     pub(super) fn begin_keying(&mut self, mut pending: Vec<Sequence>, now: Now) {
         pending.reverse();
         self.search.unkeyed = pending;
         self.search.restored_at = now;
     }
 
-    /// The consumer has another filter. A key defers all that match it behind its pending message.
+    /// Handles a filter change. Each key then defers all matching messages after its pending one.
     pub(in crate::consumer) fn follow_filter(&mut self) {
         let held = self.entries.iter().filter(|(_, key)| key.pending > 0);
         for slot in held.map(|(slot, _)| slot).collect::<Vec<_>>() {
@@ -72,7 +72,7 @@ impl Keys {
         self.begin_count();
     }
 
-    /// Lets [`Keys::prepare`] count the deferred messages anew.
+    /// Schedules [`Keys::prepare`] to recount the deferred messages.
     pub(super) fn begin_count(&mut self) {
         self.deferred = 0;
         self.known = 0;
@@ -93,8 +93,8 @@ impl Keys {
         all.map(|(slot, _)| slot).collect()
     }
 
-    /// Does one slice of the work before the first delivery. `cursor` is the first message that the
-    /// consumer has not looked at.
+    /// Does one slice of the preparation for the first delivery. `cursor` is the first sequence
+    /// that the consumer has not examined.
     pub(in crate::consumer) fn prepare(
         &mut self,
         filter: &Filter,
@@ -146,7 +146,7 @@ impl Keys {
         rest
     }
 
-    /// Does one slice of the refills.
+    /// Does one slice of refill work.
     pub(in crate::consumer) fn refill(
         &mut self,
         filter: &Filter,
@@ -195,10 +195,10 @@ impl Keys {
             let Some(backlog) = key.and_then(|key| key.backlog.as_mut()) else {
                 continue;
             };
-            // The refill of another key may have served it.
+            // Another key's refill may have filled this backlog already.
             backlog.is_sought = backlog.runs_low(known_max);
             if backlog.is_sought {
-                // It begins a little earlier, for the keys that are a little behind this one.
+                // Start slightly earlier, to also serve keys that lag slightly behind this one.
                 let before = (self.incomplete - 1) * known_max / 4;
                 let start = backlog.rest_from().saturating_sub(before as u64);
                 self.search.passes += 1;
@@ -228,8 +228,9 @@ impl Keys {
         self.review(refill.slot);
     }
 
-    /// Gives `found` each message from `next` to before `end` that matches and has a busy key, with
-    /// the slot of that key, for one slice and while it returns `true`. [`Rest::Idle`]: it is done.
+    /// Calls `found` with the key's slot for each matching message in `next..end` whose key is
+    /// busy. Stops after one slice, or when `found` returns `false`. Returns [`Rest::Idle`] when
+    /// finished.
     fn visit(
         &mut self,
         next: &mut Sequence,

@@ -1,14 +1,14 @@
-//! Pending messages that were delivered after later ones of the stream. Only a consumer that keeps
-//! each key in order has any. *Hot path* of its deferred messages.
+//! Pending messages that were delivered out of stream order. Only consumers with per-key ordering
+//! have any. *Hot path* of deferred messages.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::Sequence;
 
 #[derive(Debug, Default)]
 pub(super) struct Late {
-    /// The slots of their entries.
+    /// Maps stream sequences to entry slots.
     slots: BTreeMap<Sequence, u32>,
-    /// The consumer sequences of their first deliveries, with the slots.
+    /// The consumer sequence of each message's first delivery, with its slot.
     firsts: BTreeSet<(u64, u32)>,
 }
 
@@ -23,7 +23,7 @@ impl Late {
         self.slots.get(&sequence).copied()
     }
 
-    /// The slots in stream order.
+    /// Iterates over the slots in stream order.
     pub(super) fn slots(&self) -> impl Iterator<Item = u32> {
         self.slots.values().copied()
     }

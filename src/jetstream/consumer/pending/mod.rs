@@ -1,16 +1,16 @@
-//! Delivered messages that wait for an ack, and when each is delivered again. *Hot path.*
+//! Delivered messages that await an ack, and their redelivery timers. *Hot path.*
 //!
-//! A first delivery only gets a place in a [`Ring`]. A message moves to an entry, which is in a
-//! hash table and in lists, when anything but its ack happens to it, or when the ring is crowded.
+//! A first delivery only takes a position in a [`Ring`]. The message is promoted to a full entry,
+//! which is in a hash table and in linked lists, when anything other than an ack happens to it, or
+//! when the ring is crowded.
 //!
 //! Invariants
-//! - The entries without a place in the ring are in `order`, and lie before all that have one. The
-//!   exceptions are [`Late`].
-//! - Messages are in stream order, and the first one marks the ack floor.
-//! - Each message waits in one place: for its ack, for the end of a delay, or for its next
-//!   delivery. An ack takes it out of there at once, so nothing is left behind for messages that
-//!   are gone.
-//! - Apart from short passes over the ring, no operation looks at messages that it does not return.
+//! - The entries without a position in the ring are in `order`, and precede all that have one. The
+//!   exceptions are in [`Late`].
+//! - Messages are in stream order, and the first one determines the ack floor.
+//! - Each message is in exactly one wait queue: for its ack, for the end of a delay, or for
+//!   redelivery. An ack removes it from that queue immediately, so no stale timers remain.
+//! - Apart from short passes over the ring, no operation visits messages that it does not return.
 
 mod late;
 mod ring;
@@ -28,17 +28,17 @@ use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 use trunkline_log::Sequence;
 
-/// A delivered message without its ack.
+/// A delivered message that is not yet acked.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Unacked {
     pub(super) sequence: Sequence,
-    /// Of the first delivery.
+    /// The consumer sequence of the first delivery.
     pub(super) consumer_sequence: u64,
     pub(super) deliveries: u32,
     awaiting: Awaiting,
-    /// Whether the log knows that the message was delivered.
+    /// Whether any delivery of this message is recorded in the log.
     pub(super) is_known: bool,
-    /// Whether the log knows of the last delivery, and of the wait.
+    /// Whether the latest delivery and the current timer are recorded in the log.
     is_noted: bool,
     pub(super) wait: Wait,
     order: Links,
@@ -47,7 +47,8 @@ pub(super) struct Unacked {
 }
 
 impl Unacked {
-    /// The message of a fresh place. `is_noted`: the log knows of its delivery.
+    /// Builds the entry for a fresh ring position. `is_noted` says whether its delivery is recorded
+    /// in the log.
     #[inline]
     fn fresh(place: &Place, is_noted: bool) -> Unacked {
         Unacked {
@@ -64,40 +65,41 @@ impl Unacked {
         }
     }
 
-    /// Whether it is about to be delivered again.
+    /// Whether the message is queued for redelivery.
     pub(super) fn is_due(&self) -> bool {
         self.awaiting == Awaiting::Delivery
     }
 }
 
-/// The time that decides when a message is delivered again, in nanoseconds on the shard's clock. A
-/// time before the start of the server is negative.
+/// A message's redelivery timer, in nanoseconds on the shard's clock. Times before the server
+/// started are negative.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Wait {
-    /// It was delivered then, or the client reported progress.
+    /// The time of the delivery, or of the latest in-progress ack.
     Since(i64),
-    /// Its delay ends then.
+    /// The end of the delay.
     Until(i64),
 }
 
-/// What a message waits for.
+/// What a pending message is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Awaiting {
-    /// The ack of its first delivery, as it has done in the ring.
+    /// The ack of its first delivery, after being evicted from the ring.
     FirstAck,
-    /// Its ack. The number is that of the wait.
+    /// Its ack. Holds the index of the backoff step.
     Ack(u8),
     Delay,
-    /// A request, or room at the receiver.
+    /// Redelivery, which needs a pull request or capacity at the push receiver.
     Delivery,
 }
 
-/// How long acks may take.
+/// A consumer's ack timeouts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct AckWaits {
-    /// Zero: for ever.
+    /// The ack wait. Zero means no timeout.
     pub(super) usual: Duration,
-    /// By number of deliveries, the last for all further ones. Empty: the usual wait.
+    /// The backoff, indexed by delivery count. The last step applies to all further deliveries. If
+    /// empty, `usual` applies.
     pub(super) steps: Vec<Duration>,
 }
 
@@ -108,22 +110,22 @@ pub(super) struct Pending {
     entries: Slab<Unacked>,
     slots: KeyTable,
     hasher: Keyed,
-    /// The entries before the ring, in stream order.
+    /// The entries that precede the ring, in stream order.
     order: Chain<ORDER>,
     late: Late,
-    /// Those that a crowded ring has given up, oldest first. None is newer than a fresh message.
+    /// The entries evicted from a crowded ring, oldest first. None is newer than a fresh message.
     first_acks: Chain<TURN>,
-    /// Those that wait for their ack: a list for each step of the waits, oldest delivery first.
+    /// The entries awaiting an ack: one list per backoff step, oldest delivery first.
     acks: Vec<Chain<TURN>>,
     delays: BTreeSet<(Now, u32)>,
-    /// Those to be delivered again, in this order.
+    /// The redelivery queue.
     again: Chain<TURN>,
     again_len: usize,
-    /// Those with deliveries or waits that the log does not know of, oldest first.
+    /// The entries whose delivery or timer is not yet recorded in the log, oldest first.
     news: Chain<NEWS>,
     news_len: usize,
     redelivered: usize,
-    /// The most messages at a time since there was none.
+    /// The high-water mark of pending messages since the set was last empty.
     most: usize,
 }
 
@@ -131,14 +133,14 @@ const ORDER: usize = 0;
 const TURN: usize = 1;
 const NEWS: usize = 2;
 
-/// An entry takes this, with its places in the table and among the delays. A fresh message counts
-/// as much, because a timeout can move all of them to entries.
+/// The memory used by an entry, including its share of the hash table and of `delays`. A fresh
+/// message is charged the same, because a timeout can promote all of them to entries.
 const UNACKED_BYTES: usize = 136;
 
-/// Memory is counted for so many messages at a time, as a slab takes it.
+/// Memory is accounted in chunks of this many messages, as the slab allocates it.
 const CHUNK: usize = 128;
 
-/// Steps with a list of their own. Deliveries beyond have a deadline each.
+/// The number of backoff steps that get their own list. Later deliveries get individual deadlines.
 const STEPS_MAX: u32 = 32;
 
 impl Linked<ORDER> for Unacked {
@@ -172,13 +174,13 @@ impl Linked<NEWS> for Unacked {
 }
 
 impl Unacked {
-    /// When the wait for its ack is over. `None` if no client works on it.
+    /// Returns the ack deadline, or `None` if no client is processing the message.
     pub(super) fn ack_deadline(&self, waits: &AckWaits) -> Option<Now> {
         matches!(self.awaiting, Awaiting::FirstAck | Awaiting::Ack(_))
             .then(|| deadline(self, waits))
     }
 
-    /// How long the client has had it since its delivery, or since its last report of progress.
+    /// Returns the time since the delivery, or since the latest in-progress ack.
     pub(super) fn held_for(&self, now: Now) -> Duration {
         match self.wait {
             Wait::Since(since) => duration(nanos(now).saturating_sub(since)),
@@ -188,7 +190,7 @@ impl Unacked {
 }
 
 impl AckWaits {
-    /// The wait after a delivery with this number. `None`: for ever.
+    /// Returns the ack wait after delivery number `deliveries`. `None` means no timeout.
     pub(super) fn after(&self, deliveries: u32) -> Option<Duration> {
         if self.usual.is_zero() {
             return None;
@@ -205,7 +207,7 @@ impl Pending {
         self.entries.len() + self.ring.fresh()
     }
 
-    /// About the memory that they take beyond that of a few.
+    /// Returns the approximate memory usage, beyond a small free allowance.
     pub(super) fn bytes(&self) -> usize {
         let further = self.entries.further_capacity();
         let kept = further + self.entries.len().min(CHUNK) + self.ring.places().len();
@@ -218,7 +220,7 @@ impl Pending {
         self.len() == 0
     }
 
-    /// The steps that a delivery costs now, beyond its usual price.
+    /// Returns the extra steps that a delivery currently costs.
     #[inline]
     pub(super) fn price_of_growth(&self) -> usize {
         if self.ring.is_crowded(1) {
@@ -228,7 +230,7 @@ impl Pending {
         }
     }
 
-    /// Messages that were delivered more than once.
+    /// Returns the number of messages that were delivered more than once.
     pub(super) fn redelivered(&self) -> usize {
         self.redelivered
     }
@@ -250,7 +252,7 @@ impl Pending {
         firsts.min_by_key(|entry| entry.sequence)
     }
 
-    /// The lowest consumer sequence of their first deliveries.
+    /// Returns the lowest consumer sequence of any pending message's first delivery.
     pub(super) fn first_consumer_sequence(&self) -> Option<u64> {
         let in_order = self.first_in_order().map(|entry| entry.consumer_sequence);
         let firsts = [in_order, self.late.first_consumer_sequence()];
@@ -280,7 +282,7 @@ impl Pending {
         }
     }
 
-    /// All messages in stream order.
+    /// Iterates over all messages in stream order.
     pub(super) fn iter(&self) -> impl Iterator<Item = Unacked> {
         let before = (self.order.iter(&self.entries)).map(|slot| self.entries[slot]);
         let in_ring = (0..self.ring.places().len()).filter_map(|at| self.in_ring(at));
@@ -292,9 +294,9 @@ impl Pending {
         })
     }
 
-    /// Notes the first deliveries of `count` messages, whose sequences follow each other in the
-    /// stream and for the consumer. They lie behind all pending ones. A delivery batch of one is
-    /// cheap too.
+    /// Records the first deliveries of `count` messages with consecutive stream and consumer
+    /// sequences. They must come after all pending messages. This is cheap even for a single
+    /// message.
     #[inline]
     pub(super) fn delivered_range(
         &mut self,
@@ -315,7 +317,7 @@ impl Pending {
         self.ring.push(first, consumer_sequence, count, nanos(now));
     }
 
-    /// Notes a delivery.
+    /// Records a delivery.
     pub(super) fn delivered(
         &mut self,
         sequence: Sequence,
@@ -344,8 +346,8 @@ impl Pending {
         self.await_ack(slot, nanos(now), waits);
     }
 
-    /// Adds a message that the log remembers, in stream order. [`Pending::sort`] follows the last
-    /// one. `may_be_late`: the consumer sequences need not ascend.
+    /// Adds a message restored from the log. Call this in stream order, and then call
+    /// [`Pending::sort`]. `may_be_late` means that the consumer sequences need not ascend.
     pub(super) fn restore(
         &mut self,
         sequence: Sequence,
@@ -369,7 +371,7 @@ impl Pending {
         }
     }
 
-    /// Puts the messages that wait for their ack into the lists of these waits, oldest first.
+    /// Puts the messages that await an ack into the lists of their backoff steps, oldest first.
     pub(super) fn sort(&mut self, waits: &AckWaits) {
         let awaited = |(slot, entry): (u32, &Unacked)| match entry.wait {
             Wait::Since(since) if !entry.is_due() => Some((since, slot)),
@@ -383,7 +385,7 @@ impl Pending {
         }
     }
 
-    /// Takes a message out.
+    /// Removes a message, and returns its entry.
     #[inline]
     pub(super) fn remove(&mut self, sequence: Sequence) -> Option<Unacked> {
         if let Some(slot) = self.late.slot(sequence) {
@@ -404,7 +406,7 @@ impl Pending {
         Some(entry)
     }
 
-    /// The message whose turn it is to be delivered again.
+    /// Returns the message at the head of the redelivery queue.
     pub(super) fn next_again(&self) -> Option<&Unacked> {
         self.entries.get(self.again.first()?)
     }
@@ -413,12 +415,12 @@ impl Pending {
         self.again.first().is_some()
     }
 
-    /// Messages to be delivered again.
+    /// Returns the length of the redelivery queue.
     pub(super) fn again_len(&self) -> usize {
         self.again_len
     }
 
-    /// Lets a message be delivered again, after those that wait for this already.
+    /// Appends a message to the redelivery queue, unless it is already queued.
     pub(super) fn deliver_again(&mut self, sequence: Sequence) {
         let slot = self.entry_of(sequence);
         if let Some(slot) = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery) {
@@ -426,7 +428,7 @@ impl Pending {
         }
     }
 
-    /// Lets the first `max` messages be delivered again, in stream order.
+    /// Queues the first `max` messages for redelivery, in stream order.
     pub(super) fn deliver_first_again(&mut self, max: usize) {
         let first: Vec<_> = self.iter().take(max).map(|entry| entry.sequence).collect();
         for sequence in first {
@@ -435,7 +437,7 @@ impl Pending {
         }
     }
 
-    /// Lets a message be delivered again, but not before `until`.
+    /// Schedules a message for redelivery at `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now) {
         if let Some(slot) = self.entry_of(sequence) {
             self.leave(slot);
@@ -444,15 +446,16 @@ impl Pending {
         }
     }
 
-    /// Turns the wait for another delivery, which no record can state, into a delay that is over.
+    /// Converts the redelivery queue, which records cannot express, into delays that have already
+    /// expired.
     pub(super) fn date_again(&mut self, now: Now) {
         while let Some(sequence) = self.next_again().map(|entry| entry.sequence) {
             self.delay(sequence, now);
         }
     }
 
-    /// The client still works on a message: its wait begins anew. A message that is about to be
-    /// delivered again will be. Returns whether anything has changed.
+    /// Restarts the ack wait of a message that its client is still processing. A message that is
+    /// already queued for redelivery stays queued. Returns whether anything changed.
     pub(super) fn progress(&mut self, sequence: Sequence, now: Now, waits: &AckWaits) -> bool {
         let slot = self.entry_of(sequence);
         let slot = slot.filter(|slot| self.entries[*slot].awaiting != Awaiting::Delivery);
@@ -464,8 +467,8 @@ impl Pending {
         slot.is_some()
     }
 
-    /// A delivery has not reached its client. It does not count, and the message is the next one to
-    /// be delivered again, after those that wait for this already.
+    /// Undoes a delivery that did not reach its client. It is not counted, and the message is
+    /// appended to the redelivery queue.
     pub(super) fn undelivered(&mut self, sequence: Sequence) {
         if let Some(slot) = self.entry_of(sequence) {
             let deliveries = &mut self.entries[slot].deliveries;
@@ -476,7 +479,8 @@ impl Pending {
         }
     }
 
-    /// Adds messages whose wait or delay is over to `due`, in stream order and at most about `max`.
+    /// Adds up to about `max` messages whose ack wait or delay has expired to `due`, in stream
+    /// order.
     pub(super) fn due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
         self.first_due(now, waits, max, due);
         for acks in self.acks.iter().skip(1) {
@@ -495,7 +499,7 @@ impl Pending {
         due.sort_unstable();
     }
 
-    /// When the next wait or delay is over.
+    /// Returns when the next ack wait or delay expires.
     pub(super) fn next_due(&self, waits: &AckWaits) -> Now {
         let lists = self.acks.iter().chain([&self.first_acks]);
         let firsts = lists.filter_map(Chain::first);
@@ -506,7 +510,7 @@ impl Pending {
         deadlines.chain(delay).min().unwrap_or(Now::NEVER)
     }
 
-    /// When the last wait or delay is over that has an end.
+    /// Returns when the last finite ack wait or delay expires.
     pub(super) fn last_due(&self, waits: &AckWaits) -> Option<Now> {
         let lists = self.acks.iter().chain([&self.first_acks]);
         let lasts = lists.filter_map(Chain::last);
@@ -517,12 +521,12 @@ impl Pending {
         deadlines.chain(delay).filter(|end| *end < Now::NEVER).max()
     }
 
-    /// How many messages have deliveries or waits that the log does not know of.
+    /// Returns the number of messages whose delivery or timer is not yet recorded in the log.
     pub(super) fn news_len(&self) -> usize {
         self.news_len + self.ring.news()
     }
 
-    /// Gives each message with such deliveries to `note`, after which the log knows of them.
+    /// Passes each such unrecorded message to `note`, and marks it as recorded.
     pub(super) fn take_news(&mut self, mut note: impl FnMut(&Unacked)) {
         while let Some(slot) = self.news.first() {
             note(&self.entries[slot]);
@@ -548,7 +552,7 @@ impl Pending {
         }
     }
 
-    /// Adds the oldest of the messages to `due` whose wait is the first step, and is over.
+    /// Adds the oldest expired messages of the first backoff step to `due`.
     fn first_due(&self, now: Now, waits: &AckWaits, max: usize, due: &mut Vec<Sequence>) {
         let is_over = |since| first_deadline(since, waits) <= now;
         let listed = |list: &Chain<TURN>| {
@@ -566,7 +570,7 @@ impl Pending {
         due.extend(over.into_iter().take(room).map(|(_, sequence)| sequence));
     }
 
-    /// The message of the place at this index, unless it is gone.
+    /// Returns the message at ring index `at`, unless it is gone.
     #[inline]
     fn in_ring(&self, at: usize) -> Option<Unacked> {
         let place = &self.ring.places()[at];
@@ -577,7 +581,7 @@ impl Pending {
         }
     }
 
-    /// The slot of a message. A fresh one moves to an entry for that.
+    /// Returns the slot of a message, promoting it to an entry if it is fresh.
     fn entry_of(&mut self, sequence: Sequence) -> Option<u32> {
         if let Some(slot) = self.late.slot(sequence) {
             return Some(slot);
@@ -592,8 +596,8 @@ impl Pending {
         }
     }
 
-    /// Gives a fresh message an entry, which is in no list of waits. With [`Awaiting::Delay`] it
-    /// waits nowhere, and the caller finds its place.
+    /// Promotes a fresh message to an entry, without adding it to a wait queue. With
+    /// [`Awaiting::Delay`] it counts as being in none, and the caller must choose one.
     fn move_to_entry(&mut self, at: usize, awaiting: Awaiting) -> u32 {
         let fresh = Unacked::fresh(&self.ring.places()[at], self.ring.is_noted(at));
         let slot = self.entries.insert(Unacked {
@@ -618,7 +622,7 @@ impl Pending {
         }
     }
 
-    /// Moves the oldest messages of a crowded ring to entries, two for each one that is added.
+    /// Evicts the oldest messages of a crowded ring to entries, two for each message added.
     #[cold]
     fn make_room(&mut self, added: usize) {
         for _ in 0..2 * added {
@@ -634,7 +638,7 @@ impl Pending {
         self.first_acks.push(&mut self.entries, slot);
     }
 
-    /// So many messages are about to be added.
+    /// Updates the high-water mark before `count` messages are added.
     #[inline]
     fn count_new(&mut self, count: usize) {
         self.most = match self.len() {
@@ -643,7 +647,7 @@ impl Pending {
         };
     }
 
-    /// Adds an entry for a message that has no place in the ring. It waits nowhere.
+    /// Adds an entry for a message that is not in the ring. The entry is in no wait queue.
     fn insert(&mut self, sequence: Sequence, consumer_sequence: u64) -> u32 {
         while self.ring.fresh() > 0 {
             self.move_oldest();
@@ -700,7 +704,7 @@ impl Pending {
 
     fn await_ack(&mut self, slot: u32, since: i64, waits: &AckWaits) {
         let entry = &mut self.entries[slot];
-        // A list is in the order of its deadlines because all its messages wait equally long.
+        // Each list stays sorted by deadline, because all its messages have the same ack wait.
         let steps = waits.steps.len().max(1);
         let last = u32::try_from(steps - 1).unwrap_or(u32::MAX);
         let step = entry.deliveries.saturating_sub(1).min(last);
@@ -721,7 +725,7 @@ impl Pending {
         }
     }
 
-    /// Moves a message behind those that are to be delivered again.
+    /// Moves a message to the back of the redelivery queue.
     fn await_delivery(&mut self, slot: u32) {
         self.leave(slot);
         self.entries[slot].awaiting = Awaiting::Delivery;
@@ -736,7 +740,7 @@ impl Pending {
         self.delays.insert((point(until), slot));
     }
 
-    /// Takes a message out of the place where it waits.
+    /// Removes a message from its wait queue.
     fn leave(&mut self, slot: u32) {
         let entry = &self.entries[slot];
         match entry.awaiting {
@@ -754,11 +758,11 @@ impl Pending {
         }
     }
 
-    /// The slot of a message that lies before the ring.
+    /// Returns the slot of a message that precedes the ring.
     #[inline]
     fn slot(&self, sequence: Sequence) -> Option<u32> {
         let is_it = |slot: u32| self.entries[slot].sequence == sequence;
-        // Most acks come in order.
+        // Most acks arrive in order.
         let first = self.order.first()?;
         if is_it(first) {
             Some(first)
@@ -779,7 +783,7 @@ impl Pending {
             news,
             news_len,
             redelivered,
-            // These have no rule here.
+            // No invariants are checked for these.
             slots: _,
             hasher: _,
             order: _,
@@ -809,7 +813,7 @@ impl Pending {
     }
 }
 
-/// When the wait for an ack is over.
+/// Returns an entry's ack deadline.
 fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
     match (entry.awaiting, entry.wait) {
         (Awaiting::Ack(step), Wait::Since(since)) => {
@@ -820,7 +824,7 @@ fn deadline(entry: &Unacked, waits: &AckWaits) -> Now {
     }
 }
 
-/// When the wait for the ack of a first delivery is over.
+/// Returns the ack deadline of a first delivery.
 fn first_deadline(since: i64, waits: &AckWaits) -> Now {
     point(end_of(since, waits.after(1)))
 }
@@ -830,12 +834,12 @@ fn end_of(since: i64, wait: Option<Duration>) -> i64 {
     wait.map_or(i64::MAX, |wait| since.saturating_add(wait))
 }
 
-/// A point on the shard's clock as [`Wait`] has it.
+/// Converts a time on the shard's clock to the representation in [`Wait`].
 pub(super) fn nanos(now: Now) -> i64 {
     i64::try_from(now.nanos()).unwrap_or(i64::MAX)
 }
 
-/// The reverse. What lies before the start is over.
+/// The inverse of `nanos`. A negative time maps to the start of the clock, so it has expired.
 fn point(nanos: i64) -> Now {
     match nanos {
         i64::MAX => Now::NEVER,

@@ -1,37 +1,38 @@
-//! The latest first deliveries of a consumer, side by side in stream order. *Hot path.*
+//! A ring buffer of a consumer's latest first deliveries, in stream order. *Hot path.*
 //!
-//! A message is *fresh* while it waits for the ack of its first delivery and nothing else has
-//! happened to it. Most messages are never anything else, and need no more than their place here.
-//! A place stays when its message is acknowledged or moves to an entry, until it is the first one.
+//! A message is *fresh* while it awaits the ack of its first delivery and nothing else has happened
+//! to it. Most messages stay fresh until they are acked, and need nothing but their position here.
+//! When a message is acked or promoted to an entry, its position remains until it reaches the
+//! front.
 //!
-//! Gain: `stream-consume-ack` takes 26 % more processor time without it.
+//! Without the ring, `stream-consume-ack` uses 26 % more CPU time.
 //!
 //! Invariants
-//! - Places ascend by sequence, and by the time of the delivery.
-//! - The first place is fresh, except between [`Ring::vacate`] and [`Ring::trim`].
-//! - The places are few enough that a pass over all of them is short.
+//! - Positions are sorted by sequence, and by delivery time.
+//! - The front position is fresh, except between [`Ring::vacate`] and [`Ring::trim`].
+//! - The ring is small enough that a pass over all positions is short.
 
 use std::collections::VecDeque;
 use trunkline_log::Sequence;
 
-/// The first delivery of a message.
+/// A position in the ring, which records a message's first delivery.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Place {
     pub(super) sequence: Sequence,
     pub(super) consumer_sequence: u64,
-    /// When it was delivered, in nanoseconds on the shard's clock.
+    /// The delivery time, in nanoseconds on the shard's clock.
     pub(super) since: i64,
-    /// [`FRESH`], [`GONE`], or the slot of the entry that the message has moved to.
+    /// [`FRESH`], [`GONE`], or the slot of the entry to which the message was promoted.
     holds: u32,
-    /// So many places just before it were not fresh when it was added.
+    /// The number of non-fresh positions directly before this one when it was added.
     gap: u32,
 }
 
-/// Where the message of a place is.
+/// The state of a position's message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holds {
     Fresh,
-    /// In the entry with this slot.
+    /// Promoted to the entry in this slot.
     Moved(u32),
     Gone,
 }
@@ -39,24 +40,25 @@ pub(super) enum Holds {
 const FRESH: u32 = u32::MAX;
 const GONE: u32 = u32::MAX - 1;
 
-/// The places take a megabyte at most. Older messages move to entries.
+/// Limits the ring to one megabyte. Older messages are evicted to entries.
 const PLACES_MAX: usize = if cfg!(test) { 1 << 11 } else { 1 << 15 };
 
-/// Places whose memory is kept, and is not counted.
+/// The capacity that is never released, and not counted as memory usage.
 const PLACES_KEPT: usize = 128;
 
-/// A ring is sparse if it has more than so many places for each fresh one, beside a few.
+/// The ring is sparse if it has more than this many positions per fresh one, plus a small
+/// allowance.
 const SPARSE: usize = 4;
 
 #[derive(Debug, Default)]
 pub(super) struct Ring {
     places: VecDeque<Place>,
     fresh: usize,
-    /// The index behind the last fresh place.
+    /// One past the index of the last fresh position.
     fresh_end: usize,
-    /// The log knows of the deliveries before this index.
+    /// The deliveries before this index are recorded in the log.
     noted: usize,
-    /// The fresh places from there on.
+    /// The number of fresh positions from `noted` on.
     news: usize,
 }
 
@@ -77,18 +79,18 @@ impl Place {
 }
 
 impl Ring {
-    /// The number of fresh messages.
+    /// Returns the number of fresh messages.
     #[inline]
     pub(super) fn fresh(&self) -> usize {
         self.fresh
     }
 
-    /// The number of fresh messages that the log does not know of.
+    /// Returns the number of fresh messages that are not yet recorded in the log.
     pub(super) fn news(&self) -> usize {
         self.news
     }
 
-    /// The memory that it takes beyond that of a few places.
+    /// Returns the memory used beyond `PLACES_KEPT` positions.
     pub(super) fn further_bytes(&self) -> usize {
         self.places.capacity().saturating_sub(PLACES_KEPT) * size_of::<Place>()
     }
@@ -102,22 +104,22 @@ impl Ring {
         self.places.get(self.fresh_end.checked_sub(1)?)
     }
 
-    /// Whether the log knows of the delivery at this index.
+    /// Whether the delivery at index `at` is recorded in the log.
     #[inline]
     pub(super) fn is_noted(&self, at: usize) -> bool {
         at < self.noted
     }
 
-    /// Whether a pending message with this sequence would have a place.
+    /// Whether a pending message with this sequence would be in the ring.
     #[inline]
     pub(super) fn covers(&self, sequence: Sequence) -> bool {
         (self.places.front()).is_some_and(|first| first.sequence <= sequence)
     }
 
-    /// The index of the place of a message.
+    /// Returns the index of a message's position.
     #[inline]
     pub(super) fn find(&self, sequence: Sequence) -> Option<usize> {
-        // Without gaps in the sequences, the distance is the index.
+        // If the sequences have no gaps, the distance is the index.
         let distance = sequence.checked_sub(self.places.front()?.sequence)?;
         let guess = usize::try_from(distance).unwrap_or(usize::MAX);
         match self.places.get(guess) {
@@ -134,15 +136,15 @@ impl Ring {
         found.ok()
     }
 
-    /// Whether the first message should move to an entry before so many places are added. A few
-    /// old messages would otherwise keep the places of all that were acknowledged since.
+    /// Whether the front message should be evicted to an entry before `added` positions are added.
+    /// A few old messages would otherwise pin the positions of everything acked since.
     #[inline]
     pub(super) fn is_crowded(&self, added: usize) -> bool {
         let len = self.places.len();
         len > 0 && (len + added > PLACES_MAX || len > SPARSE * self.fresh + PLACES_KEPT / 2)
     }
 
-    /// Adds fresh places for messages whose numbers follow each other.
+    /// Appends fresh positions for messages with consecutive sequences.
     #[inline]
     pub(super) fn push(&mut self, first: Sequence, consumer_first: u64, count: usize, since: i64) {
         debug_assert!(
@@ -169,8 +171,8 @@ impl Ring {
         self.news += count;
     }
 
-    /// The message at this index has moved to a slot, or is gone. [`Ring::trim`] must follow if it
-    /// was the first one.
+    /// Marks the message at index `at` as promoted to `slot`, or as gone. If it was at the front,
+    /// the caller must then call [`Ring::trim`].
     #[inline]
     pub(super) fn vacate(&mut self, at: usize, slot: Option<u32>) {
         let holds = &mut self.places[at].holds;
@@ -180,14 +182,15 @@ impl Ring {
         self.fresh -= 1;
         self.news -= usize::from(at >= self.noted);
         if at + 1 == self.fresh_end {
-            // The gaps let this pass each place only once.
+            // Thanks to `gap`, this loop passes each position only once.
             while let Some(last) = self.last_fresh().filter(|last| !last.is_fresh()) {
                 self.fresh_end = (self.fresh_end - 1).saturating_sub(last.gap as usize);
             }
         }
     }
 
-    /// Drops the places before the first fresh one. `moved` gets the slots that they name.
+    /// Drops the positions before the first fresh one, and passes the slots of promoted messages to
+    /// `moved`.
     #[inline]
     pub(super) fn trim(&mut self, mut moved: impl FnMut(u32)) {
         let mut dropped = 0;
@@ -209,7 +212,8 @@ impl Ring {
         }
     }
 
-    /// The fresh places that the log does not know of. From now on it does.
+    /// Returns the fresh positions that are not yet recorded in the log, and marks them as
+    /// recorded.
     pub(super) fn take_news(&mut self) -> impl Iterator<Item = &Place> {
         let from = std::mem::replace(&mut self.noted, self.places.len());
         self.news = 0;

@@ -1,4 +1,4 @@
-//! The progress of a consumer that keeps each key in order. *Hot path* of such consumers.
+//! The progress of a consumer with per-key ordering. *Hot path* of such consumers.
 
 use super::Progress;
 use super::records::Recorder;
@@ -11,13 +11,13 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_log::{Log, Sequence, Stored};
 
-/// Messages that one run defers at most.
+/// Maximum number of messages that one batch defers.
 const DEFERRED_A_RUN: u64 = 1024;
-/// Lingering messages whose wait can end in one slice.
+/// Maximum number of lingering messages that expire in one slice.
 const EXPIRIES_A_SLICE: usize = 256;
 
-/// The messages for a run: deferred ones whose turn has come, then new ones whose keys are free. It
-/// defers the others as it passes them.
+/// The `Source` of a batch with per-key ordering. It yields the deliverable deferred messages, and
+/// then new messages whose keys are free. It defers the others as it passes them.
 pub(in crate::consumer) struct InOrder<'a> {
     keys: &'a mut Keys,
     recorder: &'a mut Recorder,
@@ -25,7 +25,7 @@ pub(in crate::consumer) struct InOrder<'a> {
     now: Now,
     deferred: trunkline_log::Cursor<'a>,
     ahead: Ahead<'a>,
-    /// What the message on offer has found. `None` for a deferred one.
+    /// The key lookup of the message on offer. `None` if that message was deferred.
     turn: Option<Turn>,
     pub(in crate::consumer) outcome: Outcome,
 }
@@ -84,7 +84,8 @@ impl<'a> Source<'a> for InOrder<'a> {
 }
 
 impl Progress {
-    /// The source of a delivery batch, if the consumer has keys. Otherwise `ahead` comes back.
+    /// Returns the source for a delivery batch, or gives `ahead` back if the consumer has no
+    /// per-key ordering.
     #[inline]
     #[expect(clippy::result_large_err, reason = "the other variant holds it too")]
     pub(in crate::consumer) fn in_order<'a>(
@@ -108,7 +109,7 @@ impl Progress {
         })
     }
 
-    /// Does one slice of finding the keys and counting their messages.
+    /// Does one slice of finding the keys and counting their deferred messages.
     #[cold]
     pub(in crate::consumer) fn prepare_keys(&mut self, cursor: &Cursor, log: &Log) -> Rest {
         let Some(keys) = self.keys.as_mut().filter(|keys| !keys.is_prepared()) else {
@@ -122,7 +123,7 @@ impl Progress {
         rest
     }
 
-    /// Frees the keys of lingering messages whose wait is over, and does one slice of the search
+    /// Frees the keys of lingering messages that have timed out, and does one slice of the search
     /// for deferred messages.
     pub(in crate::consumer) fn tend_keys(
         &mut self,
@@ -145,15 +146,16 @@ impl Progress {
         keys.refill(cursor.filter(), cursor.next(), log)
     }
 
-    /// Follows a search, which finds where deferred messages begin, and deliveries, which pass
-    /// removed ones. A restart finds the same floor, so it needs no record.
+    /// Raises the ack floor after a search has found where the deferred messages start, or
+    /// deliveries have skipped removed messages. A restart computes the same floor, so no record is
+    /// needed.
     pub(in crate::consumer) fn raise_floor(&mut self) {
         if self.floor.consumer_sequence > 0 || self.pending.is_empty() {
             self.move_floor();
         }
     }
 
-    /// Defers the cursor's next message if its key is busy. Returns whether it has.
+    /// Defers the cursor's next message if its key is busy. Returns whether it did.
     pub(in crate::consumer) fn defer(
         &mut self,
         sequence: Sequence,
@@ -171,7 +173,8 @@ impl Progress {
         true
     }
 
-    /// The key that defers a message behind the cursor. The message matches, and is indexed.
+    /// Returns the key that defers a message, which must precede the cursor, match the filter and
+    /// be indexed.
     #[inline]
     pub(in crate::consumer) fn deferring_key(
         &mut self,
@@ -181,7 +184,7 @@ impl Progress {
         self.keys.as_mut()?.deferring(sequence, log)
     }
 
-    /// The stream removes a message that this key defers.
+    /// Handles the stream's removal of a message that this key defers.
     pub(in crate::consumer) fn remove_deferred(&mut self, key: u32, sequence: Sequence, now: Now) {
         let keys = self.keys.as_mut().expect("a key defers the message");
         keys.remove_deferred(key, sequence);
@@ -189,7 +192,8 @@ impl Progress {
         self.recorder.changed(now);
     }
 
-    /// Lets a message hold its key at its first delivery. Returns whether it was deferred.
+    /// Marks a message's key as busy at its first delivery. Returns whether the message was
+    /// deferred.
     pub(in crate::consumer) fn hold_key(
         &mut self,
         sequence: Sequence,
@@ -210,7 +214,7 @@ impl Progress {
         was_deferred
     }
 
-    /// Goes on behind a message that was to be delivered for the first time, and cannot be read.
+    /// Skips a message that was due for its first delivery but cannot be read.
     pub(in crate::consumer) fn pass_over(&mut self, sequence: Sequence, cursor: &mut Cursor) {
         match &mut self.keys {
             Some(keys) if keys.first_ready() == Some(sequence) => {
@@ -221,8 +225,8 @@ impl Progress {
         }
     }
 
-    /// A worker has answered for a lingering message. That holds its key until `ends_at`, or no
-    /// longer.
+    /// Handles a worker's response for a lingering message, which then holds its key until
+    /// `ends_at`, or frees it.
     pub(in crate::consumer) fn answer_for_lingering(
         &mut self,
         sequence: Sequence,
@@ -234,19 +238,20 @@ impl Progress {
         }
     }
 
-    /// A message has left the pending ones, but the worker that has it may not know.
+    /// Keeps the key of a message that is no longer pending busy, because its worker may still be
+    /// processing it.
     pub(super) fn hold_key_for_worker(&mut self, entry: &Unacked, now: Now) {
         if let Some(keys) = &mut self.keys
             && let Some(ends_at) = entry.ack_deadline(&self.waits)
         {
             keys.linger(entry.sequence, entry.deliveries, ends_at);
-            // Without the message, a restart cannot find out which key it holds.
+            // Once the message is removed, a restart cannot derive which key it holds.
             self.recorder.changed_urgently(now);
         }
     }
 
-    /// The ack floor. Messages leave in another order than the stream's, so each of its two numbers
-    /// has its own first message.
+    /// Computes the ack floor. Messages are delivered out of stream order, so its two sequences may
+    /// come from different messages.
     pub(super) fn floor_in_order(&self, keys: &Keys) -> SequencePair {
         let pending = self.pending.first().map(|entry| entry.sequence);
         let first = [pending, keys.first_unpinned()].into_iter().flatten().min();

@@ -1,8 +1,9 @@
-//! Counts what becomes of the messages that a consumer was to get. *Hot path.*
+//! Counts what happens to the messages that a consumer is meant to receive. *Hot path.*
 //!
 //! Invariants
-//! - Each message that it was to get has ended in one way, or is pending, or waits.
-//! - A loss is stored at once, or within [`SAVED_EVERY`] if the last one was stored just before.
+//! - Each such message has ended in exactly one way, is pending, or is waiting for delivery.
+//! - A loss is stored immediately, or within [`SAVED_EVERY`] if the previous one was stored just
+//!   before.
 
 use crate::advisory::Event;
 use crate::consumer::Moment;
@@ -13,10 +14,12 @@ use trunkline_api::ledger::{ByCause, Cause, ConsumerLedger, LostWork};
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// An abandoned consumer of a full stream loses a message with each publish.
+/// Minimum intervals between saves of lost work, and between advisories about it. An abandoned
+/// consumer of a full stream loses a message on every publish.
 const SAVED_EVERY: Duration = Duration::from_secs(1);
 const TOLD_EVERY: Duration = Duration::from_secs(10);
-/// A late ack counts for so many of the last messages that were lost while they were pending.
+/// How many of the most recently lost pending messages are remembered, so that late acks can be
+/// counted.
 const WITH_WORKERS_MAX: usize = 1024;
 
 /// How a message stops being pending.
@@ -28,22 +31,23 @@ pub(in crate::consumer) enum Ending {
     Removed(Cause),
 }
 
-/// Why the messages that wait are being counted, so that the sums cannot agree yet.
+/// Why the undelivered messages are being counted. Until the count finishes, the totals do not add
+/// up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::consumer) enum Recount {
-    /// The consumer has just begun.
+    /// The consumer has just started.
     First,
-    /// Many messages were removed at once. The count shows how many of them it had yet to get.
+    /// Many messages were removed at once. The count shows how many of them were undelivered.
     Removed(Cause, Moment),
-    /// A user has reset it, or changed its filter.
+    /// A user reset the consumer or changed its filter.
     Ordered,
 }
 
 #[derive(Debug, Default)]
 pub(in crate::consumer) struct Ledger {
-    /// In nanoseconds since the Unix epoch.
+    /// When counting started, in nanoseconds since the Unix epoch.
     since: u64,
-    /// The messages that it was to get.
+    /// The total number of messages that the consumer is meant to receive.
     owed: u64,
     recount: Option<Recount>,
     acknowledged: u64,
@@ -53,23 +57,23 @@ pub(in crate::consumer) struct Ledger {
     skipped: u64,
     deliveries: u64,
     redeliveries: u64,
-    /// `None` until it loses work.
+    /// `None` until the consumer loses work.
     lost: Option<Box<Lost>>,
 }
 
 #[derive(Debug, Default)]
 struct Lost {
     work: LostWork,
-    /// When it must be stored, if it has changed.
+    /// When `work` must be saved, if it has changed.
     save_at: Option<Now>,
-    /// The last such time.
+    /// The previous value of `save_at`.
     saved_at: Option<Now>,
-    /// The last cause, and the messages of which no advisory has told.
+    /// The latest cause, and the number of lost messages not yet reported in an advisory.
     untold: Option<(Cause, u64)>,
     tell_from: Now,
-    /// The losses that the stream's history does not have yet.
+    /// The losses that are not yet in the stream's history.
     unrecorded: Vec<(Cause, u64)>,
-    /// The lost messages that a worker may still have, the oldest loss first.
+    /// The lost messages that a worker may still hold, oldest loss first.
     with_workers: VecDeque<(Sequence, Cause)>,
 }
 
@@ -83,7 +87,7 @@ impl Lost {
     }
 }
 
-/// Only the progress counts deliveries and their endings.
+/// Only `Progress` counts deliveries and their outcomes.
 impl Ledger {
     pub(super) fn new(time: Moment) -> Ledger {
         Ledger {
@@ -98,12 +102,12 @@ impl Ledger {
         self.deliveries += count;
     }
 
-    /// The last delivery was made before the counts began.
+    /// Uncounts the latest delivery, because it happened before counting started.
     pub(super) fn delivered_before_start(&mut self) {
         self.deliveries -= 1;
     }
 
-    /// The last delivery was not the first of its message.
+    /// Counts the latest delivery as a redelivery.
     pub(super) fn delivered_again(&mut self) {
         self.redeliveries += 1;
     }
@@ -120,7 +124,7 @@ impl Ledger {
 }
 
 impl Ledger {
-    /// Under the ack policy `all`, one of the messages that have just ended was terminated.
+    /// Reclassifies one of the messages just acknowledged under the ack policy `all` as terminated.
     pub(in crate::consumer) fn terminated_among_acknowledged(&mut self) {
         self.acknowledged -= 1;
         self.terminated += 1;
@@ -140,15 +144,16 @@ impl Ledger {
         self.recount
     }
 
-    /// [`Ledger::end_recount`] follows. Before the first count there is nothing to compare with.
+    /// Starts a recount, which [`Ledger::end_recount`] finishes. Before the first count there is
+    /// nothing to compare with.
     pub(in crate::consumer) fn begin_recount(&mut self, why: Recount) {
         if self.recount != Some(Recount::First) {
             self.recount = Some(why);
         }
     }
 
-    /// `open` messages are pending or wait. Returns why they were counted, and how many are
-    /// missing.
+    /// Finishes a recount that found `open` messages pending or undelivered. Returns its reason,
+    /// and how many messages are missing.
     pub(in crate::consumer) fn end_recount(&mut self, open: u64) -> Option<(Recount, u64)> {
         let why = self.recount.take()?;
         let missing = self.owed.saturating_sub(self.ended_count() + open);
@@ -168,7 +173,7 @@ impl Ledger {
 
 /// Lost work.
 impl Ledger {
-    /// Messages that are counted already were lost.
+    /// Records messages, which are already counted elsewhere, as lost work.
     #[cold]
     pub(in crate::consumer) fn lose(&mut self, cause: Cause, count: u64, time: Moment) {
         let lost = self.lost.get_or_insert_default();
@@ -179,14 +184,14 @@ impl Ledger {
             None => lost.unrecorded.push((cause, count)),
         }
 
-        // Each message that reaches `max_deliver` has an advisory of its own.
+        // Each message that reaches `max_deliver` gets its own advisory.
         if cause != Cause::MaxDeliver {
             let before = lost.untold.map_or(0, |(_, count)| count);
             lost.untold = Some((cause, before + count));
         }
     }
 
-    /// A message was pending when it was lost.
+    /// Remembers a message that was pending when it was lost.
     #[cold]
     pub(in crate::consumer) fn await_late_ack(&mut self, sequence: Sequence, cause: Cause) {
         let with_workers = &mut self.lost.get_or_insert_default().with_workers;
@@ -196,7 +201,7 @@ impl Ledger {
         with_workers.push_back((sequence, cause));
     }
 
-    /// An ack has come for a message that may be lost.
+    /// Counts an ack as late if its message is among the recently lost ones.
     #[inline]
     pub(in crate::consumer) fn take_late_ack(&mut self, sequence: Sequence, now: Now) {
         if let Some(lost) = &mut self.lost
@@ -219,12 +224,12 @@ impl Ledger {
         self.lost.is_some()
     }
 
-    /// The state with its lost work, if it has any.
+    /// Serializes the lost work, if there is any.
     pub(in crate::consumer) fn state(&self) -> Option<Vec<u8>> {
         self.lost.as_ref().map(|lost| json::write(&lost.work))
     }
 
-    /// When [`Ledger::take_unsaved_state`] is due.
+    /// Returns when to call [`Ledger::take_unsaved_state`].
     #[inline]
     pub(in crate::consumer) fn save_due(&self) -> Option<Now> {
         self.lost.as_ref()?.save_at
@@ -237,7 +242,7 @@ impl Ledger {
         self.state()
     }
 
-    /// When [`Ledger::take_event`] has something to tell.
+    /// Returns when [`Ledger::take_event`] will have an event.
     #[inline]
     pub(in crate::consumer) fn next_time(&self) -> Now {
         let untold = self.lost.as_ref().filter(|lost| lost.untold.is_some());
@@ -249,7 +254,7 @@ impl Ledger {
         lost.map_or_else(Vec::new, |lost| std::mem::take(&mut lost.unrecorded))
     }
 
-    /// The advisory that is due, if any.
+    /// Returns the advisory that is due, if any.
     #[inline]
     pub(in crate::consumer) fn take_event(&mut self, now: Now) -> Option<Event> {
         let lost = self.lost.as_mut()?;
@@ -261,7 +266,7 @@ impl Ledger {
 
 impl Ledger {
     pub(in crate::consumer) fn shown(&self, pending: u64, waiting: u64) -> ConsumerLedger {
-        // While it is counted, the number of those that wait follows from the others.
+        // During a recount, derive the number of waiting messages from the other counts.
         let waiting = match self.recount {
             Some(Recount::Removed(..) | Recount::Ordered) => {
                 self.owed.saturating_sub(self.ended_count() + pending)
@@ -289,7 +294,7 @@ impl Ledger {
         }
     }
 
-    /// `open` messages are pending or wait.
+    /// `open` is the number of pending or undelivered messages.
     pub(in crate::consumer) fn check_invariants(&self, open: u64) {
         let Ledger {
             owed,
@@ -301,7 +306,7 @@ impl Ledger {
             skipped,
             deliveries,
             redeliveries,
-            // Any time is right, and the lost work is also that of earlier leaders.
+            // Any time is valid, and the lost work includes that of previous leaders.
             since: _,
             lost: _,
         } = self;

@@ -1,15 +1,15 @@
-//! All of a consumer that outlasts a restart: its ack floor, its pending and given-up messages, and
-//! its keys. *Hot path.*
+//! The consumer state that survives a restart: the ack floor, the pending and given-up messages,
+//! and the keys. *Hot path.*
 //!
-//! The fields are private, and each method that changes one also makes a record due. So no caller
-//! can change the progress and forget to store it.
+//! The fields are private, and every method that changes one also schedules a record. A caller
+//! therefore cannot change the progress and forget to persist it.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `settling` | the ways in which a message stops being pending, and the floor that follows |
-//! | `in_order` | the same for a consumer that keeps each key in order |
-//! | `ledger` | how many messages have ended in each way |
-//! | `records` | when the progress is written to the log, and how it is read back |
+//! | `settling` | the ways in which a message stops being pending, and the resulting ack floor |
+//! | `in_order` | the same for a consumer with per-key ordering |
+//! | `ledger` | counts how many messages ended in each way |
+//! | `records` | when the progress is written to the log, and how it is restored |
 
 mod in_order;
 mod ledger;
@@ -35,18 +35,18 @@ pub(super) struct Progress {
     floor: SequencePair,
     pending: Pending,
     waits: AckWaits,
-    /// Messages that were delivered as often as allowed. Streams that keep messages for their
-    /// consumers keep these until they are removed by hand.
+    /// Messages that reached `max_deliver`. A work queue or interest stream keeps them until they
+    /// are removed manually.
     given_up: SequenceSet,
-    /// Clients may still have messages before this one, from before a reset.
+    /// Clients may still hold messages before this sequence, delivered before a reset.
     reset_from: Sequence,
-    /// `None` unless the consumer keeps each key in order.
+    /// `None` unless the consumer uses per-key ordering.
     keys: Option<Box<Keys>>,
     recorder: Recorder,
     ledger: Ledger,
 }
 
-/// What others may read.
+/// Accessors.
 impl Progress {
     #[inline]
     pub(super) fn delivered(&self) -> SequencePair {
@@ -88,19 +88,19 @@ impl Progress {
         &self.ledger
     }
 
-    /// For messages that were not delivered. The ledger knows when it must be stored.
+    /// For counting undelivered messages. The ledger tracks by itself when it must be saved.
     #[inline]
     pub(super) fn ledger_mut(&mut self) -> &mut Ledger {
         &mut self.ledger
     }
 
-    /// About the memory that the progress takes.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.pending.bytes() + self.given_up.bytes() + self.keys().map_or(0, Keys::bytes)
     }
 }
 
-/// Beginnings.
+/// Construction, reset and reconfiguration.
 impl Progress {
     pub(super) fn new(keys: Option<Box<Keys>>, time: Moment) -> Progress {
         Progress {
@@ -116,8 +116,8 @@ impl Progress {
         }
     }
 
-    /// Follows a cursor that has found where the deliver policy begins, unless the log already has
-    /// a record of that place.
+    /// Moves the positions to just before `next`, the start that the cursor has resolved, unless
+    /// the log already has a record of them.
     pub(super) fn start_before(&mut self, next: Sequence) {
         if self.recorder.is_new() {
             self.delivered.stream_sequence = next.saturating_sub(1);
@@ -125,7 +125,7 @@ impl Progress {
         }
     }
 
-    /// Forgets all deliveries, and lets the cursor begin again at `next`.
+    /// Discards all delivery state, and restarts the cursor at `next`.
     pub(super) fn reset(&mut self, next: Sequence, cursor: &mut Cursor, now: Now) {
         self.pending = Pending::default();
         self.given_up.clear();
@@ -151,7 +151,7 @@ impl Progress {
         }
     }
 
-    /// The cursor has another filter. No record has the messages that the old one has passed over.
+    /// Handles a filter change. No record lists the messages that the old filter skipped.
     pub(super) fn follow_filter(&mut self, now: Now) {
         if let Some(keys) = &mut self.keys {
             keys.follow_filter();
@@ -160,9 +160,9 @@ impl Progress {
     }
 }
 
-/// Deliveries, and the waits between them.
+/// Deliveries and redelivery timers.
 impl Progress {
-    /// Notes one delivery. `deliveries` is its number, or `None` if no ack is awaited.
+    /// Records one delivery. `deliveries` is the delivery count, or `None` if no ack is expected.
     pub(super) fn note_delivery(&mut self, sequence: Sequence, deliveries: Option<u32>, now: Now) {
         self.advance(1, sequence, now);
         let consumer_sequence = self.delivered.consumer_sequence;
@@ -181,13 +181,14 @@ impl Progress {
         }
     }
 
-    /// Notes a first delivery from before the start, which the ledger does not count as its own.
+    /// Records a first delivery that happened before the restart, which the ledger does not count.
     pub(super) fn recall_delivery(&mut self, sequence: Sequence, now: Now) {
         self.note_delivery(sequence, Some(1), now);
         self.ledger.delivered_before_start();
     }
 
-    /// Notes the delivery of a copy. Its message counts as removed, and awaits no ack.
+    /// Records the delivery of a displaced message's copy. The message counts as removed, and needs
+    /// no ack.
     pub(super) fn note_copy(&mut self, sequence: Sequence, now: Now) {
         self.advance(1, sequence, now);
         self.follow_deliveries();
@@ -200,7 +201,7 @@ impl Progress {
         }
     }
 
-    /// Notes first deliveries that await acks. The first `late` of them were deferred.
+    /// Records a batch of first deliveries that need acks. The first `late` of them were deferred.
     #[inline]
     pub(super) fn note_batch(&mut self, sequences: &Sequences, count: u64, late: u64, now: Now) {
         let mut consumer_sequence = self.delivered.consumer_sequence + 1;
@@ -221,7 +222,7 @@ impl Progress {
         }
     }
 
-    /// Notes deliveries that await no acks, up to the message `last`.
+    /// Records a batch of deliveries that need no acks, ending with the message `last`.
     #[inline]
     pub(super) fn note_batch_without_acks(&mut self, count: u64, last: Sequence, now: Now) {
         self.advance(count, last, now);
@@ -237,38 +238,38 @@ impl Progress {
         self.recorder.changed(now);
     }
 
-    /// Lets a message be delivered again, but not before `until`.
+    /// Schedules a message for redelivery at `until`.
     pub(super) fn delay(&mut self, sequence: Sequence, until: Now, now: Now) {
         self.pending.delay(sequence, until);
         self.recorder.changed(now);
     }
 
-    /// The wait for the ack of a message begins anew.
+    /// Restarts a message's ack wait.
     pub(super) fn renew_wait(&mut self, sequence: Sequence, now: Now) {
         if self.pending.progress(sequence, now, &self.waits) {
             self.recorder.changed(now);
         }
     }
 
-    /// Lets a message be delivered again. That needs no record: after a restart, the message comes
-    /// when the wait for its ack is over.
+    /// Queues a message for redelivery. This needs no record: after a restart, the message is
+    /// redelivered when its ack wait expires.
     pub(super) fn deliver_again(&mut self, sequence: Sequence) {
         self.pending.deliver_again(sequence);
     }
 
-    /// The same for the first `max` pending messages.
+    /// Queues the first `max` pending messages for redelivery, also without a record.
     pub(super) fn deliver_first_again(&mut self, max: usize) {
         self.pending.deliver_first_again(max);
     }
 
-    /// Takes back a delivery that has reached no client, so that it does not count. That needs a
-    /// record: if the delivery was the last one allowed, another leader would give the message up.
+    /// Undoes a delivery that reached no client, so that it does not count. This needs a record: if
+    /// it was the last allowed delivery, the next leader would give the message up.
     pub(super) fn take_back_delivery(&mut self, sequence: Sequence, now: Now) {
         self.pending.undelivered(sequence);
         self.recorder.changed_urgently(now);
     }
 
-    /// Lets the next record say which messages are to be delivered again.
+    /// Makes the next record include which messages are queued for redelivery.
     pub(super) fn record_due_messages(&mut self, now: Now) {
         if self.pending.has_again() {
             self.pending.date_again(now);
@@ -281,14 +282,14 @@ impl Progress {
             delivered,
             floor,
             pending,
-            // Any waits are right.
+            // Any timeouts are valid.
             waits: _,
             given_up,
             // The stream may have had any sequence before a reset.
             reset_from: _,
             keys,
             recorder,
-            // The consumer checks it, because it knows the messages that wait.
+            // Checked by the consumer, which knows the number of undelivered messages.
             ledger: _,
         } = self;
         pending.check_invariants();

@@ -1,8 +1,8 @@
-//! When the progress of a consumer is written to the log. *Both paths.*
+//! Decides when a consumer's progress is written to the log, and builds the records. *Both paths.*
 //!
-//! Most records ride in a write that happens anyway. A consumer asks for a write of its own only
-//! when a client waits for the answer to its ack, or when the last record is old. What is not yet
-//! written when the server stops is delivered again.
+//! Most records piggyback on a write that happens anyway. A consumer requests its own write only
+//! when a client is waiting for an ack confirmation, or when the last record is old. Messages whose
+//! progress is unwritten when the server stops are redelivered.
 
 use super::Progress;
 use crate::consumer::Moment;
@@ -13,23 +13,24 @@ use trunkline_api::progress::state::{self, Changes, ConsumerState, Delivered, Ma
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// What the log does not know yet.
+/// The changes that are not yet in the log.
 #[derive(Debug, Default)]
 pub(super) struct Recorder {
     changes: Changes,
-    /// Clients that want to know that their acks are durable.
+    /// The reply subjects of clients waiting for their acks to become durable.
     answers: Vec<Box<[u8]>>,
-    /// Further settled ranges of a consumer with keys, whose workers acknowledge in no order.
+    /// Additional settled ranges of a consumer with per-key ordering, whose workers ack in any
+    /// order.
     unsorted: Vec<(Sequence, Sequence)>,
-    /// When the next record is due at the latest.
+    /// The deadline for the next record.
     due: Option<Now>,
-    /// Whether the next record is a whole state.
+    /// Whether the next record must be a full state.
     is_whole: bool,
     origin: Origin,
 }
 
-/// What the wall clock has shown at the origin of the shard's clock, in nanoseconds since the Unix
-/// epoch. Only dates outlast a restart.
+/// The wall-clock time at the origin of the shard's clock, in nanoseconds since the Unix epoch.
+/// Only wall-clock times are meaningful after a restart.
 #[derive(Clone, Copy, Debug, Default)]
 struct Origin(i128);
 
@@ -40,19 +41,21 @@ impl Origin {
         Origin(i128::from(time.wall) - i128::from(time.now.nanos()))
     }
 
-    /// It is rounded up: no wait ends early.
+    /// Converts a time on the shard's clock to wall-clock milliseconds. It rounds up, so that no
+    /// wait ends early.
     fn date(self, nanos: i64) -> u64 {
         let date = self.0 + i128::from(nanos) + (NANOS_A_MILLI - 1);
         u64::try_from(date / NANOS_A_MILLI).unwrap_or(0)
     }
 
-    /// The reverse.
+    /// The inverse of `date`.
     fn nanos(self, date: u64) -> i64 {
         let nanos = i128::from(date) * NANOS_A_MILLI - self.0;
         i64::try_from(nanos).unwrap_or(if nanos < 0 { i64::MIN } else { i64::MAX })
     }
 
-    /// Tells how a record has each message. Those of one slice share their date.
+    /// Returns a function that converts a pending message for a record. It caches the last
+    /// converted time, which the messages of one slice share.
     fn noting(self) -> impl FnMut(&Unacked) -> Delivered {
         let mut last = (None, NotedWait::Unknown);
         move |entry| {
@@ -79,10 +82,11 @@ pub(in crate::consumer) enum Record {
 
 const EVERY: Duration = Duration::from_millis(100);
 
-/// Deliveries that one record has at most: so many take a fraction of a millisecond.
+/// Maximum number of deliveries in one record. Encoding this many takes a fraction of a
+/// millisecond.
 const DELIVERIES_MAX: usize = 4096;
 
-/// Acks that wait for their answer at most.
+/// Maximum number of acks waiting for confirmation.
 const ANSWERS_MAX: usize = 4096;
 
 impl Recorder {
@@ -93,7 +97,7 @@ impl Recorder {
         }
     }
 
-    /// Whether the log has no record of the present run through the messages.
+    /// Whether the log has no record since the consumer was created or reset.
     pub(super) fn is_new(&self) -> bool {
         self.is_whole
     }
@@ -103,12 +107,12 @@ impl Recorder {
         self.due.get_or_insert_with(|| now.after(EVERY));
     }
 
-    /// The next record should not wait.
+    /// Makes the next record due immediately.
     pub(super) fn changed_urgently(&mut self, now: Now) {
         self.due = Some(now);
     }
 
-    /// These messages, whose deliveries the log knows, are no longer pending.
+    /// Records that these messages, whose deliveries are in the log, are no longer pending.
     #[inline]
     pub(super) fn note_settled(&mut self, first: Sequence, last: Sequence) {
         self.changes.settled.insert_range(first, last);
@@ -124,7 +128,7 @@ impl Recorder {
         self.changed(now);
     }
 
-    /// These messages are no longer given up.
+    /// Records that these messages are no longer given up.
     pub(super) fn note_forgotten(&mut self, first: Sequence, last: Sequence, now: Now) {
         self.changes.given_up.remove_range(first, last);
         self.note_settled(first, last);
@@ -151,26 +155,26 @@ impl Recorder {
 }
 
 impl Progress {
-    /// Records have dates, so they need the wall clock.
+    /// Updates the offset to the wall clock, which the timestamps in records need.
     #[inline]
     pub(in crate::consumer) fn follow_clock(&mut self, time: Moment) {
         self.recorder.origin = Origin::of(time);
     }
 
-    /// Adds the time of day to a time of the shard's clock.
+    /// Pairs a time on the shard's clock with the corresponding wall-clock time.
     pub(in crate::consumer) fn moment(&self, now: Now) -> Moment {
         let wall = self.recorder.origin.0 + i128::from(now.nanos());
         let wall = u64::try_from(wall).unwrap_or(0);
         Moment { now, wall }
     }
 
-    /// The next record is the whole state: a change cannot say what has happened.
+    /// Makes the next record a full state, because a delta cannot express what happened.
     pub(in crate::consumer) fn record_whole(&mut self, now: Now) {
         self.recorder.is_whole = true;
         self.recorder.changed_urgently(now);
     }
 
-    /// A client wants to know when its ack is durable, unless `to` is empty.
+    /// Queues a confirmation to `to` for when the ack is durable, unless `to` is empty.
     #[inline]
     pub(in crate::consumer) fn answer_when_durable(&mut self, to: &[u8], now: Now) {
         if !to.is_empty() {
@@ -183,10 +187,10 @@ impl Progress {
         std::mem::take(&mut self.recorder.answers)
     }
 
-    /// When the next record is due at the latest.
+    /// Returns the deadline for the next record.
     #[inline]
     pub(in crate::consumer) fn record_due(&self, cursor: &Cursor) -> Option<Now> {
-        // After a crash, the rest of the settled messages would never be released.
+        // After a crash, the remaining settled messages would never be released.
         if self.first_settled().is_some() || !cursor.is_placed() {
             return None;
         }
@@ -199,9 +203,9 @@ impl Progress {
         }
     }
 
-    /// What has changed since the last record, if anything has.
+    /// Returns the next record, if anything has changed since the last one.
     pub(in crate::consumer) fn take_record(&mut self, cursor: &Cursor) -> Option<Record> {
-        // Without a record, a restart looks for the start of the deliver policy again.
+        // Without a record, a restart resolves the start of the deliver policy again.
         self.recorder.due.take_if(|_| cursor.is_placed())?;
         Some(if std::mem::take(&mut self.recorder.is_whole) {
             Record::Whole(self.whole_state(cursor))
@@ -210,7 +214,7 @@ impl Progress {
         })
     }
 
-    /// The whole state as a record, for a log that wants to forget the earlier ones.
+    /// Encodes the full state as one record, so that the log can discard the earlier records.
     pub(in crate::consumer) fn whole_state(&mut self, cursor: &Cursor) -> Vec<u8> {
         self.pending.take_news(|_| ());
         self.recorder.changes = Changes::default();
@@ -250,8 +254,8 @@ impl Progress {
         }
     }
 
-    /// Takes over a saved state. Waits for acks and delays go on. Messages for which `is_stored`
-    /// says no are forgotten.
+    /// Restores a saved state. Ack waits and delays continue where they left off. Messages for
+    /// which `is_stored` returns `false` are dropped.
     pub(in crate::consumer) fn restore(
         &mut self,
         state: &ConsumerState,
@@ -304,7 +308,7 @@ impl Progress {
             self.move_floor();
         }
         if state.marks.lasts_end > 0 {
-            // Some of the last messages may be left out from now on.
+            // Some of the last-per-subject messages may be omitted from now on.
             self.recorder.changed(now);
         }
     }

@@ -1,4 +1,4 @@
-//! The ways in which a message stops being pending, and the ack floor that follows. *Hot path.*
+//! The ways in which a message stops being pending, and the resulting ack floor. *Hot path.*
 
 use super::Ending;
 use super::Progress;
@@ -7,27 +7,27 @@ use crate::consumer::pending::Unacked;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// What the worker that has a message knows when the message stops being pending.
+/// Whether the worker that holds a message has finished with it when it stops being pending.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::consumer) enum Worker {
     IsDone,
-    /// The message holds its key until the worker answers, or until its ack wait is over.
+    /// The message keeps its key busy until the worker responds or the ack wait expires.
     MayGoOn,
 }
 
-/// Neighbouring messages that acks have taken out of the pending ones.
+/// A range of consecutive messages that acks have removed from the pending set.
 #[derive(Debug)]
 #[must_use = "the floor and the log hear of the messages in `Progress::settle_range`"]
 pub(in crate::consumer) struct AckedRange {
     first: Sequence,
     last: Sequence,
-    /// Whether the log knows that they were delivered.
+    /// Whether their deliveries are recorded in the log.
     are_known: bool,
 }
 
 impl AckedRange {
-    /// Adds the next range if that follows this one. Otherwise the next one takes its place, and
-    /// this one is returned.
+    /// Extends this range if `next` directly follows it. Otherwise replaces it with `next`, and
+    /// returns the old range.
     #[inline]
     pub(in crate::consumer) fn join(&mut self, next: AckedRange) -> Option<AckedRange> {
         if self.last + 1 == next.first && self.are_known == next.are_known {
@@ -39,7 +39,7 @@ impl AckedRange {
 }
 
 impl Progress {
-    /// Takes a message out of the pending ones, if it is there.
+    /// Removes a message from the pending set, if it is there.
     pub(in crate::consumer) fn settle(
         &mut self,
         sequence: Sequence,
@@ -57,7 +57,7 @@ impl Progress {
         Some(entry)
     }
 
-    /// The first half of [`Progress::settle`], for acks that come as a run.
+    /// The first half of [`Progress::settle`], for batched acks.
     #[inline]
     pub(in crate::consumer) fn take_acked(
         &mut self,
@@ -72,8 +72,8 @@ impl Progress {
         Some((entry, range))
     }
 
-    /// The second half. Returns the first and the last message. The floor of a consumer with keys
-    /// takes several searches, so it moves only with the range that `is_last`.
+    /// The second half of `settle`. Returns the first and last sequence of the range. With per-key
+    /// ordering, moving the floor takes several searches, so it only moves if `is_last`.
     #[inline]
     pub(in crate::consumer) fn settle_range(
         &mut self,
@@ -95,8 +95,9 @@ impl Progress {
         (range.first, range.last)
     }
 
-    /// Raises the floor to a message that is acknowledged with all before it. Those are then taken
-    /// out by [`Progress::drop_first_settled`]. `delivery` is the one that was acknowledged, or 0.
+    /// Raises the ack floor to a cumulatively acked message. [`Progress::drop_first_settled`] then
+    /// removes the messages that this settles. `delivery` is the consumer sequence that was acked,
+    /// or 0.
     pub(in crate::consumer) fn settle_through(
         &mut self,
         sequence: Sequence,
@@ -116,14 +117,15 @@ impl Progress {
         }
     }
 
-    /// The first pending message, if an ack for a later one has settled it.
+    /// Returns the first pending message, if a cumulative ack has settled it.
     #[inline]
     pub(super) fn first_settled(&self) -> Option<Sequence> {
         let first = self.pending.first().map(|entry| entry.sequence);
         first.filter(|first| *first <= self.floor.stream_sequence)
     }
 
-    /// Takes that message out. The record of the floor covers it.
+    /// Removes the message that `first_settled` returns. The record of the ack floor covers this
+    /// change.
     #[inline]
     pub(in crate::consumer) fn drop_first_settled(&mut self) -> Option<Sequence> {
         let first = self.first_settled()?;
@@ -133,9 +135,8 @@ impl Progress {
         Some(first)
     }
 
-    /// Remembers a message that was delivered as often as allowed, so that streams which keep
-    /// messages for their consumers do not lose it unseen. Returns its deliveries, if it was
-    /// pending.
+    /// Marks a message that reached `max_deliver` as given up, so that a work queue or interest
+    /// stream does not silently drop it. Returns its delivery count if it was pending.
     pub(in crate::consumer) fn give_up(&mut self, sequence: Sequence, now: Now) -> Option<u64> {
         let entry = self.settle(sequence, Ending::GivenUp, Worker::IsDone, now)?;
         self.given_up.insert(sequence);
@@ -143,7 +144,7 @@ impl Progress {
         Some(entry.deliveries.into())
     }
 
-    /// Returns whether the message was given up.
+    /// Removes a message from the given-up set. Returns whether it was there.
     pub(in crate::consumer) fn forget_given_up(&mut self, sequence: Sequence, now: Now) -> bool {
         let was_given_up = !self.given_up.is_empty() && self.given_up.remove(sequence);
         if was_given_up {
@@ -152,7 +153,7 @@ impl Progress {
         was_given_up
     }
 
-    /// The same for all messages up to `last`.
+    /// Removes all messages up to `last` from the given-up set.
     pub(in crate::consumer) fn forget_given_up_through(&mut self, last: Sequence, now: Now) {
         if let Some(first) = self.given_up.first().filter(|first| *first <= last) {
             self.given_up.remove_range(first, last);
@@ -160,8 +161,8 @@ impl Progress {
         }
     }
 
-    /// A purge has left no message before `first`, and the cursor is at `next`. What the purge has
-    /// removed counts as delivered and acknowledged.
+    /// Handles a purge that left no message before `first`, with the cursor at `next`. The purged
+    /// messages count as delivered and acknowledged.
     pub(in crate::consumer) fn follow_purge(&mut self, first: Sequence, next: Sequence, now: Now) {
         let before = (self.delivered, self.floor);
         let may_defer = self.keys.as_ref().is_some_and(|keys| keys.may_defer());
@@ -180,8 +181,8 @@ impl Progress {
         }
     }
 
-    /// Keeps the floor and the log right after these messages have left the pending ones.
-    /// [`Progress::move_floor_of_keys`] must follow the last range.
+    /// Updates the ack floor and the next record after these messages have left the pending set.
+    /// Call [`Progress::move_floor_of_keys`] after the last range.
     #[inline]
     fn note_settled(&mut self, first: Sequence, last: Sequence, are_known: bool, now: Now) {
         if let Some(keys) = &mut self.keys {
@@ -214,7 +215,7 @@ impl Progress {
             return;
         }
         self.floor = match self.pending.first() {
-            // An ack of a later one has settled it, and it is about to be taken out.
+            // A cumulative ack has settled this message, and it is about to be removed.
             Some(first) if first.sequence <= self.floor.stream_sequence => return,
             Some(first) => SequencePair {
                 consumer_sequence: first.consumer_sequence - 1,

@@ -1,14 +1,14 @@
-//! Pull requests that wait for messages. *Hot path.*
+//! The queue of pull requests that are waiting for messages. *Hot path.*
 //!
-//! Each message goes to the request at the head, which then goes to the end: requests share the
-//! messages one by one. With priorities there is a line for each, and the first line is served
-//! first. With pins, the first line is that of the client with the pin.
+//! Requests are served round-robin: each message goes to the request at the head, which then moves
+//! to the back. With priorities there is one queue (a *line*) per priority, and the first non-empty
+//! one is served. With pinning, the first line holds the pinned client's requests.
 //!
 //! Invariants
-//! - A request leaves with a status, with its last message, or silently when its reply subject has
-//!   no subscriber any more.
-//! - Requests have a limit in number and in bytes, whatever `max_waiting` says. A loop over all of
-//!   them is short.
+//! - A request ends with a status, with its last message, or silently when its reply subject no
+//!   longer has a subscriber.
+//! - The number and the total size of requests are limited, regardless of `max_waiting`, so a loop
+//!   over all of them is short.
 
 mod round;
 
@@ -27,63 +27,64 @@ use trunkline_base::clock::Now;
 use trunkline_base::slab::Slab;
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// Tells which subjects of the account have a subscriber, on any shard.
+/// Reports which subjects of the account have a subscriber, on any shard.
 pub trait Interest {
     fn exists(&mut self, subject: &[u8]) -> bool;
 
-    /// Whether there is a subscription of exactly this subject, in this queue group or in none.
-    /// Wildcards do not count: who looks at all subjects does not want to take messages away.
+    /// Whether there is a subscription to exactly this subject, in this queue group or in none.
+    /// Wildcard subscriptions do not count, because a client that observes all subjects does not
+    /// mean to consume the messages.
     fn has_receiver(&mut self, subject: &[u8], group: &[u8]) -> bool;
 
-    /// The client of the message that the account's JetStream is taking. `None` if a service import
-    /// has brought the message: then its header describes the client.
+    /// Returns the client that sent the message which the account's JetStream is handling. Returns
+    /// `None` if it came through a service import, in which case its header describes the client.
     fn requester(&self) -> Option<ClientInfo> {
         None
     }
 
-    /// Whether a subject has a recipient beyond one subscription of this shard.
+    /// Whether a subject has any recipient other than one subscription on this shard.
     fn has_further_recipient(&mut self, _subject: &[u8]) -> bool {
         true
     }
 
-    /// [`Interest::exists`] in the system account.
+    /// Like [`Interest::exists`], in the system account.
     fn exists_in_system(&mut self, _subject: &[u8]) -> bool {
         false
     }
 
-    /// [`Interest::has_receiver`] in the system account, without a group.
+    /// Like [`Interest::has_receiver`], in the system account and without a queue group.
     fn has_system_receiver(&mut self, _subject: &[u8]) -> bool {
         false
     }
 
-    /// Whether the publisher of that message is paused when its stream is behind.
+    /// Whether the publisher of the current message is paused when its stream falls behind.
     fn is_publisher_paced(&self) -> bool {
         false
     }
 }
 
-/// A pull request that was accepted.
+/// An accepted pull request.
 #[derive(Debug)]
 pub(super) struct Request {
     reply: ReplySubject,
-    /// Messages still to come. Not positive: one.
+    /// The number of messages still wanted. A value below 1 is treated as 1.
     messages: i64,
-    /// Bytes still to come; 0 without a limit.
+    /// The number of bytes still wanted, or 0 if unlimited.
     bytes: i64,
     no_wait: bool,
     has_got_some: bool,
     expires: Now,
     heartbeat: Duration,
     next_heartbeat: Now,
-    /// Conditions on the messages that the consumer has; 0: none.
+    /// The thresholds of the overflow policy. Zero means none.
     min_pending: i64,
     min_ack_pending: i64,
-    /// Its line while the consumer has priorities.
+    /// The line that the request uses if the consumer has priorities.
     priority: u8,
     line: u8,
-    /// Its entry in `wakes`: not after what has to be done next.
+    /// The request's key in `wakes`. It is never later than the request's next deadline.
     wake: Now,
-    /// The last slice in which its client was known to listen.
+    /// The last slice in which the reply subject was known to have a subscriber.
     heard_in: u64,
     turn: Links,
     impatient: Links,
@@ -93,57 +94,59 @@ pub(super) struct Request {
 #[derive(Debug)]
 pub(super) struct Requests {
     entries: Slab<Request>,
-    /// The lines of the priorities, the first one first. Without priorities there is one.
+    /// One queue per priority, most urgent first. Without priorities, only one is used.
     lines: [Chain<TURN>; LINES],
-    /// Requests that end when there are no more messages.
+    /// The no-wait requests that end when there are no more messages.
     impatient: Chain<IMPATIENT>,
     wakes: BTreeSet<(Now, u32)>,
-    /// Bytes of all reply subjects.
+    /// The total length of all reply subjects.
     reply_bytes: usize,
-    /// Messages that all requests together still want. Wider than a batch, so no sum overflows.
+    /// The total number of messages that all requests still want. It is wider than a batch size, so
+    /// the sum cannot overflow.
     wanted: u128,
     len_max: usize,
-    /// Requests that did not want the next message, one after the other.
+    /// The number of consecutive requests that declined the next message.
     passed_over: usize,
-    /// The number of the present slice of deliveries, from 1. No subscription ends in a slice.
+    /// The number of the current delivery slice, starting at 1. No subscription ends during a
+    /// slice.
     slice: u64,
-    /// The last slice that has ended because nothing more could be delivered.
+    /// The last slice that ended because nothing more could be delivered.
     rested_in: u64,
-    /// When a request that finds no room may next cause a look at all others.
+    /// When a request that finds the queue full may next trigger a sweep of all requests.
     next_sweep: Now,
     policy: PriorityPolicy,
     pub(super) pins: Option<Box<Pins>>,
 }
 
-/// How a request has ended.
+/// The reply subject and the final status of a request that has ended.
 pub(super) type Ended = (ReplySubject, Status);
 
 const TURN: usize = 0;
 const IMPATIENT: usize = 1;
 
-/// Priorities are 0 to 9. Requests without one come last.
+/// Priorities range from 0 to 9. Requests without one come last.
 const NO_PRIORITY: u8 = 10;
 const LINES: usize = NO_PRIORITY as usize + 1;
 
-/// The line of requests with a pin. Those without are in the next one.
+/// The line of requests that carry a pin ID. Those without one are in the next line.
 const PINNED: usize = 0;
 
-/// Requests that one consumer keeps at most: a look at all of them takes a fraction of a
+/// Maximum number of waiting requests per consumer. Scanning this many takes a fraction of a
 /// millisecond.
 const REQUESTS_MAX: usize = 16_384;
 
-/// Bytes of their reply subjects. A usual one has 50.
+/// Maximum total length of their reply subjects. A typical one has 50 bytes.
 const REPLY_BYTES_MAX: usize = 4 << 20;
 
-/// What a request takes beside its reply subject, with its place among the wakes.
+/// The memory used by a request and its entry in `wakes`, excluding its reply subject.
 const REQUEST_BYTES: usize = size_of::<Request>() + 48;
 
-/// Heartbeats do not come more often, or one request would keep its shard busy.
+/// Minimum heartbeat interval, so that one request cannot keep its shard busy.
 const HEARTBEAT_MIN: Nanos = Nanos::from_millis(1);
 
-/// How often many requests are all looked at, for the sake of one that finds no room.
+/// Minimum interval between sweeps of a large queue on behalf of requests that find it full.
 const SWEEP_EVERY: Duration = Duration::from_millis(100);
-/// How often a request is asked for whether its client still listens.
+/// How often a waiting request's reply subject is checked for a subscriber.
 const INTEREST_EVERY: Duration = Duration::from_secs(5);
 
 impl Linked<TURN> for Request {
@@ -178,7 +181,8 @@ impl Request {
         u128::try_from(self.messages).unwrap_or(0)
     }
 
-    /// Whether it ends when there are no more messages. With an expiry it first waits for one.
+    /// Whether the request ends when there are no more messages. A no-wait request with an expiry
+    /// first waits for one message.
     fn is_impatient(&self) -> bool {
         self.no_wait && (self.expires == Now::NEVER || self.has_got_some)
     }
@@ -196,8 +200,8 @@ impl Request {
         self.min_pending > 0 || self.min_ack_pending > 0
     }
 
-    /// Whether it takes part while the consumer has so many messages: one of its conditions must be
-    /// met.
+    /// Whether the request wants a message, given the consumer's counts. If it has overflow
+    /// thresholds, at least one must be reached.
     fn wants_now(&self, pending: u64, ack_pending: usize) -> bool {
         let is_met = |least: i64, number: u64| least > 0 && least.unsigned_abs() <= number;
         !self.has_conditions()
@@ -206,7 +210,7 @@ impl Request {
     }
 }
 
-/// The line in which a request waits.
+/// Returns the line in which a request waits.
 fn line_of(policy: PriorityPolicy, priority: u8, has_pin: bool) -> u8 {
     match policy {
         PriorityPolicy::PinnedClient => u8::from(!has_pin),
@@ -236,7 +240,7 @@ impl Requests {
         }
     }
 
-    /// Follows a new configuration. Requests that wait keep their order.
+    /// Applies a new configuration. Waiting requests keep their order.
     pub(super) fn update(&mut self, config: &ConsumerConfig, now: Now) {
         let policy = config.priority_policy;
         if std::mem::replace(&mut self.policy, policy) == policy {
@@ -265,12 +269,12 @@ impl Requests {
         self.entries.is_empty()
     }
 
-    /// Messages that all requests together still want.
+    /// Returns the total number of messages that all requests still want.
     pub(super) fn wanted(&self) -> u64 {
         u64::try_from(self.wanted).unwrap_or(u64::MAX)
     }
 
-    /// About the memory that they take beyond that of a few.
+    /// Returns the approximate memory usage, beyond a small free allowance.
     pub(super) fn bytes(&self) -> usize {
         let replies = self.reply_bytes.saturating_sub(2 * FEW_REPLY_BYTES);
         self.entries.further_capacity() * REQUEST_BYTES + replies
@@ -280,7 +284,8 @@ impl Requests {
         self.len() < FEW && self.reply_bytes < FEW_REPLY_BYTES
     }
 
-    /// Whether another request may wait. Those of clients that have gone make room for it.
+    /// Returns whether there is space for another request, evicting the requests of departed
+    /// clients if necessary.
     pub(super) fn make_room(&mut self, now: Now, interest: &mut dyn Interest) -> bool {
         if self.is_full() && (self.len() <= FEW || self.next_sweep <= now) {
             self.next_sweep = now.after(SWEEP_EVERY);
@@ -293,7 +298,7 @@ impl Requests {
         self.len() >= self.len_max || self.reply_bytes > REPLY_BYTES_MAX
     }
 
-    /// Adds a request behind those of its line.
+    /// Appends a request to its line.
     pub(super) fn add(&mut self, request: &PullRequest, reply: ReplySubject, now: Now) {
         let after = |nanos: i64| match nanos {
             ..=0 => Now::NEVER,
@@ -334,21 +339,22 @@ impl Requests {
         self.set_wake(key, now);
     }
 
-    /// To be called before the first [`Requests::choose`] of a slice.
+    /// Must be called before the first [`Requests::choose`] of a slice.
     pub(super) fn begin_slice(&mut self) {
         self.slice += 1;
     }
 
-    /// To be called after a slice behind which nothing more can be delivered.
+    /// Must be called after a slice that ended because nothing more can be delivered.
     pub(super) fn rest(&mut self) {
         self.rested_in = self.slice;
     }
 
-    /// The request that gets the next message. Requests that have ended on the way go to `ended`.
+    /// Picks the request that gets the next message. Requests that end during the search are added
+    /// to `ended`.
     ///
-    /// `size` is that of the message as the client sees it, and `pending` counts the message too.
-    /// `steps` are the requests that this slice may still look at. With [`Rest::More`], the search
-    /// goes on in the next slice.
+    /// `size` is the message's size as the client sees it, and `pending` includes the message.
+    /// `steps` is the number of requests that this slice may still examine. On [`Rest::More`], the
+    /// search continues in the next slice.
     pub(super) fn choose(
         &mut self,
         size: i64,
@@ -396,7 +402,7 @@ impl Requests {
         Err(Rest::More)
     }
 
-    /// Gives the pin to the client of a chosen request, if there are pins and no client has it.
+    /// Pins the client of a chosen request, if the consumer uses pinning and no client is pinned.
     pub(super) fn pin(&mut self, key: u32, time: Moment) -> Option<Event> {
         let pins = self.pins.as_mut().filter(|pins| !pins.is_set())?;
         let event = pins.give(time);
@@ -416,13 +422,13 @@ impl Requests {
         keys.map(|key| &*self.entries[key].reply)
     }
 
-    /// Notes that a request got a message.
+    /// Records that a request received a message.
     pub(super) fn serve(&mut self, key: u32, size: i64, now: Now, ended: &mut Vec<Ended>) {
         self.note_served(key, now);
         self.count_message(key, size, ended);
     }
 
-    /// The part of [`Requests::serve`] that is the same for any number of messages.
+    /// The part of [`Requests::serve`] that does not depend on the number of messages.
     fn note_served(&mut self, key: u32, now: Now) {
         let request = &mut self.entries[key];
         let was_impatient = request.is_impatient();
@@ -435,7 +441,7 @@ impl Requests {
         }
     }
 
-    /// Takes a message off what a request wants. It then ends, or goes to the end of its line.
+    /// Deducts a message from a request, which then ends or moves to the back of its line.
     fn count_message(&mut self, key: u32, size: i64, ended: &mut Vec<Ended>) {
         let request = &mut self.entries[key];
         let wanted = request.wanted();
@@ -459,9 +465,9 @@ impl Requests {
         }
     }
 
-    /// A message did not reach its client: ends the request in silence, if it still waits. Its
-    /// reply subject may seem to have a subscriber, as an import without a service does. Then the
-    /// request would get the same message without end.
+    /// Silently drops the request with this reply subject, after a message failed to reach its
+    /// client. The subject may appear to have a subscriber, as an import without a service does,
+    /// and the request would then get the same message forever.
     pub(super) fn give_up(&mut self, reply: &[u8]) {
         let mut lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
         let key = lines.find(|key| *self.entries[*key].reply == *reply);
@@ -471,9 +477,10 @@ impl Requests {
         }
     }
 
-    /// There are no more messages: ends the requests that do not wait for new ones.
+    /// Ends the no-wait requests, because there are no more messages.
     ///
-    /// With `times_out`, those that were served since the last rest end as if they had expired.
+    /// If `times_out`, those that were served since the last call to `rest` end as if they had
+    /// expired.
     pub(super) fn end_impatient(&mut self, now: Now, times_out: bool, ended: &mut Vec<Ended>) {
         while let Some(key) = self.impatient.first() {
             let request = &self.entries[key];
@@ -487,10 +494,10 @@ impl Requests {
         }
     }
 
-    /// Ends what has expired, and adds the reply subjects of due heartbeats to `heartbeats`.
+    /// Ends the expired requests, and adds the reply subjects of due heartbeats to `heartbeats`.
     ///
-    /// `is_full` says that the clients have as many messages as allowed. Then requests that do not
-    /// wait for new messages end with the next timer of any request, as in nats-server.
+    /// `is_full` means that the limit on pending acks is reached. No-wait requests then end when
+    /// the next timer of any request fires, as in nats-server.
     pub(super) fn wake(
         &mut self,
         now: Now,
@@ -525,12 +532,12 @@ impl Requests {
         }
     }
 
-    /// Removes the requests whose clients no longer listen.
+    /// Removes the requests whose reply subjects have no subscriber.
     pub(super) fn drop_unheard(&mut self, interest: &mut dyn Interest) {
         self.drop_if(|reply| !interest.exists(reply));
     }
 
-    /// Removes requests by their reply subjects, without a status.
+    /// Removes the requests whose reply subjects satisfy `is_gone`, without sending a status.
     pub(super) fn drop_if(&mut self, mut is_gone: impl FnMut(&[u8]) -> bool) {
         let lines = self.lines.iter().flat_map(|line| line.iter(&self.entries));
         let gone = lines.filter(|key| is_gone(&self.entries[*key].reply));
@@ -539,7 +546,7 @@ impl Requests {
         }
     }
 
-    /// Removes the requests before the first one whose client listens.
+    /// Removes requests from the front until one has a subscriber.
     pub(super) fn drop_until_heard(&mut self, interest: &mut dyn Interest) {
         while let Some(key) = self.lines.iter().find_map(Chain::first)
             && !interest.exists(&self.entries[key].reply)
@@ -548,7 +555,7 @@ impl Requests {
         }
     }
 
-    /// When [`Requests::wake`] has something to do.
+    /// Returns when [`Requests::wake`] next has work to do.
     pub(super) fn next_wake(&self) -> Now {
         let pin_ends = self.pins.as_ref().map_or(Now::NEVER, |pins| pins.ends_at());
         self.wakes
@@ -563,8 +570,8 @@ impl Requests {
         }
     }
 
-    /// Takes out all requests, each with the body that asks another leader for its rest. Pins
-    /// end with their leader, so requests for them stay.
+    /// Removes all requests, and returns each with a body that requests its remainder from the next
+    /// leader. Pins do not survive a leader change, so a consumer with pinning hands over nothing.
     pub(super) fn hand_over(
         &mut self,
         group: Option<&String>,
@@ -581,7 +588,7 @@ impl Requests {
             let left = Some(request.expires)
                 .filter(|at| *at < Now::NEVER)
                 .map(|at| at.since(now).as_nanos().max(1));
-            // A heartbeat must fit in twice.
+            // The heartbeat interval must be at most half of the expiry.
             let heartbeat = Some(request.heartbeat.as_nanos())
                 .filter(|it| left.is_some_and(|left| 2 * it <= left));
             let body = serde_json::json!({
@@ -607,7 +614,7 @@ impl Requests {
         self.wakes.insert((request.wake, key));
     }
 
-    /// Moves a request to the end of its line.
+    /// Moves a request to the back of its line.
     fn requeue(&mut self, key: u32) {
         let line = usize::from(self.entries[key].line);
         self.lines[line].remove(&mut self.entries, key);
@@ -639,7 +646,7 @@ impl Requests {
             wakes,
             reply_bytes,
             wanted,
-            // These have no rule here.
+            // No invariants are checked for these.
             impatient: _,
             len_max: _,
             passed_over: _,

@@ -1,36 +1,36 @@
-//! Shares a batch of messages among the requests of the first line, one by one. *Hot
-//! path.*
+//! Distributes a batch of messages round-robin among the requests of the first line. *Hot path.*
 //!
-//! The outcome is that of [`Requests::choose`] and [`Requests::serve`] for each message. But a
-//! request is examined only for its first message, and the line is turned once, at the end. A round
-//! stops before a request that must end or be passed over, and behind one that is complete.
+//! The result is the same as calling [`Requests::choose`] and [`Requests::serve`] for each message.
+//! But a request is only examined for its first message, and the line is rotated once, at the end.
+//! A round stops before a request that must end or be skipped, and after one that is complete.
 
 use super::{Ended, Interest, PINNED, ReplySubject, Requests};
 use crate::consumer::delivery::Recipients;
 use crate::consumer::delivery_batch::Taken;
 use trunkline_base::clock::Now;
 
-/// The requests while they take a batch. [`Round::finish`] must follow.
+/// The state of distributing one batch. The caller must call [`Round::finish`].
 #[derive(Debug)]
 #[must_use = "the requests are not in order before it is finished"]
 pub(in crate::consumer) struct Round<'a> {
     requests: &'a mut Requests,
     now: Now,
     line: usize,
-    /// The request whose turn it is.
+    /// The request that gets the next message.
     key: u32,
-    /// Requests that have got a message. They are the first ones of the line.
+    /// The number of requests that have received a message. They are at the front of the line.
     members: usize,
-    /// Whether these are the whole line.
+    /// Whether every request in the line has received a message.
     has_all: bool,
-    /// Messages after which their requests want more.
+    /// The number of messages delivered that did not complete their request.
     taken: u64,
-    /// The size of the message that has completed its request.
+    /// The size of the message that completed its request.
     completing: Option<i64>,
 }
 
 impl Requests {
-    /// `None` if no request waits, or if a pin must be given first.
+    /// Starts a round. Returns `None` if no request is waiting, or if a client must be pinned
+    /// first.
     #[inline]
     pub(in crate::consumer) fn round(&mut self, now: Now) -> Option<Round<'_>> {
         let line = match &self.pins {
@@ -51,7 +51,7 @@ impl Requests {
 }
 
 impl Round<'_> {
-    /// Offers a message of this size to the request whose turn it is.
+    /// Offers a message of this size to the current request.
     #[inline]
     pub(in crate::consumer) fn offer(&mut self, size: u64, interest: &mut dyn Interest) -> Taken {
         let size = i64::try_from(size).unwrap_or(i64::MAX);
@@ -77,11 +77,11 @@ impl Round<'_> {
         Taken::Yes
     }
 
-    /// Whether the request whose turn it is takes part, beginning with a message of this size.
+    /// Whether the current request joins the round, starting with a message of this size.
     fn admit(&mut self, size: i64, interest: &mut dyn Interest) -> bool {
         let requests = &mut *self.requests;
         let request = &mut requests.entries[self.key];
-        // A request with conditions looks at the counts for each message.
+        // A request with overflow thresholds must check the counts for each message.
         let takes_part = request.expires > self.now
             && !request.has_conditions()
             && !request.is_too_small_for(size)
@@ -95,7 +95,7 @@ impl Round<'_> {
         takes_part
     }
 
-    /// Returns who gets the messages, if any was taken. A request that ends goes to `ended`.
+    /// Returns the recipients, if any message was taken. A request that ends is added to `ended`.
     #[inline]
     pub(in crate::consumer) fn finish(self, ended: &mut Vec<Ended>) -> Option<Recipients> {
         let requests = self.requests;

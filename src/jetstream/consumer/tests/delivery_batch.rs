@@ -1,5 +1,5 @@
-//! A consumer that delivers in batches and one that delivers message by message get the
-//! same random operations, and must say and count the same. Each limit is reached in the middle of
+//! Applies the same random operations to a consumer that delivers in batches and one that delivers
+//! message by message. Their outputs and counts must match. Each limit is reached in the middle of
 //! some batch.
 
 use super::*;
@@ -9,12 +9,13 @@ use prop::sample::{Index, select};
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// Messages with the subjects of a pattern in turn, and payloads of up to so many bytes.
+    /// Appends a number of messages, cycling through the subjects of a pattern, with a maximum
+    /// payload size.
     Append(usize, &'static str, usize),
     Remove(Index, Removal),
     /// The body of a pull request, without its braces.
     Pull(String),
-    /// An ack with this body for so many deliveries, from one of them on.
+    /// Sends an ack with this body for a number of deliveries, starting at the chosen one.
     Ack(&'static str, Index, usize),
     Leave(Index),
     AnswerFlowControl,
@@ -43,7 +44,7 @@ impl Twin {
         consumer.terms = TERMS;
         consumer.set_listening(true, moment(0));
         if !has_runs {
-            // No pause is long enough to count, but each message is asked for its own.
+            // Pacing disables batching, although no interval is long enough to delay a message.
             consumer.replay = Replay::until(Sequence::MAX);
         }
         while consumer.prepare(&log) != Rest::Idle {}
@@ -120,7 +121,8 @@ impl Twin {
         self.log.remove(sequence, trunkline_log::Removal::Plain);
     }
 
-    /// Does all work. Returns a line for each message that has come of it, and one for the state.
+    /// Runs the consumer until it is idle. Returns a line for each message it sent, and one for its
+    /// state.
     fn run(&mut self) -> Vec<String> {
         let time = moment(self.millis);
         let log = &mut self.log;
@@ -136,7 +138,7 @@ impl Twin {
                         self.deliveries.push(numbers);
                     }
                 }
-                // Each consumer draws its own pins.
+                // Each consumer generates its own pin IDs.
                 Action::Event(Event::Pinned { .. }) => lines.push("pinned".to_owned()),
                 action => {
                     if let Action::Status { reply, .. } = &action
@@ -163,7 +165,8 @@ impl Twin {
     }
 }
 
-/// The times get another digit early on, and all are less than a millisecond apart.
+/// Appends a message. Timestamps gain a digit early in the test, and are all less than a
+/// millisecond apart.
 fn store(log: &mut Log, subject: &str, bytes: usize) -> Sequence {
     log.append(&NewMessage {
         subject: Subject::new(subject.as_bytes()).expect("a subject"),

@@ -1,10 +1,10 @@
-//! Order by key against a naive account of all messages, under random operations.
+//! Checks per-key ordering against a naive model of all messages, under random operations.
 
 use super::*;
 use crate::consumer::config::ORDER_KEY;
 use prop::sample::{Index, select};
 
-/// The last two have no key, and the last one of all does not match the filter.
+/// The last two subjects have no key, and the very last does not match the filter.
 const SUBJECTS: [&str; 9] = [
     "k.a.x", "k.a.x", "k.a.x", "k.a.y", "k.b.x", "k.b.y", "k.c.x", "k.d", "other",
 ];
@@ -15,9 +15,9 @@ enum Step {
     Append(Vec<&'static str>),
     Remove(Index),
     Pull(u64),
-    /// With this body, for one of the messages in flight.
+    /// Acks one of the messages in flight with this body.
     Ack(&'static str, Index),
-    /// For all of them, as one run.
+    /// Acks all messages in flight as one batch.
     AckAll,
     TimeOut,
     Note,
@@ -26,11 +26,11 @@ enum Step {
 
 #[derive(Default)]
 struct Account {
-    /// The messages that are yet to be delivered, and those in flight, with their subjects.
+    /// The undelivered messages, with their subjects. `pending` holds those in flight.
     undelivered: BTreeMap<Sequence, &'static str>,
     pending: BTreeMap<Sequence, &'static str>,
     lingering: BTreeMap<Sequence, &'static str>,
-    /// The last delivery of each message that a worker has.
+    /// The latest delivery of each message that a worker holds.
     held: BTreeMap<Sequence, DeliveryNumbers>,
     stored: BTreeMap<Sequence, &'static str>,
     settled: BTreeSet<Sequence>,
@@ -162,7 +162,8 @@ impl Account {
                 world.crash();
                 self.drop_replaced_lasts();
                 self.wanted = 0;
-                // A message that was due waits for its ack again, unless that wait is over.
+                // A message that was due for redelivery awaits its ack again, unless the ack wait
+                // has expired.
                 self.apply(world, &Step::TimeOut);
             }
             Step::Remove(_) | Step::Ack(..) => {}

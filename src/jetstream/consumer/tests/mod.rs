@@ -1,4 +1,5 @@
-//! A consumer and its naive model get the same random operations, and must say and count the same.
+//! Applies the same random operations to a consumer and a naive model. Their outputs and counts
+//! must match.
 
 mod delivery_batch;
 mod in_order;
@@ -20,7 +21,7 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::subject::Subject;
 use trunkline_log::NewMessage;
 
-/// What happens next. Numbers choose among what there is.
+/// A test step. Indexes choose among the items that exist at the time.
 #[derive(Clone, Debug)]
 enum Operation {
     Append(char),
@@ -54,7 +55,8 @@ const TERMS: ConsumerContext = ConsumerContext {
     has_replicas: false,
 };
 
-/// Replies are `r` and a number. Those of clients that have gone are in the set.
+/// The numbers of the clients that have left. A reply subject is `r` followed by the client's
+/// number.
 struct Gone(BTreeSet<usize>);
 
 impl Interest for Gone {
@@ -72,12 +74,12 @@ fn number_of(reply: &[u8]) -> usize {
     text[1..].parse().unwrap_or(usize::MAX)
 }
 
-/// The consumer with its surroundings.
+/// The consumer under test and its environment.
 struct World {
     log: Log,
     config: ConsumerConfig,
     consumer: Consumer,
-    /// What the log remembers of it.
+    /// The consumer's state as recorded in the log.
     state: ConsumerState,
     outputs: Vec<Output>,
     millis: u64,
@@ -86,9 +88,9 @@ struct World {
     deliveries: Vec<DeliveryNumbers>,
     seen: Vec<Seen>,
     ended: Vec<(usize, u16)>,
-    /// Acks that wait for their answer, by reply.
+    /// The acks that await confirmation, by reply subject.
     asked: BTreeMap<Vec<u8>, Sequence>,
-    /// Messages whose acks were answered.
+    /// The messages whose acks were confirmed.
     answered: BTreeSet<Sequence>,
     released: BTreeSet<Sequence>,
 }
@@ -292,7 +294,7 @@ fn config(settings: &Settings, start: Option<Sequence>) -> ConsumerConfig {
     }
 }
 
-/// Gives one operation to both.
+/// Applies one operation to both the consumer and the model.
 fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
     let time = moment(world.millis);
     match operation {
@@ -358,8 +360,8 @@ fn apply(world: &mut World, model: &mut Model, operation: &Operation) {
             ack(world, model, &numbers, body);
         }
         Operation::Leave(index) => {
-            // The two notice at different times that a client has gone. So they would disagree on
-            // whether its request still expires, and ends the impatient ones.
+            // The two notice a departed client at different times, so they would disagree on
+            // whether its request still expires, which also ends the no-wait requests.
             let request = model.requests.get_mut(index.index(5));
             if let Some(request) = request.filter(|request| request.expires.is_none()) {
                 request.is_heard = false;
@@ -436,7 +438,7 @@ fn check(world: &mut World, model: &mut Model) {
         std::mem::take(&mut model.seen)
     );
     for ended in [&mut world.ended, &mut model.ended] {
-        // It makes no difference when a client without a subscription is told.
+        // It does not matter when a status is sent to a client without a subscription.
         ended.retain(|(request, _)| !world.gone.0.contains(request));
         ended.sort_unstable();
     }
@@ -447,15 +449,15 @@ fn check(world: &mut World, model: &mut Model) {
     let ours = counts(world);
     let mut naive = model.counts();
     if model.requests.iter().any(|request| !request.is_heard) {
-        // Both notice at different times that a client has gone.
+        // The two notice a departed client at different times.
         naive.4 = ours.4;
     }
     if naive.0.0 == 0 {
-        // The log does not know how far a search without a result has come.
+        // The log does not record how far a fruitless search has got.
         naive.0 = ours.0;
     }
     assert_eq!(ours, naive);
-    // J7 and J8: a stream that keeps messages for its consumers keeps these, and no others.
+    // J7 and J8: a work queue or interest stream keeps exactly these messages.
     for sequence in 1..=model.messages.len() as u64 {
         let is_ours = model.messages[place(sequence)]
             .is_some_and(|letter| model.settings.filter.contains(&letter));

@@ -1,4 +1,5 @@
-//! A naive consumer: plain collections, everything searched for and counted anew.
+//! A naive model of a consumer. It uses plain collections, and searches and counts from scratch
+//! every time.
 
 use crate::consumer::config::AckPolicy;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,7 +11,8 @@ pub(super) struct Settings {
     pub(super) filter: Vec<char>,
     pub(super) max_deliver: u32,
     pub(super) max_ack_pending: usize,
-    /// Milliseconds by number of deliveries; the last one for all further deliveries.
+    /// The ack wait in milliseconds, by delivery count. The last one applies to all further
+    /// deliveries.
     pub(super) waits: Vec<u64>,
     pub(super) is_push: bool,
 }
@@ -20,7 +22,7 @@ pub(super) struct Settings {
 pub(super) struct Unacked {
     consumer_sequence: u64,
     deliveries: u32,
-    /// When its wait or delay ends.
+    /// When the ack wait or delay expires.
     due: u64,
     is_queued: bool,
 }
@@ -35,14 +37,15 @@ pub(super) struct Request {
     pub(super) is_heard: bool,
 }
 
-/// What a client sees of a delivery: request, stream and consumer sequence, deliveries, pending.
+/// A delivery as the client sees it: request, stream sequence, consumer sequence, deliveries,
+/// pending.
 pub(super) type Seen = (usize, u64, u64, u64, u64);
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Clone, Debug)]
 pub(super) struct Memory {
     next: u64,
-    /// The lasts of their subjects, and where they end.
+    /// The last message of each subject. `lasts_end` is the end of their range.
     lasts: Vec<u64>,
     lasts_end: u64,
     pending: BTreeMap<u64, Unacked>,
@@ -54,22 +57,22 @@ pub(super) struct Memory {
 #[derive(Clone, Debug)]
 pub(super) struct Model {
     pub(super) settings: Settings,
-    /// By sequence; `None` for messages that are gone.
+    /// Indexed by sequence, with `None` for removed messages.
     pub(super) messages: Vec<Option<char>>,
     memory: Memory,
-    /// As of the last record.
+    /// The state as of the last record.
     noted: Memory,
     queue: VecDeque<u64>,
     pub(super) requests: VecDeque<Request>,
     pub(super) is_listening: bool,
     pub(super) now: u64,
     pub(super) seen: Vec<Seen>,
-    /// Requests that have ended, each with the code of its status.
+    /// The requests that have ended, each with its status code.
     pub(super) ended: Vec<(usize, u16)>,
 }
 
 impl Model {
-    /// Begins at `next`, or with the last message of each subject.
+    /// Starts at `start`, or else with the last message of each subject.
     pub(super) fn new(
         settings: Settings,
         messages: Vec<Option<char>>,
@@ -116,7 +119,7 @@ impl Model {
         message.is_some_and(|letter| self.settings.filter.contains(&letter))
     }
 
-    /// Messages that were never delivered and will be.
+    /// Returns the messages that await their first delivery.
     fn left(&self) -> Vec<u64> {
         let from = self.memory.next.max(self.memory.lasts_end);
         let rest = (from..=self.messages.len() as u64).filter(|sequence| self.matches(*sequence));
@@ -187,7 +190,7 @@ impl Model {
         }
     }
 
-    /// An ack or a termination. Returns whether it gets an answer.
+    /// Handles an ack or a termination. Returns whether it is confirmed.
     pub(super) fn settle(&mut self, sequence: u64, delivery: u64) -> bool {
         if sequence >= self.memory.next {
             return false;
@@ -281,7 +284,8 @@ impl Model {
             self.again(sequence);
         }
         let has_expired = |request: &Request| request.expires.is_some_and(|expires| expires <= now);
-        // While the clients have all that they may, the end of one request ends the impatient ones.
+        // While the limit on pending acks is reached, the expiry of one request ends all no-wait
+        // requests.
         let is_blocked = self.is_full() && self.queue.is_empty();
         let has_timer = self.requests.iter().any(has_expired);
         let expired = self.requests.iter().filter(|request| has_expired(request));
@@ -297,13 +301,13 @@ impl Model {
         }
     }
 
-    /// Whether the clients have as many messages as allowed.
+    /// Whether the limit on pending acks is reached.
     fn is_full(&self) -> bool {
         let expects_acks = self.settings.ack_policy != AckPolicy::None;
         expects_acks && self.memory.pending.len() >= self.settings.max_ack_pending
     }
 
-    /// Returns whether there are no further messages, or no requests.
+    /// Delivers what it can. Returns whether it ran out of messages or requests.
     fn deliver(&mut self) -> bool {
         loop {
             let has_receiver = if self.settings.is_push {
@@ -387,7 +391,7 @@ impl Model {
         self.noted = self.memory.clone();
     }
 
-    /// Goes back to the last record. The messages stay as they are.
+    /// Reverts to the last record. The messages are unaffected.
     pub(super) fn crash(&mut self) {
         self.memory = self.noted.clone();
         self.queue.clear();
@@ -399,7 +403,7 @@ impl Model {
         memory.pending.retain(|sequence, _| exists(sequence));
         memory.given_up.retain(exists);
         let are_gone = memory.pending.len() < before;
-        // The lasts are looked for again. Subjects with newer messages are left out.
+        // The last-per-subject list is rebuilt. Subjects with newer messages are omitted.
         let settings = &self.settings;
         let messages = &self.messages;
         let is_last = |sequence: &u64| {
@@ -423,7 +427,7 @@ impl Model {
     }
 }
 
-/// Where a message is in the list.
+/// Returns the index of a message in `messages`.
 pub(super) fn place(sequence: u64) -> usize {
     usize::try_from(sequence).expect("few messages") - 1
 }

@@ -1,11 +1,11 @@
-//! Two consumers get the same acks, one of them in batches, and must end up the same.
+//! Gives the same acks to two consumers, one of them in batches. Their states must match.
 
 use super::*;
 use trunkline_base::rng::Rng;
 
 const MESSAGES: u64 = 150;
 
-/// Has the subjects `a` and `b` in random order.
+/// Builds a world whose messages have the subjects `a` and `b` in random order.
 fn world(seed: u64) -> World {
     let mut rng = Rng::from_seed(seed);
     let letters = (0..MESSAGES).map(|_| if rng.below(4) == 0 { 'b' } else { 'a' });
@@ -76,7 +76,7 @@ fn events(world: &World) -> Vec<&Event> {
     events.collect()
 }
 
-/// No claim contradicts what the consumer says of a single message.
+/// Checks that no claim contradicts what the consumer reports for a single message.
 fn check_claims(world: &World, first: Sequence) {
     let consumer = &world.consumer;
     let mut name = Vec::new();

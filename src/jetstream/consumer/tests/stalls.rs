@@ -1,8 +1,8 @@
-//! When one message counts as holding the ack floor back.
+//! Tests of when a single message counts as holding back the ack floor.
 
 use super::*;
 
-/// Three messages are delivered. The second gets no ack within this wait.
+/// Delivers three messages, and acks all but the second.
 fn with_one_left(ack_wait: Nanos) -> World {
     let config = ConsumerConfig {
         ack_policy: AckPolicy::Explicit,
@@ -38,7 +38,7 @@ fn ack(world: &mut World, delivery: usize) {
     );
 }
 
-/// At this second, the client gets and acknowledges a new message.
+/// Delivers and acks a new message at `second`, and returns the stall at that time.
 fn stall_at(world: &mut World, second: u64) -> Option<Stall> {
     world.millis = second * 1000;
     let new = append(&mut world.log, 'a');

@@ -1,4 +1,4 @@
-//! Dialogues with the answers of nats-server 2.15.1: what clients of a consumer see, word for word.
+//! Checks the exact messages that a consumer's clients receive against those of nats-server 2.15.1.
 
 use super::*;
 
@@ -70,7 +70,7 @@ impl Client {
         self.heard()
     }
 
-    /// What clients get now.
+    /// Returns what the clients receive now.
     fn heard(&mut self) -> Vec<String> {
         let time = moment(self.millis);
         let outputs = &mut self.outputs;
@@ -115,7 +115,7 @@ impl Client {
     }
 }
 
-/// All subjects have subscribers.
+/// An `Interest` in which every subject has a subscriber.
 struct Everything;
 
 impl Interest for Everything {
@@ -177,7 +177,7 @@ fn requests_end_with_what_they_did_not_get() {
         heard,
         ["r 409 Message Size Exceeds MaxBytes|Messages: 10|Bytes: 20"]
     );
-    // A limit that is met exactly ends the request without a word.
+    // A limit that is met exactly ends the request without a status.
     assert_eq!(client.pull("r", r#"{"batch":10,"max_bytes":35}"#).len(), 1);
     assert_eq!(client.consumer.counts(moment(0)).waiting, 0);
     let heard = client.pull(
@@ -200,7 +200,7 @@ fn requests_share_messages_in_turn() {
     assert!(client.pull("one", r#"{"batch":2}"#).is_empty());
     assert!(client.pull("two", r#"{"batch":1}"#).is_empty());
     assert_eq!(client.pull("three", "1"), ["three 409 Exceeded MaxWaiting"]);
-    // The client counts on heartbeats, and asks again when they stay away.
+    // The client relies on heartbeats, and pulls again when they are missing.
     let patient = r#"{"batch":1,"expires":2000000000,"idle_heartbeat":1000000000}"#;
     assert!(client.pull("three", patient).is_empty());
     for time in 2000..2003 {
@@ -243,7 +243,7 @@ fn acks_are_answered_when_they_are_noted() {
         let has_answer = heard.iter().any(|heard| heard == "reply answered");
         assert_eq!(has_answer, answer, "{sequence} {body} {heard:?}");
     }
-    // The reply is for the next message.
+    // The reply subject is for the next message.
     assert_eq!(client.ack(3, "+NXT"), ["reply $JS.ACK.S.c.1.4.4.1003.2"]);
 }
 
@@ -343,7 +343,7 @@ fn a_replay_keeps_the_pauses() {
     assert_eq!(client.consumer.next_time(), moment(500).now);
     assert_eq!((client.wait(499).len(), client.wait(1).len()), (0, 1));
     assert_eq!((client.wait(1499).len(), client.wait(1).len()), (0, 1));
-    // Newer messages come at once.
+    // Newer messages are delivered immediately.
     let sequence = store(&mut client.log, 'd', 9 * second);
     client.consumer.appended(sequence);
     assert_eq!(client.heard().len(), 1);
@@ -365,12 +365,12 @@ fn unused_consumers_end() {
     let mut client = Client::new(threshold);
     assert!(client.wait(5000).is_empty());
     assert_eq!(client.wait(1000), ["delete"]);
-    // A client may still work on its message.
+    // A client may still be processing its message.
     let mut client = Client::new(threshold);
     client.pull("r", "1");
     assert!(client.wait(29_000).is_empty());
     assert!(client.wait(5_000).is_empty());
-    // The wait for the ack is over, but the next request would get the message.
+    // The ack wait has expired, but the next request would get the message.
     assert_eq!(client.wait(3000), ["delete"]);
 }
 
@@ -381,7 +381,7 @@ fn only_many_overdue_letters_hold_their_messages_for_long() {
         config.metadata = serde_json::from_str(r#"{"trunkline.dead_letter_subject":"d"}"#)
             .expect("valid metadata");
     });
-    // The next leader knows of no letter, and waits until then.
+    // The next leader is unaware of the dead letter, and waits until this time.
     let is_held_until = |client: &Client, seconds: i64| {
         let entry = client
             .consumer
@@ -417,7 +417,7 @@ fn letters_that_are_overdue_one_after_another_double_their_wait_once() {
         config.metadata = serde_json::from_str(r#"{"trunkline.dead_letter_subject":"d"}"#)
             .expect("valid metadata");
     });
-    // A narrow link takes 6 s for it.
+    // This payload takes 6 s on a slow link.
     let payload = vec![0; 100_000];
     let large = client.log.append(&NewMessage {
         subject: Subject::new(b"a").expect("a subject"),
@@ -431,7 +431,7 @@ fn letters_that_are_overdue_one_after_another_double_their_wait_once() {
     assert_eq!(letters(client.ack(large, "+TERM")), 1);
     client.wait(100);
     assert_eq!(letters(client.ack(1, "+TERM")), 1);
-    // Each leaves again after 2 s, then after 4 s, and then after the time of the link.
+    // Each letter is resent after 2 s, then after 4 s, and then after the link's transfer time.
     for seconds in [2, 4, 6] {
         assert_eq!(letters(client.wait(seconds * 1000 - 101)), 0);
         assert_eq!(letters(client.wait(1)), 1, "the first after {seconds} s");

@@ -1,5 +1,5 @@
-//! The pending messages and a map of them get the same random operations, and must agree, wherever
-//! the ring keeps a message or gives it up.
+//! Applies the same random operations to `Pending` and to a plain map. They must agree, whether a
+//! message is in the ring or was evicted from it.
 
 use crate::consumer::pending::{AckWaits, Pending, Unacked, Wait, nanos};
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,7 +159,7 @@ fn pending_messages_behave_like_a_map() {
             next: 1,
             delivered: 0,
         };
-        // The longest runs fill the ring.
+        // The longest batches fill the ring.
         let run_max = if seed % 10 == 1 {
             300
         } else {
