@@ -1,8 +1,8 @@
-//! Which directory of the store each account has. *On threads that may wait.*
+//! Maps accounts to their directories in the store. *On threads that may block.*
 //!
-//! Some disks ignore the case of names, and a store may be copied to such a disk. So a new account
-//! gets a name that differs from all others in more than case. An account that has a directory
-//! keeps it.
+//! Some file systems are case-insensitive, and a store may be copied to one. A new account
+//! therefore gets a directory name that differs from all others by more than case. An account keeps
+//! its existing directory.
 #![allow(
     clippy::disallowed_types,
     reason = "workers hold the lock for one look-up, and no shard uses it"
@@ -19,20 +19,20 @@ pub(super) struct AccountDirectories(Mutex<Known>);
 
 #[derive(Debug, Default)]
 struct Known {
-    /// The variant of each account's name.
+    /// The variant number in each account's directory name.
     variants: BTreeMap<String, u32>,
-    /// All names in the store's directory, without their case.
+    /// All names in the store's directory, case-folded.
     taken: BTreeSet<String>,
 }
 
 impl AccountDirectories {
-    /// `entries` are the names and paths of what is in the store's directory.
+    /// `entries` are the names and paths in the store's directory.
     pub(super) fn new(entries: &[(String, PathBuf)]) -> AccountDirectories {
         let mut known = Known::default();
         for (name, path) in entries {
             known.taken.insert(without_case(name));
             if let Some((account, variant)) = names::account(name).filter(|_| !path.is_file()) {
-                // Of two directories, the one with the higher variant was made later.
+                // Of two directories, the one with the higher variant was created later.
                 let highest = known.variants.entry(account).or_default();
                 *highest = variant.max(*highest);
             }
@@ -40,7 +40,7 @@ impl AccountDirectories {
         AccountDirectories(Mutex::new(known))
     }
 
-    /// The directory of an account in `store`. It need not exist yet.
+    /// Returns an account's directory in `store`, which may not exist yet.
     pub(super) fn of(&self, store: &Path, account: &str) -> PathBuf {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(variant) = known.variants.get(account) {
@@ -49,7 +49,7 @@ impl AccountDirectories {
         let mut variant = 0;
         loop {
             let name = names::of_account(account, variant);
-            // Only the disk knows which other spellings of Unicode it takes for the same name.
+            // Only the file system knows which Unicode spellings it treats as the same name.
             let is_other_spelling = !name.is_ascii() && store.join(&name).exists();
             if !is_other_spelling && known.taken.insert(without_case(&name)) {
                 known.variants.insert(account.to_owned(), variant);

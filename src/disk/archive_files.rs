@@ -2,9 +2,9 @@
 
 pub use super::server_name::{read_line, write_line};
 
-/// The store's last claim. No account's directory can have these names.
+/// The file with the store's last claim. These names cannot collide with an account's directory.
 pub const CLAIM: &str = "%archive";
-/// The deleted streams whose end the archive does not have yet.
+/// The file that lists deleted streams whose end marker is not yet in the archive.
 pub const DELETED: &str = "%archive.deleted";
 
 /// Whether an entry of the store's directory is one of these files.

@@ -1,5 +1,5 @@
-//! The streams whose files cannot be written, for health checks and advisories. *On threads that
-//! may wait.*
+//! Tracks the streams whose files cannot be written, for health checks and advisories. *On threads
+//! that may block.*
 #![allow(
     clippy::disallowed_types,
     reason = "the lock is held for some nanoseconds once per commit batch"
@@ -13,15 +13,15 @@ use trunkline_log::{FileError, StreamDirectory};
 /// Shared by the workers and the monitor.
 #[derive(Debug, Default)]
 pub struct StoreFaults {
-    /// By number, the streams whose last write has failed. `None` after the first failure: that may
-    /// be the fault of one file, or of a reservation that was too large.
+    /// The streams whose last write failed, keyed by number. The value is `None` after a first
+    /// failure, which may be specific to one file or caused by an oversized preallocation.
     failing: Mutex<Failing>,
     has_become_full: Notify,
 }
 
 type Failing = BTreeMap<u64, Option<Fault>>;
 
-/// The last writes of a stream have failed.
+/// A stream whose writes have failed repeatedly.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fault {
     pub directory: Arc<StreamDirectory>,
@@ -29,13 +29,13 @@ pub struct Fault {
 }
 
 impl StoreFaults {
-    /// One of the present faults.
+    /// Returns one of the current faults.
     pub fn any(&self) -> Option<Fault> {
         self.lock().values().flatten().next().cloned()
     }
 
-    /// Waits until the disk becomes full, and returns a stream that has noticed it. It becomes full
-    /// again only after all streams have found room. For one task only.
+    /// Waits until the disk becomes full, and returns an affected stream. Fires again only after
+    /// all streams have had space in between. Only one task may wait.
     pub async fn full_disk(&self) -> Arc<StreamDirectory> {
         loop {
             self.has_become_full.notified().await;
@@ -45,7 +45,7 @@ impl StoreFaults {
         }
     }
 
-    /// A stream has written, or has tried to. The removal of its files counts as a write.
+    /// Records the result of a stream's write. Removing its files counts as a write.
     pub(super) fn note(&self, directory: &Arc<StreamDirectory>, error: Option<FileError>) {
         let mut failing = self.lock();
         let Some(error) = error else {

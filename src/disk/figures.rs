@@ -1,4 +1,4 @@
-//! What the workers of the store have done, for the monitor. *On threads that may wait.*
+//! Statistics of the store's workers, for the monitor. *On threads that may block.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -21,44 +21,44 @@ pub struct StoreFigures {
     unreadable: Mutex<Unreadable>,
 }
 
-/// By number, the streams whose last read has failed, and when.
+/// The streams whose last read failed, keyed by number, with the time of the failure.
 type Unreadable = BTreeMap<u64, (Arc<StreamDirectory>, Instant)>;
 
-/// A failed read is forgotten after this time. A consumer that waits tries again much sooner.
+/// How long a failed read is remembered. A waiting consumer retries much sooner.
 const FAILED_READ_KEPT: Duration = Duration::from_secs(5);
 
-/// A write with its flush that takes this long is a stall of the disk.
+/// A write plus fsync that takes this long counts as a disk stall.
 pub const FLUSH_STALL: Duration = Duration::from_secs(1);
 
-/// Since the start, but for `waiting_bytes` and `longest_commit_batch`.
+/// Totals since startup, except for `waiting_bytes` and `longest_commit_batch`.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Figures {
-    /// How long it took to write and flush the changes of a stream.
+    /// The time taken to write and fsync a stream's changes.
     pub commit_batches: Histogram,
     /// Since the last [`StoreFigures::take_longest_commit_batch`].
     pub longest_commit_batch: Duration,
-    /// Commit batches by their size, in the classes of [`COMMIT_BATCH_STEPS`], and one for larger
-    /// ones.
+    /// A histogram of commit batch sizes, with the bounds in [`COMMIT_BATCH_STEPS`] and an overflow
+    /// bucket.
     pub commit_batch_sizes: [u64; COMMIT_BATCH_STEPS.len() + 1],
     pub commit_batch_bytes: u64,
-    /// What streams have given to the workers, and what is not durable yet.
+    /// Bytes that streams have submitted to the workers and that are not yet durable.
     pub waiting_bytes: u64,
     /// Reads of messages that were not in memory.
     pub reads: u64,
     pub read_bytes: u64,
-    /// What was copied to free the space of removed messages.
+    /// Bytes copied to reclaim the space of removed messages.
     pub copied_bytes: u64,
-    /// Pieces of work that the file system has refused.
+    /// Operations that the file system rejected.
     pub failures: u64,
-    /// The present length of the files of all WALs.
+    /// The current total size of all WAL files.
     pub wal_file_bytes: u64,
-    /// Bytes of entries that WALs have written again to free a file.
+    /// Bytes of entries that WALs rewrote to free a file.
     pub wal_rewritten_bytes: u64,
-    /// Commit batches that were done when a WAL had them.
+    /// Commit batches that completed as soon as they were in a WAL.
     pub wal_commit_batches: u64,
 }
 
-/// The upper ends of the classes of sizes.
+/// The upper bounds of the size buckets.
 pub const COMMIT_BATCH_STEPS: [u64; 8] = [
     1 << 10,
     4 << 10,
@@ -70,7 +70,7 @@ pub const COMMIT_BATCH_STEPS: [u64; 8] = [
     16 << 20,
 ];
 
-/// What a piece of work was for.
+/// The purpose of a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
     CommitBatch,
@@ -92,7 +92,7 @@ impl StoreFigures {
         use_them(&mut self.counted.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// A stream whose last read has failed a moment ago.
+    /// Returns a stream whose last read failed recently.
     pub fn unreadable_stream(&self) -> Option<Arc<StreamDirectory>> {
         let mut unreadable = self.unreadable();
         unreadable.retain(|_, (_, failed)| failed.elapsed() < FAILED_READ_KEPT);
@@ -102,7 +102,7 @@ impl StoreFigures {
             .map(|(stream, _)| Arc::clone(stream))
     }
 
-    /// A stream has read, or has tried to.
+    /// Records the result of a stream's read.
     pub(super) fn note_read(&self, stream: Arc<StreamDirectory>, has_failed: bool) {
         if has_failed {
             self.unreadable()
@@ -118,12 +118,12 @@ impl StoreFigures {
             .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A commit batch waits for a thread.
+    /// Records that a commit batch is queued for a thread.
     pub(super) fn waits(&self, bytes: u64) {
         self.with(|figures| figures.waiting_bytes += bytes);
     }
 
-    /// The figures of one WAL have changed.
+    /// Applies the change in one WAL's statistics.
     pub(super) fn recount_wal(&self, old: &trunkline_wal::Figures, new: &trunkline_wal::Figures) {
         self.with(|figures| {
             figures.wal_file_bytes = figures.wal_file_bytes + new.file_bytes - old.file_bytes;
@@ -136,7 +136,7 @@ impl StoreFigures {
         self.with(|figures| figures.failures += 1);
     }
 
-    /// A piece of work is done.
+    /// Records a completed job.
     pub(super) fn count_done(&self, kind: Kind, bytes: u64, took: Duration) {
         self.with(|figures| match kind {
             Kind::CommitBatch => {

@@ -1,4 +1,4 @@
-//! Recognises the directories that other servers have written. *At the start.*
+//! Recognises directories written by other servers. *At startup.*
 
 use super::directory::{entries, is_store};
 use super::streaming_files::is_streaming_store;
@@ -6,7 +6,8 @@ use std::fs;
 use std::io;
 use std::path::Path;
 
-/// The name of the other server whose files a start with the `store_dir` `parent` would refuse.
+/// Returns the name of the other server whose files would prevent starting with `parent` as the
+/// `store_dir`.
 pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     let store = parent.join("jetstream");
     let has_streams = |path: &Path| is_of_nats_server(path).unwrap_or(false);
@@ -19,7 +20,7 @@ pub fn foreign_writer(parent: &Path) -> Option<&'static str> {
     }
 }
 
-/// Whether nats-server has streams here: they have a file `meta.inf`.
+/// Whether `store` has nats-server streams, which are recognised by their `meta.inf` file.
 pub fn is_of_nats_server(store: &Path) -> io::Result<bool> {
     for (_, account) in entries(fs::read_dir(store)?)? {
         let Ok(streams) = fs::read_dir(account.join("streams")) else {

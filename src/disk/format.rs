@@ -1,17 +1,17 @@
-//! The file `trunkline`, which says what format a store has. *At the start.*
+//! The file `trunkline`, which records a store's format. *At startup.*
 //!
 //! ```text
-//! trunkline store 11      the number, with spaces up to byte 27
-//! -replicated             a feature that the store has had
+//! trunkline store 11      the number, padded with spaces up to byte 27
+//! -replicated             a feature that the store used to have
 //! +layers                 a feature that it has
 //! +wal
 //! ```
 //!
-//! Formats 1 to 10 have only the first line, and from 3 on their number encodes three features.
+//! Formats 1 to 10 have only the first line. From 3 on, their number encodes three features.
 //!
-//! The file is locked, so it changes in its place. A crash at any byte leaves the old format or the
-//! new one: a line counts when it is whole, a feature ends with one byte, and the line `+wal`
-//! decides between the features and the number while the number changes.
+//! The file is locked, so it must be updated in place. A crash at any byte leaves either the old or
+//! the new format: a line counts only when complete, removing a feature changes a single byte, and
+//! while the number changes, the line `+wal` decides whether the features or the number apply.
 
 use std::fs::File;
 use std::io;
@@ -23,10 +23,11 @@ const BEFORE_NUMBER: &str = "trunkline store ";
 const NEWEST: u8 = 11;
 /// The last format without named features.
 const LAST_NUMBERED: u8 = 10;
-/// Earlier versions read so many bytes, and show them when they refuse the store.
+/// Number of bytes that earlier versions read, and print when they reject the store.
 const HEAD_BYTES: usize = 28;
 const FILE_BYTES_MAX: u32 = 4096;
-/// In the order in which they are written. The last one completes the change from a number.
+/// The features, in the order in which they are written. The last one commits the upgrade from a
+/// numbered format.
 const FEATURES: [&str; 7] = [
     "replicated",
     "layers",
@@ -40,25 +41,26 @@ const FEATURES: [&str; 7] = [
 /// The features of a store.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Format {
-    /// It is the store of a server in a cluster.
+    /// The store belongs to a clustered server.
     pub(super) is_replicated: bool,
-    /// Its files may be compressed or encrypted.
+    /// Files may be compressed or encrypted.
     pub(super) has_layers: bool,
-    /// A stream may have the states of MQTT sessions, which earlier versions would remove.
+    /// A stream may hold MQTT session states, which earlier versions would remove.
     pub(super) has_sessions: bool,
-    /// An account may have several MQTT session stores, of which earlier versions would use one.
-    /// No numbered format has this.
+    /// An account may have several MQTT session stores, of which earlier versions would use only
+    /// one. No numbered format has this.
     pub(super) has_further_stores: bool,
-    /// Its WALs may have early logs and suspect members, which earlier versions would overlook.
+    /// The WALs may contain early logs and suspect members, which earlier versions would ignore.
     pub(super) has_early_logs: bool,
-    /// A segment may end with batches that had no sync of their own. Without an end mark, earlier
-    /// versions would cut them off as a torn write.
+    /// A segment may end with batches that had no fsync of their own. Without an end mark, earlier
+    /// versions would truncate them as a torn write.
     pub(super) has_unsynced_batches: bool,
-    /// It may have a write-ahead log. A store without this feature has one of the formats 1 to 10.
+    /// The store may have a write-ahead log. Without this feature, it has one of the
+    /// formats 1 to 10.
     pub(super) has_wal: bool,
 }
 
-/// A change of the file. Each is durable before the next begins.
+/// One change to the file. Each step is fsynced before the next.
 #[derive(Debug)]
 enum Step {
     Write(usize, String),
@@ -82,7 +84,7 @@ pub(super) fn read(file: &File) -> io::Result<String> {
     String::from_utf8(bytes.into()).map_err(|_| io::ErrorKind::InvalidData.into())
 }
 
-/// The whole lines after the number, each with its offset.
+/// Iterates over the complete lines after the number, with their offsets.
 fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     let mut end = HEAD_BYTES;
     let rest = text.get(HEAD_BYTES..).unwrap_or_default();
@@ -96,7 +98,7 @@ fn has_line(text: &str, feature: &str) -> bool {
     lines(text).any(|(_, line)| line.strip_prefix('+') == Some(feature))
 }
 
-/// Whether a first start has ended before it had written the whole text.
+/// Whether the first start was interrupted before it had written the whole file.
 pub(super) fn is_unfinished(text: &str) -> bool {
     let written = text.trim_end_matches('\0');
     let is_begun = |whole: String| whole != text && whole.starts_with(written);
@@ -113,8 +115,10 @@ pub fn is_store(directory: &Path) -> bool {
 }
 
 impl Format {
+    /// Parses the file's content.
+    ///
     /// # Errors
-    /// If it is unknown, with a text for the operator.
+    /// Returns a message for the operator if the format or a feature is unknown.
     pub(super) fn parse(text: &str, store: &Path) -> Result<Format, String> {
         let store = store.display();
         let head = text.get(..HEAD_BYTES).unwrap_or(text);
@@ -181,7 +185,7 @@ impl Format {
         }
     }
 
-    /// Lets the file say this format. A file that says so already is not written.
+    /// Updates the file to this format. Writes nothing if it is already up to date.
     pub(super) fn write(self, file: &File) -> io::Result<()> {
         for step in self.steps(&read(file)?) {
             match step {
@@ -206,14 +210,14 @@ impl Format {
         FEATURES.into_iter().zip(has)
     }
 
-    /// The lines of those of its features that `text` lacks.
+    /// Returns the lines for this format's features that are missing from `text`.
     fn lines_beyond(self, text: &str) -> String {
         let lacking = self.features();
         let lacking = lacking.filter(|(feature, has)| *has && !has_line(text, feature));
         lacking.flat_map(|(it, _)| ["+", it, "\n"]).collect()
     }
 
-    /// The way from a file with `text` to this format.
+    /// Plans the steps that turn a file containing `text` into this format.
     fn steps(self, text: &str) -> Vec<Step> {
         let is_named = has_line(text, "wal");
         if !self.has_wal {
@@ -243,7 +247,7 @@ impl Format {
             steps.push(Step::Write(0, newest_head() + &self.lines_beyond("")));
             return steps;
         } else {
-            // Earlier versions would take a number with zeros after it for an unfinished one.
+            // Earlier versions would treat a number followed by zeros as unfinished.
             let number = text.split(['\n', '\0']).next().unwrap_or_default();
             let mut rest = padded(&format!("{number}\n")).split_off(number.len());
             rest += &self.lines_beyond("");
@@ -260,7 +264,7 @@ impl Format {
         let wanted = text_of(self.number());
         let mut steps = Vec::new();
         if is_named {
-            // The second digit goes first, so that no higher number is ever there.
+            // Overwrite the second digit first, so that the file never shows a higher number.
             let at = BEFORE_NUMBER.len() + 1;
             steps.push(Step::Write(at, wanted[at..].to_owned()));
         }
@@ -285,7 +289,8 @@ mod tests {
         }
     }
 
-    /// All texts that a crash may leave on the way to a format. The last one is the new text.
+    /// Returns every content that a crash could leave on the way to `format`. The last is the final
+    /// content.
     fn texts_towards(format: Format, from: &str) -> Vec<String> {
         let mut text = from.as_bytes().to_vec();
         let mut all = vec![from.to_owned()];
@@ -305,7 +310,7 @@ mod tests {
         all
     }
 
-    /// Returns the new text, and checks each crash on the way and the next attempt after it.
+    /// Returns the new content, after checking every crash point and the retry that follows it.
     fn change(from: &str, format: Format) -> String {
         let mut texts = texts_towards(format, from);
         let whole = texts.last().cloned().expect("a text");

@@ -9,7 +9,7 @@ use std::io::{self, ErrorKind};
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// No account's directory can have this name.
+/// This name cannot collide with an account's directory.
 const NAME: &str = "%history";
 
 /// Whether an entry of the store's directory is this file, or its next version.
@@ -24,8 +24,8 @@ pub struct HistoryFile {
 }
 
 impl HistoryFile {
-    /// Returns the content, which is empty if there is no file. A plain file in an encrypted store
-    /// dates from before the first key, and is encrypted now.
+    /// Returns the content, or an empty vector if there is no file. A plaintext file in an
+    /// encrypted store predates the key, and is encrypted now.
     pub fn read(&self) -> io::Result<Vec<u8>> {
         let stored = match std::fs::read(self.store.join(NAME)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
@@ -41,7 +41,7 @@ impl HistoryFile {
         Ok(stored)
     }
 
-    /// After a crash, the file has either the old or the new content.
+    /// Replaces the file atomically: a crash leaves either the old or the new content.
     pub fn write(&self, content: Vec<u8>) -> io::Result<()> {
         match &self.key {
             Some(key) => replace(&self.store, NAME, &key.encrypt_file(content)?),

@@ -1,5 +1,5 @@
-//! The index files beside the segments. They can be rebuilt, so they are never synced and get
-//! nothing of the reserve.
+//! The index files next to the segments. They can be rebuilt, so they are never fsynced and may not
+//! use the reserve.
 
 use super::directory::StoreDirectory;
 use super::layers::LogFile;
@@ -13,12 +13,12 @@ pub(super) fn write(store: &StoreDirectory, path: &Path, bytes: &Bytes) -> io::R
     let file = LogFile::create(store.key(), path, false);
     file.and_then(|file| file.write(0, std::slice::from_ref(bytes)))
         .inspect_err(|_| {
-            // A part of it would only take space.
+            // A partial file would only waste space.
             let _ = fs::remove_file(path);
         })
 }
 
-/// A file that is not there has no bytes.
+/// A missing file reads as empty.
 pub(super) fn read(
     store: &StoreDirectory,
     path: &Path,

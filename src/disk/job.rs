@@ -1,5 +1,5 @@
-//! Linked orders of a stream: what they are for, and what their results say about the disk. *On
-//! threads that may wait.*
+//! Runs a chain of linked file operations for a stream, and updates the disk's statistics and
+//! health from the results. *On threads that may block.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -24,7 +24,7 @@ use trunkline_log::{DiskSpace, FileError, FileOp, FileResult, Ticket, Work};
 use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
 
-/// What all jobs work with.
+/// The state shared by all jobs.
 #[derive(Debug)]
 pub(super) struct Disk {
     pub(super) store: Arc<StoreDirectory>,
@@ -32,13 +32,14 @@ pub(super) struct Disk {
     pub(super) space: Arc<DiskSpace>,
     pub(super) figures: Arc<StoreFigures>,
     pub(super) logger: Logger,
-    /// This process has made sure of the directory of the WALs.
+    /// Whether this process has already ensured that the WAL directory exists.
     pub(super) has_wal_directory: Mutex<bool>,
 }
 
 impl Disk {
-    /// Does work on a file, again and again with more of the reserve while it finds no space. Each
-    /// attempt must write all that it flushes. [`Reserve::note_change`] must follow.
+    /// Runs `work` on a file. While it fails for lack of space, releases more of the reserve and
+    /// retries. Each attempt must rewrite everything that it fsyncs. Call [`Reserve::note_change`]
+    /// afterwards.
     pub(super) fn attempt(
         &self,
         path: &Path,
@@ -63,7 +64,7 @@ impl Disk {
     }
 }
 
-/// Linked orders. There is one at least.
+/// A non-empty chain of linked file operations.
 #[derive(Debug)]
 pub(super) struct Job {
     pub(super) shard: ShardId,
@@ -81,13 +82,15 @@ impl Job {
         self.orders.iter().any(|order| is_it(&order.work))
     }
 
-    /// A commit batch within the reserved space of its file takes no further space.
+    /// Whether the job preallocates space. A commit batch within its file's preallocated space
+    /// needs no more.
     fn allocates(&self) -> bool {
         self.has(|work| matches!(work, Work::Allocate { .. }))
     }
 
-    /// Does the work, and notes what it says about the disk before any client hears of it. `done`
-    /// gets the results, and before them those up to an early order.
+    /// Runs the job, and updates the disk's health before any client learns the result. `done`
+    /// receives the results. It is first called with those up to an early operation, if there is
+    /// one.
     pub(super) fn perform(self, disk: &Disk, syncs: Syncs<'_>, done: impl Fn(Vec<FileDone>)) {
         let (kind, bytes) = self.size();
         let begun = Instant::now();
@@ -131,7 +134,7 @@ impl Job {
         give(results);
     }
 
-    /// What it is for, and the bytes that it reads or writes.
+    /// Returns the job's purpose, and the number of bytes that it reads or writes.
     pub(super) fn size(&self) -> (Kind, u64) {
         let mut written = 0;
         let mut read = 0;

@@ -1,39 +1,39 @@
-//! The files of streams. The crate `log` decides what is in them, and orders the work as values.
-//! This crate does the work, on threads that may wait.
+//! File I/O for streams. The `log` crate decides what the files contain, and describes each
+//! operation as a value. This crate executes the operations, on threads that may block.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | [`directory`] | the store's directory: opens and locks it, and raises its format |
-//! | `listing` | which streams and files are there |
-//! | `foreign_stores` | recognises the directories that other servers have written |
-//! | `format` | the number and the features of its format |
+//! | [`directory`] | opens and locks the store's directory, and upgrades its format |
+//! | `listing` | lists the streams and their files |
+//! | `foreign_stores` | recognises directories written by other servers |
+//! | `format` | the store's format number and features |
 //! | `layers` | encryption and compression of files |
-//! | `names` | names of accounts and streams as names of directories |
-//! | `accounts` | which directory each account has |
-//! | `removal` | removes the directory of a stream, or sets it aside |
+//! | `names` | encodes account and stream names as directory names |
+//! | `accounts` | maps accounts to directories |
+//! | `removal` | removes a stream's directory, or sets it aside |
 //! | [`faults`] | the streams whose files cannot be written |
-//! | `work` | does orders |
-//! | `read_buffers` | uses the buffers of large reads again |
-//! | `index_files` | writes, reads and removes the indexes of segments |
-//! | `linked` | gathers linked orders into chains |
-//! | `job` | linked orders, and what their results say about the disk |
-//! | [`workers`] | the threads that do them while the server runs |
-//! | `reserve` | the free space of the disk, and the part of it that is kept back |
+//! | `work` | executes file operations |
+//! | `read_buffers` | recycles the buffers of large reads |
+//! | `index_files` | writes, reads and removes segment indexes |
+//! | `linked` | groups linked operations into chains |
+//! | `job` | runs a chain, and updates the disk's health from the results |
+//! | [`workers`] | the threads that run jobs while the server is up |
+//! | `reserve` | the disk's free space, and the part that is held in reserve |
 //! | [`wal`] | the files of the write-ahead logs |
-//! | [`replay`] | what those of earlier runs say, and the journal of earlier formats |
-//! | `unsynced` | files that are synced later, with `sync_interval` |
-//! | [`figures`] | what the threads have done, for the monitor |
-//! | [`recovery`] | opens the logs of all streams at the start |
-//! | `stream_files` | the file system as that recovery uses it |
+//! | [`replay`] | replays the WALs of earlier runs, and the journal of earlier formats |
+//! | `unsynced` | files whose fsync is deferred by `sync_interval` |
+//! | [`figures`] | statistics of the threads, for the monitor |
+//! | [`recovery`] | opens the logs of all streams at startup |
+//! | `stream_files` | the file system interface that recovery uses |
 //! | `raft_logs` | the Raft logs of earlier formats |
-//! | `server_name` | the server to which such a store belongs |
-//! | [`silences_file`] | the troubles that users have silenced |
+//! | `server_name` | the clustered server that owns the store |
+//! | [`silences_file`] | the alerts that users have silenced |
 //! | [`history_file`] | the history of streams |
-//! | [`archive_files`] | what the store keeps for the archive |
-//! | [`streaming_files`] | recognises the directory of nats-streaming-server |
+//! | [`archive_files`] | the store's files for the archive |
+//! | [`streaming_files`] | recognises a nats-streaming-server directory |
 //! | [`offline`] | checks, repairs, detaches and downgrades the store of a stopped server |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod accounts;
@@ -68,6 +68,6 @@ pub mod workers;
 
 use trunkline_jetstream::stream::service::Services;
 
-/// The services whose streams and states a store may have. The shards run the same ones.
+/// The services whose streams and states a store may contain. The shards run the same set.
 pub const SERVICES: Services =
     Services::new(&[&trunkline_mqtt::MqttFactory, &trunkline_stan::StanFactory]);

@@ -1,13 +1,13 @@
-//! Gathers linked orders into chains, each of which is done as one piece of work.
+//! Groups linked file operations into chains, each of which runs as one job.
 
 use trunkline_log::FileOp;
 
-/// Linked orders of which the last one is still to come.
+/// A chain whose last operation has not arrived yet.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Linked(Vec<FileOp>);
 
 impl Linked {
-    /// Takes the next order. Returns its chain, if it is the last one of that.
+    /// Adds an operation. Returns the chain if this operation completes it.
     pub(super) fn add(&mut self, order: FileOp) -> Option<Vec<FileOp>> {
         let is_last = !order.is_linked;
         self.0.push(order);
@@ -15,7 +15,7 @@ impl Linked {
     }
 }
 
-/// The chains in the orders that a log has given at once.
+/// Splits a batch of operations from one log into chains.
 pub(super) fn chains(orders: Vec<FileOp>) -> impl Iterator<Item = Vec<FileOp>> {
     let mut linked = Linked::default();
     orders

@@ -1,4 +1,4 @@
-//! Finds the streams of the store, and the files of each. *At the start.*
+//! Lists the store's streams and their files. *At startup.*
 
 use super::directory::{StoreDirectory, entries};
 use super::format;
@@ -14,31 +14,31 @@ use trunkline_base::cold::SortCold;
 use trunkline_log::{FileNumber, StreamDirectory};
 use trunkline_os::progress;
 
-/// A stream of which there is a directory.
+/// A stream directory found on disk.
 #[derive(Debug)]
 pub struct Found {
     pub directory: StreamDirectory,
     pub(super) files: Vec<(FileNumber, u64)>,
     /// Other files, such as damaged ones that were renamed.
     pub(super) others: Vec<PathBuf>,
-    /// What a crash has left of new segments, and of files that were getting other layers.
+    /// Temporary files that a crash left behind while creating or rewriting a segment.
     pub(super) unfinished: Vec<PathBuf>,
 }
 
-/// What is in the store.
+/// The contents of the store.
 #[derive(Debug, Default)]
 pub struct Listed {
     pub streams: Vec<Found>,
     /// Directories that cannot be read.
     pub unreadable: Vec<(PathBuf, io::Error)>,
-    /// What is left of deleted streams.
+    /// The remains of deleted streams.
     pub(super) deleted: Vec<PathBuf>,
-    /// What is not of this store.
+    /// Paths that do not belong to the store.
     pub foreign: Vec<PathBuf>,
 }
 
 impl StoreDirectory {
-    /// Lists the streams that are there.
+    /// Lists all streams.
     pub fn list(&self) -> io::Result<Listed> {
         let mut all = Listed::default();
         for (name, path) in entries(fs::read_dir(self.path())?)? {
@@ -76,7 +76,8 @@ impl StoreDirectory {
         Ok(listed)
     }
 
-    /// The account of a path in [`Listed::unreadable`], and the stream if the path is one's.
+    /// Returns the account of a path in [`Listed::unreadable`], and the stream if it is a stream's
+    /// directory.
     pub fn owner_of(&self, path: &Path) -> Option<(String, Option<StreamDirectory>)> {
         let mut parts = path.strip_prefix(self.path()).ok()?.iter();
         let (account, _) = names::account(parts.next()?.to_str()?)?;
@@ -87,7 +88,7 @@ impl StoreDirectory {
 }
 
 impl Listed {
-    /// Adds what is in the directory `streams` of an account.
+    /// Adds the entries of an account's `streams` directory.
     fn add_streams(
         &mut self,
         store: &StoreDirectory,
@@ -113,19 +114,19 @@ impl Listed {
     }
 }
 
-/// Whether an entry of the store has a directory `streams`, or does not let the server find out.
+/// Whether an entry of the store has a `streams` directory, or that cannot be determined.
 fn may_have_streams(name: &str, path: &Path) -> bool {
     match fs::symlink_metadata(path.join("streams")).map_err(|error| error.kind()) {
         Ok(_) => true,
         Err(ErrorKind::NotADirectory) => false,
-        // A link may lead to a volume that is not mounted.
+        // A symlink may point to an unmounted volume.
         Err(ErrorKind::NotFound) => path.is_symlink() && !path.exists(),
-        // Only root may look into this one.
+        // Only root may read `lost+found`.
         Err(_) => name != "lost+found",
     }
 }
 
-/// Looks for the files of a stream's log.
+/// Lists the files of a stream's log.
 pub fn find_files(
     store: &StoreDirectory,
     directory: StreamDirectory,
@@ -150,7 +151,8 @@ pub fn find_files(
     }
     found.files.sort_cold();
     for (name, path) in indexes {
-        // An index file goes before its segment, unless another program has removed the segment.
+        // An index file is removed before its segment, so an orphan means that another program
+        // removed the segment.
         let segment = FileNumber::parse_index(&name);
         let place = found
             .files
@@ -160,7 +162,7 @@ pub fn find_files(
     Ok(found)
 }
 
-/// The files of the log in a stream's directory, with their lengths.
+/// Lists the log files in a stream's directory, with their lengths.
 pub(super) fn segments_in(
     store: &StoreDirectory,
     path: &Path,

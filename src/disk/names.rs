@@ -1,18 +1,18 @@
-//! Names of accounts and streams as names of directories. Accounts and streams have any names that
-//! clients and operators choose, so a name may contain what a path must not.
+//! Encodes account and stream names as directory names. Clients and operators choose these names,
+//! so they may contain characters that a path must not.
 
 use trunkline_jetstream::account_directory::directory_name;
 use trunkline_log::StreamDirectory;
 
-/// Bytes of a stream's name that its directory shows. The configuration in its log has the whole
-/// name, and the number makes the directory's name unique.
+/// Maximum bytes of a stream's name in its directory name. The configuration in the log has the
+/// full name, and the stream number makes the directory name unique.
 const STREAM_BYTES_MAX: usize = 200;
 
-/// Stands between the name of an account and a number. No escaped name has it.
+/// Separates an account's name from its variant number. No escaped name contains it.
 const VARIANT: &str = "%%";
 
-/// A name for an account's directory. Variant 0 is the usual one, and the others end in `%%` and
-/// their number: they are for accounts whose usual name is taken.
+/// Returns an account's directory name. Variant 0 is the plain name. Other variants end in `%%` and
+/// their number, and are used when the plain name is taken.
 pub(super) fn of_account(account: &str, variant: u32) -> String {
     match variant {
         0 => directory_name(account),
@@ -20,8 +20,7 @@ pub(super) fn of_account(account: &str, variant: u32) -> String {
     }
 }
 
-/// The account whose directory has this name, and the variant. `None` if [`of_account`] does not
-/// make such names.
+/// Parses a directory name into account and variant. `None` if [`of_account`] would not produce it.
 pub(super) fn account(name: &str) -> Option<(String, u32)> {
     let (escaped, variant) = name.split_once(VARIANT).unwrap_or((name, "0"));
     let variant = variant.parse().ok()?;
@@ -48,7 +47,7 @@ pub(super) fn of_stream(directory: &StreamDirectory) -> String {
     format!("{name}.{:016x}", directory.number)
 }
 
-/// The stream whose directory has this name.
+/// Parses the name of a stream's directory.
 pub fn stream(account: &str, name: &str) -> Option<StreamDirectory> {
     let (stream, number) = name.split_once('.')?;
     let directory = StreamDirectory {

@@ -1,8 +1,8 @@
-//! The directories of `$RAFT` in the store of a cluster: the catalog, and the Raft logs of stores
-//! from before the WAL. *At the start, and on threads that may wait.*
+//! The `$RAFT` directories in a clustered store: the catalog, and the Raft logs of stores that
+//! predate the WAL. *At startup, and on threads that may block.*
 //!
-//! Each is a log of states without a stream's configuration, and is always read in full. [`LogId`]
-//! says which log a directory has.
+//! Each is a log of states without a stream configuration, and is always read in full. [`LogId`]
+//! identifies a directory's log.
 
 use super::directory::{StoreDirectory, find_files};
 use super::names;
@@ -24,7 +24,7 @@ fn parent(store: &StoreDirectory) -> PathBuf {
     store.of_account(RAFT_ACCOUNT).join("streams")
 }
 
-/// Whether a directory has a Raft log of an earlier format.
+/// Whether `directory` holds a Raft log of an earlier format.
 pub(super) fn is_old(store: &StoreDirectory, directory: &StreamDirectory) -> bool {
     store.is_internal(directory) && matches!(LogId::of_directory(directory), LogId::Raft(_))
 }
@@ -44,7 +44,8 @@ pub(super) fn list(store: &StoreDirectory) -> io::Result<Vec<StreamDirectory>> {
     Ok(all)
 }
 
-/// The members in the Raft logs, by their streams. A damaged log has `None`. It changes nothing.
+/// Reads the member in each Raft log, keyed by stream. A damaged log yields `None`. Modifies
+/// nothing.
 pub(super) fn read_all(
     store: &StoreDirectory,
     replay: &Replay,
@@ -69,7 +70,7 @@ pub(super) fn read_all(
     Ok(members)
 }
 
-/// Removes the Raft logs. A WAL supersedes them, so a crash may leave any part.
+/// Removes the Raft logs. A WAL supersedes them, so a crash may safely leave any subset.
 pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
     let all = list(store)?;
     for directory in &all {
@@ -83,7 +84,8 @@ pub(super) fn remove_all(store: &StoreDirectory) -> io::Result<()> {
     }
 }
 
-/// The names under which a fault of this directory is reported. The catalog has none.
+/// Returns the names under which a fault in this directory is reported. They are empty for the
+/// catalog.
 pub(super) fn as_shown(store: &StoreDirectory, directory: &StreamDirectory) -> StreamDirectory {
     if store.is_internal(directory) {
         StreamDirectory {

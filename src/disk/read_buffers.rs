@@ -1,7 +1,9 @@
-//! Large buffers that go from a store thread to a shard, and back to any store thread.
+//! A pool of large buffers, which travel from a store thread to a shard and back to any store
+//! thread.
 //!
-//! The allocator gives freed memory back to the thread that allocated it. The threads take turns
-//! at reading, so each of them would touch fresh pages for all that a replay keeps in memory.
+//! The allocator returns freed memory to the thread that allocated it. The threads take turns
+//! reading, so without the pool each would touch fresh pages for everything that a replay keeps in
+//! memory.
 #![allow(
     clippy::disallowed_types,
     reason = "the lock is only tried, so no shard waits for it"
@@ -12,19 +14,20 @@ use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::Mutex;
 
-/// The sizes of buffers that are used again. Small ones cause few page faults.
+/// The range of buffer sizes that are pooled. Small buffers cause few page faults.
 const REUSED: RangeInclusive<usize> = 64 << 10..=512 << 10;
-/// Their sizes are multiples of this, so that reads of nearly equal lengths can share them.
+/// Capacities are rounded up to a multiple of this, so that reads of similar lengths can share
+/// buffers.
 const STEP: usize = 8 << 10;
 const SPARE_BYTES_MAX: usize = 2 << 20;
 
-/// The buffers of this process.
+/// The process-wide pool.
 pub(super) static READ_BUFFERS: ReadBuffers = ReadBuffers::new();
 
-/// While another thread has the lock, the allocator does the work.
+/// The pool never blocks. If its lock is contended, the allocator is used instead.
 #[derive(Debug)]
 pub(super) struct ReadBuffers {
-    /// Empty buffers, the oldest first.
+    /// Empty buffers, oldest first.
     spare: Mutex<VecDeque<Vec<u8>>>,
 }
 
@@ -40,7 +43,7 @@ impl ReadBuffers {
         }
     }
 
-    /// An empty buffer with room for so many bytes.
+    /// Returns an empty buffer with capacity for `bytes`.
     pub(super) fn take(&self, bytes: usize) -> Vec<u8> {
         if !REUSED.contains(&bytes) {
             return Vec::with_capacity(bytes);
@@ -53,7 +56,8 @@ impl ReadBuffers {
         spare.unwrap_or_else(|| Vec::with_capacity(capacity))
     }
 
-    /// Shares the content. Its buffer comes back when the last part of it is dropped.
+    /// Wraps `content` in `Bytes`. The buffer returns to the pool when the last reference is
+    /// dropped.
     pub(super) fn lend(&'static self, content: Vec<u8>) -> Bytes {
         if !REUSED.contains(&content.capacity()) {
             return content.into();

@@ -1,14 +1,15 @@
-//! Finds the streams of a store, before the server takes clients. *At the start.*
+//! Recovers a store's streams before the server accepts clients. *At startup.*
 //!
-//! Several threads recover the streams side by side, each by the rules of
-//! [`trunkline_jetstream::recovery`]. Their logs come out as values, and their hosts take them in.
+//! Several threads recover streams in parallel, following the rules of
+//! [`trunkline_jetstream::recovery`]. The opened logs are returned as values, and handed to their
+//! hosts.
 //!
-//! A start removes only what is left of deleted streams, and directories of streams that have
-//! no file. A second directory of one stream is set aside. The log names all else that is in the
-//! store.
+//! Startup removes only the remains of deleted streams, and stream directories without any file. A
+//! duplicate directory of a stream is set aside. Everything else in the store is reported in the
+//! server's log.
 //!
-//! A log writes its last commit batch again and syncs it before it is used. For many streams that
-//! would be many flushes. So the syncs are left out, and one sync of the whole file system follows.
+//! Before a log is used, it rewrites and fsyncs its last commit batch. With many streams that would
+//! be many fsyncs, so they are skipped, and one `syncfs` follows instead.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -37,25 +38,25 @@ use trunkline_os::logger::Logger;
 use trunkline_os::{ownership, progress};
 use trunkline_wal::Replay;
 
-/// A stream of the store. If its log could not be opened, its files stay as they are.
+/// A recovered stream. If its log could not be opened, its files are left untouched.
 #[derive(Debug)]
 pub struct Recovered {
     pub directory: Arc<StreamDirectory>,
     pub restored: Restored,
 }
 
-/// Streams that are opened at once.
+/// Number of streams opened in parallel.
 const THREADS: usize = 8;
 
-/// Attempts to list the store. Then the server starts without the accounts that are missing.
+/// Attempts to list the store. After that, the server starts without the unreadable accounts.
 const LIST_ATTEMPTS: usize = 20;
 const LIST_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// Opens all streams, and finds their Raft members. Tells the log what an operator should know.
-/// `seed` is a secret.
+/// Opens all streams and finds their Raft members, logging anything that an operator should know.
+/// `seed` must be secret.
 ///
 /// # Errors
-/// When the store cannot be read, or not be made durable.
+/// Fails if the store cannot be read or synced.
 pub fn recover(
     store: &StoreDirectory,
     seed: u64,
@@ -71,7 +72,7 @@ pub fn recover(
     }
     let recovered = recover_listed(store, listed, seed, logger)?;
     if !store.is_replicated() {
-        // No file of an earlier run is left.
+        // No WAL file of an earlier run remains.
         let run = replay.run;
         return Ok((
             recovered,
@@ -86,7 +87,7 @@ pub fn recover(
     Ok((recovered, replay))
 }
 
-/// A server of a cluster must know all its replicas: it would take a missing one for lost.
+/// A clustered server must find all its replicas, or it would treat a missing one as lost.
 pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> Result<(), String> {
     let is_account = |path: &Path| matches!(store.owner_of(path), Some((_, None)));
     let Some((path, error)) = listed.unreadable.iter().find(|(path, _)| is_account(path)) else {
@@ -100,7 +101,7 @@ pub(super) fn check_accounts_listed(store: &StoreDirectory, listed: &Listed) -> 
     ))
 }
 
-/// The same for a part of the store, on which no other thread works.
+/// Recovers the streams in `listed`, which no other thread may be using.
 pub fn recover_listed(
     store: &StoreDirectory,
     listed: Listed,
@@ -180,7 +181,7 @@ pub fn recover_listed(
     Ok(recovered)
 }
 
-/// Lists the store, and again if not all of it could be read.
+/// Lists the store, retrying while parts of it are unreadable.
 fn list(store: &StoreDirectory) -> io::Result<Listed> {
     for _ in 1..LIST_ATTEMPTS {
         match store.list() {
@@ -191,7 +192,7 @@ fn list(store: &StoreDirectory) -> io::Result<Listed> {
     store.list()
 }
 
-/// Logs something in the store that is not used.
+/// Logs an unused path in the store.
 fn tell_foreign(path: &Path, logger: &Logger) {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let what = match &*name {
@@ -203,7 +204,7 @@ fn tell_foreign(path: &Path, logger: &Logger) {
     logger.log(Record::new(Level::Warn, text));
 }
 
-/// Opens logs side by side. `open` gets a seed for each.
+/// Opens logs in parallel, passing `open` a separate seed for each.
 fn open_all(
     found: Vec<Found>,
     seed: u64,
@@ -227,12 +228,13 @@ fn open_all(
     thread::scope(|scope| {
         let threads: Vec<_> = (0..threads).map(|_| scope.spawn(work)).collect();
         let results = threads.into_iter().map(|thread| thread.join());
-        // A panic ends the process before this.
+        // A panic would already have ended the process.
         results.flatten().flatten().collect()
     })
 }
 
-/// Sets each directory aside that gives way to another one of its stream. Returns the others.
+/// Sets aside each directory that another directory of the same stream supersedes. Returns the
+/// rest.
 fn without_superseded(
     store: &StoreDirectory,
     all: Vec<Recovered>,
@@ -259,7 +261,7 @@ fn without_superseded(
     kept
 }
 
-/// The stream or the account whose directory could not be listed.
+/// Builds a placeholder for a stream or account whose directory could not be listed.
 fn unreadable(store: &StoreDirectory, path: &Path, logger: &Logger) -> Option<Recovered> {
     Some(match store.owner_of(path)? {
         (_, Some(directory)) if raft_logs::is_old(store, &directory) => return None,

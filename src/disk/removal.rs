@@ -1,30 +1,31 @@
-//! Takes the directory of a stream out of the store: for good, or for an operator to look at. *On
-//! threads that may wait.*
+//! Takes a stream's directory out of the store, either permanently or for an operator to inspect.
+//! *On threads that may block.*
 //!
-//! One step makes a stream deleted, so that a crash leaves all of it or nothing that a start takes
-//! for a stream. That step is a new name for the directory. Where a directory cannot be renamed, as
-//! in a lower layer of overlayfs, it is a file in the directory, which goes last.
+//! A single atomic step marks a stream as deleted, so a crash leaves either the whole stream or
+//! nothing that startup would recover. That step is renaming the directory. Where renaming is
+//! impossible, as in a lower layer of overlayfs, it is creating a marker file in the directory,
+//! which is removed last.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
-/// The end of the name of a stream's directory that is being removed.
+/// The suffix of a stream directory that is being removed.
 pub(super) const DELETED: &str = ".deleted";
 
-/// The file that says the same of the directory that it is in.
+/// The marker file that has the same meaning for its directory.
 pub(super) const DELETED_FILE: &str = "deleted";
 
-/// The end of the name of a stream's directory that has given way to another one.
+/// The suffix of a stream directory that another one has superseded.
 pub(super) const SET_ASIDE: &str = ".set-aside";
 
-/// Removes a stream. It succeeds when no crash can bring the stream back.
+/// Removes a stream. Succeeds once no crash can bring it back.
 pub(super) fn remove(stream: &Path) -> io::Result<()> {
     let renamed = with_ending(stream, DELETED);
     let remains = match fs::rename(stream, &renamed) {
         Ok(()) => &*renamed,
         Err(error) => match error.kind() {
-            // An earlier attempt may have failed after the rename, so the rest is still to do.
+            // An earlier attempt may have failed after the rename, so finish the remaining steps.
             ErrorKind::NotFound => &*renamed,
             ErrorKind::CrossesDevices | ErrorKind::DirectoryNotEmpty | ErrorKind::ResourceBusy => {
                 File::create(stream.join(DELETED_FILE))?.sync_all()?;
@@ -39,7 +40,7 @@ pub(super) fn remove(stream: &Path) -> io::Result<()> {
         Some(parent) => parent?.sync_all()?,
         None => {}
     }
-    // The next start removes what is left.
+    // The next start removes any leftovers.
     let _ = remove_remains(remains);
     Ok(())
 }
@@ -60,15 +61,15 @@ pub(super) fn remove_remains(directory: &Path) -> io::Result<()> {
     fs::remove_dir_all(directory)
 }
 
-/// Gives the directory of a stream a name that no start takes for a stream's, and returns it. It
-/// replaces nothing.
+/// Renames a stream's directory so that startup ignores it, and returns the new path. Never
+/// overwrites anything.
 pub(super) fn set_aside(stream: &Path) -> io::Result<PathBuf> {
     let free = name_aside(stream)?;
     fs::rename(stream, &free)?;
     Ok(free)
 }
 
-/// A free name for a file or directory that is set aside.
+/// Finds an unused name for a file or directory that is set aside.
 pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
     let mut free = with_ending(stream, SET_ASIDE);
     let mut count = 1;
@@ -79,7 +80,7 @@ pub(super) fn name_aside(stream: &Path) -> io::Result<PathBuf> {
     Ok(free)
 }
 
-/// Removes a file, unless it is gone already.
+/// Removes a file, succeeding if it does not exist.
 pub(super) fn remove_file(path: &Path) -> io::Result<()> {
     match fs::remove_file(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),

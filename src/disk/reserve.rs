@@ -1,16 +1,16 @@
-//! The free space of the store's disk, and the *reserve*: space that is kept back for changes that
-//! free space. *On threads that may wait.*
+//! Tracks the free space on the store's disk, and holds the *reserve*: space set aside for changes
+//! that free space. *On threads that may block.*
 //!
-//! An ack or a purge must be written before a file can go. So new messages stop before the disk is
-//! full. Other programs may fill it all the same, so the reserve is a file, which shrinks when a
-//! write finds no space. It goes in parts, because such a program takes what the write leaves. The
-//! file normally has no name: it is in no backup, and ends with the process.
+//! An ack or purge must be written before a file can be removed, so new messages are rejected
+//! before the disk is completely full. Other programs may still fill it, so the reserve is a file
+//! that shrinks when a write runs out of space. It is released in parts, because such a program
+//! would take whatever the write leaves. The file is normally anonymous, so it is in no backup and
+//! disappears with the process.
 //!
-//! A member of a cluster must write its entries again before it can vote or purge. So while its
-//! disk has little space, the file has a name beside the write-ahead logs, and the next start finds
-//! it.
+//! A cluster member must rewrite its entries before it can vote or purge. While its disk is low on
+//! space, the file is therefore linked next to the write-ahead logs, where the next start finds it.
 //!
-//! Invariant: the disk counts as full until the reserve is whole again, and some more is free.
+//! Invariant: the disk counts as full until the reserve is restored and some more space is free.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
 use super::directory::StoreDirectory;
@@ -43,54 +43,54 @@ pub(super) struct Reserve {
 
 #[derive(Debug, Default)]
 struct State {
-    /// While the reserve is whole.
+    /// The reserve file, while it has its full size.
     file: Option<File>,
-    /// The file and its length, while a part of it is released.
+    /// The file and its length, while it is partly released.
     rest: Option<(File, u64)>,
-    /// The file has a name, so it outlasts the process.
+    /// Whether the file is linked, and so outlives the process.
     is_named: bool,
-    /// So little is free that the disk is watched.
+    /// Whether free space is low enough for the disk to be polled.
     is_low: bool,
-    /// The fault that tells the monitor of the full disk.
+    /// The fault that reports the full disk to the monitor.
     fault: Option<Arc<StreamDirectory>>,
-    /// The stream that has written last while space was low. The fault names it, if there is one.
+    /// The last stream that wrote while space was low. Any fault names this stream.
     writer: Option<StreamDirectory>,
     is_closed: bool,
 }
 
-/// With more than this free, a message is not refused for lack of space: it is more than waits for
-/// the disk in a stream, and the largest message.
+/// With more free space than this, no message is rejected for lack of space. It exceeds a stream's
+/// pending writes plus the largest message.
 pub(super) const LOW_BYTES: u64 = 128 << 20;
 
 /// The reserve is released in parts of this size.
 const PART_BYTES: u64 = 64 << 10;
 
-/// How often a disk with little space is looked at. Others may free space, or take it.
+/// Polling interval while space is low. Other programs may free or use space.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// The bytes of the reserve on a disk of this size. If another program fills the disk, it also
-/// takes the messages that streams have accepted before they learn of it.
+/// The size of the reserve for a disk of this size. If another program fills the disk, the reserve
+/// must also hold the messages that streams accept before they find out.
 fn reserve_bytes(disk: u64) -> u64 {
     (disk / 64).clamp((disk / 10).min(2 << 20), 16 << 20)
 }
 
-/// With less than this free beside the reserve, the disk is full. But on the smallest disks, it is
-/// more than a message of the default `max_payload`.
+/// With less free space than this beyond the reserve, the disk counts as full. Except on the
+/// smallest disks, it exceeds a message of the default `max_payload`.
 fn spare_bytes(disk: u64) -> u64 {
     (disk / 256).clamp((disk / 16).min(1088 << 10), 48 << 20)
 }
 
-/// Whether the disk of a store has little space.
+/// Whether the store's disk is low on space.
 pub(super) fn is_low(store: &Path) -> bool {
     statvfs(store).is_ok_and(|disk| disk.f_bavail.saturating_mul(disk.f_frsize) < LOW_BYTES)
 }
 
-/// The name of the reserve, while it has one.
+/// The path of the reserve while it is linked.
 fn path_in(store: &StoreDirectory) -> PathBuf {
     store.path().join(trunkline_wal::DIRECTORY).join("reserve")
 }
 
-/// The reserve that an earlier process has left, and its length.
+/// Opens the reserve left by an earlier process, and returns it with its length.
 fn inherit(store: &StoreDirectory) -> Option<(File, u64)> {
     let mut options = OpenOptions::new();
     options.write(true).custom_flags(libc::O_NOFOLLOW);
@@ -108,7 +108,7 @@ pub(super) fn is_lack_of_space(error: &io::Error) -> bool {
 }
 
 impl Reserve {
-    /// Takes the reserve, if there is room for it.
+    /// Allocates the reserve, if there is space for it.
     pub(super) fn new(
         store: &Arc<StoreDirectory>,
         space: Arc<DiskSpace>,
@@ -138,8 +138,8 @@ impl Reserve {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A write has found no space: gives parts of the reserve back to the disk. Returns whether any
-    /// was left. [`Reserve::note_work`] must follow.
+    /// Releases `parts` of the reserve after a write ran out of space. Returns whether any was
+    /// left. Call [`Reserve::note_work`] afterwards.
     pub(super) fn release(&self, parts: u64) -> bool {
         let mut state = self.lock();
         let whole = state.file.take().map(|file| {
@@ -150,7 +150,7 @@ impl Reserve {
             return false;
         };
         let left = bytes.saturating_sub(PART_BYTES.saturating_mul(parts));
-        // Closing it frees the space too, but perhaps not at once.
+        // Closing the file would also free the space, but perhaps not immediately.
         if file.set_len(left).is_ok() && left > 0 {
             state.rest = Some((file, left));
         } else {
@@ -159,8 +159,8 @@ impl Reserve {
         true
     }
 
-    /// Lets the reserve outlast the process. That fails while there is no write-ahead log, which
-    /// would need it, and on file systems without nameless files.
+    /// Links the reserve so that it outlives the process. This fails while there is no write-ahead
+    /// log that would need it, and on file systems without `O_TMPFILE`.
     fn give_name(&self, state: &mut State) {
         let rest = state.rest.as_ref().map(|(file, _)| file);
         if let Some(file) = state.file.as_ref().or(rest) {
@@ -170,14 +170,15 @@ impl Reserve {
         }
     }
 
-    /// A file that has lost its name cannot get another one, so the caller closes it.
+    /// Unlinks the reserve. An unlinked file cannot be linked again, so the caller must close it.
     fn remove_name(&self, state: &mut State) {
         if std::mem::take(&mut state.is_named) {
             let _ = fs::remove_file(path_in(&self.store));
         }
     }
 
-    /// A stream has written. `is_large`: the free space may have changed by much.
+    /// Records a write by `stream`. `is_large` means that the free space may have changed
+    /// substantially.
     pub(super) fn note_work(&self, stream: &StreamDirectory, is_large: bool) {
         let mut state = self.lock();
         if is_large || state.is_low || state.file.is_none() {
@@ -189,7 +190,7 @@ impl Reserve {
         }
     }
 
-    /// The free space may have changed by work that belongs to no stream.
+    /// Remeasures the free space after work that belongs to no stream.
     pub(super) fn note_change(&self) {
         let mut state = self.lock();
         self.measure(&mut state);
@@ -201,13 +202,14 @@ impl Reserve {
             let writer = state.writer.as_ref();
             let writer = writer.map(|it| raft_logs::as_shown(&self.store, it));
             let (account, stream) = writer.map(|it| (it.account, it.stream)).unwrap_or_default();
-            // The fault is the disk's: it outlasts further writes of the stream, and its deletion.
+            // The fault belongs to the disk, so it must outlive the stream's later writes and its
+            // deletion.
             let fault = Arc::new(StreamDirectory {
                 account,
                 stream,
                 number: 0,
             });
-            // A fault counts when it is repeated.
+            // A fault is reported only once it repeats.
             for _ in 0..2 {
                 self.figures.faults.note(&fault, Some(FileError::Full));
             }
@@ -216,7 +218,7 @@ impl Reserve {
         }
     }
 
-    /// Looks at the disk again and again while it has little space, until [`Reserve::close`].
+    /// Polls the disk whenever it is low on space, until [`Reserve::close`].
     pub(super) fn watch(&self) {
         let mut state = self.lock();
         while !state.is_closed {
@@ -237,9 +239,10 @@ impl Reserve {
         self.changed.notify_all();
     }
 
-    /// Tells the streams what is free.
+    /// Measures the free space, restores the reserve if possible, and publishes the result to the
+    /// streams.
     fn measure(&self, state: &mut State) {
-        // Some file systems do not tell their size.
+        // Some file systems do not report their size.
         let Some(disk) = statvfs(self.store.path())
             .ok()
             .filter(|disk| disk.f_blocks > 0)
@@ -251,7 +254,7 @@ impl Reserve {
         let spare = spare_bytes(size);
         let mut free = disk.f_bavail.saturating_mul(disk.f_frsize);
         if state.is_named && free >= 2 * LOW_BYTES && state.file.is_some() {
-            // A file without a name takes its place.
+            // Replace the linked file with an anonymous one.
             state.rest = state.file.take().map(|file| (file, reserve));
         }
         if state.file.is_none() {
@@ -266,7 +269,7 @@ impl Reserve {
                     Ok(file) => state.file = Some(file),
                     // A quota does not show in the free space.
                     Err(error) if is_lack_of_space(&error) => free = 0,
-                    // The space is kept from new messages all the same.
+                    // The space is still withheld from new messages.
                     Err(_) => {}
                 }
             }
@@ -303,9 +306,9 @@ impl Reserve {
         });
     }
 
-    /// Makes a file without a name that takes so many bytes.
+    /// Creates an anonymous file that occupies `bytes`.
     fn take(&self, bytes: u64) -> io::Result<File> {
-        // A limit on the size of files is no lack of space.
+        // Stay within the file size limit, since exceeding it does not mean that the disk is full.
         let bytes = bytes.min(getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX));
         let mut options = OpenOptions::new();
         options.write(true).mode(0o600);
@@ -329,7 +332,8 @@ impl Reserve {
     }
 }
 
-/// Fills a file that `fallocate` has given no blocks. ZFS gives none, and stores no zeros either.
+/// Fills a file with random data if `fallocate` allocated no blocks. ZFS allocates none, and does
+/// not store zeros either.
 fn occupy(mut file: &File, bytes: u64) -> io::Result<()> {
     if file.metadata()?.blocks() * 512 >= bytes {
         return Ok(());

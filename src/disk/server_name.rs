@@ -1,6 +1,6 @@
-//! The file that names the server of a store in a cluster. *At the start.*
+//! The file that names the server which owns a clustered store. *At startup.*
 //!
-//! Two servers with copies of one store would vote as one member twice.
+//! Two servers with copies of one store would vote twice as the same member.
 
 use super::removal;
 use std::fs::{self, File, OpenOptions};
@@ -8,11 +8,11 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// No account's directory can have these names.
+/// These names cannot collide with an account's directory.
 const NAME: &str = "%server";
 const UNFINISHED: &str = "%server.new";
 
-/// Stands in the file while `trunkline store detach` works. No server has this name.
+/// The file's content while `trunkline store detach` runs. No server has this name.
 pub(super) const DETACHING: &str = "";
 
 /// Whether an entry of the store's directory is this file.
@@ -40,7 +40,7 @@ pub(super) fn write(store: &Path, name: &str) -> io::Result<()> {
     write_line(store, NAME, name)
 }
 
-/// A crash leaves the whole line, or what was there before.
+/// Atomically replaces a file with a single line.
 pub fn write_line(store: &Path, name: &str, line: &str) -> io::Result<()> {
     replace(store, name, format!("{line}\n").as_bytes())
 }
@@ -53,7 +53,7 @@ pub(super) fn replace(store: &Path, name: &str, content: &[u8]) -> io::Result<()
     let mut file = options.open(&unfinished)?;
     file.write_all(content)
         .and_then(|()| file.sync_all())
-        // On a full disk, the partial file would keep the space that it has taken.
+        // On a full disk, the partial file would hold on to its space.
         .inspect_err(|_| _ = fs::remove_file(&unfinished))?;
     fs::rename(unfinished, store.join(name))?;
     File::open(store)?.sync_all()

@@ -1,10 +1,10 @@
-//! The file in which the monitor keeps the troubles that users have silenced. *Control path.*
+//! The file in which the monitor persists the alerts that users have silenced. *Control path.*
 
 use super::server_name::{read_line, write_line};
 use std::io;
 use std::path::Path;
 
-/// No account's directory can have this name.
+/// This name cannot collide with an account's directory.
 const NAME: &str = "%silences";
 
 /// Whether an entry of the store's directory is this file, or its next version.

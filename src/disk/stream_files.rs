@@ -1,4 +1,4 @@
-//! The directory of a stream in the file system, as the recovery reads it. *At the start.*
+//! Gives recovery access to a stream's directory on the real file system. *At startup.*
 
 use super::directory::{CHECKPOINT, Found, StoreDirectory, find_files};
 use super::layers::LogFile;
@@ -73,7 +73,7 @@ impl StreamFiles for DiskFiles<'_> {
     }
 
     fn write_checkpoint(&mut self, bytes: Vec<u8>) {
-        // If a crash tears the file, its checksum is wrong.
+        // No fsync is needed, because the checksum detects a torn file.
         let file = LogFile::create(self.store.key(), &self.path.join(CHECKPOINT), false);
         let _ = file.and_then(|file| file.write(0, &[bytes.into()]));
     }

@@ -1,12 +1,11 @@
-//! Recognises the directory of nats-streaming-server, so that no store is made in it. *At the
-//! start.*
+//! Recognises a nats-streaming-server directory, so that no store is created in it. *At startup.*
 
 use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use trunkline_os::regular_file;
 
-/// The first bytes of each file of nats-streaming-server.
+/// The first bytes of every nats-streaming-server file.
 pub const VERSION: [u8; 4] = 1_u32.to_le_bytes();
 
 /// Whether nats-streaming-server has its files in this directory.
@@ -19,7 +18,8 @@ pub fn is_streaming_store(directory: &Path) -> bool {
     })
 }
 
-/// The advice for the files in `old`, for a server with the `store_dir` `parent`.
+/// The error message, with advice, for the files in `old` on a server whose `store_dir` is
+/// `parent`.
 pub fn refusal(old: &Path, parent: &Path) -> String {
     let store = parent.join("jetstream");
     let way = match paths_in(&store).next() {
@@ -37,7 +37,7 @@ pub fn refusal(old: &Path, parent: &Path) -> String {
     )
 }
 
-/// Nothing if the directory cannot be read.
+/// Lists a directory. Yields nothing if it is unreadable.
 pub fn paths_in(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     entries.map(|entry| entry.path())

@@ -1,16 +1,17 @@
-//! Files that are synced some time after they were written, with `sync_interval`. *On threads that
-//! may wait.*
+//! Files whose fsync is deferred by `sync_interval`. *On threads that may block.*
 //!
-//! A crash of the server loses nothing then: the kernel has the data. A power cut may lose what was
-//! written since the last sync.
+//! A server crash loses nothing, because the kernel has the data. A power cut may lose everything
+//! written since the last fsync.
 //!
-//! Invariants
-//! - Before a file of a stream goes, what was written to the others is synced. They may say the
-//!   same as the file, such as the stream's configuration.
-//! - A file is flushed through a descriptor that was open before it was written. A later one misses
-//!   an error of the writeback that another program has seen, or that has gone with the inode.
-//! - A file whose flush has failed is written again as a whole before a flush counts. Linux reports
-//!   the error once, and then takes the pages for written. Until then, writes of its stream fail.
+//! Invariants:
+//!
+//! - Before one of a stream's files is removed, its other files are fsynced. They may hold the data
+//!   that supersedes it, such as the stream's configuration.
+//! - A file is fsynced through a descriptor that was open before the write. A newer descriptor
+//!   would miss a writeback error that another program has already seen, or that was evicted with
+//!   the inode.
+//! - After a failed fsync, the whole file is rewritten before another fsync counts. Linux reports
+//!   the error once, and then marks the pages clean. Until the rewrite, the stream's writes fail.
 #![allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
 
 use super::work::read;
@@ -25,32 +26,33 @@ use trunkline_base::log::{Level, Record};
 use trunkline_os::logger::Logger;
 use trunkline_os::progress;
 
-/// The files that wait for a sync.
+/// The files awaiting an fsync.
 #[derive(Debug, Default)]
 pub(super) struct Unsynced {
-    /// So many files stay open. Further ones are flushed at once.
+    /// Maximum number of files kept open. Further files are fsynced immediately.
     pub(super) files_max: u64,
     waiting: Mutex<Waiting>,
     changed: Condvar,
-    /// One flush at a time: only one of two would learn of an error.
+    /// Serialises fsyncs, because only one of two concurrent calls would see an error.
     flushing: Mutex<()>,
-    /// Shared by those who change files. Held alone while a part of a file is written again.
+    /// Held shared while changing a file, and exclusively while rewriting part of one.
     content: RwLock<()>,
 }
 
-/// What is read and written again at once.
+/// Chunk size for rewriting a file.
 const REWRITE_BYTES: u32 = 1 << 20;
 
-/// The pause before the next attempt for a file whose flush has failed.
+/// Initial delay before retrying a failed fsync.
 const RETRY_AFTER: Duration = Duration::from_millis(100);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 struct Waiting {
-    /// With the number of the last write. A file is here until a sync has ended that began later.
+    /// Each file with the number of its last write. A file stays until an fsync that started after
+    /// that write has completed.
     files: BTreeMap<PathBuf, (Arc<File>, u64)>,
     writes: u64,
-    /// Those whose last flush has failed.
+    /// The files whose last fsync failed.
     failed: BTreeSet<PathBuf>,
     is_closed: bool,
 }
@@ -68,10 +70,10 @@ impl Unsynced {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that a file was written.
+    /// Records that a file was written.
     ///
     /// # Errors
-    /// While earlier writes of its stream could not be flushed.
+    /// Fails while earlier writes of the same stream could not be fsynced.
     pub(super) fn add(&self, path: PathBuf, file: &File) -> io::Result<()> {
         let mut waiting = self.lock();
         let is_of_stream = |failed: &PathBuf| failed.parent() == path.parent();
@@ -95,18 +97,18 @@ impl Unsynced {
         }
     }
 
-    /// The caller holds the result while it changes a file.
+    /// Returns a guard that the caller must hold while changing a file.
     pub(super) fn begin_change(&self) -> RwLockReadGuard<'_, ()> {
         self.content.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Closes the files of a stream that is removed, which frees their space.
+    /// Closes the files of a removed stream, which frees their space.
     pub(super) fn forget_stream(&self, directory: &Path) {
         let is_of_other = |path: &PathBuf| path.parent() != Some(directory);
         self.lock().files.retain(|path, _| is_of_other(path));
     }
 
-    /// Syncs the files of a stream that wait.
+    /// Fsyncs a stream's pending files.
     pub(super) fn sync_stream(&self, directory: &Path) -> io::Result<()> {
         let of_stream = |path: &&PathBuf| path.parent() == Some(directory);
         let files: Vec<PathBuf> = self
@@ -123,7 +125,7 @@ impl Unsynced {
         let _alone = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
         let (held, write) = self.lock().files.get(path).cloned().unzip();
         match self.flush(path, held.as_deref()) {
-            // It was removed meanwhile.
+            // The file was removed in the meantime.
             Err(error) if error.kind() == ErrorKind::NotFound => {}
             result => result?,
         }
@@ -141,7 +143,7 @@ impl Unsynced {
         if has_failed {
             self.write_again(&file)?;
         }
-        // A compressed or compacted copy may have taken the place of the file.
+        // A compressed or compacted copy may have replaced the file.
         let inode = file.metadata()?.ino();
         let held = held.filter(|held| held.metadata().is_ok_and(|it| it.ino() == inode));
         held.unwrap_or(&file).sync_data().inspect_err(|_| {
@@ -150,7 +152,7 @@ impl Unsynced {
         })
     }
 
-    /// Makes all pages of a file dirty.
+    /// Rewrites a file in place, to mark all its pages dirty.
     fn write_again(&self, file: &File) -> io::Result<()> {
         for offset in (0..u32::MAX).step_by(REWRITE_BYTES as usize) {
             let _alone = self.content.write().unwrap_or_else(PoisonError::into_inner);
@@ -168,14 +170,14 @@ impl Unsynced {
         self.lock().files.len()
     }
 
-    /// Lets [`Unsynced::sync_every`] sync once more and return.
+    /// Makes [`Unsynced::sync_every`] sync one last time and return.
     pub(super) fn close(&self) {
         self.lock().is_closed = true;
         self.changed.notify_all();
     }
 
-    /// Syncs the files again and again. After a failure it does not wait for the interval: the
-    /// kernel may drop the pages that it could not write.
+    /// Fsyncs the files periodically. After a failure, it retries without waiting for the interval,
+    /// because the kernel may evict the pages that it could not write.
     pub(super) fn sync_every(&self, interval: Duration, logger: &Logger) {
         let mut retry_after: Option<Duration> = None;
         loop {
@@ -185,7 +187,7 @@ impl Unsynced {
             let pause = retry_after.map_or(interval, |pause| pause.min(interval));
             let waited = self.changed.wait_timeout_while(self.lock(), pause, goes_on);
             let is_closed = waited.unwrap_or_else(PoisonError::into_inner).0.is_closed;
-            // A single failure costs no more than a second attempt.
+            // Retry a single failure immediately.
             let is_synced = self.sync_all(logger) || self.sync_all(logger);
             if is_closed {
                 return;

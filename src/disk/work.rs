@@ -1,8 +1,8 @@
-//! Does file orders, and waits for each. *On threads that may wait.*
+//! Executes file operations synchronously. *On threads that may block.*
 //!
-//! A new segment gets its name when its first commit batch is durable. So a crash leaves no empty
-//! or torn one, which a start could not tell from damage. It takes no further flush: the directory
-//! is flushed after the commit batch instead of before it.
+//! A new segment gets its final name only when its first commit batch is durable. A crash therefore
+//! leaves no empty or torn segment, which startup could not distinguish from damage. This needs no
+//! extra fsync, because the directory is synced after the commit batch instead of before it.
 
 use super::directory::{StoreDirectory, segments_in};
 use super::index_files;
@@ -23,20 +23,21 @@ use std::time::UNIX_EPOCH;
 use trunkline_configuration::config::RAFT_ACCOUNT;
 use trunkline_log::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 
-/// When written data goes to stable storage.
+/// When written data is fsynced.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Syncs<'a> {
-    /// Before the order is done. If a commit batch is on the device `of_wal`, its result lets the
-    /// next ones of the segment go through a WAL.
+    /// Before the operation completes. If a commit batch is on the device `of_wal`, its result
+    /// allows the segment's next batches to go through a WAL.
     AtOnce { of_wal: Option<u64> },
-    /// The data is noted for a later sync. Names are synced at once: there are few.
+    /// The file is queued for a later fsync. Directory entries are synced immediately, since they
+    /// change rarely.
     Later(&'a Unsynced),
     /// The caller syncs the whole file system afterwards.
     ByCaller,
 }
 
-/// Does linked orders one after the other. If one fails, the later ones fail without being tried,
-/// and `report` gets the error once.
+/// Executes a chain of operations in order. If one fails, the rest fail without being attempted,
+/// and `report` is called once with the error.
 pub(super) fn perform(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
@@ -50,8 +51,8 @@ pub(super) fn perform(
     results
 }
 
-/// The same. An order that finds the disk full gets the space of the reserve. The results up to an
-/// early order that has succeeded go to `ahead`, and are not returned.
+/// Like `perform`, but releases the reserve when an operation finds the disk full. Results up to a
+/// successful early operation are passed to `ahead` instead of being returned.
 pub(super) fn perform_with_reserve(
     store: &StoreDirectory,
     syncs: Syncs<'_>,
@@ -107,7 +108,7 @@ pub(super) fn perform_with_reserve(
         }
     }
     if let Some(unnamed) = chain.unnamed {
-        // Otherwise the next start removes it.
+        // If this fails, the next start removes the file.
         drop(fs::remove_file(unnamed));
     }
     results
@@ -116,7 +117,7 @@ pub(super) fn perform_with_reserve(
 pub(super) fn meaning(error: &io::Error) -> FileError {
     match error.kind() {
         layers::CLOSED if error.raw_os_error().is_none() => FileError::Closed,
-        // The last one: a limit of the process on the size of its files.
+        // `FileTooLarge` comes from the process's file size limit.
         ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge => {
             FileError::Full
         }
@@ -124,22 +125,22 @@ pub(super) fn meaning(error: &io::Error) -> FileError {
     }
 }
 
-/// Orders of one stream that belong together.
+/// The state of a chain of operations on one stream.
 struct Chain<'a> {
     store: &'a StoreDirectory,
     syncs: Syncs<'a>,
     reserve: Option<&'a Reserve>,
     stream: PathBuf,
-    /// The last file that was used. A write and its sync need the same descriptor: then the sync
-    /// fails also if the sync of another chain has met the error first.
+    /// The most recently used file. A write and its fsync must share a descriptor, so that the
+    /// fsync fails even if another chain's fsync saw the error first.
     open: Option<(FileNumber, Access, LogFile)>,
-    /// The path of that file, while it is a segment whose first commit batch is not durable.
+    /// That file's temporary path, while it is a segment whose first commit batch is not durable.
     unnamed: Option<PathBuf>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Access {
-    /// This works on a file system that has become read-only, too.
+    /// Also works on a file system that has become read-only.
     Read,
     Write,
 }
@@ -160,7 +161,7 @@ impl Chain<'_> {
         let Some(reserve) = self.reserve.filter(|_| !is_optional) else {
             return result;
         };
-        // A flush that is repeated may succeed without writing anything.
+        // Never retry an fsync, which may succeed without writing anything.
         let has_flush = matches!(
             work,
             Work::Sync | Work::SyncDirectory | Work::Replace { .. }
@@ -233,7 +234,7 @@ impl Chain<'_> {
                 self.open = None;
                 self.sync_others()?;
                 let copy = self.path(by);
-                // Always at once: the data in the old file may be on stable storage.
+                // Always sync immediately, because the data in the old file may already be durable.
                 File::open(&copy)?.sync_all()?;
                 fs::rename(copy, self.path(number))?;
                 spare_headers::renew(store, &self.path(number));
@@ -261,8 +262,9 @@ impl Chain<'_> {
         Ok(Bytes::new())
     }
 
-    /// Lets further commit batches of a segment go through a WAL. A snapshot of the segment's
-    /// volume must have all that was acknowledged, so the two must be on one device.
+    /// Returns the receipt that allows a segment's next commit batches to go through a WAL. Both
+    /// must be on one device, so that a snapshot of the segment's volume contains everything
+    /// acknowledged.
     fn receipt(&self, order: &FileOp) -> Option<Bytes> {
         let Syncs::AtOnce { of_wal } = self.syncs else {
             return None;
@@ -273,7 +275,8 @@ impl Chain<'_> {
         (metadata.dev() == device).then(|| trunkline_wal::eligible(identity(&metadata)))
     }
 
-    /// Before a file goes, the others must be on stable storage: they may say the same.
+    /// Before a file is removed, the others must be durable, because they may hold the data that
+    /// supersedes it.
     fn sync_others(&self) -> io::Result<()> {
         match self.syncs {
             Syncs::Later(unsynced) => unsynced.sync_stream(&self.stream),
@@ -282,12 +285,12 @@ impl Chain<'_> {
     }
 
     fn sync_directories(&self) -> io::Result<()> {
-        // Those above the stream's may be new, too.
+        // The stream's parent directories may be new too.
         let mut all = self.store.up_from(&self.stream);
         all.try_for_each(|directory| File::open(directory)?.sync_all())
     }
 
-    /// Makes the first commit batch of a segment durable, and then the segment.
+    /// Fsyncs a new segment's first commit batch, and then durably renames it to its final name.
     fn give_name(&mut self, number: FileNumber) -> io::Result<()> {
         self.file(number, Access::Write)?.file().sync_data()?;
         let path = self.path(number);
@@ -302,13 +305,13 @@ impl Chain<'_> {
         let number = order.file;
         let is_named_later = match self.syncs {
             Syncs::AtOnce { .. } => order.is_append,
-            // Only the creation of a stream is worth a wait for the disk.
+            // Only the creation of a stream is worth waiting for the disk.
             Syncs::Later(_) => order.is_append && number == FileNumber::FIRST,
             Syncs::ByCaller => false,
         };
         self.unnamed = is_named_later.then(|| rewriting::unfinished(&self.path(number)));
         let path = self.unnamed.clone().unwrap_or_else(|| self.path(number));
-        // The end mark has no secret, and is written again in its place.
+        // The end mark holds no secrets and is overwritten in place, so it is not encrypted.
         let key = self.store.key().filter(|_| number != FileNumber::END_MARK);
         let make = || LogFile::create(key, &path, true);
         let file = match make() {
@@ -328,7 +331,7 @@ impl Chain<'_> {
     fn file(&mut self, number: FileNumber, access: Access) -> io::Result<&LogFile> {
         let is_open = |open: &(FileNumber, Access, LogFile)| (open.0, open.1) == (number, access);
         if !self.open.as_ref().is_some_and(is_open) {
-            // Descriptors may be scarce.
+            // Close the previous file first, since descriptors may be scarce.
             self.open = None;
             let file = LogFile::open(self.store, &self.path(number), access == Access::Write)?;
             self.open = Some((number, access, file));
@@ -337,7 +340,7 @@ impl Chain<'_> {
         file.ok_or_else(|| io::Error::from(ErrorKind::NotFound))
     }
 
-    /// The file of an order that changes it.
+    /// Opens the file that `order` modifies, decompressing it if necessary.
     fn writable(&mut self, order: &FileOp) -> io::Result<&LogFile> {
         let store = self.store;
         let number = order.file;
@@ -351,7 +354,7 @@ impl Chain<'_> {
         self.file(number, Access::Write)
     }
 
-    /// Renames a file that is no segment, and overwrites no earlier one.
+    /// Renames a file that is not a valid segment, without overwriting an earlier one.
     fn quarantine(&self, number: FileNumber) -> io::Result<()> {
         let path = self.path(number);
         let name = |count: u32| path.with_extension(format!("seg.damaged-{count}"));
@@ -359,14 +362,14 @@ impl Chain<'_> {
         let free = names.find(|name| !name.exists());
         spare_headers::follow(self.store, &path, free.as_deref());
         match free.map_or(Ok(()), |free| fs::rename(&path, free)) {
-            // An earlier attempt has come so far.
+            // An earlier attempt already renamed it.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
             result => result,
         }
     }
 }
 
-/// Tells a file from its copies, by its inode and the time of its birth. It is never 0.
+/// Hashes a file's inode number and birth time, which distinguishes it from its copies. Never 0.
 pub(super) fn identity(metadata: &fs::Metadata) -> u32 {
     let birth = metadata.created().ok();
     let birth = birth.and_then(|birth| birth.duration_since(UNIX_EPOCH).ok());
@@ -377,7 +380,7 @@ pub(super) fn identity(metadata: &fs::Metadata) -> u32 {
 
 pub(super) fn allocate(file: &File, bytes: u32) -> io::Result<()> {
     match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, u64::from(bytes)) {
-        // It only makes writes faster. The write may need less space than this.
+        // Preallocation is only an optimisation, and the write may need less space.
         Err(Errno::OPNOTSUPP | Errno::NOSYS | Errno::NOSPC | Errno::DQUOT) => Ok(()),
         result => Ok(result?),
     }

@@ -1,16 +1,15 @@
-//! The threads that work on the files of streams. A shard never waits for a file.
+//! The thread pool that performs file I/O for streams, so that shards never block on a file.
 //!
-//! - All shards share the threads. Linked orders are done by one thread. All others are
-//!   independent, also those of one stream, so the next free thread takes them.
-//! - The threads spend their time in flushes of the disk. Flushes of several files at once take
-//!   little longer than one: the file system writes their metadata together. So one thread a shard
-//!   would let streams wait for one another. On ext4 on a virtual disk, 1, 4 and 8 threads did 134,
-//!   1173 and 1970 flushes a second.
-//! - The chores of the WALs go first.
-//! - Copies of what is left in a file can wait. Other work goes first, and at most
-//!   `PATIENT_THREADS` copy.
-//! - The queue needs no limit of its own: a log has one commit batch in flight, and one read for
-//!   each place that is read.
+//! - All shards share the threads. A chain of linked operations runs on one thread. All other
+//!   operations are independent, even within one stream, and go to the next free thread.
+//! - The threads spend most of their time in fsync. Concurrent fsyncs of several files take little
+//!   longer than one, because the file system commits their metadata together. One thread per shard
+//!   would make streams wait for each other. On ext4 on a virtual disk, 1, 4 and 8 threads achieved
+//!   134, 1173 and 1970 fsyncs per second.
+//! - WAL chores have the highest priority.
+//! - Compaction has the lowest priority, and uses at most `PATIENT_THREADS` threads.
+//! - The queue needs no bound of its own, because a log has one commit batch in flight, and one
+//!   read per position being read.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -44,33 +43,33 @@ use trunkline_os::machine::usage::descriptors_max;
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
 
-/// Flushes that are done at once. The threads also copy, compress and encrypt, so a larger machine
-/// gets one for each core.
+/// Minimum number of workers, and so of concurrent fsyncs. Workers also copy, compress and encrypt,
+/// so a larger machine gets one per core.
 const THREADS_MIN: usize = 8;
 const THREADS_MAX: usize = 32;
 
-/// Threads that do work that can wait.
+/// Maximum number of threads that do low-priority work.
 const PATIENT_THREADS: usize = 2;
 
 /// A worker may have a file, its copy and their directory open.
 const DESCRIPTORS_A_THREAD: u64 = 3;
-/// The files of a WAL under load: those in use, spares, those that it replaces by larger ones, and
-/// its early log.
+/// Descriptors for a WAL under load: its active files, spares, files being replaced by larger ones,
+/// and its early log.
 const DESCRIPTORS_A_WAL: u64 = 7;
 
-/// A handle to the workers. Clones share them. They end when the last handle is dropped and the
-/// queue is empty.
+/// A cloneable handle to the workers. They exit when the last handle is dropped and the queue is
+/// empty.
 #[derive(Clone, Debug)]
 pub struct StoreWorkers {
     threads: Arc<StopOnDrop>,
     linked: Linked,
 }
 
-/// A result for a shard.
+/// A completion for a shard.
 #[derive(Debug)]
 pub enum Done {
     Files(Vec<FileDone>),
-    /// A batch of its WAL, for [`WalWriter::end`].
+    /// A WAL batch, to be passed to [`WalWriter::end`].
     Written(Write, Result<(), FileError>),
     Chore(ChoreDone),
 }
@@ -79,18 +78,18 @@ pub enum Done {
 pub(super) enum Task {
     Orders(Job),
     Chore(ChoreJob),
-    /// A batch of a shard whose WAL has no thread yet. The worker starts that: a thread that the
-    /// shard starts would be pinned to its core.
+    /// A batch from a shard whose WAL has no thread yet. The worker starts the thread, because one
+    /// started by the shard would inherit its CPU pinning.
     Write(ShardId, WriteJob, Arc<Handover>),
 }
 
-/// Work that waits.
+/// The queued tasks, by priority.
 #[derive(Debug, Default)]
 struct Jobs {
     of_wals: VecDeque<Task>,
     urgent: VecDeque<Task>,
     patient: VecDeque<Task>,
-    /// Threads that do patient work just now.
+    /// Number of threads currently doing low-priority work.
     patient_threads: usize,
 }
 
@@ -99,9 +98,9 @@ impl Jobs {
         match &task {
             Task::Orders(job) if job.can_wait() => self.patient.push_back(task),
             Task::Orders(_) => self.urgent.push_back(task),
-            // Hundreds of these come at once.
+            // Hundreds of these arrive at once.
             Task::Chore(job) if job.is_for_segment() => self.of_wals.push_back(task),
-            // All streams of a shard may wait for these, and a WAL has only a few out.
+            // All streams of a shard may be waiting for these, and a WAL has only a few in flight.
             Task::Chore(_) | Task::Write(..) => self.of_wals.push_front(task),
         }
     }
@@ -121,7 +120,7 @@ impl Jobs {
 /// loops are compiled in this crate, and not at the optimisation level of the caller's.
 type OnDone = Arc<dyn Fn(ShardId, Done) + Send + Sync>;
 
-/// What the threads share.
+/// The state shared by the threads.
 #[derive(Debug)]
 pub(super) struct Shared {
     pub(super) disk: Disk,
@@ -129,15 +128,15 @@ pub(super) struct Shared {
     threads: usize,
     /// The device of the store's directory, and so of the WALs.
     device: u64,
-    /// With a `sync_interval`: the files that wait.
+    /// The files awaiting an fsync, if there is a `sync_interval`.
     unsynced: Option<Unsynced>,
 }
 
-/// Ends the threads when it is dropped.
+/// Stops the threads when dropped.
 #[derive(Debug)]
 struct StopOnDrop {
     shared: Arc<Shared>,
-    /// With a `sync_interval`: the thread that flushes segments later.
+    /// The thread that fsyncs segments periodically, if there is a `sync_interval`.
     flusher: Option<JoinHandle<()>>,
 }
 
@@ -147,7 +146,7 @@ impl Drop for StopOnDrop {
         let disk = &self.shared.disk;
         shared.queue.close();
         disk.reserve.close();
-        // The server is about to end, and should leave all data durable in the segments.
+        // The server is shutting down, and should leave all data durable in the segments.
         if let Some(unsynced) = &shared.unsynced {
             unsynced.close();
         }
@@ -169,11 +168,11 @@ impl Drop for StopOnDrop {
 }
 
 impl StoreWorkers {
-    /// Starts the workers. They may run on the cores that their creator may use, and call `done` on
-    /// their threads. They keep `space` current.
+    /// Starts the workers. They inherit the caller's CPU affinity, call `done` on their own
+    /// threads, and keep `space` up to date.
     ///
     /// # Errors
-    /// When a thread cannot be started.
+    /// Fails if a thread cannot be started.
     pub fn start(
         store: &Arc<StoreDirectory>,
         sync_interval: SyncInterval,
@@ -181,8 +180,8 @@ impl StoreWorkers {
         logger: &Logger,
         done: OnDone,
     ) -> io::Result<StoreWorkers> {
-        // Otherwise a write beyond the process's limit for the size of files ends the server. With
-        // any handler, the write fails.
+        // By default, a write beyond the process's file size limit kills the server. With any
+        // handler installed, the write just fails.
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
         let figures = Arc::new(StoreFigures::default());
         let shared = Arc::new(Shared {
@@ -227,19 +226,20 @@ impl StoreWorkers {
         &self.threads.shared.disk.figures
     }
 
-    /// The file descriptors that connections must leave to the store of so many shards.
+    /// The number of file descriptors to reserve for the store, given the number of shards.
     pub fn descriptors(&self, shards: u64) -> u64 {
         let shared = &self.threads.shared;
         let held = shared.unsynced.as_ref().map_or(0, |it| it.files_max);
         shared.threads as u64 * DESCRIPTORS_A_THREAD + shards * DESCRIPTORS_A_WAL + held
     }
 
-    /// The disk for the WAL of a shard.
+    /// Creates the disk interface for a shard's WAL.
     pub fn wal_writer(&self, shard: ShardId) -> WalWriter {
         WalWriter::new(shard, Arc::clone(&self.threads.shared))
     }
 
-    /// Queues the work of a host. Linked work begins when the last part of it is there.
+    /// Queues a host's file operation. A linked chain starts once its last operation has been
+    /// submitted.
     pub fn submit(&mut self, shard: ShardId, work: FileWork) {
         let FileWork {
             session,
@@ -282,12 +282,12 @@ impl Shared {
     }
 
     fn syncs(&self) -> Syncs<'_> {
-        // On a disk with little space, a start might find no room for what only the WAL has.
+        // When space is low, startup might be unable to replay data that only the WAL has.
         let of_wal = (self.disk.space.room() >= LOW_BYTES).then_some(self.device);
         (self.unsynced.as_ref()).map_or(Syncs::AtOnce { of_wal }, Syncs::Later)
     }
 
-    /// The life of a worker.
+    /// A worker's main loop.
     fn work(self: &Arc<Shared>, done: &OnDone) {
         while let Some(task) = self.queue.next(Jobs::take) {
             match task {
@@ -296,7 +296,7 @@ impl Shared {
                     let can_wait = job.can_wait();
                     job.perform(&self.disk, self.syncs(), |it| done(shard, Done::Files(it)));
                     if can_wait {
-                        // This thread looks for more work itself, so it needs to wake no other.
+                        // This thread polls for more work next, so no other needs waking.
                         self.queue.lock().work.patient_threads -= 1;
                     }
                 }
@@ -383,7 +383,7 @@ mod tests {
             }
         }
 
-        /// Does all work of a log.
+        /// Runs all of a log's work to completion.
         fn settle(&mut self, log: &mut Log) {
             log.flush();
             let mut awaited = 0;
@@ -392,7 +392,7 @@ mod tests {
                 log.take_orders(&mut orders);
                 awaited += orders.len();
                 self.submit(orders);
-                // A result that stayed behind would reach the next log.
+                // Drain every result, or a leftover would reach the next log.
                 if awaited == 0 {
                     return assert_eq!(log.durable(), log.end());
                 }
@@ -478,7 +478,7 @@ mod tests {
         let mut log = Log::in_files(directory(), 1, 1);
         let shared = Arc::clone(&stage.workers.threads.shared);
         let unsynced = shared.unsynced.as_ref().expect("files wait");
-        // The commit batch that creates the stream is synced at once.
+        // The commit batch that creates the stream is synced immediately.
         for waiting in [0, 1] {
             append(&mut log, 10);
             stage.settle(&mut log);
@@ -551,12 +551,12 @@ mod tests {
             log
         };
         let mut log = fill(&mut stage, 1, 5);
-        // The remains of an earlier removal are in the way of this one.
+        // The remains of an earlier removal block this one.
         std::fs::create_dir_all(path.with_added_extension("deleted").join("old")).expect("a path");
         log.delete();
         stage.settle(&mut log);
         fill(&mut stage, 2, 5);
-        // A removal that could not remove the files.
+        // Simulate a removal that could not delete the files.
         std::fs::write(path.join("deleted"), "").expect("a mark");
         std::fs::copy(path.join("00000001.seg"), path.join("00000002.seg")).expect("a copy");
         let log = fill(&mut stage, 3, 5);

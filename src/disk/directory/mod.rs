@@ -1,14 +1,13 @@
-//! The directory of the store: `DIR/jetstream/ACCOUNT/streams/NAME.NUMBER/`. *At the start.*
+//! The store's directory: `DIR/jetstream/ACCOUNT/streams/NAME.NUMBER/`. *At startup.*
 //!
-//! - The file `trunkline` says which format the store has. The server locks it while it runs, so
-//!   that no second server writes into the same files.
-//! - nats-server uses the same names for its directories. A store that it has written is refused
-//!   and not touched. So is the directory of nats-streaming-server, until it is converted.
-//! - The store of a server in a cluster has the feature `replicated`, and belongs to one
-//!   `server_name`.
-//! - What the store does not know stays as it is.
+//! - The file `trunkline` records the store's format. The server keeps it locked while running, so
+//!   that no second server writes to the same files.
+//! - nats-server uses the same directory names. A store written by nats-server is rejected and left
+//!   untouched. So is a nats-streaming-server directory, until it is converted.
+//! - A clustered server's store has the feature `replicated`, and belongs to one `server_name`.
+//! - Unrecognised files are left alone.
 //!
-//! The directory and its files are for the user of the server only.
+//! Only the server's user has access to the directory and its files.
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -38,10 +37,10 @@ pub use super::format::is_store;
 pub(super) use super::listing::segments_in;
 pub use super::listing::{Found, Listed, find_files};
 
-/// The file with the checkpoint of a stream.
+/// The name of a stream's checkpoint file.
 pub(super) const CHECKPOINT: &str = "checkpoint";
 
-/// The directory of the store, locked.
+/// An open, locked store directory.
 #[derive(Debug)]
 pub struct StoreDirectory {
     path: PathBuf,
@@ -58,37 +57,37 @@ pub struct StoreDirectory {
         reason = "only threads that may wait raise the format"
     )]
     raising: std::sync::Mutex<()>,
-    /// Shared by those who create directories, and held alone while an account's are removed.
+    /// Held shared while creating directories, and exclusively while removing an account's.
     #[allow(clippy::disallowed_types, reason = "only threads that may wait use it")]
     pruning: std::sync::RwLock<()>,
     key: Option<Arc<StoreKey>>,
     format_file: Arc<Locked>,
 }
 
-/// A file whose lock ends when it is dropped, also if a child process has a copy of it.
+/// A file that is unlocked on drop, even if a child process has inherited its descriptor.
 #[derive(Debug)]
 struct Locked(File);
 
 impl Drop for Locked {
     fn drop(&mut self) {
-        // If that fails, closing the file ends the lock.
+        // If this fails, closing the file releases the lock.
         drop(self.0.unlock());
     }
 }
 
 impl StoreDirectory {
-    /// Opens the store of a single server in `parent`, or creates it.
+    /// Opens or creates the store of a standalone server in `parent`.
     ///
     /// # Errors
-    /// When it cannot be used, with a text for the operator.
+    /// Returns a message for the operator if the store is unusable.
     pub fn open(parent: &Path) -> Result<StoreDirectory, String> {
         StoreDirectory::open_for(parent, None, &StoreKeys::default())
     }
 
-    /// The same for any server. `member` is its name, if it is in a cluster.
+    /// Like `open`, for any server. `member` is the server's name, if it is clustered.
     ///
     /// # Errors
-    /// When it cannot be used, with a text for the operator.
+    /// Returns a message for the operator if the store is unusable.
     pub fn open_for(
         parent: &Path,
         member: Option<&str>,
@@ -112,7 +111,7 @@ impl StoreDirectory {
         if is_new && is_streaming_store(parent) {
             return Err(streaming_files::refusal(parent, parent));
         }
-        // The operator may have named the directory that nats-server shows, or the one above it.
+        // The operator may have configured the directory that nats-server reports, or its parent.
         let is_in_parent = is_new && is_of_nats_server(parent).unwrap_or(false);
         if !is_in_parent {
             create_directories(&path).map_err(failed)?;
@@ -143,7 +142,7 @@ impl StoreDirectory {
         let file = Locked(file);
         let text = format::read(&file.0).map_err(failed)?;
         if format::is_unfinished(&text) {
-            // While the format is unfinished, each start does this again.
+            // Every start repeats this until the format file is complete.
             sync_ancestors(&path).map_err(failed)?;
         }
         let found = Format::parse(&text, &path)?;
@@ -175,7 +174,7 @@ impl StoreDirectory {
         Ok(store)
     }
 
-    /// Checks that a server of a cluster may use the store, and notes its name.
+    /// Checks that the clustered server `name` may use the store, and records its name.
     fn claim(&self, name: &str) -> Result<(), String> {
         let shown = self.path.display();
         let failed = |error| format!("Could not use the store directory {shown}: {error}");
@@ -206,25 +205,25 @@ impl StoreDirectory {
         server_name::write(&self.path, name).map_err(failed)
     }
 
-    /// Gives the store the format of a single server.
+    /// Converts the store's format to that of a standalone server.
     pub(super) fn end_replication(&mut self) -> io::Result<()> {
         self.is_replicated = false;
         self.format().write(&self.format_file.0)
     }
 
-    /// Ends the feature `unsynced-batches`. Each stream must end at its end mark.
+    /// Removes the feature `unsynced-batches`. Every stream must end at its end mark.
     pub(super) fn end_unsynced_batches(&mut self) -> io::Result<()> {
         *self.has_unsynced_batches.get_mut() = false;
         self.format().write(&self.format_file.0)
     }
 
-    /// Ends the feature `written`. The store must have no write-ahead log.
+    /// Removes the feature `written`. The store must have no write-ahead log.
     pub(super) fn end_early_logs(&mut self) -> io::Result<()> {
         *self.has_early_logs.get_mut() = false;
         self.format().write(&self.format_file.0)
     }
 
-    /// Gives the store a format of earlier versions, and returns its number.
+    /// Downgrades the store to a numbered format of earlier versions, and returns the number.
     pub(super) fn end_wal(&mut self) -> io::Result<u8> {
         self.has_wal = false;
         *self.has_further_stores.get_mut() = false;
@@ -245,17 +244,17 @@ impl StoreDirectory {
         }
     }
 
-    /// Whether a file that is open may be compressed or encrypted.
+    /// Whether the store's files may be compressed or encrypted.
     pub(super) fn has_layers(&self) -> bool {
         self.has_layers.load(Ordering::SeqCst)
     }
 
-    /// Raises the format for the first compressed file.
+    /// Upgrades the format before the first compressed file.
     pub(super) fn begin_layers(&self) -> io::Result<()> {
         self.raise(&self.has_layers, |format| format.has_layers = true)
     }
 
-    /// Raises the format before a stream gets a file, if it is that of MQTT clients.
+    /// Upgrades the format before an MQTT session store's stream gets a file.
     pub(super) fn admit(&self, directory: &StreamDirectory) -> io::Result<()> {
         match trunkline_mqtt::layout::index_of(&directory.stream) {
             Some(0) => self.raise(&self.has_sessions, |format| format.has_sessions = true),
@@ -264,8 +263,8 @@ impl StoreDirectory {
         }
     }
 
-    /// Raises the format before the catalog of a cluster names a further MQTT session store. This
-    /// server may have no replica of it, and still one of the first store.
+    /// Upgrades the format before a cluster's catalog names an additional MQTT session store. This
+    /// server may have a replica of the first session store even if it has none of the new one.
     pub(super) fn admit_to_catalog(&self, pieces: &[Bytes]) -> io::Result<()> {
         let name = format!("\"name\":\"{FURTHER_STREAM_PREFIX}1\"");
         let names_it = |piece: &Bytes| piece.windows(name.len()).any(|it| it == name.as_bytes());
@@ -286,7 +285,7 @@ impl StoreDirectory {
         })
     }
 
-    /// Raises the format before the first acknowledgement with `durability: written`.
+    /// Upgrades the format before the first ack with `durability: written`.
     pub(super) fn begin_early_logs(&self) -> io::Result<()> {
         self.raise(&self.has_early_logs, |format| format.has_early_logs = true)
     }
@@ -295,7 +294,7 @@ impl StoreDirectory {
         self.has_unsynced_batches.load(Ordering::SeqCst)
     }
 
-    /// Raises the format before the first commit batch that has no sync of its own.
+    /// Upgrades the format before the first commit batch without its own fsync.
     pub(super) fn begin_unsynced_batches(&self) -> io::Result<()> {
         self.raise(&self.has_unsynced_batches, |format| {
             format.has_unsynced_batches = true;
@@ -341,7 +340,7 @@ impl StoreDirectory {
         })
     }
 
-    /// An empty directory for streams that are then moved into this store.
+    /// Opens an empty staging directory for streams that will be moved into this store.
     pub(super) fn annex(&self, path: &Path) -> io::Result<StoreDirectory> {
         let annex = StoreDirectory::locked(path, Arc::clone(&self.format_file), self.format())?;
         Ok(StoreDirectory {
@@ -350,15 +349,15 @@ impl StoreDirectory {
         })
     }
 
-    /// Opens the store in `parent` to look at it. Nothing is created or changed.
+    /// Opens the store in `parent` read-only. Nothing is created or changed.
     ///
     /// # Errors
-    /// When there is none, or a server uses it, with a text for the operator.
+    /// Returns a message for the operator if there is no store, or a server is using it.
     pub fn inspect(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
         StoreDirectory::open_existing(parent, false, keys)
     }
 
-    /// The same for a command that changes the store, whatever server it belongs to.
+    /// Like `inspect`, for a command that modifies the store, whichever server it belongs to.
     pub(super) fn take_over(parent: &Path, keys: &StoreKeys) -> Result<StoreDirectory, String> {
         StoreDirectory::open_existing(parent, true, keys)
     }
@@ -379,7 +378,7 @@ impl StoreDirectory {
             .write(will_write)
             .open(path.join(format::FILE));
         let file = file.map_err(failed)?;
-        // NFS gives an exclusive lock only for a file that is open for writing.
+        // NFS grants an exclusive lock only on a file that is open for writing.
         let lock = if will_write {
             File::try_lock
         } else {
@@ -411,19 +410,19 @@ impl StoreDirectory {
         &self.path
     }
 
-    /// The size of its volume, or [`u64::MAX`] if the file system does not tell it.
+    /// The size of the store's volume, or [`u64::MAX`] if the file system does not report it.
     pub fn volume_bytes(&self) -> u64 {
         let disk = rustix::fs::statvfs(&self.path).ok();
         let disk = disk.filter(|disk| disk.f_blocks > 0);
         disk.map_or(u64::MAX, |disk| disk.f_blocks.saturating_mul(disk.f_frsize))
     }
 
-    /// Whether it is the store of a server in a cluster.
+    /// Whether the store belongs to a clustered server.
     pub fn is_replicated(&self) -> bool {
         self.is_replicated
     }
 
-    /// Whether a directory has the catalog or a Raft log, and no stream.
+    /// Whether `directory` holds the catalog or a Raft log rather than a stream.
     pub fn is_internal(&self, directory: &StreamDirectory) -> bool {
         self.is_replicated && directory.account == RAFT_ACCOUNT
     }
@@ -438,21 +437,22 @@ impl StoreDirectory {
         account.join("streams").join(names::of_stream(directory))
     }
 
-    /// The directories of a stream that must be durable, from its own up to the store's.
+    /// The directories to fsync for a stream, from its own up to the store's.
     pub(super) fn up_from<'a>(&'a self, stream: &'a Path) -> impl Iterator<Item = &'a Path> {
         stream
             .ancestors()
             .take_while(|path| path.starts_with(&self.path))
     }
 
-    /// Creates the directory of a stream, and those above it.
+    /// Creates a stream's directory and any missing parents.
     pub(super) fn create(&self, stream: &Path) -> io::Result<()> {
         let _kept = self.pruning.read().unwrap_or_else(PoisonError::into_inner);
         create_directories(stream)
     }
 
-    /// Removes the directories above a stream that is gone, if it was its account's last one. Those
-    /// of the server's own accounts stay, and so does one that is linked, mounted or not empty.
+    /// Removes a deleted stream's parent directories, if it was the account's last stream. The
+    /// directories of the server's own accounts are kept, as are symlinks, mount points and
+    /// non-empty directories.
     pub(super) fn prune(&self, stream: &Path) {
         let Some((streams, account)) = stream.parent().zip(stream.ancestors().nth(2)) else {
             return;
@@ -463,13 +463,13 @@ impl StoreDirectory {
         }
         let _alone = self.pruning.write().unwrap_or_else(PoisonError::into_inner);
         if fs::remove_dir(streams).is_ok() && fs::remove_dir(account).is_err() {
-            // Without it, a start would call the account's directory foreign.
+            // Without `streams`, the next start would report the account's directory as foreign.
             let _ = create_directories(streams);
         }
     }
 
-    /// Removes what a deletion has left under the name of a stream's directory. A replica that is
-    /// repaired gets the same name again.
+    /// Removes anything that a deletion left in a stream's directory, because a repaired replica
+    /// reuses the name.
     pub(super) fn clear_remains(&self, stream: &Path) -> io::Result<()> {
         if self.is_replicated && stream.join(DELETED_FILE).try_exists()? {
             removal::remove_remains(stream)
@@ -478,7 +478,6 @@ impl StoreDirectory {
         }
     }
 
-    /// Removes a stream.
     pub(super) fn remove(&self, stream: &Path) -> io::Result<()> {
         removal::remove(stream)
     }
@@ -489,8 +488,8 @@ fn unlock(store: &Path, format: Format, keys: &StoreKeys) -> Result<Option<Unloc
     unlocked.map_err(|why| format!("The store directory {} {why}", store.display()))
 }
 
-/// Names and paths of what is in a directory. A name that is no text is empty: it is not of this
-/// store.
+/// Collects the names and paths in a directory. A name that is not UTF-8 cannot belong to the
+/// store, and is returned as empty.
 pub(super) fn entries(listed: ReadDir) -> io::Result<Vec<(String, PathBuf)>> {
     let mut entries = Vec::new();
     for entry in listed {
@@ -505,14 +504,14 @@ fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// Makes the names in a new store durable, and those that lead to it: any directory above it on its
-/// file system may be new, too.
+/// Fsyncs a new store's directory and its ancestors on the same file system, any of which may also
+/// be new.
 fn sync_ancestors(store: &Path) -> io::Result<()> {
     let store = fs::canonicalize(store)?;
     let device = fs::metadata(&store)?.dev();
     for directory in store.ancestors() {
         let opened = match File::open(directory) {
-            // The server has not created a directory that it may not read.
+            // The server cannot have created a directory that it may not read.
             Err(error) if error.kind() == ErrorKind::PermissionDenied => break,
             opened => opened?,
         };

@@ -8,7 +8,7 @@ const EARLIER_FORMAT: &str = "trunkline store 1\n";
 const FORMAT: &str = "trunkline store 11         \n+wal\n";
 const REPLICATED_FORMAT: &str = "trunkline store 11         \n+wal\n+replicated\n";
 
-/// A directory that goes at the end.
+/// A temporary directory that is removed on drop.
 pub(crate) struct Scratch(PathBuf);
 
 impl Scratch {
@@ -65,7 +65,7 @@ fn stores_of_others_are_refused_and_stay() {
     assert_eq!(fs::read_to_string(&format).unwrap(), EARLIER_FORMAT);
     drop(StoreDirectory::open(&scratch.0).expect("an earlier format"));
     assert_eq!(fs::read_to_string(&format).unwrap(), FORMAT);
-    // The first start was killed while it wrote the file.
+    // The first start was killed while writing the file.
     fs::write(&format, "trunkl").unwrap();
     drop(StoreDirectory::open(&scratch.0).expect("it has no format yet"));
     assert_eq!(fs::read_to_string(format).unwrap(), FORMAT);

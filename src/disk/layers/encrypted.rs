@@ -1,14 +1,15 @@
-//! An encrypted file: a header, and then its content under a stream cipher.
+//! An encrypted file: a header, followed by the content under a stream cipher.
 //!
 //! ```text
 //! header, twice: magic and version [8] | cipher u8 | name of the key [3] | id [16] | crc u32
 //! ```
 //!
-//! The key of a file is the HMAC-SHA-256 of its random id under the store's key. The cipher is
-//! ChaCha20 or AES-256 in counter mode, and an offset is its position.
+//! A file's key is the HMAC-SHA-256 of its random id under the store's key. The cipher is ChaCha20
+//! or AES-256 in counter mode, and the content offset is the keystream position.
 //!
-//! Invariant: no offset of a file is covered twice with bytes that someone could know or want. So a
-//! file takes commit batches only from the process that has made it, and only until it is cut.
+//! Invariant: no keystream position is reused for bytes that an attacker could know or want. A file
+//! therefore accepts commit batches only from the process that created it, and only until it is
+//! truncated.
 #![allow(
     clippy::disallowed_types,
     reason = "only threads that may wait take the lock"
@@ -27,15 +28,15 @@ pub(crate) const HEADER_BYTES: u32 = 64;
 const COPY_BYTES: usize = HEADER_BYTES as usize / 2;
 const MAGIC: &[u8; 8] = b"TRKLENC\x01";
 
-/// The key from which those of all files of a store follow.
+/// The key from which the keys of all of a store's files are derived.
 pub(crate) struct StoreKey {
     key: hmac::Key,
     name: [u8; 3],
-    /// For new files.
+    /// The cipher for new files.
     cipher: StoreCipher,
-    /// What the ids of the files begin with that this process may add to.
+    /// The id prefix of the files that this process may append to.
     run: [u8; 6],
-    /// Those of them that it has cut.
+    /// The ids of such files that this process has since truncated.
     closed: Mutex<BTreeSet<[u8; 16]>>,
 }
 
@@ -76,7 +77,7 @@ impl StoreKey {
         })
     }
 
-    /// `None` if the file has the key of another store.
+    /// Derives a file's cipher. `None` if the file was encrypted with another store's key.
     pub(super) fn cipher_of(&self, header: Header) -> Option<FileCipher> {
         let key = hmac::sign(&self.key, &header.id).as_ref().try_into().ok()?;
         (header.key_name == self.name).then_some(FileCipher { header, key })
@@ -102,7 +103,7 @@ impl StoreKey {
         Ok([cipher.header.to_bytes(), content].concat())
     }
 
-    /// The content of a whole file. `None` unless it has an intact header with this key's name.
+    /// Decrypts a whole file. `None` unless it has an intact header with this key's name.
     pub(crate) fn decrypt_file(&self, stored: &[u8]) -> Option<Vec<u8>> {
         let cipher = self.cipher_of(Header::read(stored)?)?;
         let mut content = stored[HEADER_BYTES as usize..].to_vec();
@@ -110,7 +111,7 @@ impl StoreKey {
         Some(content)
     }
 
-    /// Whether the file may get further commit batches.
+    /// Whether the file accepts further commit batches.
     pub(super) fn is_open(&self, header: Header) -> bool {
         header.id.starts_with(&self.run) && !self.closed().contains(&header.id)
     }
@@ -127,7 +128,7 @@ impl StoreKey {
 }
 
 impl Header {
-    /// From the first bytes of a file. `None` unless one of the two copies is intact.
+    /// Parses the start of a file. `None` unless one of the two copies is intact.
     pub(super) fn read(start: &[u8]) -> Option<Header> {
         let copies = start
             .get(..HEADER_BYTES as usize)?
@@ -158,7 +159,7 @@ impl Header {
 }
 
 impl FileCipher {
-    /// Encrypts the bytes that begin at an offset of the content, or decrypts them.
+    /// Encrypts or decrypts `bytes`, which start at content offset `offset`.
     pub(super) fn apply(&self, offset: u32, bytes: &mut [u8]) {
         fn run(mut cipher: impl StreamCipher + StreamCipherSeek, offset: u32, bytes: &mut [u8]) {
             cipher.seek(offset);
@@ -176,8 +177,8 @@ impl FileCipher {
     }
 }
 
-/// The batches of a WAL always have ChaCha20, so that a change of `cipher` does not concern them.
-/// The input of the HMAC has another length than the id of a file.
+/// WAL batches always use ChaCha20, so changing `cipher` does not affect them. The HMAC input
+/// differs in length from a file id, so the two kinds of keys cannot collide.
 impl trunkline_wal::Cipher for StoreKey {
     fn apply(&self, wal: u64, batch: u64, body: &mut [u8]) {
         let key = hmac::sign(&self.key, &wal.to_le_bytes());

@@ -1,11 +1,12 @@
-//! The files with the random key of an encrypted store. *At the start.*
+//! The files that hold an encrypted store's random key. *At startup.*
 //!
 //! ```text
 //! magic and version [8] | salt [16] | the key, sealed with AES-256-GCM [48] | crc u32
 //! ```
 //!
-//! The sealing key comes from the configured one and the salt, by PBKDF2 with SHA-256. So a new
-//! configured key changes only these files. There are two, as all streams depend on them.
+//! The sealing key is derived from the configured key and the salt with PBKDF2-SHA256, so rotating
+//! the configured key rewrites only these files. There are two copies, because all streams depend
+//! on them.
 
 use super::encrypted::{StoreKey, random};
 use super::sweep;
@@ -18,20 +19,20 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 use trunkline_configuration::config::StoreKeys;
 
-/// No account's directory can have these names.
+/// These names cannot collide with an account's directory.
 const COPIES: [&str; 2] = ["%key", "%key.copy"];
 const UNFINISHED: &str = "%key.new";
-/// While this file is there, some files of the store may be plain.
+/// While this marker file exists, some of the store's files may be unencrypted.
 pub(super) const HAS_PLAIN: &str = "%plain";
 
 const MAGIC: &[u8; 8] = b"TRKLKEY\x01";
 const FILE_BYTES: u64 = 76;
 const ROUNDS: NonZeroU32 = NonZeroU32::new(100_000).expect("not zero");
 
-/// What the key files of a store have.
+/// The decrypted content of a store's key files.
 pub(crate) struct Unlocked {
     secret: [u8; 32],
-    /// Both are intact, and sealed with the present key.
+    /// Whether both copies are intact and sealed with the current key.
     is_current: bool,
 }
 
@@ -40,11 +41,11 @@ pub(crate) fn is_file(name: &str) -> bool {
     COPIES.contains(&name) || [UNFINISHED, HAS_PLAIN].contains(&name)
 }
 
-/// Reads the key of a store, and changes nothing. `None` if it is not encrypted. `has_layers` is
-/// what its format says.
+/// Reads a store's key without modifying anything. Returns `None` if the store is not encrypted.
+/// `has_layers` comes from the store's format.
 ///
 /// # Errors
-/// The rest of a sentence about the store.
+/// Returns the rest of a sentence whose subject is the store.
 pub(crate) fn unlock(
     store: &Path,
     has_layers: bool,
@@ -86,7 +87,7 @@ pub(crate) fn unlock(
 }
 
 impl Unlocked {
-    /// The key for a store that has none. Its files are encrypted later.
+    /// Generates a key for a store that has none. Its existing files are encrypted later.
     pub(crate) fn create(store: &Path) -> io::Result<Unlocked> {
         File::create(store.join(HAS_PLAIN))?.sync_all()?;
         File::open(store)?.sync_all()?;
@@ -96,7 +97,7 @@ impl Unlocked {
         })
     }
 
-    /// Lets both files have it under the configured `key`.
+    /// Writes both copies, sealed with the configured `key`.
     pub(crate) fn save(&self, store: &Path, key: &str) -> io::Result<()> {
         if self.is_current {
             return Ok(());
@@ -124,7 +125,7 @@ impl Unlocked {
     }
 }
 
-/// The salt and the sealed key of a file that is intact.
+/// Returns the salt and the sealed key, if the file is intact.
 fn parts(file: &[u8]) -> Option<(&[u8; 16], &[u8])> {
     let (fields, crc) = file.split_last_chunk()?;
     let parts = fields.strip_prefix(MAGIC)?.split_first_chunk();
@@ -150,7 +151,7 @@ fn sealer(key: &str, salt: &[u8; 16]) -> LessSafeKey {
     LessSafeKey::new(UnboundKey::new(&AES_256_GCM, &derived).expect("the length fits"))
 }
 
-/// Each salt gives a key that seals once.
+/// A fixed nonce is safe, because each salt yields a key that seals only once.
 fn nonce() -> Nonce {
     Nonce::assume_unique_for_key([0; 12])
 }

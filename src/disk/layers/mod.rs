@@ -1,19 +1,19 @@
-//! Encryption and compression, as layers between a log and its files. *On threads that may wait.*
+//! Encryption and compression, as layers between a log and its files. *On threads that may block.*
 //!
-//! A log sees the same offsets, lengths and bytes with any layers. The first bytes of a file say
-//! which ones it has. Compression is the upper one.
+//! A log sees the same offsets, lengths and bytes regardless of layers. A file's first bytes
+//! identify its layers. Compression sits above encryption.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
 //! | `encrypted` | the header of an encrypted file, and its stream cipher |
-//! | `keys` | the key of the store, sealed with the configured one |
+//! | `keys` | the store's key, sealed with the configured key |
 //! | `packed` | the frames of a compressed segment |
-//! | `rewriting` | gives a file other layers |
-//! | `spare_headers` | a copy of each encrypted segment's header, in a file of its own |
-//! | `sweep` | what a start does to the files of an encrypted store |
+//! | `rewriting` | rewrites a file with different layers |
+//! | `spare_headers` | a copy of each encrypted segment's header, in a separate file |
+//! | `sweep` | the startup pass over an encrypted store's files |
 //!
-//! Invariant: the format of a store says that it has layers before the first such file is there.
-//! Other stores pay nothing for them.
+//! Invariant: the store's format declares layers before the first such file exists. Other stores
+//! pay nothing for them.
 
 mod encrypted;
 pub(super) mod keys;
@@ -35,9 +35,9 @@ use trunkline_log::refill_erased;
 
 pub(super) use encrypted::StoreKey;
 
-/// The bytes of a file as they are stored.
+/// The raw bytes of a file as stored.
 pub(super) trait Stored {
-    /// At the end of the file the result is shorter.
+    /// Reads a range. The result is shorter at the end of the file.
     fn read_range(&self, offset: u32, bytes: u32) -> io::Result<Vec<u8>>;
     fn length(&self) -> io::Result<u64>;
 }
@@ -47,11 +47,11 @@ pub(super) trait Stored {
 pub(super) struct LogFile<S = File> {
     stored: S,
     cipher: Option<FileCipher>,
-    /// The length of its content, if it is compressed.
+    /// The uncompressed length, if the file is compressed.
     packed: Option<u32>,
 }
 
-/// The error of a commit batch for a file that takes no more. The log goes on in a new one.
+/// The error for a commit batch on a file that accepts no more. The log continues in a new file.
 pub(super) const CLOSED: ErrorKind = ErrorKind::ResourceBusy;
 
 impl Stored for File {
@@ -65,7 +65,7 @@ impl Stored for File {
 }
 
 impl<S: Stored> LogFile<S> {
-    /// Finds the layers of a file that is open.
+    /// Detects the layers of an open file.
     pub(super) fn of(store: &StoreDirectory, path: &Path, stored: S) -> io::Result<LogFile<S>> {
         let cipher = None;
         let packed = None;
@@ -95,19 +95,19 @@ impl<S: Stored> LogFile<S> {
         Ok(own)
     }
 
-    /// The length of its content.
+    /// The length of the content.
     pub(super) fn length(&self) -> io::Result<u64> {
         self.packed
             .map_or_else(|| self.decrypted_length(), |length| Ok(length.into()))
     }
 
-    /// At the end of its content the result is shorter.
+    /// Reads a range of the content. The result is shorter at the end.
     pub(super) fn read(&self, offset: u32, bytes: u32) -> io::Result<Bytes> {
         let content = match self.packed {
             Some(length) => packed::read(self, length, offset, bytes)?,
             None => self.decrypted(offset, bytes)?,
         };
-        // It would be taken for damage.
+        // The log would mistake an undecoded layer for corruption.
         if offset == 0 && (Header::read(&content).is_some() || packed::is_head(&content)) {
             return Err(foreign());
         }
@@ -133,20 +133,20 @@ impl<S: Stored> LogFile<S> {
         self.packed.is_some()
     }
 
-    /// Turns bytes for an offset into what is stored at [`LogFile::place_of`].
+    /// Encrypts the bytes for `offset`, giving what is stored at [`LogFile::place_of`].
     pub(super) fn encrypt(&self, offset: u32, bytes: &mut [u8]) {
         self.cipher
             .iter()
             .for_each(|cipher| cipher.apply(offset, bytes));
     }
 
-    /// Where an offset below compression is in the stored bytes.
+    /// Converts an offset below the compression layer to a file offset.
     pub(super) fn place_of(&self, offset: u32) -> u32 {
         offset.saturating_add(HEADER_BYTES * u32::from(self.cipher.is_some()))
     }
 }
 
-/// Whether the stored bytes of a file begin as those of one without encryption.
+/// Whether the stored bytes start like those of an unencrypted file.
 fn is_plain(start: &[u8]) -> bool {
     packed::is_unpacked(start) || packed::is_head(start)
 }
@@ -168,8 +168,8 @@ impl LogFile {
         )
     }
 
-    /// Creates a file, or empties it. With a key it is encrypted. Only a file that
-    /// `takes_commit_batches` can be the open segment of a log.
+    /// Creates or truncates a file, encrypted if there is a key. Only a file that
+    /// `takes_commit_batches` can be a log's open segment.
     pub(super) fn create(
         key: Option<&StoreKey>,
         path: &Path,
@@ -195,8 +195,8 @@ impl LogFile {
         &self.stored
     }
 
-    /// Fails with [`CLOSED`] unless a commit batch may be added. A cipher must not cover an offset
-    /// twice, and an earlier process may have written more than the file has now.
+    /// Fails with [`CLOSED`] unless a commit batch may be appended. A keystream position must not
+    /// be reused, and an earlier process may have written more than the file now holds.
     pub(super) fn check_open(&self, store: &StoreDirectory) -> io::Result<()> {
         let is_open = |key: &StoreKey| {
             self.cipher
@@ -210,7 +210,7 @@ impl LogFile {
         }
     }
 
-    /// An encrypted file reserves no space: zeros there would not read as zeros.
+    /// Preallocates space, except in an encrypted file, where zeros would not decrypt to zeros.
     pub(super) fn allocate(&self, bytes: u32) -> io::Result<()> {
         match self.cipher {
             Some(_) => Ok(()),
@@ -218,7 +218,7 @@ impl LogFile {
         }
     }
 
-    /// Writes the pieces one after the other.
+    /// Writes `pieces` consecutively, starting at `offset`.
     pub(super) fn write(&self, offset: u32, pieces: &[Bytes]) -> io::Result<()> {
         assert!(self.packed.is_none(), "a file is unpacked for a write");
         if self.cipher.is_some() {
@@ -237,7 +237,7 @@ impl LogFile {
         Ok(())
     }
 
-    /// `bytes` are encrypted in their place.
+    /// Encrypts `bytes` in place, and writes them.
     fn write_whole(&self, offset: u32, bytes: &mut [u8]) -> io::Result<()> {
         self.encrypt(offset, bytes);
         self.stored

@@ -1,14 +1,14 @@
-//! A compressed segment: its content in frames of equal length, each packed with Snappy.
+//! A compressed segment. The content is split into fixed-size frames, each compressed with Snappy.
 //!
 //! ```text
-//! head: magic and version [8] | length of the content u32 | crc u32
-//! table: for each frame, where it begins u32 | where the last one ends u32
-//! file: head | table | frames | table | head
+//! head:  magic and version [8] | length of the content u32 | crc u32
+//! table: start offset of each frame u32 | end offset of the last frame u32
+//! file:  head | table | frames | table | head
 //! ```
 //!
-//! A frame that packing would not make shorter is as it was. Frames have no checksum, as their
-//! records have one: a frame that cannot be unpacked reads as zeros, and costs only its records.
-//! Files of earlier versions lack the second table.
+//! A frame that would not shrink is stored uncompressed. Frames have no checksum, because their
+//! records do. A frame that fails to decompress reads as zeros, so only its records are lost. Files
+//! written by earlier versions lack the second table.
 
 use super::{LogFile, Stored};
 use snap::raw::{Decoder, Encoder, max_compress_len};
@@ -16,11 +16,12 @@ use std::io;
 
 pub(super) const HEAD_BYTES: u32 = 16;
 const MAGIC: &[u8; 8] = b"TRKLPAK\x01";
-/// A read of one message unpacks so much.
+/// Uncompressed size of a frame. Reading one message decompresses this much.
 const FRAME_BYTES: u32 = 32 << 10;
-/// What is read and written at once.
+/// Size of each read and write while compressing a file.
 const SLICE_BYTES: u32 = 32 * FRAME_BYTES;
-/// So many frames tell whether packing saves [`GAIN_PART`] of a file. Otherwise it stays plain.
+/// Number of frames sampled to estimate the savings. A file stays uncompressed unless compression
+/// saves one [`GAIN_PART`]th of it.
 const SAMPLES: u32 = 8;
 const GAIN_PART: usize = 10;
 
@@ -39,7 +40,7 @@ pub(super) fn is_head(bytes: &[u8]) -> bool {
     length_in(bytes).is_some()
 }
 
-/// Whether a content begins as that of a file that is not compressed.
+/// Whether the content starts like an uncompressed file.
 pub(super) fn is_unpacked(start: &[u8]) -> bool {
     [b"TRKLSEG", b"TRKLIDX", b"TRKLCHK"]
         .iter()
@@ -50,7 +51,7 @@ fn table_bytes(length: u32) -> u32 {
     4 * (length.div_ceil(FRAME_BYTES) + 1)
 }
 
-/// Where the frames from `first` to `last` begin, and where the last one ends.
+/// Returns the start offsets of frames `first` to `last`, and the end offset of `last`.
 fn read_places(
     file: &LogFile<impl Stored>,
     length: u32,
@@ -74,7 +75,8 @@ fn read_places(
     Ok(if are_possible(&spare) { spare } else { places })
 }
 
-/// `None` if the file, which begins with `start`, is not compressed.
+/// Returns the uncompressed length of the file that begins with `start`, or `None` if it is not
+/// compressed.
 pub(super) fn content_length(start: &[u8], file: &LogFile<impl Stored>) -> io::Result<Option<u32>> {
     if is_unpacked(start) || is_head(start) {
         return Ok(length_in(start));
@@ -85,7 +87,7 @@ pub(super) fn content_length(start: &[u8], file: &LogFile<impl Stored>) -> io::R
     ))
 }
 
-/// A range of a content of `length` bytes.
+/// Reads a range of the content, whose uncompressed size is `length`.
 pub(super) fn read(
     file: &LogFile<impl Stored>,
     length: u32,
@@ -118,7 +120,7 @@ pub(super) fn read(
     Ok(content)
 }
 
-/// Whether the first `length` bytes of a plain file are worth packing.
+/// Whether the first `length` bytes of an uncompressed file are worth compressing.
 pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
     let mut plain = 0;
     let mut packed = Vec::new();
@@ -130,7 +132,7 @@ pub(super) fn is_worth(file: &LogFile, length: u32) -> io::Result<bool> {
     Ok(packed.len() < plain - plain / GAIN_PART)
 }
 
-/// Writes the `length` bytes of a plain file into an empty one.
+/// Compresses the `length` bytes of `from` into the empty file `to`.
 pub(super) fn write(from: &LogFile, length: u32, to: &LogFile) -> io::Result<()> {
     let mut start = head(length);
     let mut encoder = Encoder::new();

@@ -1,7 +1,8 @@
-//! Gives a file other layers: packs a segment, unpacks it, or encrypts a plain file.
+//! Rewrites a file with different layers: compresses or decompresses a segment, or encrypts a
+//! plaintext file.
 //!
-//! Invariant: the new file has the content and the time of the old one, and is durable when it
-//! takes its place. So a crash leaves one of the two, and a checkpoint fits either.
+//! Invariant: the new file has the old one's content and mtime, and is durable before it replaces
+//! it. A crash therefore leaves one of the two, and a checkpoint matches either.
 
 use super::{LogFile, Stored, packed, spare_headers};
 use crate::directory::StoreDirectory;
@@ -9,18 +10,18 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 
-/// The name of a new file until it is whole is that of the old one, and this.
+/// The suffix of the temporary file during a rewrite.
 pub(crate) const UNFINISHED: &str = ".rewritten";
 const SLICE_BYTES: u32 = 1 << 20;
 
-/// The name of a file until it is whole.
+/// The path of the temporary file for `path`.
 pub(crate) fn unfinished(path: &Path) -> PathBuf {
     let mut name = path.as_os_str().to_owned();
     name.push(UNFINISHED);
     name.into()
 }
 
-/// Encrypts a file, unless it is encrypted. Returns the bytes that it has written.
+/// Encrypts a file unless it already is. Returns the number of bytes written.
 pub(super) fn encrypt(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
     let old = LogFile::open(store, path, false)?;
     if old.cipher.is_some() {
@@ -32,7 +33,7 @@ pub(super) fn encrypt(store: &StoreDirectory, path: &Path) -> io::Result<u64> {
     old.stored.length()
 }
 
-/// Compresses a closed segment, if that is worth it.
+/// Compresses a closed segment, if that saves enough space.
 pub(crate) fn pack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
     let old = LogFile::open(store, path, false)?;
     let length = u32::try_from(old.length()?).map_err(io::Error::other)?;
@@ -43,13 +44,13 @@ pub(crate) fn pack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
     replace(store, path, &old, |new| packed::write(&old, length, new))
 }
 
-/// Makes a compressed segment one that can be written.
+/// Decompresses a segment so that it can be written.
 pub(crate) fn unpack(store: &StoreDirectory, path: &Path) -> io::Result<()> {
     let old = LogFile::open(store, path, false)?;
     replace(store, path, &old, |new| {
         copy(new, |offset| old.read(offset, SLICE_BYTES).map(Vec::from))
     })?;
-    // What is written next must not go to a file that a crash takes back.
+    // Make the rename durable, or later writes could go to a file that a crash rolls back.
     File::open(path.parent().expect("a stream's directory"))?.sync_all()
 }
 

@@ -1,11 +1,12 @@
-//! The file `NAME.id` beside an encrypted segment, with a copy of its header. *On threads that may
-//! wait.*
+//! The file `NAME.id` next to an encrypted segment, which holds a spare copy of its header. *On
+//! threads that may block.*
 //!
-//! The key of a file follows from its header, and one bad sector takes both copies at its start.
+//! A file's key is derived from its header, and one bad sector would destroy both copies at the
+//! start of the file.
 //!
-//! Invariant: nothing rests on a spare while the segment has its own header. So a spare is not
-//! synced, a failure to write it is no error, and each start writes those that are missing or
-//! stale.
+//! Invariant: nothing depends on a spare while the segment's own header is intact. A spare is
+//! therefore not fsynced, and failing to write it is not an error. Every start rewrites missing or
+//! stale spares.
 
 use super::encrypted::Header;
 use super::{HEADER_BYTES, Stored};
@@ -17,7 +18,7 @@ use std::path::{Path, PathBuf};
 use trunkline_log::FileNumber;
 
 const ENDING: &str = ".id";
-/// What is read at once to see whether a file has nothing but zeros.
+/// Read size when checking whether a file contains only zeros.
 const SLICE_BYTES: u32 = 64 << 10;
 
 /// Whether an entry of a stream's directory is a spare.
@@ -25,13 +26,13 @@ pub(crate) fn is_file(name: &str) -> bool {
     name.strip_suffix(ENDING).is_some_and(is_segment)
 }
 
-/// Also one that is set aside.
+/// Whether `name` is a segment, including one that was set aside.
 fn is_segment(name: &str) -> bool {
     let name = name.split_once(".damaged-").map_or(name, |(name, _)| name);
     FileNumber::parse(name).is_some_and(FileNumber::is_segment)
 }
 
-/// `None` unless the file is a segment.
+/// The path of a file's spare. `None` unless the file is a segment.
 fn path_of(file: &Path) -> Option<PathBuf> {
     let name = file.file_name()?.to_str().filter(|name| is_segment(name))?;
     Some(file.with_file_name(format!("{name}{ENDING}")))
@@ -45,12 +46,13 @@ fn read(file: &Path) -> io::Result<Option<Header>> {
     }
 }
 
-/// The header of a file that has lost its own.
+/// Returns the spare header for a file that has lost its own.
 pub(super) fn find(file: &Path, stored: &impl Stored) -> io::Result<Option<Header>> {
     let Some(header) = read(file)? else {
         return Ok(None);
     };
-    // Zeros are what a crash leaves of a file that was never written. No key makes more of them.
+    // A crash leaves zeros in a file that was never written. There is nothing to decrypt in that
+    // case.
     for offset in (HEADER_BYTES..u32::MAX).step_by(SLICE_BYTES as usize) {
         match stored.read_range(offset, SLICE_BYTES)? {
             slice if slice.is_empty() => break,
@@ -61,7 +63,7 @@ pub(super) fn find(file: &Path, stored: &impl Stored) -> io::Result<Option<Heade
     Ok(None)
 }
 
-/// Gives a segment that is new, or has replaced another one, its spare.
+/// Writes the spare for a new or rewritten segment.
 pub(crate) fn renew(store: &StoreDirectory, file: &Path) {
     if store.key().is_some()
         && path_of(file).is_some()
@@ -72,7 +74,7 @@ pub(crate) fn renew(store: &StoreDirectory, file: &Path) {
     }
 }
 
-/// Writes the spare of a segment with this header, unless it has it.
+/// Writes a segment's spare, unless it already matches `header`.
 pub(super) fn save(file: &Path, header: Header) {
     let is_there = || read(file).is_ok_and(|spare| spare == Some(header));
     if let Some(path) = path_of(file).filter(|_| !is_there()) {
@@ -83,7 +85,7 @@ pub(super) fn save(file: &Path, header: Header) {
     }
 }
 
-/// A segment goes, or gets the name `to`.
+/// Renames the spare along with its segment, or removes it if `to` is `None`.
 pub(crate) fn follow(store: &StoreDirectory, file: &Path, to: Option<&Path>) {
     if let Some(path) = store.key().and_then(|_| path_of(file)) {
         drop(match to.and_then(path_of) {

@@ -1,11 +1,10 @@
-//! Looks at each file of an encrypted store. *At the start.*
+//! Checks every file of an encrypted store. *At startup.*
 //!
-//! It encrypts the files that the store had before its first key, and those that were copied in
-//! from a store without one. A segment gets its header back from its spare, or the spare from its
-//! header.
+//! Encrypts files that predate the store's first key, and files copied in from an unencrypted
+//! store. Restores a segment's header from its spare, or the spare from the header.
 //!
-//! Invariant: once a store is encrypted, a file that cannot be read or written here costs no start.
-//! Its stream reports it.
+//! Invariant: once a store is encrypted, a file that cannot be read or written here does not
+//! prevent startup. Its stream reports the error.
 
 use super::encrypted::Header;
 use super::keys::HAS_PLAIN;
@@ -21,13 +20,14 @@ use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
 use trunkline_os::progress;
 
-/// While a store is encrypted, the log has a line for so many bytes.
+/// Bytes encrypted between two progress lines in the log.
 const TOLD_BYTES: u64 = 1 << 30;
 
-/// Leaves a store with a key with no plain file, and with a spare for each header.
+/// Ensures that a store with a key has no plaintext files, and a spare for every header.
 ///
 /// # Errors
-/// If the first key cannot encrypt a file, with a text for the operator. The next start goes on.
+/// Returns a message for the operator if the initial encryption fails on a file. The next start
+/// resumes it.
 pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if store.key().is_none() {
         return Ok(());
@@ -45,7 +45,8 @@ pub(crate) fn run(store: &StoreDirectory, logger: &Logger) -> Result<(), String>
             has_plain |= mend(path, logger).unwrap_or(false);
             progress::advance();
         }
-        // Damage may hide what the others are.
+        // Take all of the directory's files, since damage may hide that the others are plaintext
+        // too.
         plain.extend(files.into_iter().filter(|_| has_plain));
     }
     if plain.is_empty() && !is_first_key {
@@ -82,7 +83,7 @@ fn failure(path: &Path, error: &io::Error) -> String {
     format!("Could not encrypt {}: {error}{advice}", path.display())
 }
 
-/// Lets the header of a file and its spare agree. Returns whether the file is plain.
+/// Repairs a file's header from its spare, or the reverse. Returns whether the file is plaintext.
 fn mend(path: &Path, logger: &Logger) -> io::Result<bool> {
     let file = File::open(path)?;
     let start = file.read_range(0, HEADER_BYTES)?;
@@ -101,12 +102,12 @@ fn mend(path: &Path, logger: &Logger) -> io::Result<bool> {
     Ok(false)
 }
 
-/// Whether a start would encrypt files in the directory of a stream.
+/// Whether startup would encrypt files in a stream's directory.
 pub(crate) fn has_plain_files(store: &StoreDirectory, stream: &Path) -> bool {
     store.key().is_some() && has_file(&files_of_log(stream).unwrap_or_default(), is_plain)
 }
 
-/// As far as the store can be read.
+/// Whether any readable file in the store is encrypted.
 pub(super) fn has_encrypted_files(store: &Path) -> bool {
     let mut logs = files_of_logs(store).into_iter().flatten();
     logs.any(|files| has_file(&files, |start| Header::read(start).is_some()))
@@ -119,7 +120,8 @@ fn has_file(files: &[PathBuf], begins_so: impl Fn(&[u8]) -> bool) -> bool {
         .any(|path| start(path).is_ok_and(|start| begins_so(&start)))
 }
 
-/// The files that a key covers, by directory. Also those of directories that are set aside.
+/// Lists the files subject to encryption, grouped by directory, including directories that were set
+/// aside.
 fn files_of_logs(store: &Path) -> Vec<io::Result<Vec<PathBuf>>> {
     let accounts = match inside(store) {
         Ok(accounts) => accounts,

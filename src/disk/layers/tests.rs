@@ -1,4 +1,4 @@
-//! A file has the same content with any layers.
+//! Tests that a file has the same content under any layers.
 
 use super::*;
 use crate::directory::tests::Scratch;
@@ -16,7 +16,7 @@ fn open(scratch: &Scratch, cipher: Option<StoreCipher>) -> StoreDirectory {
     StoreDirectory::open_for(scratch.path(), None, &keys).expect("a store")
 }
 
-/// A segment of 200 kB that packs well, but for its third frame.
+/// Creates a 200 kB segment that compresses well, except for its third frame.
 fn segment(store: &StoreDirectory) -> (PathBuf, Vec<u8>) {
     let mut content = b"TRKLSEG some text ".repeat(11_111);
     encrypted::fill(&mut content[64 << 10..96 << 10]).unwrap();

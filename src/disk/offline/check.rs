@@ -1,8 +1,8 @@
 //! `trunkline store check DIR`: verifies the files of all streams while no server uses them. *In a
-//! process of its own.*
+//! separate process.*
 //!
-//! It opens each stream as a start does, with all its checks, but it only reads. Where a start
-//! would remove, cut off or rename a file, it says so.
+//! Each stream is opened with the same checks as at startup, but read-only. Where startup would
+//! remove, truncate or rename a file, the command reports that instead.
 
 use crate::directory::{CHECKPOINT, Found, Listed, StoreDirectory};
 use crate::layers::sweep;
@@ -21,7 +21,7 @@ use trunkline_log::{
     LogState, Opened, Opening, Report, Step, Work,
 };
 
-/// Checks all streams. Returns whether they are good.
+/// Checks all streams. Returns whether all are intact.
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::inspect(parent, keys)?;
     let shown = store.path().display();
@@ -125,21 +125,21 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     Ok(damaged == 0 && are_all_encrypted && replay.faults().next().is_none())
 }
 
-/// What is known of a stream's files.
+/// The result of checking a stream's files.
 #[derive(Debug, Default)]
 pub struct Checked {
-    /// `None` if they cannot be read.
+    /// `None` if the files are unreadable.
     pub opened: Option<Opened>,
-    /// What is lost or damaged.
+    /// Descriptions of lost or damaged data.
     pub faults: Vec<String>,
-    /// The report of a power cut with `durability: written`, if the stream has not yet skipped the
-    /// sequences.
+    /// Describes a possible loss from a power cut with `durability: written`, if the stream has not
+    /// yet skipped the affected sequences.
     pub unflushed_end: Option<String>,
-    /// What a crash may leave, and what does no harm.
+    /// Harmless findings, such as the leftovers of a crash.
     notes: Vec<String>,
 }
 
-/// The files of one log, as they are after a replay of the WALs.
+/// The files of one log, as they would be after replaying the WALs.
 #[derive(Clone, Copy, Debug)]
 pub struct Files<'a> {
     pub store: &'a StoreDirectory,
@@ -199,7 +199,7 @@ pub fn check_log(mut found: Found, of: Files<'_>) -> Checked {
 }
 
 impl Checked {
-    /// Checks what only the log of a stream has.
+    /// Runs the checks that apply only to a stream's log.
     fn check_stream(&mut self, found: &Found, of: Files<'_>, opened: &Opened) {
         self.compare(of, found.directory.number, &found.files, opened);
         let is_unfinished = opened.states.is_empty() && opened.log.state().last == 0;
@@ -228,7 +228,7 @@ impl Checked {
         }
     }
 
-    /// Does an order if it reads. Otherwise notes what it would do.
+    /// Executes a read. For any other operation, only records what it would do.
     fn look(&mut self, order: FileOp, files: &[(FileNumber, u64)], of: Files<'_>) -> FileResult {
         let name = order.file.name();
         match order.work {
@@ -246,7 +246,7 @@ impl Checked {
                     .unwrap_or(u32::MAX)
                     .saturating_sub(bytes);
                 let rest = self.read(of, &name, bytes, rest)?;
-                // Space that is reserved for later messages is zero.
+                // Preallocated space reads as zeros.
                 let written = rest.iter().rposition(|byte| *byte != 0);
                 if let Some(last) = written {
                     let assurance = if of.replay.has_unflushed_end(of.path) {
@@ -262,7 +262,7 @@ impl Checked {
                     self.notes.push(note);
                 }
             }
-            // The report names files that are set aside.
+            // The report already names the files that would be set aside.
             _ => {}
         }
         Ok(Bytes::new())
@@ -275,7 +275,7 @@ impl Checked {
         })
     }
 
-    /// Compares the checkpoint with the stream, if it is for the same files.
+    /// Compares the checkpoint with the opened stream, if it describes the same files.
     fn compare(
         &mut self,
         of: Files<'_>,

@@ -1,4 +1,4 @@
-//! Copies a stream message by message: the parts that a repair and a migration both need.
+//! Helpers for copying a stream message by message, shared by repair and migration.
 
 use super::check::Files;
 use crate::directory::{Listed, StoreDirectory};
@@ -13,7 +13,7 @@ use trunkline_os::ownership;
 /// Why a stream was not copied.
 #[derive(Debug)]
 pub enum Failure {
-    /// This stream cannot move.
+    /// This stream cannot be copied.
     Stream(String),
     /// The new store cannot be written.
     Target(String),
@@ -27,7 +27,7 @@ impl From<String> for Failure {
 
 pub type EachMessage<'a> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), Failure> + 'a;
 
-/// The totals of the messages that a reader has given.
+/// Totals over the messages that were read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub first: Option<Sequence>,
@@ -37,15 +37,15 @@ pub struct Tally {
 }
 
 impl Tally {
-    /// Returns the count of messages.
+    /// Adds a message to the totals and the digest. Returns the message count.
     pub fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         let parts = [message.subject.as_bytes(), message.headers, message.payload];
-        // Only digests of one process are compared, so its key will do.
+        // Digests are compared only within one process, so the per-process key suffices.
         self.digest = Keyed::default().hash_one((self.digest, sequence, message.time, parts));
         self.count(sequence, message)
     }
 
-    /// Counts a message, and leaves the digest as it is.
+    /// Counts a message without updating the digest.
     pub fn count(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> u64 {
         self.first.get_or_insert(sequence);
         self.bytes += Storage::File.message_bytes(message);
@@ -54,7 +54,7 @@ impl Tally {
     }
 }
 
-/// Passes on the messages of a log in order. Returns how many are damaged.
+/// Calls `each` with a log's messages in order. Returns the number of damaged messages.
 pub fn read_messages(
     log: &Log,
     files: Files<'_>,
@@ -78,7 +78,7 @@ pub fn read_messages(
 
 pub fn random<const BYTES: usize>() -> Result<[u8; BYTES], Failure> {
     let mut bytes = [0; BYTES];
-    // Up to 256 bytes come whole.
+    // `getrandom` never returns short for up to 256 bytes.
     let got = getrandom(&mut bytes[..], GetRandomFlags::empty());
     got.map_err(|error| Failure::Target(format!("Could not get random bytes: {error}")))?;
     Ok(bytes)
@@ -91,10 +91,10 @@ pub fn failure(path: &Path) -> impl Fn(io::Error) -> String {
     }
 }
 
-/// Lists a store for a command that must not miss a stream.
+/// Lists a store for a command that must not miss any stream.
 ///
 /// # Errors
-/// If any of its directories cannot be read.
+/// Fails if any directory is unreadable.
 pub fn list_whole(store: &StoreDirectory) -> Result<Listed, String> {
     let mut listed = store.list().map_err(failure(store.path()))?;
     match listed.unreadable.pop() {

@@ -1,10 +1,10 @@
-//! `trunkline store detach DIR`: makes the store of a cluster's server that of a single server. *In
-//! a process of its own.*
+//! `trunkline store detach DIR`: converts a clustered server's store into a standalone one. *In a
+//! separate process.*
 //!
-//! The store loses its server's name first, so that no server starts on it. Then each replica
-//! becomes a stream, the WALs and `$RAFT` go, and the format changes.
+//! The store's server name is replaced first, so that no server can start on it. Then each replica
+//! becomes a plain stream, the WALs and `$RAFT` are removed, and the format is updated.
 //!
-//! Invariant: after a kill at any step, the command can be run again.
+//! Invariant: the command can be rerun after being killed at any step.
 
 use super::copying::{failure, list_whole};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
@@ -30,11 +30,11 @@ use trunkline_jetstream::stream::has_been_in_cluster;
 use trunkline_log::{FileNumber, Log, Opened, Opening};
 use trunkline_os::logger::Logger;
 
-/// Detaches the store in `parent`. `say` gets the lines of the report. Returns whether each stream
-/// has all that the server has had.
+/// Detaches the store in `parent`, passing each report line to `say`. Returns whether every stream
+/// kept all the data that the server had.
 ///
 /// # Errors
-/// When it cannot go on, with a text for the operator.
+/// Returns a message for the operator if the command cannot continue.
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let mut store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path().to_owned();
@@ -84,15 +84,15 @@ fn detach_all(
     for path in paths {
         store.remove(&path).map_err(failure(&path))?;
     }
-    // An operator's own files stay, and a start names them.
+    // Leave an operator's own files in place. Startup reports them.
     let internal = store.of_account(RAFT_ACCOUNT);
     let _ = fs::remove_dir(internal.join("streams")).and_then(|()| fs::remove_dir(internal));
     sync(root)?;
     Ok(is_whole)
 }
 
-/// A copy that the cluster has left out gives way to the replica of its name. Once that is
-/// detached, nothing tells the two apart.
+/// Sets aside any copy that the cluster did not use, in favour of the replica with the same name.
+/// After detaching, the two would be indistinguishable.
 fn set_left_out_copies_aside(
     store: &StoreDirectory,
     streams: Vec<Found>,
@@ -115,7 +115,8 @@ fn set_left_out_copies_aside(
             let path = store.of(&found.directory);
             let states = open(store, found, logger)?.states;
             if has_been_in_cluster(&states) {
-                // A replica that lacks its first copy has no configuration, and replaces nothing.
+                // A replica that never received its first snapshot has no configuration, and
+                // replaces nothing.
                 has_replica |= Entry::read(&states).is_some()
             } else {
                 left_out.push(path)
@@ -134,7 +135,7 @@ fn set_left_out_copies_aside(
     Ok(())
 }
 
-/// Returns whether the stream is whole, and what the report says about it.
+/// Detaches one stream. Returns whether it is complete, and its line for the report.
 fn detach_stream(
     store: &StoreDirectory,
     mut found: Found,
@@ -142,7 +143,7 @@ fn detach_stream(
     logger: &Logger,
 ) -> Result<(bool, String), String> {
     let path = store.of(&found.directory);
-    // It has the configuration of the replica.
+    // The checkpoint holds the replica's configuration.
     match fs::remove_file(path.join(CHECKPOINT)) {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(failure(&path)(error)),
         _ => found
@@ -175,7 +176,7 @@ fn detach_stream(
     })
 }
 
-/// Reads all segments of a log.
+/// Opens a log by reading all of its segments.
 pub(super) fn open(
     store: &StoreDirectory,
     found: Found,
@@ -191,7 +192,8 @@ pub(super) fn open(
     Ok(*opened)
 }
 
-/// Does the orders of a log until it has none. Returns whether it had any, or `None` if one fails.
+/// Executes a log's file operations until none are left. Returns whether there were any, or `None`
+/// if one failed.
 pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) -> Option<bool> {
     let syncs = Syncs::AtOnce { of_wal: None };
     let mut has_worked = false;
@@ -215,7 +217,7 @@ pub(super) fn do_orders(store: &StoreDirectory, log: &mut Log, logger: &Logger) 
     }
 }
 
-/// Flushes the whole file system of a path.
+/// Syncs the whole file system that contains `path`.
 pub(super) fn sync(path: &Path) -> Result<(), String> {
     let synced = File::open(path).and_then(|file| Ok(rustix::fs::syncfs(file)?));
     synced.map_err(failure(path))

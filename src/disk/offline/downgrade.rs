@@ -1,12 +1,12 @@
-//! `trunkline store downgrade DIR`: converts a store for an earlier release. *In a process of its
-//! own.*
+//! `trunkline store downgrade DIR`: converts a store for an earlier release. *In a separate
+//! process.*
 //!
-//! Commit batches go to their segments, and each member gets a Raft log of its own. Then the WALs
-//! go in one step, streams get the end marks of a clean stop, and the features that the release
-//! does not know end.
+//! Commit batches are written to their segments, and each member gets its own Raft log. Then the
+//! WALs are removed atomically, streams get the end marks of a clean shutdown, and the features
+//! unknown to the target release are removed.
 //!
-//! Invariant: a Raft log is replaced only while a WAL has its member. So after a kill at any step,
-//! a server of this version starts, and the command can be run again.
+//! Invariant: a Raft log is replaced only while a WAL still has its member. After a kill at any
+//! step, this version can therefore still start, and the command can be rerun.
 
 use super::check::{Files, check_log};
 use super::copying::{failure, list_whole, random};
@@ -29,7 +29,7 @@ use trunkline_log::{FileNumber, Log, ends_at_mark};
 use trunkline_os::logger::Logger;
 use trunkline_wal::Member;
 
-/// The release that is to open the store.
+/// The release that must be able to open the store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Target {
     /// 0.3
@@ -40,11 +40,11 @@ pub enum Target {
     WithoutUnsyncedBatches,
 }
 
-/// Downgrades the store in `parent`. `say` gets the lines of the report. Returns whether the store
-/// has all that the server has had.
+/// Downgrades the store in `parent`, passing each report line to `say`. Returns whether the store
+/// kept all the data that the server had.
 ///
 /// # Errors
-/// When it cannot go on, with a text for the operator.
+/// Returns a message for the operator if the command cannot continue.
 pub fn run(
     parent: &Path,
     keys: &StoreKeys,
@@ -92,7 +92,7 @@ pub fn run(
     Ok(is_whole)
 }
 
-/// Earlier versions cannot read the progress of a consumer that keeps each key in order.
+/// Rejects a store with a consumer that orders by key, whose state earlier versions cannot read.
 fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
     let root = store.path();
     let replay = &Replay::read(store)?;
@@ -128,7 +128,7 @@ fn refuse_key_order(store: &StoreDirectory) -> Result<(), String> {
     Ok(())
 }
 
-/// Returns whether they were whole.
+/// Replays and removes the WALs. Returns whether they were intact.
 fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     let root = store.path();
     let mut replay = Replay::read(store)?;
@@ -155,8 +155,8 @@ fn empty_wals(store: &StoreDirectory, logger: &Logger) -> Result<bool, String> {
     removed.map(|()| is_whole).map_err(failure(root))
 }
 
-/// Writes the end marks that a crash has left out. Earlier releases read unsynced batches only if a
-/// later batch or that mark says that they are durable.
+/// Writes the end marks that are missing after a crash. Earlier releases accept unsynced batches
+/// only if a later batch or an end mark shows that they are durable.
 fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     if !store.has_unsynced_batches() {
         return Ok(());
@@ -176,7 +176,7 @@ fn mark_ends(store: &StoreDirectory, logger: &Logger) -> Result<(), String> {
     sync(store.path())
 }
 
-/// If root runs the command, the files that it has made below `path` go to the store's owner.
+/// When running as root, changes the owner of the files under `path` to the store's owner.
 fn give_to_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
     let owner = store.path().metadata().map_err(failure(store.path()))?;
     if rustix::process::geteuid().is_root() && owner.uid() != 0 && path.exists() {
@@ -185,7 +185,8 @@ fn give_to_owner(store: &StoreDirectory, path: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Leaves a Raft log for each member, and no other. Returns whether all members made sense.
+/// Writes one Raft log per member, and removes all others. Returns whether all members were
+/// consistent.
 fn write_raft_logs(
     store: &StoreDirectory,
     members: &BTreeMap<u64, Member>,

@@ -1,13 +1,13 @@
-//! Work on the store of a stopped server. *In a process of its own.*
+//! Commands that operate on the store of a stopped server. *In a separate process.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
 //! | [`check`] | `trunkline store check`: verifies the files of all streams |
-//! | [`repair`] | `trunkline store repair`: copies what is intact of a damaged stream |
-//! | [`detach`] | `trunkline store detach`: makes a cluster's store that of a single server |
-//! | [`downgrade`] | `trunkline store downgrade`: gives a store a format of earlier versions |
-//! | [`copying`], [`writer`] | read the messages of a stream, and write a new stream |
-//! | [`staging`] | the directory of new files until they are whole, and the last step |
+//! | [`repair`] | `trunkline store repair`: copies the intact parts of a damaged stream |
+//! | [`detach`] | `trunkline store detach`: converts a clustered store into a standalone one |
+//! | [`downgrade`] | `trunkline store downgrade`: converts a store to an earlier format |
+//! | [`copying`], [`writer`] | read a stream's messages, and write a new stream |
+//! | [`staging`] | the staging directory for new files, and the final rename |
 
 pub mod check;
 pub mod copying;

@@ -1,12 +1,14 @@
-//! `trunkline store repair DIR`: gives each damaged stream new files with all that is intact. *In a
-//! process of its own.*
+//! `trunkline store repair DIR`: rewrites each damaged stream with everything that is still intact.
+//! *In a separate process.*
 //!
-//! Beyond a start, it reads files that have lost their head or were set aside, and takes a
-//! configuration from the checkpoint.
+//! Unlike startup recovery, it also reads files that lost their header or were set aside, and can
+//! take the configuration from the checkpoint.
 //!
-//! Invariants
-//! - The old files are not changed. They are set aside in the step that brings the new ones.
-//! - No sequence is used again that any of them names.
+//! Invariants:
+//!
+//! - The old files are never modified. They are set aside in the same step that installs the new
+//!   ones.
+//! - No sequence that appears in any old file is reused.
 
 use super::copying::{Failure, Tally, failure, read_messages};
 use super::writer::StreamWriter;
@@ -27,19 +29,20 @@ use trunkline_log::{
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::logger::Logger;
 
-/// A damaged stream, and all that is known of it.
+/// Everything that can be recovered of a damaged stream.
 struct Remains {
     opened: Opened,
     salvage: Salvage,
     checkpoint: Option<Checkpoint>,
-    /// The checkpoint is for exactly these files, so its states are the last ones.
+    /// Whether the checkpoint matches exactly these files, in which case its states are the latest.
     does_it_fit: bool,
 }
 
-/// Returns whether all streams are good now. `say` gets the lines of the report.
+/// Repairs the store in `parent`, passing each report line to `say`. Returns whether all streams
+/// are now intact.
 ///
 /// # Errors
-/// When it cannot do its work, with a text for the operator.
+/// Returns a message for the operator if the command cannot continue.
 pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
     let store = StoreDirectory::take_over(parent, keys)?;
     let root = store.path();
@@ -83,7 +86,8 @@ pub fn run(parent: &Path, keys: &StoreKeys, say: &mut dyn FnMut(&str)) -> Result
     Ok(left == 0)
 }
 
-/// Returns the lines about a stream, and none if it needs no repair. `shown` names it in them.
+/// Repairs one stream, and returns its report lines, which are empty if it needs no repair. `shown`
+/// is the stream's name in the report.
 fn repair(
     store: &StoreDirectory,
     parent: &Path,
@@ -153,7 +157,7 @@ fn free_name(stream: &Path) -> PathBuf {
 }
 
 impl Remains {
-    /// `None` if a repair has nothing to do.
+    /// Returns `None` if the stream needs no repair.
     fn find(found: Found, files: Files<'_>) -> Result<Option<Remains>, Failure> {
         let checkpoint = read_checkpoint(files.store, &found.directory);
         let does_it_fit = checkpoint
@@ -177,7 +181,7 @@ impl Remains {
             let bytes = files.read(&name, 0, u32::MAX);
             salvage.add(&bytes.map_err(failure(&files.path.join(name)))?);
         }
-        // That one is for a user to settle.
+        // Unresolved earlier damage does not count, because only a user can resolve it.
         let is_good = faults.len() == usize::from(has_open_damage(&opened.states));
         let own = Remains {
             opened,
@@ -200,7 +204,7 @@ impl Remains {
         }
     }
 
-    /// Whether the log would have a message with this sequence, but for the damage.
+    /// Whether the damage may have removed the message with this sequence from the log.
     fn lacks(&self, sequence: Sequence) -> bool {
         let Opened { log, report, .. } = &self.opened;
         let lost = report.lost.partition_point(|range| *range.end() < sequence);
@@ -243,8 +247,8 @@ impl Remains {
         }
     }
 
-    /// Writes the messages of the log and the salvaged ones in order. Returns the ranges of those
-    /// that are lost.
+    /// Merges the log's messages with the salvaged ones, and writes them in order. Returns the lost
+    /// ranges.
     fn copy(
         &self,
         files: Files<'_>,

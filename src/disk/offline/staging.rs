@@ -1,7 +1,7 @@
-//! The directory in which a new store is written, and the step that gives the store its name.
+//! The staging directory in which a new store is written, and the rename that installs it.
 //!
-//! Invariant: `jetstream.unfinished` never has the only copy of anything. So it is removed after a
-//! failure, and by the next run after a kill.
+//! Invariant: `jetstream.unfinished` never holds the only copy of anything. It is therefore removed
+//! after a failure, or by the next run after a kill.
 
 use super::copying::failure;
 use crate::directory;
@@ -17,7 +17,7 @@ use std::thread;
 use std::time::Duration;
 use trunkline_os::clock::unix_seconds;
 
-/// The directory in a `store_dir` that has the store, of both servers.
+/// The store's directory within a `store_dir`, for both Trunkline and nats-server.
 pub const STORE: &str = "jetstream";
 
 const UNFINISHED: &str = "jetstream.unfinished";
@@ -25,10 +25,10 @@ const EXCHANGING: &str = ".exchanging";
 const LOCK: &str = "lock";
 const FLUSH_EVERY: Duration = Duration::from_millis(100);
 
-/// No file of a store lies deeper, and links may form a loop.
+/// Maximum directory depth to walk. No store file lies deeper, and symlinks may form a loop.
 const DEPTH_MAX: usize = 6;
 
-/// The `store_dir` of a store that is not whole yet, inside that of the finished one.
+/// The `store_dir` of an unfinished store, nested inside the final `store_dir`.
 #[derive(Debug)]
 pub struct Staging {
     parent: PathBuf,
@@ -47,7 +47,7 @@ pub fn check_empty(to: &Path) -> Result<(), String> {
     }
 }
 
-/// Checks that `to` has no store, and that writing there leaves the store `source` alone.
+/// Checks that `to` has no store, and that writing there does not touch the store `source`.
 pub fn check_free(source: &Path, to: &Path) -> Result<(), String> {
     check_empty(to)?;
     let source = source.canonicalize().map_err(failure(source))?;
@@ -78,8 +78,8 @@ pub fn check_movable(parent: &Path) -> Result<(), String> {
     }
 }
 
-/// Clears up after a kill. The directory of an exchange has the old store, which gets its name, or
-/// a new one that no server has used, which is removed.
+/// Cleans up after a kill. A leftover exchange directory holds either the old store, which is
+/// renamed to its final name, or a new one that no server has used, which is removed.
 pub fn settle(parent: &Path) -> Result<(), String> {
     if parent.join(UNFINISHED).is_dir() {
         drop(Staging::create(parent)?);
@@ -102,7 +102,8 @@ pub fn settle(parent: &Path) -> Result<(), String> {
             directory::is_store(&path)
         };
         let settled = if is_unused {
-            // In one step, so that another kill leaves no part of it under this name.
+            // Move it away atomically, so that another kill cannot leave part of it under this
+            // name.
             fs::rename(&path, parent.join(UNFINISHED).join(STORE))
         } else {
             fs::rename(&path, parent.join(kept))
@@ -151,10 +152,11 @@ impl Staging {
         Ok(root)
     }
 
-    /// Lets the disk write while `work` goes on, so that little is left for the last flush.
+    /// Runs `work` while syncing the file system periodically, so that little is left for the final
+    /// sync.
     ///
     /// # Errors
-    /// If a flush has failed. The kernel may not say so a second time.
+    /// Fails if a sync failed. The kernel may not report the error a second time.
     pub fn flush_during<T>(&self, work: impl FnOnce() -> T) -> Result<T, String> {
         let directory = File::open(&self.path).map_err(failure(&self.path))?;
         let (is_running, end) = mpsc::channel::<()>();
@@ -172,8 +174,8 @@ impl Staging {
         })
     }
 
-    /// Flushes the new store. If root has written it, it gets the owner of the directory that it
-    /// replaces, or else of the one around it: that is the user of the server.
+    /// Syncs the new store. If root wrote it, it gets the owner of the directory that it replaces,
+    /// or else of the parent directory, which is the server's user.
     pub fn make_durable(&self) -> Result<(), String> {
         let root = self.path.join(STORE);
         let durable = || -> io::Result<()> {
@@ -187,7 +189,7 @@ impl Staging {
         durable().map_err(failure(&root))
     }
 
-    /// Puts the new store where there is none. Returns its directory.
+    /// Moves the new store into place, where no store exists. Returns its directory.
     pub fn publish(&self) -> Result<PathBuf, String> {
         let root = self.parent.join(STORE);
         let moved = fs::rename(self.path.join(STORE), &root).and_then(|()| self.sync_parent());
@@ -195,8 +197,8 @@ impl Staging {
         Ok(root)
     }
 
-    /// Puts the new store in the place of the old one, which `brand` has written. Returns where
-    /// that is now.
+    /// Replaces the old store, written by `brand`, with the new one. Returns the old store's new
+    /// path.
     pub fn swap(&self, brand: &str) -> Result<PathBuf, String> {
         let root = self.parent.join(STORE);
         let new = self.path.join(STORE);
@@ -220,16 +222,16 @@ impl Drop for Staging {
     fn drop(&mut self) {
         let _ = fs::remove_dir_all(self.path.join(STORE));
         let _ = fs::remove_file(self.path.join(LOCK));
-        // NFS keeps the name of an open file.
+        // Close the file first, because NFS keeps a name for an open file.
         self.lock = None;
         let _ = fs::remove_dir(&self.path);
     }
 }
 
-/// Puts the directory `new` in the place of `old`, which gets the free name `kept`.
+/// Replaces the directory `old` with `new`, and renames the old one to the unused name `kept`.
 pub fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
-    // Not from the staging directory: the old files must never be in there. And not from `kept`,
-    // which a kill would leave with the wrong files.
+    // Exchange through a third name. The old files must never be in the staging directory, and a
+    // kill must not leave the wrong files under `kept`.
     let mut between = kept.as_os_str().to_owned();
     between.push(EXCHANGING);
     fs::rename(new, &between)?;
@@ -240,7 +242,7 @@ pub fn exchange(new: &Path, old: &Path, kept: &Path) -> io::Result<()> {
     if ![Errno::INVAL, Errno::NOSYS].contains(&error) {
         return Err(io::Error::from(error));
     }
-    // Network file systems need two steps.
+    // Network file systems do not support an atomic exchange.
     fs::rename(old, kept)?;
     fs::rename(new, old).inspect_err(|_| drop(fs::rename(kept, old)))
 }
@@ -249,7 +251,8 @@ pub fn create_directories(path: &Path) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
-/// A directory changes hands after its content, so its new owner cannot put links into the way.
+/// Changes ownership recursively. A directory is changed after its contents, so that its new owner
+/// cannot plant symlinks during the walk.
 pub(super) fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
     if fs::symlink_metadata(path)?.is_dir() {
         for entry in fs::read_dir(path)? {
@@ -259,7 +262,7 @@ pub(super) fn hand_over(path: &Path, user: u32, group: u32) -> io::Result<()> {
     lchown(path, Some(user), Some(group))
 }
 
-/// The names, lengths and times of the files below a directory.
+/// A digest of the names, lengths and mtimes of the files under a directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fingerprint {
     pub bytes: u64,
@@ -273,7 +276,7 @@ impl Fingerprint {
         all
     }
 
-    /// What cannot be read is left to the readers, which name it.
+    /// Skips unreadable entries, which the readers report later.
     fn add(&mut self, directory: &Path, depth: usize) {
         for entry in fs::read_dir(directory).into_iter().flatten().flatten() {
             let path = entry.path();

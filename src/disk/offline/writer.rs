@@ -1,4 +1,4 @@
-//! Writes a new stream by its log, as a server does, but without flushes.
+//! Writes a new stream through its log, as a server does, but without fsyncs.
 
 use super::copying::{Failure, failure, random};
 use crate::directory::StoreDirectory;
@@ -9,7 +9,7 @@ use std::sync::Arc;
 use trunkline_jetstream::config::{Compression, StreamConfig};
 use trunkline_log::{Change, Log, NewMessage, Pinned, Sequence, StreamDirectory};
 
-/// A segment can end only between commit batches.
+/// Size at which a commit batch is written. A segment can end only between commit batches.
 const COMMIT_BATCH_BYTES: u64 = 512 << 10;
 
 #[derive(Debug)]
@@ -48,7 +48,7 @@ impl<'a> StreamWriter<'a> {
         }
     }
 
-    /// Writes what `save` adds to the log, and ends it. Returns its directory.
+    /// Writes what `save` adds to the log, and closes it. Returns the stream's directory.
     pub fn finish_with(&mut self, save: impl FnOnce(&mut Log)) -> Result<PathBuf, Failure> {
         save(&mut self.log);
         self.work(false)?;
@@ -57,7 +57,8 @@ impl<'a> StreamWriter<'a> {
         Ok(self.path.clone())
     }
 
-    /// Writes all changes, and does what else the log orders. `is_end`: with a checkpoint.
+    /// Writes all changes, and executes the log's other file operations. With `is_end`, also writes
+    /// a checkpoint.
     fn work(&mut self, is_end: bool) -> Result<(), Failure> {
         self.log.fit_segments(self.bytes_max, false);
         self.log.flush();
@@ -66,7 +67,8 @@ impl<'a> StreamWriter<'a> {
             let mut failed = None;
             self.log.take_orders(&mut orders);
             if is_end && self.log.wants_checkpoint() {
-                // Without a memo, the server finds ids, lifetimes and schedules in the messages.
+                // Without a memo, the server rebuilds ids, lifetimes and schedules from the
+                // messages.
                 self.log.checkpointer().write(&mut |_, _| {});
                 self.log.take_orders(&mut orders);
             }

@@ -1,4 +1,4 @@
-//! The bytes that each segment may lack, and how they get there. *At the start.*
+//! The byte ranges that segments may be missing, and writing them back. *At startup.*
 
 use super::journal_format::{Anchor, Entry};
 use std::collections::BTreeMap;
@@ -11,23 +11,24 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use trunkline_os::progress;
 
-/// The bytes before an extent that tell its file from any other: the end of a commit record, with
+/// Number of bytes before an extent that identify its file: the end of a commit record, including
 /// its checksum.
 pub(super) const ANCHOR_BYTES: u32 = 40;
 
-/// Threads that flush segments at once, and the files that are worth a thread.
+/// Maximum number of threads that fsync segments in parallel. Each gets at least
+/// `FILES_A_THREAD_MIN` files.
 const THREADS: usize = 4;
 const FILES_A_THREAD_MIN: usize = 32;
 
-/// By the path of the segment in the store, oldest first.
+/// Extents, oldest first, keyed by the segment's path relative to the store.
 #[derive(Debug, Default)]
 pub(super) struct Extents(pub(super) BTreeMap<Vec<u8>, Vec<Extent>>);
 
-/// Entries that follow one another in their segment.
+/// A contiguous range of bytes in a segment.
 #[derive(Debug)]
 pub(super) struct Extent {
     pub(super) offset: u32,
-    /// Only those of a journal have one.
+    /// Set only for extents from a journal.
     pub(super) anchor: Option<Anchor>,
     pub(super) data: Vec<u8>,
 }
@@ -54,7 +55,7 @@ impl Extents {
         }
     }
 
-    /// Writes all extents to their segments, and flushes these. An error comes with its file.
+    /// Writes all extents to their segments, and fsyncs them. An error includes the file's path.
     pub(super) fn make_durable(&self, store: &Path) -> Result<(), (PathBuf, io::Error)> {
         let files: Vec<_> = self.0.iter().collect();
         let apply_all = |files: &[(&Vec<u8>, &Vec<Extent>)]| {
@@ -80,13 +81,13 @@ impl Extents {
     }
 }
 
-/// The file that has this name among the extents.
+/// Resolves a key of `Extents` to a path.
 pub(super) fn path_in(store: &Path, name: &[u8]) -> PathBuf {
     store.join(OsStr::from_bytes(name))
 }
 
-/// The bytes are written even if the file seems to have them: after a failed writeback, Linux takes
-/// its pages for written, and may have told the error to another descriptor.
+/// Writes the extents even if the file appears to contain them. After a failed writeback, Linux
+/// marks the pages clean, and may have reported the error to another descriptor.
 fn apply(path: &Path, extents: &[Extent]) -> io::Result<()> {
     let file = match OpenOptions::new().write(true).open(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return sync_removal(path),
@@ -98,7 +99,7 @@ fn apply(path: &Path, extents: &[Extent]) -> io::Result<()> {
     file.sync_data().inspect(|()| progress::advance())
 }
 
-/// A power cut must not bring a removed file back without its extents.
+/// Makes a file's removal durable, so that a power cut cannot bring it back without its extents.
 pub(super) fn sync_removal(path: &Path) -> io::Result<()> {
     for directory in path.ancestors().skip(1) {
         match File::open(directory) {

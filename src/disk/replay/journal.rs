@@ -1,5 +1,5 @@
-//! Reads `%journal`, in which the formats 3 to 10 have the last small commit batches of all
-//! streams. *At the start, and in the store's commands.*
+//! Reads `%journal`, where formats 3 to 10 keep the latest small commit batches of all streams. *At
+//! startup, and in the store commands.*
 
 use super::extents::{ANCHOR_BYTES, Extent, Extents, path_in};
 use super::journal_format::{Anchor, HALF_BYTES, Head};
@@ -10,10 +10,11 @@ use std::io::{self, ErrorKind, Read};
 use std::path::{Component, Path};
 use trunkline_base::cold::SortCold;
 
-/// The file in the store's directory. No account's directory can have this name.
+/// The file's name in the store's directory. It cannot collide with an account's directory.
 pub(crate) const NAME: &str = "%journal";
 
-/// Returns the extents that segments may lack. `faults` gets why others cannot be used.
+/// Returns the extents that segments may be missing. The reasons for any unusable extents are added
+/// to `faults`.
 pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Failure> {
     let path = store.join(NAME);
     let mut bytes = Vec::new();
@@ -30,7 +31,7 @@ pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Fa
     let is_original = heads.any(|head| Some(head.identity) == identity);
     let (mut extents, is_damaged) = parse(&bytes);
     if is_damaged {
-        // An anchor may be among what is missing. The logs find and report their gaps.
+        // An anchor may be among the missing data. The logs detect and report their own gaps.
         faults.push("the journal is damaged: the last messages may be lost".to_owned());
         return Ok(extents);
     }
@@ -50,7 +51,7 @@ pub(super) fn read(store: &Path, faults: &mut Vec<String>) -> Result<Extents, Fa
     Ok(extents)
 }
 
-/// The extents of both halves, and whether some are missing.
+/// Returns the extents of both halves, and whether any are missing.
 fn parse(bytes: &[u8]) -> (Extents, bool) {
     let mut halves = Vec::new();
     let mut is_damaged = false;
@@ -75,8 +76,8 @@ fn parse(bytes: &[u8]) -> (Extents, bool) {
     (all, is_damaged)
 }
 
-/// How many of the extents continue the file. An operator may have restored it from a backup.
-/// Only the bytes can tell that in a copy of the whole store, where no file `is_original`.
+/// Counts the extents that continue the file, which an operator may have restored from a backup. In
+/// a copy of the whole store, `is_original` is false, and only the content can be compared.
 fn count_fitting(segment: &Path, extents: &[Extent], is_original: bool) -> io::Result<usize> {
     let file = match File::open(segment) {
         Err(error) if error.kind() == ErrorKind::NotFound => {

@@ -1,14 +1,14 @@
-//! The bytes of one half of the journal.
+//! The layout of one half of the journal.
 //!
 //! ```text
 //! head, in a block of its own: magic [8] | epoch u64 | salt u64 | identity u32 | crc u32
-//! batch: salt u64 | length u32 | crc u32 of the entries, which begins with the batch's offset
+//! batch: salt u64 | length u32 | crc u32 of the entries, seeded with the batch's offset
 //! entry: lengths of path and data, offset, the anchor's identity and checksum: u32 each
 //!        | path | data
 //! ```
 //!
-//! The salt is secret and new for each use of a half, so neither an earlier batch nor the content
-//! of a message passes for a batch.
+//! The salt is secret and changes each time a half is reused, so neither a stale batch nor a
+//! message's content can be mistaken for a batch.
 
 use crc32c::{crc32c, crc32c_append};
 
@@ -20,30 +20,30 @@ const MAGIC: [u8; 8] = *b"TRKLJNL\x01";
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Head {
-    /// Of the two halves, the one with the lower epoch was written first.
+    /// The half with the lower epoch was written first.
     pub(super) epoch: u64,
     pub(super) salt: u64,
-    /// Of the journal's file. It is another one in a copy of the store.
+    /// The identity of the journal file, which differs in a copy of the store.
     pub(super) identity: u32,
 }
 
-/// Tells the segment that a commit batch was written to from one that an operator has put in its
-/// place.
+/// Distinguishes the segment that a commit batch was written to from a replacement put there by an
+/// operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Anchor {
-    /// Of the segment's file. It is not 0.
+    /// The identity of the segment file. Never 0.
     pub(super) identity: u32,
-    /// Of the bytes before the commit batch.
+    /// The checksum of the bytes before the commit batch.
     pub(super) checksum: u32,
 }
 
-/// Bytes that were added to a segment.
+/// Bytes that were appended to a segment.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Entry<'a> {
     /// Relative to the store.
     pub(super) path: &'a [u8],
     pub(super) offset: u32,
-    /// `None` if the half has the bytes before `offset` too.
+    /// `None` if this half also holds the bytes before `offset`.
     pub(super) anchor: Option<Anchor>,
     pub(super) data: &'a [u8],
 }
@@ -77,7 +77,7 @@ impl Head {
         bytes.starts_with(&head.to_bytes()).then_some(head)
     }
 
-    /// What stands before the entries of a batch at this offset of the half.
+    /// Builds the header of a batch at offset `at` of the half.
     fn of_batch(self, at: usize, entries: &[u8]) -> Vec<u8> {
         let mut bytes = self.salt.to_le_bytes().to_vec();
         bytes.extend(narrow(entries.len()).to_le_bytes());
@@ -85,8 +85,8 @@ impl Head {
         bytes
     }
 
-    /// Gives `take` the entries of all valid batches. Returns whether one is missing before a
-    /// valid one: an invalid batch at the end is only a write that was not finished.
+    /// Calls `take` with the entries of all valid batches. Returns whether a batch is missing
+    /// before a valid one. An invalid batch at the end is just a torn write.
     pub(super) fn read<'a>(self, half: &'a [u8], mut take: impl FnMut(Entry<'a>)) -> bool {
         let mut end = BLOCK;
         let mut has_gap = false;
@@ -160,7 +160,7 @@ mod tests {
         }
     }
 
-    /// A half with one batch for each piece of data, and where the batches end.
+    /// Builds a half with one batch per item of `data`. Also returns the end offset of each batch.
     fn half(data: &[&[u8]]) -> (Vec<u8>, Vec<usize>) {
         let mut half = HEAD.to_bytes();
         let mut ends = Vec::new();

@@ -1,9 +1,9 @@
-//! The streams whose last messages may have gone with a damaged or missing WAL, or with a power cut
-//! before their flush. *At the start, and in the store's commands.*
+//! Handles streams whose last messages may have been lost with a damaged or missing WAL, or in a
+//! power cut before their fsync. *At startup, and in the store commands.*
 //!
-//! Nothing says how many messages such a stream has acknowledged, but there is a bound. The stream
-//! gets an end mark that lies so far behind its last message. Its log then reports the sequences in
-//! between as lost, and gives none of them again. After a power cut, the stream does both itself.
+//! The number of messages that such a stream acknowledged is unknown, but bounded. The stream gets
+//! an end mark that far beyond its last message. Its log then reports the sequences in between as
+//! lost, and never reuses them. After a power cut, the stream does both itself.
 
 use super::{Failure, Replay};
 use crate::directory::{CHECKPOINT, Found, StoreDirectory};
@@ -21,7 +21,7 @@ use trunkline_wal::DEFERRED_MESSAGES_MAX;
 
 const _: () = assert!(DEFERRED_MESSAGES_MAX <= trunkline_log::EARLY_SEQUENCES_MAX);
 
-/// The directory of such a stream, and its new end mark.
+/// The directory of an affected stream, and its new end mark.
 #[derive(Debug)]
 pub(super) struct Loss {
     stream: PathBuf,
@@ -33,7 +33,7 @@ impl Loss {
     pub(super) fn make_durable(&self) -> Result<(), Failure> {
         let path = self.stream.join(FileNumber::END_MARK.name());
         let write = || {
-            // With a checkpoint, the stream would tell nothing before its first use.
+            // With a checkpoint, the stream would not report the loss until its first use.
             remove_file(&self.stream.join(CHECKPOINT))?;
             let mut options = OpenOptions::new();
             options.write(true).create(true).truncate(false).mode(0o600);
@@ -47,7 +47,7 @@ impl Loss {
 }
 
 impl Replay {
-    /// Whether a power cut may have taken the last messages of the stream in this directory.
+    /// Whether a power cut may have lost the last messages of the stream in this directory.
     pub(crate) fn has_unflushed_end(&self, stream: &Path) -> bool {
         self.losses
             .iter()
@@ -74,7 +74,7 @@ impl Replay {
                 continue;
             }
             let opened = self.look_into(store, &path, &found)?;
-            // A replica gets its messages again from its group, and a mirror from its origin.
+            // A replica refetches its messages from its group, and a mirror from its origin.
             let gives_sequences = Applied::among(&opened.states).is_none()
                 && Entry::read(&opened.states).is_some_and(|it| it.config.mirror.is_none());
             let end_mark = opened
@@ -100,7 +100,7 @@ impl Replay {
         Ok(())
     }
 
-    /// Opens a log as it is after the replay, and changes none of its files.
+    /// Opens a log as it will be after the replay, without modifying its files.
     fn look_into(
         &self,
         store: &StoreDirectory,

@@ -1,15 +1,15 @@
-//! Gives segments what a crash has kept from them, and finds the Raft members of a server. *At the
-//! start, and in the store's commands.*
+//! Crash recovery: writes to the segments what they are missing, and finds a server's Raft members.
+//! *At startup, and in the store commands.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
 //! | `wal` | reads the WALs, and the Raft logs of earlier formats |
 //! | `journal`, `journal_format` | read the journal of earlier formats |
-//! | `losses` | the streams that may have lost messages with a WAL |
-//! | `extents` | what these have of each segment, and how it gets there |
+//! | `losses` | handles streams that may have lost messages with a WAL |
+//! | `extents` | collects each segment's byte ranges, and writes them back |
 //!
-//! Invariant: the bytes of a commit batch are written again only until the marker of the WALs has
-//! moved on. No stream is opened before that, so a replay undoes no later change.
+//! Invariant: a commit batch is replayed only until the WALs' marker advances. No stream is opened
+//! before that, so a replay never undoes a later change.
 
 mod extents;
 pub(crate) mod journal;
@@ -34,21 +34,21 @@ use trunkline_os::logger::Logger;
 use trunkline_os::ownership;
 use trunkline_wal::DIRECTORY;
 
-/// An error, and the file that has caused it.
+/// An error, and the file that caused it.
 pub(crate) type Failure = (PathBuf, io::Error);
 
-/// The content of the files that streams share.
+/// The contents of the files that streams share: the WALs and the journal.
 #[derive(Debug, Default)]
 pub struct Replay {
     store: PathBuf,
-    /// The bytes as the segments store them.
+    /// The bytes in the form in which the segments store them.
     extents: Extents,
-    /// Segments that have gone while the WAL had bytes of them.
+    /// Segments that were removed while the WAL still had bytes for them.
     removed: Vec<PathBuf>,
     directory: WalDirectory,
-    /// Its extents are among the above.
+    /// The result of reading the WALs. Its extents have been moved to `extents`.
     pub(crate) wal: trunkline_wal::Replay,
-    /// The WAL has bytes that fit no segment.
+    /// Whether the WAL has bytes that match no segment.
     has_unused_extents: bool,
     journal_faults: Vec<String>,
     wal_faults: Vec<String>,
@@ -57,8 +57,8 @@ pub struct Replay {
     loss_reports: Vec<String>,
 }
 
-/// Writes to the segments what they may lack, and returns the members. After an error no stream may
-/// be opened: it could lack messages that were acknowledged.
+/// Writes to the segments what they may be missing, and returns the members. After an error, no
+/// stream may be opened, because it could lack acknowledged messages.
 pub(crate) fn replay(
     store: &StoreDirectory,
     logger: &Logger,
@@ -70,10 +70,11 @@ pub(crate) fn replay(
     Ok(replay.wal)
 }
 
-/// The kernel reports once that a write to the file system has failed, however long ago. That may
-/// have been a flush during which the server was killed, so the page cache is not trusted then.
+/// Collects any pending writeback error. The kernel reports a failed write to the file system once,
+/// however old it is. It may stem from an fsync during which the server was killed, so the page
+/// cache is not trusted in that case.
 fn take_earlier_error(store: &Path, logger: &Logger) -> io::Result<()> {
-    // Whatever has been stored is in a directory.
+    // A store without subdirectories holds no data.
     if !fs::read_dir(store)?.flatten().any(|it| it.path().is_dir()) {
         return Ok(());
     }
@@ -101,19 +102,20 @@ fn explain((path, error): Failure) -> String {
     format!("Could not replay the write-ahead log of the store: {path}: {error}{advice}{way_out}")
 }
 
-/// The name of a segment among the extents.
+/// Returns a segment's key in `Extents`.
 fn relative<'a>(store: &Path, path: &'a Path) -> &'a [u8] {
     let relative = path.strip_prefix(store).expect("a path in the store");
     relative.as_os_str().as_bytes()
 }
 
-/// A log removes segments that have extents, but its directory goes only when there are none.
+/// Whether the segment's stream directory exists. A log may remove segments that have extents, but
+/// its directory is removed only when none remain.
 fn has_stream(segment: &Path) -> io::Result<bool> {
     segment.parent().map_or(Ok(false), Path::try_exists)
 }
 
 impl Replay {
-    /// Reads the WALs and the files of earlier formats, and changes nothing.
+    /// Reads the WALs and the files of earlier formats, without modifying anything.
     pub fn read(store: &StoreDirectory) -> Result<Replay, String> {
         let root = store.path();
         let mut journal_faults = Vec::new();
@@ -131,7 +133,7 @@ impl Replay {
         Ok(replay)
     }
 
-    /// Why not all of it can be used.
+    /// Describes the parts that cannot be replayed.
     pub fn faults(&self) -> impl Iterator<Item = &String> {
         self.journal_faults
             .iter()
@@ -139,7 +141,7 @@ impl Replay {
             .chain(&self.loss_reports)
     }
 
-    /// Writes to the segments what they may lack.
+    /// Writes to the segments what they may be missing.
     pub(crate) fn perform(
         &mut self,
         store: &StoreDirectory,
@@ -152,7 +154,7 @@ impl Replay {
         let root = store.path();
         self.directory.clear_remains();
         if !self.wal.spare.is_empty() && reserve::is_low(root) {
-            // The next steps fail if they needed this room.
+            // If this fails, the next steps fail only if they need the space.
             let _ = self.directory.vacate(&self.wal.spare);
             let listed = WalDirectory::list(root);
             self.directory = listed.map_err(|error| (root.join(DIRECTORY), error))?;
@@ -175,14 +177,15 @@ impl Replay {
             tell(&self.journal_faults, Some(&kept), logger);
         }
         removal::remove_file(&path)?;
-        // It flushes also if there was none: a power cut must not undo an earlier removal.
+        // Sync even if there was no journal, so that a power cut cannot undo an earlier removal.
         File::open(&self.store)?.sync_all()
     }
 
-    /// Keeps later starts from writing the extents again. Only members need the files after that.
+    /// Prevents later starts from replaying the extents again. After that, only members need the
+    /// WAL files.
     fn retire_extents(&mut self, store: &StoreDirectory, logger: &Logger) -> io::Result<()> {
         let is_wanted = if store.is_replicated() {
-            // The other servers have what is lost of a member.
+            // The other servers still have whatever a member lost.
             self.has_unused_extents
         } else {
             !self.wal_faults.is_empty()
@@ -206,7 +209,7 @@ impl Replay {
         extents.map_or(&[], Vec::as_slice)
     }
 
-    /// A file as it is after the replay.
+    /// Opens a view of a file as it will be after the replay.
     pub(crate) fn open(
         &self,
         store: &StoreDirectory,
@@ -215,7 +218,7 @@ impl Replay {
         LogFile::of(store, path, Replayed(File::open(path)?, self.of(path)))
     }
 
-    /// Gives the files in the directory `stream` the lengths that they have after the replay.
+    /// Updates `files` to the lengths that they will have after the replay.
     pub(crate) fn lengthen(
         &self,
         store: &StoreDirectory,
@@ -235,7 +238,7 @@ impl Replay {
     }
 }
 
-/// A file, and what a replay adds to it.
+/// A file with the replay's extents overlaid.
 #[derive(Debug)]
 pub(crate) struct Replayed<'a>(File, &'a [Extent]);
 

@@ -1,5 +1,5 @@
-//! Reads the WALs of earlier runs, and the Raft logs of earlier formats. *At the start, and in the
-//! store's commands.*
+//! Reads the WALs of earlier runs, and the Raft logs of earlier formats. *At startup, and in the
+//! store commands.*
 
 use super::extents::Extent;
 use super::{Failure, Replay, has_stream, relative};
@@ -12,7 +12,7 @@ use std::io::{self, ErrorKind};
 use trunkline_wal::{ANCHOR_BYTES, Reader};
 
 impl Replay {
-    /// Adds what the WALs say.
+    /// Adds the contents of the WALs.
     pub(super) fn read_wal(&mut self, store: &StoreDirectory) -> Result<(), Failure> {
         let mut reader = Reader::new(self.directory.run(), store.wal_cipher());
         if self.directory.is_original() {
@@ -60,8 +60,9 @@ impl Replay {
         Ok(())
     }
 
-    /// Returns whether the extent continues its segment. An operator may have restored that from a
-    /// backup. In a copy of the whole store, only the bytes can tell.
+    /// Adds an extent if it continues its segment, and returns whether it does. An operator may
+    /// have restored the segment from a backup. In a copy of the whole store, only the content can
+    /// be compared.
     fn add_extent(
         &mut self,
         store: &StoreDirectory,
@@ -76,7 +77,8 @@ impl Replay {
             file => file?,
         };
         let is_same = identity(&segment.metadata()?) == extent.anchor.identity;
-        // The bytes before it may be among what is missing. The log finds and reports its gaps.
+        // The preceding bytes may be among the missing data. The log detects and reports its own
+        // gaps.
         let may_have_gap = self.wal.damage.iter().any(|damage| {
             let streams = damage.streams.as_ref();
             streams.is_none_or(|streams| streams.contains(&extent.directory.number))

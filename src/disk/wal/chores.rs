@@ -1,4 +1,4 @@
-//! The work that a WAL gives to the workers. *On threads that may wait.*
+//! Executes the background work that a WAL submits to the workers. *On threads that may block.*
 
 use super::directory::{WalDirectory, path_of, shorten};
 use super::file::replace;
@@ -19,15 +19,15 @@ use trunkline_log::FileError;
 use trunkline_os::progress;
 use trunkline_wal::{Chore, ChoreId, DIRECTORY, FileName};
 
-/// A chore on its way to a worker.
+/// A chore queued for a worker.
 #[derive(Debug)]
 pub(crate) struct ChoreJob {
     pub(crate) shard: ShardId,
     pub(super) id: ChoreId,
     pub(super) chore: Chore,
-    /// The file that it zeroes or removes. A shard does not close one, because that may wait.
+    /// The file to zero or remove. Shards never close files, because that may block.
     pub(super) file: Option<Arc<WalFile>>,
-    /// The WAL has no other file.
+    /// Whether this is the WAL's only file.
     pub(super) is_last: bool,
 }
 
@@ -35,7 +35,7 @@ pub(crate) struct ChoreJob {
 #[derive(Debug)]
 pub struct ChoreDone {
     pub(super) id: ChoreId,
-    /// With the file that was made.
+    /// Holds the new file, if one was created.
     pub(super) result: Result<Option<(FileName, WalFile)>, FileError>,
 }
 
@@ -72,7 +72,7 @@ impl ChoreJob {
                 } else if disk.space.room() > file.bytes() {
                     make().inspect_err(|error| disk.report(&path, error))
                 } else {
-                    // The attempt would take the last free space from other writes for a moment.
+                    // The attempt would briefly take the last free space from other writes.
                     Err(ErrorKind::StorageFull.into())
                 }
             }
@@ -91,7 +91,7 @@ impl ChoreJob {
             Chore::Remove(name) => {
                 let path = path_of(root, *name);
                 if let Some(open) = self.file.filter(|_| name.is_early_log()) {
-                    // The kernel may have written back a message that is erased now.
+                    // The kernel may have written back a message that has since been erased.
                     let _ = open.zero_used();
                 }
                 disk.attempt(&path, || {
@@ -136,7 +136,7 @@ impl ChoreJob {
     }
 }
 
-/// Makes the directory of the WALs before the first file of this process.
+/// Creates the WAL directory before this process's first file.
 fn create_directory(disk: &Disk) -> io::Result<()> {
     let is_there = disk.has_wal_directory.lock();
     let mut is_there = is_there.unwrap_or_else(PoisonError::into_inner);

@@ -1,8 +1,9 @@
-//! The directory `%wal`. *At the start, and on threads that may wait.*
+//! The directory `%wal`. *At startup, and on threads that may block.*
 //!
-//! Beside the files of the WALs it has the *marker*, an empty file `run-RUN-IDENTITY`. Segments
-//! have all commit batches of the runs before `RUN`. `IDENTITY` is that of the marker itself, so it
-//! tells a store from its copies. The marker changes by a rename, which needs no space.
+//! Besides the WAL files, it contains the *marker*, an empty file named `run-RUN-IDENTITY`. All
+//! commit batches of runs before `RUN` are in the segments. `IDENTITY` is the marker's own file
+//! identity, which distinguishes a store from its copies. The marker is updated by a rename, which
+//! needs no free space.
 
 use super::witness;
 use crate::removal::{self, DELETED};
@@ -15,22 +16,22 @@ use trunkline_base::cold::SortCold;
 use trunkline_os::progress;
 use trunkline_wal::{BLOCK, DIRECTORY, FileName};
 
-/// The end of the name of a file that is not whole yet.
+/// The suffix of a file that is still being created.
 pub(super) const UNFINISHED: &str = "unfinished";
 
 const READ_BYTES: u32 = 1 << 20;
-/// A block counts as lost when so many reads of it have failed.
+/// Number of failed reads after which a block counts as lost.
 const READ_ATTEMPTS: usize = 8;
 
-/// The content of the directory at one moment.
+/// A snapshot of the directory's contents.
 #[derive(Debug, Default)]
 pub(crate) struct WalDirectory {
     pub(crate) path: PathBuf,
     pub(crate) files: Vec<FileName>,
-    /// The run and the identity in the name of the marker.
+    /// The run and identity in the marker's name.
     marker: Option<(u64, u32)>,
     exists: bool,
-    /// The marker or a file of a WAL is a copy of the one that the server has made.
+    /// Whether the marker or a WAL file is a copy of the one that the server created.
     has_copies: bool,
     unfinished: Vec<PathBuf>,
 }
@@ -49,7 +50,7 @@ pub(crate) fn path_of(store: &Path, file: FileName) -> PathBuf {
     store.join(DIRECTORY).join(file.to_string())
 }
 
-/// Does a [`trunkline_wal::Chore::Shorten`].
+/// Executes a [`trunkline_wal::Chore::Shorten`].
 pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
     let file = File::options()
         .write(true)
@@ -57,12 +58,12 @@ pub(crate) fn shorten(store: &Path, early_log: FileName) -> io::Result<()> {
     file.set_len(early_log.bytes() - BLOCK as u64)
 }
 
-/// Whether an entry of the store is the directory, what a removal has left of it, or a witness.
+/// Whether an entry of the store is the WAL directory, its remains after a removal, or a witness.
 pub(crate) fn is_entry(name: &str) -> bool {
     name.strip_suffix(DELETED).unwrap_or(name) == DIRECTORY || witness::parse(name).is_some()
 }
 
-/// `tar` and `rsync` give a new file the modification time of its original.
+/// Detects copies made by `tar` and `rsync`, which preserve the original's mtime.
 fn is_older_than_its_birth(metadata: &fs::Metadata) -> bool {
     let times = metadata.modified().ok().zip(metadata.created().ok());
     times.is_some_and(|(modified, birth)| modified < birth)
@@ -98,7 +99,7 @@ impl WalDirectory {
         Ok(own)
     }
 
-    /// Makes the directory and its marker, unless they are there.
+    /// Creates the directory and its marker, unless they exist.
     pub(super) fn create(store: &Path) -> io::Result<()> {
         let mut builder = DirBuilder::new();
         builder.recursive(true).mode(0o700);
@@ -113,19 +114,19 @@ impl WalDirectory {
         self.marker.map_or(0, |(run, _)| run)
     }
 
-    /// Whether the store is the one that has written the files, and no copy of it.
+    /// Whether this is the store that wrote the files, rather than a copy.
     pub(crate) fn is_original(&self) -> bool {
         self.marker.is_some() && !self.has_copies
     }
 
-    /// Lets the marker name this run, durably.
+    /// Durably sets the marker to `run`.
     pub(crate) fn mark(&mut self, run: u64) -> io::Result<()> {
         if !self.exists {
             return Ok(());
         }
         let old = self.path.join(marker_name(self.marker.unwrap_or_default()));
         let mut options = OpenOptions::new();
-        // To cut it renews the modification time of a copy.
+        // Truncating updates the mtime of a copied marker.
         options.write(true).create(true).truncate(true).mode(0o600);
         let marker = (run, identity(&options.open(&old)?.metadata()?));
         fs::rename(old, self.path.join(marker_name(marker)))?;
@@ -133,7 +134,7 @@ impl WalDirectory {
         self.sync()
     }
 
-    /// The content of a file, with zeros in the place of blocks that the disk has lost.
+    /// Reads a file, substituting zeros for unreadable blocks.
     pub(crate) fn read(&self, name: FileName) -> io::Result<Vec<u8>> {
         let file = File::open(self.path.join(name.to_string()))?;
         let length = file.metadata()?.len().min(name.bytes());
@@ -161,7 +162,7 @@ impl WalDirectory {
         Ok(content)
     }
 
-    /// Returns whether all that can be read from a file is durable.
+    /// Fsyncs a file. Returns whether everything readable from it is durable.
     pub(crate) fn flush(&self, name: FileName) -> bool {
         let file = File::open(self.path.join(name.to_string()));
         // A file that cannot be opened is reported by its read.
@@ -174,14 +175,14 @@ impl WalDirectory {
         })
     }
 
-    /// Frees the space of files that have nothing that is needed.
+    /// Frees the space of files that hold nothing needed.
     pub(crate) fn vacate(&self, spare: &[FileName]) -> io::Result<()> {
         let path = |name: FileName| self.path.join(name.to_string());
         for name in spare {
             fs::rename(path(*name), path(name.vacated()))?;
         }
         self.sync()?;
-        // An earlier start may have ended between the two steps.
+        // An earlier start may have been interrupted between the two steps.
         let earlier = self.files.iter().filter(|name| name.bytes() == 0);
         spare.iter().chain(earlier).try_for_each(|name| {
             let file = OpenOptions::new().write(true).open(path(name.vacated()));
@@ -189,7 +190,7 @@ impl WalDirectory {
         })
     }
 
-    /// Removes what a crash has left of files that were being made or removed.
+    /// Removes what a crash left of files that were being created or removed.
     pub(crate) fn clear_remains(&self) {
         for path in &self.unfinished {
             let _ = fs::remove_file(path);
@@ -197,7 +198,7 @@ impl WalDirectory {
         let _ = removal::remove_remains(&removal::with_ending(&self.path, DELETED));
     }
 
-    /// Keeps the files under another name for the operator, and returns that.
+    /// Preserves the files in another directory for the operator, and returns its path.
     pub(crate) fn keep_aside(&self) -> io::Result<PathBuf> {
         let kept = removal::name_aside(&self.path)?;
         DirBuilder::new().mode(0o700).create(&kept)?;
@@ -210,7 +211,7 @@ impl WalDirectory {
         Ok(kept)
     }
 
-    /// Removes all files in one step: a part of them would look damaged.
+    /// Removes all files atomically, because a subset would look like damage.
     pub(crate) fn remove(&mut self) -> io::Result<()> {
         if !self.exists {
             return Ok(());
@@ -219,7 +220,8 @@ impl WalDirectory {
         if !self.path.is_symlink() && self.path.metadata()?.dev() == store.metadata()?.dev() {
             return removal::remove(&self.path);
         }
-        // An operator's link or mount point stays. There, the one step is that of the marker.
+        // Keep an operator's symlink or mount point. There, advancing the marker is the atomic
+        // step.
         let next_runs = self.files.iter().map(|name| name.run.saturating_add(1));
         self.mark(next_runs.fold(self.run(), u64::max))?;
         for name in &self.files {

@@ -1,5 +1,5 @@
-//! A file of a WAL. It is written once in advance, so a later write changes no metadata, and is
-//! durable after one request to the disk. *On threads that may wait.*
+//! A WAL file. It is prewritten, so a later write changes no metadata and is durable after a single
+//! disk request. *On threads that may block.*
 
 use super::directory::UNFINISHED;
 use crate::removal::remove_file;
@@ -17,33 +17,36 @@ use std::path::{Path, PathBuf};
 use trunkline_os::progress;
 use trunkline_wal::{BLANK_FILE_HEAD, BLOCK, EARLY_LOG_USUAL_HALF_BYTES};
 
-/// Zeros that are written at once. Batches may wait in the disk behind each piece.
+/// Size of each write of zeros. Batches may queue in the disk behind each one.
 const ZEROS_BYTES: usize = 256 << 10;
 
-/// The types of ext4 and XFS, which are known to flush a direct write with `O_DSYNC` just once.
-/// btrfs does it twice. Those that pass writes on to a server or a program may drop the flag.
+/// The magic numbers of ext4 and XFS, which are known to flush a direct `O_DSYNC` write only once.
+/// btrfs flushes twice. File systems that forward writes to a server or a program may drop the
+/// flag.
 const DIRECT_FILE_SYSTEMS: [u32; 2] = [0xef53, 0x5846_5342];
 const BTRFS: u32 = 0x9123_683e;
-/// The types of btrfs, ZFS, overlay and tmpfs. Like ext4 and XFS, they never renumber an inode.
+/// The magic numbers of btrfs, ZFS, overlayfs and tmpfs. Like ext4 and XFS, they never renumber an
+/// inode.
 const OTHER_LOCAL_FILE_SYSTEMS: [u32; 4] = [BTRFS, 0x2fc1_2fc1, 0x794c_7630, 0x0102_1994];
 
-/// An open file of a WAL.
+/// An open WAL file.
 #[derive(Debug)]
 pub struct WalFile {
     file: File,
-    /// It is open with `O_DIRECT` and `O_DSYNC`. Otherwise a write needs a flush.
+    /// Whether the file is open with `O_DIRECT` and `O_DSYNC`. Otherwise a write needs an fsync.
     is_direct: bool,
     path: PathBuf,
     inode: Option<u64>,
 }
 
 impl WalFile {
-    /// Makes a blank file, durably. After a failure there is none.
+    /// Durably creates a blank file. On failure, no file is left.
     pub fn make(path: &Path, bytes: u64) -> io::Result<WalFile> {
         WalFile::make_with(path, bytes, true)
     }
 
-    /// Unless it `is_prewritten`, its space is only allocated, where direct writes can use that.
+    /// Like `make`. Unless `is_prewritten`, the space is only allocated, where direct writes can
+    /// use that.
     pub(super) fn make_with(path: &Path, bytes: u64, is_prewritten: bool) -> io::Result<WalFile> {
         let directory = File::open(path.parent().expect("the file is in the store"))?;
         let kind = u32::try_from(rustix::fs::fstatfs(&directory)?.f_type);
@@ -59,10 +62,12 @@ impl WalFile {
                 return Err(ErrorKind::InvalidInput.into());
             }
             if kind == Ok(BTRFS) {
-                // Otherwise each write gets new blocks and changes metadata. That is only slower.
+                // Otherwise each write would get new blocks and change metadata. A failure here
+                // only costs speed.
                 let _ = ioctl_setflags(&filled, IFlags::NOCOW);
             }
-            // Some file systems take only direct writes that are longer than a batch may be.
+            // Probe with one block, because some file systems require direct writes larger than the
+            // smallest batch.
             write_blank(&filled, BLOCK as u64)?;
             if is_prewritten
                 || !is_direct
@@ -93,14 +98,14 @@ impl WalFile {
         })
     }
 
-    /// Makes an early log, whose pages stay in the cache. After a failure there is none.
+    /// Creates an early log, whose pages stay in the page cache. On failure, no file is left.
     pub(super) fn make_cached(path: &Path, bytes: u64) -> io::Result<WalFile> {
         let fill = |file: &File| {
             match fallocate(file, FallocateFlags::empty(), 0, bytes) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
                 allocated => allocated?,
             }
-            // Only the parts that are always in use get their pages in advance.
+            // Populate pages in advance only for the parts that are always in use.
             let half = bytes / 2;
             let usual = half.min(EARLY_LOG_USUAL_HALF_BYTES as u64);
             zero_by_blocks(file, 0..usual)?;
@@ -115,17 +120,18 @@ impl WalFile {
         })
     }
 
-    /// Gives bytes to the kernel, and does not flush them.
+    /// Writes to the page cache, without an fsync.
     pub(super) fn write_cached(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         self.file.write_all_at(bytes, offset)
     }
 
-    /// Its descriptor, if a single write to it is durable.
+    /// The file's descriptor, if a single write to it is durable.
     pub fn direct(&self) -> Option<BorrowedFd<'_>> {
         self.is_direct.then(|| self.file.as_fd())
     }
 
-    /// Writes aligned blocks durably. It fails if a start would not find them.
+    /// Durably writes aligned blocks. Fails if the file was removed or replaced, since startup
+    /// would not find them.
     pub fn write(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
         if self
             .inode
@@ -139,13 +145,13 @@ impl WalFile {
         self.flush()
     }
 
-    /// Overwrites its first bytes durably.
+    /// Durably blanks the first `bytes` of the file.
     pub(super) fn zero(&self, bytes: u64) -> io::Result<()> {
         write_blank(&self.file, bytes)?;
         self.flush()
     }
 
-    /// Overwrites the parts of an early log that have ever been written, durably.
+    /// Durably zeroes the parts of an early log that have ever been written.
     pub(super) fn zero_used(&self) -> io::Result<()> {
         let mut end = 0;
         loop {
@@ -167,21 +173,21 @@ impl WalFile {
     }
 }
 
-/// Whether writes to this file of a WAL bypass the page cache.
+/// Whether writes to this WAL file bypass the page cache.
 pub(crate) fn has_direct_writes(path: &Path) -> bool {
     let kind = rustix::fs::statfs(path).map(|it| u32::try_from(it.f_type));
     matches!(kind, Ok(Ok(kind)) if DIRECT_FILE_SYSTEMS.contains(&kind)) && honours_o_direct(path)
 }
 
-/// ext4 with `data=journal` accepts `O_DIRECT`, but uses the page cache. Linux reports that since
-/// 6.1. On older kernels, the type of the file system decides alone.
+/// ext4 with `data=journal` accepts `O_DIRECT`, but still uses the page cache. Linux reports this
+/// since 6.1. On older kernels, the file system type alone decides.
 fn honours_o_direct(path: &Path) -> bool {
     statx(CWD, path, AtFlags::empty(), StatxFlags::DIOALIGN).is_ok_and(|it| {
         it.stx_mask & StatxFlags::DIOALIGN.bits() == 0 || it.stx_dio_offset_align > 0
     })
 }
 
-/// Makes or replaces a file in one durable step.
+/// Creates or replaces a file atomically and durably.
 pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io::Result<File> {
     let unfinished = path.with_extension(UNFINISHED);
     let mut options = OpenOptions::new();
@@ -199,13 +205,15 @@ pub(super) fn replace(path: &Path, fill: impl Fn(&File) -> io::Result<()>) -> io
     directory.sync_all().map(|()| file)
 }
 
-/// It asks for no times, because the next write would then have to change the inode.
+/// Returns the inode number. Timestamps are not requested, because the next write would then have
+/// to update the inode.
 fn inode_at(path: &Path) -> Option<u64> {
     let found = statx(CWD, path, AtFlags::STATX_DONT_SYNC, StatxFlags::INO);
     found.ok().map(|it| it.stx_ino)
 }
 
-/// A longer write would make large folios, in which each small change costs more.
+/// Zeroes a range block by block. Larger writes would create large folios, which make each small
+/// change more expensive.
 fn zero_by_blocks(file: &File, range: Range<u64>) -> io::Result<()> {
     let mut blocks = range.step_by(BLOCK);
     blocks.try_for_each(|offset| file.write_all_at(&[0; BLOCK], offset))
@@ -230,7 +238,7 @@ mod journal_tests {
     use super::*;
     use std::process::Command;
 
-    /// Runs itself again in a mount namespace of its own, in which the image is mounted.
+    /// Re-executes itself in a private mount namespace, in which the image is mounted.
     #[test]
     #[ignore = "needs root"]
     fn ext4_with_journalled_data_has_no_direct_writes() {

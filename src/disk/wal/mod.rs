@@ -1,14 +1,14 @@
-//! The files of the write-ahead logs (WALs). The crate `wal` decides what is in them.
+//! The files of the write-ahead logs (WALs). The `wal` crate decides what they contain.
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `directory` | lists, reads and removes the files, and keeps the marker of the run |
-//! | `file` | makes a file, and writes to it durably |
-//! | `witness` | the file by which a start knows that a WAL is missing |
-//! | `page_cache` | whether the kernel still has what was not flushed |
-//! | `chores` | does the work that a WAL gives to the workers |
-//! | `writer` | has the open files of one shard's WAL, and says who writes each batch |
-//! | `thread` | writes the batches of one shard's WAL, or those of its early log |
+//! | `directory` | lists, reads and removes the files, and maintains the run marker |
+//! | `file` | creates a file, and writes to it durably |
+//! | `witness` | the file by which startup detects a missing WAL |
+//! | `page_cache` | detects whether the kernel still has unsynced data |
+//! | `chores` | executes the background work that a WAL submits to the workers |
+//! | `writer` | owns the open files of one shard's WAL, and decides who writes each batch |
+//! | `thread` | writes the batches of one shard's WAL or early log |
 
 pub(crate) mod chores;
 pub(crate) mod directory;

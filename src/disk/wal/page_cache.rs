@@ -1,5 +1,5 @@
-//! Tells whether the kernel still has what an earlier process has written without a flush. *At the
-//! start.*
+//! Detects whether the page cache still holds what an earlier process wrote without an fsync. *At
+//! startup.*
 
 use crate::work::identity;
 use rustix::fs::{major, minor};
@@ -9,8 +9,9 @@ use std::path::Path;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_wal::DIRECTORY;
 
-/// A number that changes with each boot, when the volume of the WALs is attached or mounted anew,
-/// and in a copy of the store. It stays when only a process or a container starts. 0: unknown.
+/// Returns an id for the store's page cache, or 0 if unknown. It changes with each boot, when the
+/// WALs' volume is reattached or remounted, and in a copy of the store. It survives restarting a
+/// process or container.
 pub fn page_cache_of(store: &Path) -> u64 {
     let (Ok(mut facts), Ok(own)) = (
         fs::read("/proc/sys/kernel/random/boot_id"),
@@ -30,14 +31,15 @@ pub fn page_cache_of(store: &Path) -> u64 {
         major(device),
         minor(device)
     )) {
-        // A partition has the number of its disk.
+        // A partition uses its disk's sequence number.
         let read = |name| fs::read(block.join(name));
         facts.extend(
             read("diskseq")
                 .or_else(|_| read("../diskseq"))
                 .unwrap_or_default(),
         );
-        // These file systems get a new node with each mount. A container's own mounts add none.
+        // These file systems get a new sysfs node with each mount. A container's own mounts add
+        // none.
         for kind in ["/sys/fs/ext4", "/sys/fs/xfs"] {
             let node = Path::new(kind).join(block.file_name().unwrap_or_default());
             facts.extend(node.metadata().map_or(0, |it| it.ino()).to_le_bytes());
@@ -48,7 +50,8 @@ pub fn page_cache_of(store: &Path) -> u64 {
     fnv_1a_64(&facts).max(1)
 }
 
-/// btrfs hides its devices, and has its node under its UUID. `statfs` has a digest of that.
+/// Finds the inode of a btrfs file system's sysfs node. btrfs hides its devices, and names the node
+/// after its UUID, of which `statfs` returns a digest.
 fn btrfs_node(store: &Path) -> Option<u64> {
     let id = rustix::fs::statvfs(store).ok()?.f_fsid;
     let is_own = |node: &fs::DirEntry| {

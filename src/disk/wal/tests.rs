@@ -1,4 +1,4 @@
-//! A real WAL on real files, and the start that follows it.
+//! Tests of a real WAL on real files, and of the startup that follows.
 
 use super::WalWriter;
 use crate::directory::StoreDirectory;
@@ -24,7 +24,7 @@ const SHARD: ShardId = ShardId(0);
 const STREAM: u64 = 7;
 const NOW: Now = Now::ZERO;
 
-/// A shard with one stream. To drop it is a crash.
+/// A shard with one stream. Dropping it simulates a crash.
 struct Stage {
     wal: Wal<()>,
     writer: WalWriter,
@@ -71,7 +71,7 @@ impl Stage {
         }
     }
 
-    /// Does all work that needs no time to pass.
+    /// Runs all work that does not depend on time passing.
     fn settle(&mut self) {
         let mut out = 0;
         self.log.flush();
@@ -96,7 +96,7 @@ impl Stage {
         }
     }
 
-    /// Returns whether a result will come.
+    /// Starts an output. Returns whether a result will follow.
     fn begin(&mut self, output: Output<()>) -> bool {
         match output {
             Output::File((), order) => {
@@ -124,7 +124,7 @@ impl Stage {
         true
     }
 
-    /// Returns how many results have come.
+    /// Waits for the next completion. Returns how many results it carried.
     fn take_result(&mut self) -> usize {
         match self.done.recv().expect("a result") {
             Done::Files(all) => {
@@ -194,7 +194,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
             suspicion: trunkline_wal::Suspicion::None,
             commit: 4,
             base: (4, 1),
-            // The cluster 1 and the group 2, whose only member is on the server 1 and votes.
+            // Cluster 1, group 2, whose only member is a voter on server 1.
             head: vec![1, 2, 1, 3, 1, 1].into(),
         },
         entries: vec![Entry {
@@ -217,7 +217,7 @@ fn a_member_outlasts_a_start_and_a_downgrade() {
     let expected = [(STREAM, member)];
     assert_eq!(members(&store), expected);
     drop(stage);
-    // The lock ends with the last thread of the store.
+    // The lock is released when the store's last thread exits.
     while Arc::strong_count(&store) > 1 {
         std::thread::yield_now();
     }

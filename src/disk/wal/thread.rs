@@ -1,9 +1,8 @@
-//! A thread that writes the batches of one shard's WAL, or those of its early log. *Hot path.*
+//! A thread that writes the batches of one shard's WAL or early log. *Hot path.*
 //!
-//! Even a write to the page cache can wait for the disk: for a page that the kernel has dropped,
-//! for the journal, or while the file system is frozen. So the early log has a thread too. That
-//! runs on the shard's core while the shard waits, which costs a third of a wake-up on another
-//! core.
+//! Even a write to the page cache can block on the disk: for an evicted page, for the journal, or
+//! while the file system is frozen. The early log therefore has a thread too. It runs on the
+//! shard's core while the shard waits, which costs a third as much as a wakeup on another core.
 
 use super::directory::path_of;
 use super::{WalFile, witness};
@@ -18,14 +17,14 @@ use trunkline_os::machine::cores::{self, Core};
 use trunkline_os::work_queue::WorkQueue;
 use trunkline_wal::Write;
 
-/// The longest time for which a shard waits for a write to the page cache, which takes
-/// microseconds. Until a slower one is done, acknowledgements wait for the flush.
+/// Maximum time that a shard waits for a write to the page cache, which normally takes
+/// microseconds. Until a slower write completes, acks wait for the fsync.
 const WAIT_MAX: Duration = Duration::from_millis(1);
 
 /// Extra wait per KiB of a batch, which allows for copying it into the page cache.
 const WAIT_PER_KIB: Duration = Duration::from_micros(2);
 
-/// The way to a thread.
+/// The channel between a shard and its writer thread.
 pub(crate) type Handover = WorkQueue<WriterThread>;
 
 #[derive(Debug, Default)]
@@ -33,33 +32,34 @@ pub(crate) struct WriterThread {
     pub(crate) is_running: bool,
     waiting: Option<WriteJob>,
     shard: Shard,
-    /// For the shard that waits.
+    /// The result, for a shard that is waiting for it.
     result: Option<Done>,
 }
 
-/// What the shard does while its batch is out.
+/// What the shard is doing while its batch is in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Shard {
     #[default]
     GoesOn,
-    /// It has woken the thread, and looks for the result next.
+    /// The shard has woken the thread, and is about to poll for the result.
     Looks(Core),
     Sleeps(Core),
 }
 
-/// A batch on its way to a thread.
+/// A batch to be written by a thread.
 #[derive(Debug)]
 pub(crate) struct WriteJob {
     file: Arc<WalFile>,
     write: Write,
-    /// No batch of its WAL is durable yet.
+    /// Whether the WAL has no durable batch yet.
     pub(crate) is_first: bool,
 }
 
-/// Gives a batch to a thread. If it `is_awaited`, returns the result of a quick write.
+/// Hands a batch to the thread. If `is_awaited`, waits briefly and returns the result if it is
+/// ready.
 ///
 /// # Errors
-/// Gives the batch back if the thread does not run.
+/// Returns the batch if the thread is not running.
 pub(super) fn give(
     handover: &Handover,
     job: WriteJob,
@@ -87,7 +87,7 @@ pub(super) fn give(
     Ok(thread.work.result.take())
 }
 
-/// The life of a thread.
+/// The writer thread's main loop.
 pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done)) {
     let mut own_core = None;
     let take = |thread: &mut WriterThread| Some((thread.waiting.take()?, thread.shard));
@@ -95,7 +95,7 @@ pub(crate) fn write_batches(disk: &Disk, handover: &Handover, done: impl Fn(Done
         if let Shard::Looks(core) | Shard::Sleeps(core) = shard
             && own_core.replace(core) != Some(core)
         {
-            // On another core, it is only slower.
+            // If pinning fails, the write is only slower.
             let _ = cores::pin_this_thread(core);
         }
         let result = job.perform(disk);
@@ -130,7 +130,8 @@ impl WriteJob {
         } else {
             self.write_durably(disk)
         };
-        // The worker that removes the file must be the one that closes it.
+        // Drop this reference first, so that the worker that removes the file is the one that
+        // closes it.
         drop(self.file);
         Done::Written(self.write, result.map_err(|it| meaning(&it)))
     }
@@ -158,7 +159,7 @@ impl WriteJob {
             result
         })?;
         if self.is_first {
-            // A failure is logged. It must not keep a member on a full disk from voting.
+            // A failure is only logged. It must not prevent a member on a full disk from voting.
             let id = (write.file.run, write.file.wal);
             let _ = disk.attempt(store, || witness::create(store, id));
             disk.reserve.note_change();

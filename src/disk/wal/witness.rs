@@ -1,11 +1,10 @@
-//! The *witness* of a WAL: a small file `%needs-wal-RUN-ID` in the store. *On threads that may
-//! wait.*
+//! A WAL's *witness*: a small file `%needs-wal-RUN-ID` in the store. *On threads that may block.*
 //!
-//! A WAL whose files are gone or zeroed looks like one that has never been written. The witness
-//! tells them apart, and stands outside `%wal` so that it outlasts the loss of that directory.
+//! A WAL whose files are missing or zeroed looks like one that was never written. The witness
+//! distinguishes the two. It lives outside `%wal`, so that it survives the loss of that directory.
 //!
-//! Invariant: a WAL with a witness has a durable batch. It gets the witness before its first batch
-//! is reported, and loses it before its last file goes.
+//! Invariant: a WAL with a witness has a durable batch. The witness is created before the first
+//! batch is reported durable, and removed before the last file.
 
 use crate::removal::remove_file;
 use std::fs::{self, File, OpenOptions};
@@ -13,11 +12,11 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The run and the id of a WAL.
+/// A WAL's run and id.
 pub(crate) type WalId = (u64, u64);
 
 const PREFIX: &str = "%needs-wal-";
-/// Only its name counts. But scripts that tidy up remove empty files.
+/// Only the file's name matters, but cleanup scripts tend to remove empty files.
 const CONTENT: &[u8] =
     b"Do not remove %wal or this file: acknowledged messages may be only there.\n";
 
@@ -42,7 +41,7 @@ pub(crate) fn list(store: &Path) -> io::Result<Vec<WalId>> {
 pub(super) fn create(store: &Path, id: WalId) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.write(true).create(true).truncate(false).mode(0o600);
-    // A full disk may take only the name.
+    // On a full disk, only the name may be stored.
     let _ = options.open(store.join(name(id)))?.write_all(CONTENT);
     File::open(store)?.sync_all()
 }

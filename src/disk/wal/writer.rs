@@ -1,10 +1,10 @@
-//! The disk as the WAL of one shard sees it. *Hot path, on the shard.* Nothing here waits for the
+//! The disk interface of one shard's WAL. *Hot path, on the shard.* Nothing here blocks on the
 //! disk.
 //!
-//! In a cluster, a shard writes on its ring if it can. Otherwise a thread does, which a shard gets
-//! when it first needs one. That thread also repeats a write that has failed on the ring, so it
-//! alone deals with errors and with the reserve. The workers write the first batch, and all others
-//! for as long as no thread can be started.
+//! In a cluster, a shard writes through its io_uring if it can. Otherwise a dedicated thread
+//! writes, which is started when first needed. That thread also retries writes that failed on the
+//! ring, so it alone handles errors and the reserve. The workers write the first batch, and all
+//! others for as long as no thread can be started.
 
 use super::WalFile;
 use super::chores::{ChoreDone, ChoreJob};
@@ -19,19 +19,19 @@ use trunkline_base::ids::ShardId;
 use trunkline_log::{FileError, StreamDirectory};
 use trunkline_wal::{Chore, ChoreId, FileName, Write};
 
-/// The files of one WAL, and the accounts of its writes.
+/// The open files of one WAL, and the statistics of its writes.
 #[derive(Debug)]
 pub struct WalWriter {
     shard: ShardId,
     shared: Arc<Shared>,
     files: BTreeMap<FileName, Arc<WalFile>>,
     thread: Arc<Handover>,
-    /// The early log has its own, because the other one spends its time in flushes.
+    /// The early log has its own thread, because the other one spends its time in fsyncs.
     early_thread: Arc<Handover>,
     has_written: bool,
-    /// When the write that is out has begun.
+    /// When the in-flight write started.
     begun: Now,
-    /// The monitor shows these.
+    /// The statistics last published to the monitor.
     figures: trunkline_wal::Figures,
     fault: Option<FileError>,
 }
@@ -68,15 +68,15 @@ impl WalWriter {
         disk.space.end_commit_batch();
     }
 
-    /// The file of a batch. It stays open while the batch is out.
+    /// Returns a batch's file, which stays open while the batch is in flight.
     fn file_of(&self, write: &Write) -> &Arc<WalFile> {
         let file = self.files.get(&write.file);
         file.expect("a WAL writes only to the files that it has")
     }
 
-    /// The descriptor for a write on the shard's ring, unless the thread is to write the batch. The
-    /// ring takes less processor time, which counts on each replica. On a single server, the thread
-    /// gives waiting clients the higher rate.
+    /// Returns the descriptor for a write on the shard's ring, or `None` if the thread should write
+    /// the batch. The ring uses less CPU time, which matters on every replica. On a standalone
+    /// server, the thread gives waiting clients higher throughput.
     pub fn for_ring(&self, write: &Write) -> Option<BorrowedFd<'_>> {
         let is_replicated = self.shared.disk.store.is_replicated();
         self.file_of(write)
@@ -84,14 +84,14 @@ impl WalWriter {
             .filter(|_| is_replicated && self.has_written)
     }
 
-    /// Has a thread write a batch of the early log, and gives it the shard's core for a moment.
-    /// Without a result here, it comes as a [`Done::Written`].
+    /// Submits an early log batch to its thread, and briefly yields the shard's core to it. If no
+    /// result is returned, it arrives later as a [`Done::Written`].
     pub fn write_early(&mut self, write: Write) -> Option<Done> {
         let job = WriteJob::new(self.file_of(&write), write, false);
         self.give(job, &self.early_thread, true)
     }
 
-    /// Has the thread write a batch. The result is a [`Done::Written`].
+    /// Submits a batch to the writer thread. The result arrives as a [`Done::Written`].
     pub fn write_on_thread(&mut self, write: Write) {
         let job = WriteJob::new(self.file_of(&write), write, !self.has_written);
         self.give(job, &self.thread, false);
@@ -105,7 +105,7 @@ impl WalWriter {
         })
     }
 
-    /// Has a worker do a chore. The result is a [`Done::Chore`].
+    /// Submits a chore to the workers. The result arrives as a [`Done::Chore`].
     pub fn begin_chore(&mut self, id: ChoreId, chore: Chore) {
         let file = match &chore {
             Chore::Zero { file, .. } => self.files.get(file).cloned(),
@@ -116,7 +116,7 @@ impl WalWriter {
             | Chore::RemoveEarlier { .. }
             | Chore::Append { .. } => None,
         };
-        // Batches may wait for it, so a disk that does not finish it stands still.
+        // Batches may be waiting for the chore, so count it when detecting a stalled disk.
         self.shared.disk.space.begin_commit_batch();
         self.shared.give_to_worker(Task::Chore(ChoreJob {
             shard: self.shard,
@@ -127,7 +127,7 @@ impl WalWriter {
         }));
     }
 
-    /// Returns the arguments for the WAL.
+    /// Registers a completed chore, and returns the id and result to pass to the WAL.
     pub fn chore_done(&mut self, done: ChoreDone) -> (ChoreId, Result<(), FileError>) {
         self.shared.disk.space.end_commit_batch();
         let result = done.result.map(|made| {
@@ -137,14 +137,14 @@ impl WalWriter {
         (done.id, result)
     }
 
-    /// The room on the disk of a member of a cluster. A single server needs no such limit: on a
-    /// disk with little room, its commit batches do not go through the WAL.
+    /// The free space on a clustered server's disk. A standalone server needs no such limit,
+    /// because its commit batches bypass the WAL when space is low.
     pub fn disk_room(&self) -> Option<u64> {
         let disk = &self.shared.disk;
         disk.store.is_replicated().then(|| disk.space.room())
     }
 
-    /// Lets the monitor and the streams see the present state of the WAL.
+    /// Publishes the WAL's current state to the monitor and the streams.
     pub fn show(&mut self, figures: trunkline_wal::Figures, fault: Option<FileError>) {
         let shown = &self.shared.disk.figures;
         if figures != self.figures {
@@ -154,13 +154,13 @@ impl WalWriter {
             self.figures = figures;
         }
         if std::mem::replace(&mut self.fault, fault) != fault {
-            // The fault is that of no stream, and no stream has such a number.
+            // The fault belongs to no stream, so use a number that no stream has.
             let nameless = Arc::new(StreamDirectory {
                 account: String::new(),
                 stream: String::new(),
                 number: u64::MAX - u64::from(self.shard.0),
             });
-            // A fault counts when it is repeated.
+            // A fault is reported only once it repeats.
             (0..2).for_each(|_| shown.faults.note(&nameless, fault));
         }
     }
