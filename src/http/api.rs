@@ -1,9 +1,9 @@
-//! The requests of the HTTP gateway. `openapi.json` describes them.
+//! Routes and handles the requests of the HTTP gateway, which `openapi.json` describes.
 //!
 //! Invariants
-//! - A body is read only after the login.
-//! - A request from a page whose origin is not listed has no effect. CORS alone would only hide the
-//!   response, and browsers send passwords and certificates by themselves.
+//! - A body is read only after authentication.
+//! - A request from a page whose origin is not allowed has no effect. CORS alone would only hide
+//!   the response, and browsers attach passwords and certificates automatically.
 
 use super::buckets::Key;
 use super::message::{self, Content, Word};
@@ -25,7 +25,7 @@ const DESCRIPTION: &str = include_str!("openapi.json");
 const TIMEOUT: Duration = Duration::from_secs(5);
 const TIMEOUT_MAX: Duration = Duration::from_secs(300);
 
-/// What a request asks for.
+/// The operation that a request maps to.
 enum Route {
     Description,
     Subscribe(Word, Option<Word>),
@@ -34,7 +34,7 @@ enum Route {
     Call(Call),
 }
 
-/// A request after which its session is free again.
+/// An operation after which the session can be reused.
 enum Call {
     Publish(Word),
     Request(Word, ReplyOptions),
@@ -100,7 +100,8 @@ async fn perform(
     body: &mut Incoming,
     client: &HttpClient,
 ) -> Result<Response, Failure> {
-    // A foreign page can embed a URL without naming its origin, and take the messages of a queue.
+    // A foreign page can embed a URL without sending an `Origin`, and could thereby consume a
+    // queue's messages.
     let mode = text(head, HeaderName::from_static("sec-fetch-site"));
     if matches!(mode, Some("cross-site" | "same-site"))
         && !head.headers.contains_key(header::ORIGIN)
@@ -257,7 +258,8 @@ fn options_of(
     })
 }
 
-/// The arguments with these names. Any other is an error: a mistyped one must not be ignored.
+/// Extracts the query parameters with the given names. Any other parameter is an error, so that a
+/// typo is not silently ignored.
 fn arguments<'a, const N: usize>(
     head: &'a Parts,
     names: [&str; N],
@@ -280,7 +282,7 @@ fn decoded(text: &str) -> Result<Cow<'_, str>, Failure> {
         .map_err(|_| Failure::bad("the path is not UTF-8"))
 }
 
-/// The value of a header. One that is not ASCII is empty.
+/// The value of a header. A non-ASCII value is returned as an empty string.
 pub(super) fn text(head: &Parts, name: HeaderName) -> Option<&str> {
     head.headers
         .get(name)

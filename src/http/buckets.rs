@@ -1,6 +1,6 @@
-//! The keys of key-value buckets as resources of HTTP. The revision of a value is its `ETag`.
+//! Exposes the keys of key-value buckets as HTTP resources. A value's revision is its `ETag`.
 //!
-//! The gateway uses the subjects and headers of the client libraries (ADR-8), so the same
+//! The gateway uses the same subjects and headers as the client libraries (ADR-8), so the same
 //! permissions apply.
 
 use super::api::text;
@@ -15,7 +15,7 @@ use hyper::{Method, StatusCode};
 use serde_json::{Value, json};
 use trunkline_net::conversation::ReceivedMessage;
 
-/// Errors of JetStream.
+/// JetStream API error codes.
 const NO_MESSAGE: u64 = 10037;
 const NO_STREAM: u64 = 10059;
 
@@ -84,7 +84,8 @@ impl Key {
         ))
     }
 
-    /// The revision that the key must have when the stream takes the change.
+    /// Translates `If-Match` or `If-None-Match` into the revision that the key must have when the
+    /// stream applies the change.
     async fn expected(&self, head: &Parts, session: &mut Session) -> Result<Option<u64>, Failure> {
         let invalid =
             || Failure::bad("expected either If-Match with a revision or *, or If-None-Match: *");
@@ -131,7 +132,8 @@ impl Key {
             }
             Some(message) => {
                 refusals::check_status(&message)?;
-                // A publisher may have stored a header of this name. The stream's own is the last.
+                // A publisher may have stored a header with this name. The one added by the stream
+                // comes last.
                 let revision =
                     message::header(&message, "Nats-Sequence").and_then(|text| text.parse().ok());
                 Ok(Entry {
@@ -170,7 +172,7 @@ impl Entry {
     }
 }
 
-/// Whether a message says that its key has no value.
+/// Whether the message is a delete, purge or expiry marker.
 pub(super) fn is_deletion(message: &ReceivedMessage) -> bool {
     let header = |name| message::header(message, name);
     matches!(header("KV-Operation"), Some("DEL" | "PURGE"))
@@ -191,8 +193,8 @@ pub(super) fn check_names(bucket: &str, key: &str) -> Result<(), Failure> {
     }
 }
 
-/// The JSON of an answer of JetStream about a bucket or a stream, as `what` says. A missing message
-/// is no error.
+/// Parses a JetStream response. `what` is "bucket" or "stream", for error messages. A missing
+/// message is not an error.
 pub(super) fn answer(reply: Option<ReceivedMessage>, what: &str) -> Result<Value, Failure> {
     let missing = || Failure::new(StatusCode::NOT_FOUND, format!("no such {what}"));
     let answer: Value =

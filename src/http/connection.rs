@@ -1,7 +1,8 @@
-//! One HTTP connection: TLS, then HTTP/1.1 or HTTP/2, as the client has asked in its handshake.
+//! Serves one HTTP connection: TLS, then HTTP/1.1 or HTTP/2 as negotiated by ALPN.
 //!
-//! On the WebSocket port, this thread only peeks at the ClientHello. If the client does not ask for
-//! HTTP/2, a shard gets the untouched socket. So those clients pay nothing for each message.
+//! On the WebSocket port, this thread only peeks at the ClientHello. If the client does not offer
+//! HTTP/2, the untouched socket is handed to a shard, so those clients pay no extra cost per
+//! message.
 
 use super::{HttpClient, api, console, unread, websocket};
 use futures_lite::future::or;
@@ -28,27 +29,28 @@ use trunkline_protocols::wire::handshake::Refusal;
 use trunkline_protocols::wire::tls::{HTTP2, handshake};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
-/// Bytes of a ClientHello that are looked at.
+/// Maximum number of ClientHello bytes to peek at.
 const HELLO_BYTES_MAX: usize = 16 * 1024;
-/// How long a connection may be without a whole request.
+/// How long a connection may go without a complete request.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// Requests and WebSockets on one connection with HTTP/2, and the bytes that may wait for each.
+/// Maximum number of concurrent requests and WebSockets on an HTTP/2 connection. `STREAM_BYTES`
+/// limits the bytes buffered for each.
 const STREAMS_MAX: u32 = 100;
 const STREAM_BYTES: u16 = u16::MAX;
 
-/// Serves until the client or a limit ends the connection.
+/// Serves the connection until the client closes it or a limit is hit.
 pub(super) async fn serve(stream: TcpStream, client: HttpClient, permit: &Rc<ConnectionPermit>) {
     let limit = client.policy.websocket.as_ref().map(|own| own.timeout());
     let failures = client.failures.clone();
     let served = or(try_serve(stream, client, permit), late(limit, permit)).await;
     if served.is_err() {
-        // Browsers leave connections idle, and probes speak other protocols.
+        // Count this as expected: browsers leave connections idle, and probes use other protocols.
         let text = "an HTTP connection is broken, idle, or has sent no valid request";
         failures.count_close("http_connection", text, true);
     }
 }
 
-/// Returns only if the first request has not come within `limit`.
+/// Completes, with a timeout error, only if the first request has not arrived within `limit`.
 async fn late(limit: Option<Duration>, permit: &ConnectionPermit) -> io::Result<()> {
     if let Some(limit) = limit {
         let before = permit.idle_period();
@@ -89,7 +91,7 @@ async fn try_serve(
     };
     let accepted = match accepted {
         Ok(stream) => handshake::accepted(&tls, stream.get_ref().1).map(|it| (it, stream)),
-        // A probe of a load balancer only connects and leaves.
+        // A load balancer's probe just connects and disconnects.
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(error),
         Err(error) => {
             let cause = error.get_ref();
@@ -114,7 +116,7 @@ async fn try_serve(
     or(revoked, talk(stream, is_http2, client, permit)).await
 }
 
-/// Whether the ClientHello offers HTTP/2. It stays in the socket.
+/// Peeks at the ClientHello, without consuming it, to see whether it offers HTTP/2.
 async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
     stream.readable().await?;
     let mut bytes = vec![0; HELLO_BYTES_MAX];
@@ -132,10 +134,10 @@ async fn wants_http2(stream: &TcpStream) -> io::Result<bool> {
                     .is_some_and(|mut names| names.any(|name| name == HTTP2)));
             }
             Ok(None) if (1..bytes.len()).contains(&len) => {}
-            // The shard says what is wrong with it.
+            // Leave it to the shard to report the error.
             Ok(None) | Err(_) => return Ok(false),
         }
-        // The socket is readable already, so nothing tells when more has come.
+        // Poll with backoff: the socket is already readable, so no event signals more data.
         sleep(pause).await;
         pause *= 2;
     }
@@ -167,7 +169,8 @@ async fn talk(
                 }
                 (_, None) => {
                     let mut response = api::answer(request, &mut body, &client).await;
-                    // A client that never reads a whole body counts as idle.
+                    // Only a streaming response keeps the connection active. A client that never
+                    // reads a complete body counts as idle.
                     if response.body().is_stream() {
                         response.body_mut().asked_by(asking);
                     }

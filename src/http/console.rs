@@ -1,7 +1,7 @@
-//! The requests of the console's port: its pages, which the monitor's thread makes, and its login,
-//! which is a WebSocket like any other (docs/decisions/0045).
+//! Handles requests on the console's port: its pages, which the monitor's thread renders, and its
+//! login, which is an ordinary WebSocket (docs/decisions/0045).
 //!
-//! Invariant: no page is made and no session begins before `Host` and `Origin` are checked.
+//! Invariant: `Host` and `Origin` are checked before any page is rendered or any session starts.
 
 use super::{HttpClient, websocket};
 use hyper::header::{
@@ -16,7 +16,8 @@ use trunkline_net::connection_permits::Asking;
 use trunkline_net::http_body::HttpBody;
 use trunkline_protocols::wire::websocket::Policy;
 
-/// Browsers send no origin when a page embeds a file. With this header they withhold the answer.
+/// Browsers send no `Origin` when a page embeds a resource. This header makes them withhold the
+/// response.
 const RESOURCE_POLICY: HeaderName = HeaderName::from_static("cross-origin-resource-policy");
 
 pub(super) async fn answer(
@@ -55,7 +56,8 @@ pub(super) async fn answer(
                 Ok(()) => outgoing.send(pages.page(request.uri().clone(), Visitor::LoggedIn).await),
                 Err(failure) => {
                     let mut response = refuse(failure.status, failure.text);
-                    // For any other challenge, the browser would open a dialog of its own.
+                    // Forward only an nkey challenge. Any other would make the browser open its own
+                    // login dialog.
                     let nonce = failure.header.filter(|it| it.1.starts_with("Nkey"));
                     response.headers_mut().extend(
                         nonce.and_then(|(name, value)| Some((name, value.try_into().ok()?))),
@@ -67,13 +69,14 @@ pub(super) async fn answer(
     };
     response.body_mut().asked_by(asking);
     let headers = response.headers_mut();
-    // Only the monitoring port lets other sites read its figures.
+    // Only the monitoring port allows cross-origin reads.
     headers.remove(ACCESS_CONTROL_ALLOW_ORIGIN);
     headers.insert(RESOURCE_POLICY, HeaderValue::from_static("same-origin"));
     response.map(|body| body.map_guard(Some))
 }
 
-/// The page has a header of its own, because a proxy may need `Authorization` for its password.
+/// The request's credentials. The page sends them in a custom header, because a proxy may need
+/// `Authorization` for itself.
 fn credentials(request: &Request<()>) -> Option<&HeaderValue> {
     let headers = request.headers();
     headers
@@ -82,7 +85,7 @@ fn credentials(request: &Request<()>) -> Option<&HeaderValue> {
 }
 
 fn check(request: &Request<()>, is_login: bool, console: &Console) -> Result<(), String> {
-    // A header that is repeated, or is no text, must not count as absent.
+    // A repeated or non-ASCII header must not be treated as absent.
     let header = |name: HeaderName| {
         let mut values = request.headers().get_all(name).iter();
         let first = values.next()?.to_str().ok();
@@ -90,8 +93,8 @@ fn check(request: &Request<()>, is_login: bool, console: &Console) -> Result<(),
     };
     let authority = request.uri().authority().map(|host| host.as_str());
     let host = authority.or_else(|| header(HOST)).unwrap_or("");
-    // The scripts are the same on every server. Behind a proxy that is not listed yet they load, so
-    // that the login can say what is missing.
+    // Scripts are exempt from the origin check, since they are the same on every server. They thus
+    // load behind a proxy that is not allowed yet, and the login can explain the problem.
     let is_script = !is_login && request.uri().path().ends_with(".js");
     console.check_request(host, header(ORIGIN).filter(|_| !is_script))
 }

@@ -1,7 +1,7 @@
-//! A subscription as server-sent events.
+//! Streams a subscription as server-sent events.
 //!
-//! Little waits here. The messages of a slow client wait in the outbox of its session, which is a
-//! slow consumer like any other.
+//! Very little is buffered here. A slow client's messages queue up in its session's outbox, so the
+//! usual slow consumer handling applies.
 
 use super::message::Word;
 use super::response::{self, Failure, Response};
@@ -18,9 +18,9 @@ use trunkline_net::connection_permits::STUCK_MAX;
 use trunkline_net::conversation::{Heard, ReceivedMessage};
 use trunkline_protocols::protocol::headers;
 
-/// Proxies close connections that are quiet for long.
+/// The heartbeat interval. Proxies close connections that stay idle for long.
 const HEARTBEAT: Duration = Duration::from_secs(15);
-/// Events that have come together are sent together, up to about so many bytes.
+/// The approximate maximum size of a batch of events that arrived together.
 pub(super) const BATCH_BYTES: usize = 32 * 1024;
 
 struct EventStream {
@@ -63,7 +63,7 @@ impl EventStream {
         }
     }
 
-    /// Waits for a message, and adds those that have come with it.
+    /// Waits for a message, then adds any others that are already available to the batch.
     async fn gather(&mut self) -> Result<(), Failure> {
         while self.batch.len() < BATCH_BYTES {
             let heard = if self.batch.is_empty() {
@@ -92,7 +92,7 @@ impl EventStream {
     }
 }
 
-/// Sends the events in `batch`. Returns whether the client still reads.
+/// Sends the events in `batch`. Returns `false` if the client has stopped reading.
 pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &Session) -> bool {
     let sent = sender
         .send_timeout(std::mem::take(batch).into(), STUCK_MAX)
@@ -106,12 +106,12 @@ pub(super) async fn send(batch: &mut String, sender: &Sender<Bytes>, session: &S
     sent.is_ok()
 }
 
-/// The last event, which says why no more come.
+/// The final event, which gives the reason for closing.
 pub(super) fn closed(failure: &Failure) -> String {
     format!("event: closed\ndata: {}\n\n", failure.json())
 }
 
-/// The subject, the headers and the payload of a message.
+/// Encodes a message's subject, headers and payload as JSON.
 pub(super) fn event_of(message: &ReceivedMessage) -> serde_json::Value {
     let mut event = json!({"subject": message.subject});
     match str::from_utf8(&message.body) {

@@ -1,4 +1,4 @@
-//! The refusals of this thread as failures for the monitor. *Control path.*
+//! Reports this thread's rejections to the monitor as failures. *Control path.*
 //!
 //! Invariant: an error becomes a response only through [`FailureCounter::refuse`].
 
@@ -8,7 +8,7 @@ use std::net::IpAddr;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Counts the failures that hit the client of one connection.
+/// Counts the failures that affect the client of one connection.
 #[derive(Clone)]
 pub(super) struct FailureCounter {
     pub(super) bells: Doorbells,
@@ -27,10 +27,10 @@ impl FailureCounter {
         self.count(Failure::new(reason, text));
     }
 
-    /// Counts a request that gets this status, with the error `detail`.
+    /// Counts a request that fails with `status` and the message `detail`.
     pub(super) fn count_status(&self, status: StatusCode, detail: &str) {
         let (name, is_expected) = match status {
-            // A login with an nkey begins with this status. The session counts wrong credentials.
+            // An nkey login always starts with a 401. Wrong credentials are counted by the session.
             StatusCode::UNAUTHORIZED => ("http_unauthorized", true),
             StatusCode::NOT_FOUND | StatusCode::METHOD_NOT_ALLOWED => ("http_not_found", true),
             StatusCode::PRECONDITION_FAILED => ("http_precondition", true),
@@ -44,7 +44,7 @@ impl FailureCounter {
         self.count(Failure::new(reason, format!("HTTP {status}")).with_detail(detail));
     }
 
-    /// Counts an error, and makes its response.
+    /// Counts an error, and converts it to a response.
     pub(super) fn refuse(&self, error: response::Failure) -> Response {
         if !error.is_counted {
             self.count_status(error.status, &error.text);

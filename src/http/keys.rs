@@ -1,5 +1,5 @@
-//! The keys of a key-value bucket. They are read as the client libraries read them: the headers of
-//! the last message of each key.
+//! Lists the keys of a key-value bucket. Like the client libraries, it reads the headers of the
+//! last message for each key.
 
 use super::buckets::{check_names, is_deletion};
 use super::message::Word;
@@ -10,11 +10,11 @@ use hyper::StatusCode;
 use serde_json::json;
 use std::collections::BTreeSet;
 
-/// The memory for one list, of which each key takes some beside its bytes.
+/// Maximum memory for one list. Each key is charged `KEY_BYTES` of overhead on top of its length.
 const LIST_BYTES_MAX: usize = 64 << 20;
 const KEY_BYTES: usize = 48;
 
-/// Checks a request. `filter` is a pattern of keys.
+/// Validates a request and describes what to read. `filter` is a key pattern.
 pub(super) fn reading(
     bucket: &str,
     filter: Option<&str>,
@@ -48,7 +48,7 @@ async fn read_all(reader: &mut StreamReader) -> Result<BTreeSet<String>, Failure
     let mut bytes = 0;
     while reader.left > 0 {
         let Some((_, message)) = reader.next().await? else {
-            // The counted messages have been removed since, or the consumer is lost.
+            // The pending messages have been removed in the meantime, or the consumer was lost.
             reader.count_again().await?;
             continue;
         };

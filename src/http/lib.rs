@@ -1,31 +1,30 @@
-//! Clients that speak HTTP: the HTTP gateway, the console's port, and WebSocket over HTTP/2
-//! (RFC 8441).
+//! Serves HTTP clients: the HTTP gateway, the console's port, and WebSocket over HTTP/2 (RFC 8441).
 //!
-//! hyper runs on a thread of its own, which exists only if one of these is configured. It reaches
-//! the shards through pairs of sockets. Behind each pair is an ordinary session, with the client's
-//! address and certificate (docs/decisions/0015).
+//! hyper runs on a dedicated thread, which exists only if one of these is configured. It talks to
+//! the shards through socket pairs. At the other end of each pair is an ordinary session, which has
+//! the client's address and certificate (docs/decisions/0015).
 //!
 //! Invariants
-//! - This crate decides nothing about users. Logins, permissions, limits and accounts are those of
-//!   the session, and each session counts in `max_connections`.
-//! - No shard knows HTTP, and no message of another client waits for this thread.
-//! - No text of a request reaches a protocol line unless it is a checked subject.
+//! - This crate makes no decisions about users. The session enforces logins, permissions, limits
+//!   and accounts, and each session counts towards `max_connections`.
+//! - Shards know nothing about HTTP, and other clients' messages never wait for this thread.
+//! - No text from a request reaches a protocol line unless it is a validated subject.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
 //! | `connection` | TLS, HTTP/1.1 and HTTP/2 on one connection, and their limits |
-//! | `unread` | the body of a request that was answered without it |
-//! | `websocket` | a stream of HTTP/2, or a connection to the console, as a WebSocket |
-//! | `console` | the requests of the console's port, and the checks of their host and origin |
-//! | `api` | the requests of the gateway, and CORS |
+//! | `unread` | drains the body of a request that was answered early |
+//! | `websocket` | WebSocket over an HTTP/2 stream, or on the console's port |
+//! | `console` | requests on the console's port, and their host and origin checks |
+//! | `api` | gateway requests and CORS |
 //! | `events`, `buckets` | subscriptions as server-sent events; key-value buckets |
-//! | `keys`, `replay`, `reader` | the keys of a bucket; a stream as events; the consumer of both |
-//! | `logins`, `session` | from credentials to a session, and what a request does with it |
-//! | `message`, `response` | between HTTP and messages; bodies and errors |
-//! | `failures` | refused requests and connections, for the monitor |
-//! | `refusals` | the refusals of JetStream as statuses of HTTP |
+//! | `keys`, `replay`, `reader` | a bucket's keys; a stream as events; the consumer for both |
+//! | `logins`, `session` | authentication and session pooling; the NATS client session |
+//! | `message`, `response` | conversion between HTTP and messages; bodies and errors |
+//! | `failures` | reports rejected requests and connections to the monitor |
+//! | `refusals` | maps JetStream errors to HTTP statuses |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod api;
@@ -75,7 +74,7 @@ use trunkline_protocols::wire::tls::{Secured, revocation};
 use trunkline_runtime::directive::{Accepted, Directive};
 use trunkline_runtime::doorbell::Doorbells;
 
-/// Connections of one listener. Idle ones make room for new ones.
+/// Maximum number of connections per listener. Idle connections are evicted to admit new ones.
 const CONNECTIONS_MAX: usize = 8192;
 /// How long to wait before accepting again when the process is out of descriptors.
 const BACK_OFF: Duration = Duration::from_millis(250);
@@ -86,16 +85,16 @@ pub struct Dependencies {
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
-    /// For reply subjects.
+    /// Generates unguessable reply subjects.
     pub secrets: RefCell<Secrets>,
-    /// A bearer shows the token of a user, and not the server's `token`.
+    /// In operator mode, a bearer token is a user JWT rather than the server's `token`.
     pub has_operators: bool,
-    /// With a port for the console.
+    /// Present if the console has its own port.
     pub console_pages: Option<RelayedPages>,
 }
 
-/// The supervisor's end. Dropping it closes the listeners. Connections go on until their sessions
-/// end.
+/// The supervisor's handle to the HTTP thread. Dropping it closes the listeners. Existing
+/// connections continue until their sessions end.
 #[derive(Debug)]
 pub struct HttpServer(watch::Sender<ListenerPolicies>);
 
@@ -123,7 +122,7 @@ impl HttpServer {
         Ok(HttpServer(sender))
     }
 
-    /// New connections get these policies.
+    /// Replaces the policies used for new connections.
     pub fn reload(&self, policies: ListenerPolicies) {
         self.0.send_replace(policies);
     }
@@ -188,27 +187,28 @@ struct HttpClient {
     server: Rc<Dependencies>,
     listener: ListenerId,
     policy: Arc<ListenerPolicy>,
-    /// The newest ones, for their revocation lists and the console's origins.
+    /// The latest policies, for their revocation lists and the console's allowed origins.
     policies: watch::Receiver<ListenerPolicies>,
     address: SocketAddr,
     secured: Option<Box<Secured>>,
     pool: Pool,
-    /// On the console's port: the hash of the last credentials that were right, and when.
+    /// On the console's port: the hash of the last accepted credentials, and when they were
+    /// checked.
     last_login: Cell<Option<([u8; 32], Now)>>,
-    /// The console's pages that are being sent to all clients of the listener.
+    /// The console responses in flight, shared by all clients of the listener.
     outgoing: Outgoing,
-    /// Those of all clients of the listener.
+    /// Pending nkey challenges, shared by all clients of the listener.
     challenges: Rc<Challenges>,
 }
 
 impl HttpClient {
-    /// The console's options as the last reload has left them, if this is its port.
+    /// The console's current options, if this connection is on the console's port.
     fn console(&self) -> Option<Arc<Console>> {
         let policies = self.policies.borrow();
         policies[usize::from(self.listener.0)].console.clone()
     }
 
-    /// Gives a socket to the shards, as a connection of this client.
+    /// Hands a socket to the shards as a connection from this client.
     async fn hand_over(&self, socket: OwnedFd, relayed: Option<Relayed>) {
         let accepted = Accepted {
             socket,
@@ -222,7 +222,7 @@ impl HttpClient {
             .await;
     }
 
-    /// Ends only when the client's certificate is revoked.
+    /// Completes only if the client's certificate is revoked.
     fn until_revoked(&self) -> impl Future<Output = io::Result<()>> + use<> {
         let own = self.secured.as_ref().and_then(|tls| tls.peer.first());
         let own = own.cloned();
@@ -239,7 +239,8 @@ impl HttpClient {
                 let lists = all[index].tls.as_ref().and_then(|tls| tls.revocations());
                 lists.is_some_and(|lists| lists.revokes(&own))
             };
-            // An error means that the listeners are closed, and no new lists will come.
+            // An error means that the listeners have closed, so no new revocation lists will
+            // arrive.
             let has_come = policies.wait_for(is_revoked).await.is_ok();
             if !has_come {
                 return std::future::pending().await;

@@ -1,10 +1,10 @@
-//! From the header `Authorization` to a session.
+//! Turns an `Authorization` header into an authenticated session.
 //!
-//! An HTTP connection keeps its sessions for later requests with the same header. So a password is
-//! compared once. No session passes to another connection after its login.
+//! An HTTP connection pools its sessions for later requests with the same header, so a password is
+//! verified only once. Once authenticated, a session never moves to another connection.
 //!
-//! A user with an nkey needs two requests. The first says only `Nkey`, and gets 401 with the nonce
-//! of a new session. The second has that nonce and its signature.
+//! An nkey login takes two requests. The first sends just `Nkey`, and gets a 401 with the nonce of
+//! a new session. The second sends that nonce with its signature.
 
 use super::HttpClient;
 use super::response::Failure;
@@ -20,29 +20,30 @@ use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Duration;
 
-/// Idle sessions of one connection.
+/// Maximum number of idle sessions per connection.
 const IDLE_MAX: usize = 16;
-/// Nonces of one client that wait for their signatures, and how long each is kept. The server's
-/// time limit for logins holds too.
+/// Maximum number of outstanding nonces per client. Each is kept for `CHALLENGE_KEPT`, and the
+/// server's authentication timeout also applies.
 const CHALLENGES_MAX: usize = 100;
 const CHALLENGE_KEPT: Duration = Duration::from_secs(10);
-/// The console polls, and each login may cost a bcrypt or a callout.
+/// How long a successful console login is cached. The console polls, and each login may cost a
+/// bcrypt or a callout.
 const LOGIN_KEPT: Duration = Duration::from_secs(60);
 
-/// Idle sessions, the newest last. Each has the hash of its header: behind a proxy, many users
-/// share a connection, and the time of a comparison must tell them nothing.
+/// Idle sessions, newest last, each with the hash of its `Authorization` header. Hashes prevent a
+/// timing attack behind a proxy, where many users share a connection.
 #[derive(Default)]
 pub(super) struct Pool(RefCell<Vec<([u8; 32], Session)>>);
 
-/// Sessions that wait for a signature: by their client, and by nonce.
+/// Sessions that are waiting for a signature, keyed by client and nonce.
 #[derive(Default)]
 pub(super) struct Challenges(RefCell<BTreeMap<(Signer, String), Session>>);
 
-/// The address and the certificate that a session knows of its client.
+/// Identifies a client by its address and certificate, as the session knows them.
 type Signer = (IpAddr, Option<[u8; 32]>);
 
 impl HttpClient {
-    /// A session of the user that these headers name.
+    /// Returns a session authenticated with these headers, reusing a pooled one if possible.
     pub(super) async fn session(&self, headers: &HeaderMap) -> Result<Session, Failure> {
         while let Some(mut session) = self.pool.take(headers) {
             if session.check_usable().await {
@@ -69,7 +70,8 @@ impl HttpClient {
         Session::open(self).await?.log_in(credentials).await
     }
 
-    /// Logs in and leaves again, unless this connection has lately done so with these credentials.
+    /// Verifies credentials by logging in and disconnecting, unless this connection has recently
+    /// verified the same ones.
     pub(super) async fn check_login(&self, credentials: &HeaderValue) -> Result<(), Failure> {
         let headers = HeaderMap::from_iter([(AUTHORIZATION, credentials.clone())]);
         let own = fingerprint(&headers);
@@ -111,7 +113,7 @@ impl HttpClient {
 }
 
 impl Pool {
-    /// Keeps a session for later requests with these headers.
+    /// Returns a session to the pool, for later requests with the same credentials.
     pub(super) fn keep(&self, headers: &HeaderMap, session: Session) {
         let mut idle = self.0.borrow_mut();
         if idle.len() == IDLE_MAX {
@@ -129,7 +131,8 @@ impl Pool {
 }
 
 impl Challenges {
-    /// Keeps a session for a while. Returns the response that asks for the signature.
+    /// Parks a session until it is signed for or expires. Returns the 401 response with the
+    /// challenge.
     fn add(self: &Rc<Self>, signer: Signer, session: Session) -> Failure {
         let nonce = session.info.nonce.clone();
         if nonce.is_empty() {

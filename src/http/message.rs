@@ -1,8 +1,8 @@
-//! Between HTTP and messages: subjects, headers and payloads.
+//! Converts subjects, headers and payloads between HTTP and NATS.
 //!
-//! `Nats-Name` is the same header on both sides. Any other header `Name` of a message is
-//! `X-Nats-Header-Name` in HTTP. So credentials and cookies never get into a message, and a
-//! responder cannot set a header that has a meaning for a browser.
+//! A `Nats-Name` header has the same name on both sides. Any other message header `Name` is
+//! `X-Nats-Header-Name` in HTTP. Credentials and cookies therefore never end up in a message, and a
+//! responder cannot set a header that a browser would act on.
 
 use super::response::{BYTES, Failure, Response, whole};
 use hyper::body::{Body, Incoming};
@@ -17,11 +17,11 @@ use trunkline_protocols::protocol::headers;
 
 const OWN: &str = "nats-";
 const OTHER: &str = "x-nats-header-";
-/// Headers of a message that a response shows.
+/// Maximum number of message headers copied into a response.
 const SHOWN_MAX: usize = 100;
 pub(super) const BODY_WITHIN: Duration = Duration::from_secs(30);
 
-/// A subject or a queue name that can stand in a protocol line.
+/// A subject or queue name that is safe to put in a protocol line.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Word(String);
 
@@ -58,7 +58,7 @@ pub(super) struct Content {
 }
 
 impl Content {
-    /// Reads a request. Headers and payload together may have `bytes_max`.
+    /// Reads the headers and body of a request. Together they may be at most `bytes_max`.
     pub(super) async fn read(
         http: &HeaderMap,
         body: &mut Incoming,
@@ -90,7 +90,7 @@ impl Content {
             .map_err(late)?
     }
 
-    /// A request with this JSON.
+    /// A message with `json` as its payload.
     pub(super) fn of(json: &serde_json::Value) -> Content {
         Content {
             payload: json.to_string().into_bytes(),
@@ -123,7 +123,8 @@ fn header_block(http: &HeaderMap) -> Vec<u8> {
     }
 }
 
-/// HTTP loses the case of a name, and NATS cares about it: `nats-msg-id` is `Nats-Msg-Id`.
+/// Restores a header name's capitalization, which HTTP loses but NATS depends on: `nats-msg-id`
+/// becomes `Nats-Msg-Id`.
 fn spelled(name: &str) -> String {
     let word = |word: &str| match (word, word.split_at_checked(1)) {
         ("ttl" | "kv", _) | (_, None) => word.to_ascii_uppercase(),
@@ -140,13 +141,13 @@ pub(super) fn header<'a>(message: &'a ReceivedMessage, name: &str) -> Option<&'a
     str::from_utf8(value).ok()
 }
 
-/// Whether a message is nothing but this status, such as `503`.
+/// Whether the message is an empty status message with this code, such as `503`.
 pub(super) fn has_status(message: &ReceivedMessage, status: &str) -> bool {
     let rest = message.headers.strip_prefix(b"NATS/1.0 ");
     message.body.is_empty() && rest.is_some_and(|rest| rest.starts_with(status.as_bytes()))
 }
 
-/// A message as a response. Headers that HTTP cannot carry are left out.
+/// Converts a message to a response. Headers that HTTP cannot carry are omitted.
 pub(super) fn shown(status: StatusCode, message: ReceivedMessage) -> Response {
     let mut response = whole(status, BYTES, message.body);
     for (name, value) in headers::iter(&message.headers).take(SHOWN_MAX) {

@@ -1,7 +1,8 @@
-//! Reads a stream in order, through a consumer that ends soon after its request.
+//! Reads a stream in order, through an ephemeral consumer that lasts about as long as the request.
 //!
-//! It pulls only when its last messages are taken, so a slow client makes nothing pile up. After a
-//! gap or the loss of its consumer, it makes another one behind the last message.
+//! The reader pulls only after the previous batch has been consumed, so a slow client causes no
+//! backlog. After a gap or the loss of its consumer, it creates a new consumer that starts after
+//! the last message read.
 
 use super::buckets::{answer, misunderstood};
 use super::message::{Content, Word, has_status};
@@ -13,20 +14,20 @@ use tokio::time::timeout;
 use trunkline_jetstream::consumer::{DeliveryNumbers, read_ack};
 use trunkline_net::conversation::{Heard, ReceivedMessage};
 
-/// The messages of one pull, and how long it waits for them.
+/// The batch size, byte limit and expiry of one pull request.
 const PULL_MESSAGES: u64 = 256;
 const PULL_BYTES: usize = 1 << 20;
 const PULL_EXPIRES: Duration = Duration::from_secs(5);
-/// How long its consumer outlasts it, if it cannot delete that.
+/// The consumer's inactive threshold: how long it survives if the reader cannot delete it.
 const CONSUMER_KEPT: Duration = Duration::from_secs(30);
-/// The wait before a lost consumer is made again.
+/// The delay before a lost consumer is recreated.
 const BACK_OFF: Duration = Duration::from_millis(250);
 
-/// Which messages of a stream are read.
+/// Specifies which messages of a stream to read.
 pub(super) struct Reading {
     pub(super) stream: String,
     pub(super) filter: Option<Word>,
-    /// The fields of a consumer's configuration that say where it begins, and what it delivers.
+    /// The consumer configuration fields that set the start position and what is delivered.
     pub(super) config: Value,
     pub(super) options: ReplyOptions,
 }
@@ -35,14 +36,15 @@ pub(super) struct StreamReader {
     pub(super) session: Session,
     reading: Reading,
     inbox: Word,
-    /// Counts its consumers and its pulls, for their names.
+    /// A counter that makes consumer names and pull reply subjects unique.
     serial: u64,
     consumer: Option<String>,
-    /// Of the present consumer.
+    /// The last consumer sequence received from the current consumer.
     delivered: u64,
-    /// The subject of the open pull, and how many messages it may still bring.
+    /// The reply subject of the outstanding pull, and the number of messages that it can still
+    /// deliver.
     pull: Option<(String, u64)>,
-    /// Messages of the stream behind the last one that was read.
+    /// The number of messages pending after the last one read.
     pub(super) left: u64,
 }
 
@@ -66,7 +68,7 @@ impl StreamReader {
         Ok(reader)
     }
 
-    /// The next message. `None` if there has been none for a while.
+    /// The next message, or `None` if none arrived before the pull expired.
     pub(super) async fn next(
         &mut self,
     ) -> Result<Option<(DeliveryNumbers, ReceivedMessage)>, Failure> {
@@ -103,18 +105,18 @@ impl StreamReader {
         }
     }
 
-    /// Learns how many messages are left, from a new consumer.
+    /// Refreshes `left` by creating a new consumer.
     pub(super) async fn count_again(&mut self) -> Result<(), Failure> {
         self.pull = None;
         self.create_consumer().await
     }
 
-    /// Whether its pull may bring further messages without another one.
+    /// Whether the outstanding pull can still deliver pending messages.
     pub(super) fn has_more_at_hand(&self) -> bool {
         self.left > 0 && self.pull.is_some()
     }
 
-    /// Deletes its consumer, if the user may. Otherwise that ends by itself.
+    /// Deletes the consumer, if the user has permission. Otherwise it expires on its own.
     pub(super) async fn close(mut self) {
         let stream = &self.reading.stream;
         let subject = self
@@ -128,7 +130,8 @@ impl StreamReader {
         }
     }
 
-    /// The numbers of a message, if it is the next delivery of the present consumer.
+    /// Records a message and returns its sequence numbers, if it is the current consumer's next
+    /// delivery.
     fn accept(&mut self, message: &ReceivedMessage) -> Option<DeliveryNumbers> {
         let (address, numbers) = read_ack(message.reply.as_bytes())?;
         if self.consumer.as_ref().map(String::as_bytes) != Some(address.consumer) {
@@ -150,12 +153,12 @@ impl StreamReader {
         Some(numbers)
     }
 
-    /// The sequence at which it would begin again.
+    /// The stream sequence at which a new consumer would start.
     pub(super) fn start(&self) -> Option<u64> {
         self.reading.config["opt_start_seq"].as_u64()
     }
 
-    /// Where a further consumer begins.
+    /// Sets the stream sequence at which the next consumer starts.
     fn begin_at(&mut self, sequence: u64) {
         self.reading.config["deliver_policy"] = json!("by_start_sequence");
         self.reading.config["opt_start_seq"] = json!(sequence);
@@ -165,7 +168,7 @@ impl StreamReader {
         let stream = &self.reading.stream;
         let name = self.consumer.as_deref().unwrap_or_default();
         let subject = Word::literal(&format!("$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}"))?;
-        // Any message fits, with its subjects.
+        // Leave room for the largest possible message, including its subjects.
         let bytes = PULL_BYTES + self.session.info.max_payload;
         let body =
             json!({"batch": PULL_MESSAGES, "max_bytes": bytes, "expires": nanos(PULL_EXPIRES)});
@@ -193,7 +196,8 @@ impl StreamReader {
         config["num_replicas"] = json!(1);
         config["inactive_threshold"] = json!(nanos(CONSUMER_KEPT));
         if let Some(filter) = filter {
-            // As in the client libraries, so that permissions can name the filter.
+            // Append the filter to the subject, as the client libraries do, so that permissions can
+            // match on it.
             subject = format!("{subject}.{}", filter.as_str());
             config["filter_subject"] = json!(filter.as_str());
         }

@@ -1,4 +1,4 @@
-//! The refusals of JetStream as statuses of HTTP.
+//! Maps JetStream errors to HTTP statuses.
 
 use super::message::has_status;
 use super::response::Failure;
@@ -6,17 +6,18 @@ use hyper::StatusCode;
 use serde_json::Value;
 use trunkline_net::conversation::ReceivedMessage;
 
-/// Errors of JetStream.
+/// JetStream API error codes.
 const TOO_LARGE: u64 = 10054;
 const WRONG_ID: u64 = 10070;
 const WRONG_SEQUENCE: u64 = 10071;
 const HEADERS_TOO_LARGE: u64 = 10097;
 const WRONG_SEQUENCE_IN_BATCH: u64 = 10164;
 
-/// A refusal is much shorter, unless it quotes a long message id.
+/// Maximum size of a reply that is parsed as an error. Errors are much shorter, unless they quote a
+/// long message ID.
 const REFUSAL_BYTES_MAX: usize = 512 << 10;
 
-/// The status for the `error` of an answer.
+/// The HTTP status for the `error` object of a JetStream response.
 pub(super) fn status_of(error: &Value) -> StatusCode {
     match error["err_code"].as_u64() {
         Some(WRONG_ID | WRONG_SEQUENCE | WRONG_SEQUENCE_IN_BATCH) => {
@@ -29,7 +30,7 @@ pub(super) fn status_of(error: &Value) -> StatusCode {
     }
 }
 
-/// The status for a reply in which a stream refuses a message. `None` for any other reply.
+/// The HTTP status for a publish ack that rejects the message. `None` for any other reply.
 pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
     if !reply.starts_with(b"{\"error\":{") || reply.len() > REFUSAL_BYTES_MAX {
         return None;
@@ -39,7 +40,7 @@ pub(super) fn of_acknowledgement(reply: &[u8]) -> Option<StatusCode> {
     is_of_stream.then(|| status_of(&ack["error"]))
 }
 
-/// Fails for the status with which the grants refuse a direct get.
+/// Fails if the reply is the 403 status with which grants reject a direct get.
 pub(super) fn check_status(reply: &ReceivedMessage) -> Result<(), Failure> {
     if has_status(reply, "403") {
         Err(Failure::new(StatusCode::FORBIDDEN, description_of(reply)).already_counted())
@@ -48,7 +49,7 @@ pub(super) fn check_status(reply: &ReceivedMessage) -> Result<(), Failure> {
     }
 }
 
-/// The text behind the number of a status.
+/// The description that follows the code in a status line.
 pub(super) fn description_of(status: &ReceivedMessage) -> String {
     let text = String::from_utf8_lossy(&status.headers);
     let line = text.lines().next().unwrap_or_default();

@@ -1,5 +1,5 @@
-//! The messages of a stream as server-sent events. The id of an event is the message's sequence,
-//! so a browser that connects again goes on where it was.
+//! Streams the messages of a JetStream stream as server-sent events. An event's ID is the message's
+//! sequence, so a browser that reconnects resumes where it left off.
 
 use super::api::text;
 use super::events::{BATCH_BYTES, closed, event_of, send};
@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::mpsc::{Sender, channel};
 use trunkline_protocols::events::rfc3339;
 
-/// Checks a request. `Last-Event-ID` comes before `from`.
+/// Validates a request and describes what to read. `Last-Event-ID` takes precedence over `from`.
 pub(super) fn reading(
     head: &Parts,
     stream: &str,
@@ -55,7 +55,8 @@ pub(super) async fn replay(
 ) -> Result<Response, Failure> {
     let (sender, receiver) = channel(1);
     let mut reader = match StreamReader::open(session, reading).await {
-        // A browser gives up for good at a status, but tries again after the end of the events.
+        // A browser stops reconnecting after an error status, but retries when an event stream
+        // ends.
         Err(failure)
             if failure.status.is_server_error() && head.headers.contains_key("last-event-id") =>
         {
@@ -64,7 +65,8 @@ pub(super) async fn replay(
         }
         opened => opened?,
     };
-    // So a browser that loses its connection before the first message has its place too.
+    // Send an ID up front, so that a browser can resume even if it disconnects before the first
+    // message.
     if let Some(start) = reader.start() {
         let _ = sender.try_send(format!("id: {}\n\n", start - 1).into());
     }

@@ -1,4 +1,4 @@
-//! Responses: whole ones, streams of events, and errors.
+//! Builds responses: complete bodies, event streams and errors.
 
 use bytes::Bytes;
 use hyper::StatusCode;
@@ -10,16 +10,16 @@ use trunkline_net::http_body::HttpBody;
 pub(super) type Response = hyper::Response<HttpBody>;
 
 pub(super) const JSON: &str = "application/json";
-/// The type of all payloads. A publisher must not be able to make a browser run one.
+/// The content type of all payloads, so that a publisher cannot make a browser execute one.
 pub(super) const BYTES: &str = "application/octet-stream";
 
-/// Why a request has no success.
+/// The error response for a failed request.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) status: StatusCode,
     pub(super) text: String,
     pub(super) header: Option<(HeaderName, String)>,
-    /// The monitor knows of the refusal already, under a more exact reason.
+    /// Whether the failure has already been reported to the monitor, with a more specific reason.
     pub(super) is_counted: bool,
 }
 
@@ -33,7 +33,8 @@ pub(super) fn whole(status: StatusCode, kind: &'static str, bytes: impl Into<Byt
     with_body(status, kind, HttpBody::new(bytes.into(), None, ()))
 }
 
-/// Server-sent events. The first comment makes clients and proxies pass the head on at once.
+/// A server-sent event stream. The initial comment makes clients and proxies forward the headers
+/// immediately.
 pub(super) fn events(more: Receiver<Bytes>) -> Response {
     let body = HttpBody::new(": subscribed\n\n".into(), Some(more), ());
     with_body(StatusCode::OK, "text/event-stream", body)
@@ -88,7 +89,7 @@ impl Failure {
         }
     }
 
-    /// The failure for a `-ERR` of the session.
+    /// Converts a session's `-ERR` to a failure.
     pub(super) fn of_session(text: String) -> Failure {
         const STATUSES: &[(&str, StatusCode)] = &[
             ("Permissions Violation", StatusCode::FORBIDDEN),

@@ -1,6 +1,6 @@
-//! The gateway as a NATS client, in the name of an HTTP client.
+//! A NATS client session that the gateway runs on behalf of an HTTP client.
 //!
-//! Invariant: a session serves one request at a time, so each `-ERR` belongs to that request.
+//! Invariant: a session serves one request at a time, so every `-ERR` belongs to that request.
 
 use super::HttpClient;
 use super::failures::FailureCounter;
@@ -17,7 +17,7 @@ use trunkline_net::conversation::{Conversation, Heard, ReceivedMessage, socket_p
 use trunkline_protocols::wire::handshake::{ClientFacts, Relayed};
 use trunkline_protocols::wire::listener::ListenerPolicies;
 
-/// The numbers of its two subscriptions.
+/// The SIDs of the session's two subscriptions.
 const INBOX: usize = 0;
 pub(super) const EVENTS: usize = 1;
 
@@ -25,17 +25,19 @@ pub(super) struct Session {
     conversation: Conversation,
     pub(super) info: Info,
     pub(super) failures: FailureCounter,
-    /// The secret token of its reply subjects, and the prefix under which it has subscribed.
+    /// The secret token in the session's reply subjects. `prefix` is the inbox prefix that is
+    /// currently subscribed.
     inbox: String,
     prefix: Option<Word>,
     requests: u64,
-    /// The server may still say something about an earlier request, or has closed the session.
+    /// Whether the server may still respond to an earlier request, or may have closed the session.
     is_unsettled: bool,
-    /// The supervisor drops its sender before it tells the shards to close their clients.
+    /// Used to detect a shutdown: the supervisor drops the sender before it has the shards close
+    /// their clients.
     policies: watch::Receiver<ListenerPolicies>,
 }
 
-/// The part of `INFO` that matters here.
+/// The `INFO` fields that the gateway uses.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Info {
@@ -51,7 +53,7 @@ pub(super) struct ReplyOptions {
 }
 
 impl Session {
-    /// Connects, and reads the greeting.
+    /// Connects to a shard and reads its `INFO`.
     pub(super) async fn open(client: &HttpClient) -> Result<Session, Failure> {
         let (ours, theirs) = socket_pair()?;
         let facts = ClientFacts {
@@ -99,7 +101,7 @@ impl Session {
         Ok(self)
     }
 
-    /// Returns when the server has handled the message.
+    /// Publishes a message, and waits until the server has processed it.
     pub(super) async fn publish(
         &mut self,
         subject: &Word,
@@ -109,8 +111,8 @@ impl Session {
         self.order("").await
     }
 
-    /// Returns when the subscription counts. Its messages have the number [`EVENTS`]. The first
-    /// one may have come already.
+    /// Subscribes with the SID [`EVENTS`], and waits until the subscription is active. Returns the
+    /// first message if it has already arrived.
     pub(super) async fn subscribe(
         &mut self,
         pattern: &Word,
@@ -129,8 +131,7 @@ impl Session {
         }
     }
 
-    /// Subscribes to an inbox for many messages, with the number [`EVENTS`]. Its subjects have one
-    /// token more than the result.
+    /// Subscribes to `<inbox>.*` with the SID [`EVENTS`], and returns the inbox.
     pub(super) async fn subscribe_inbox(
         &mut self,
         options: &ReplyOptions,
@@ -140,12 +141,12 @@ impl Session {
         Word::literal(&inbox)
     }
 
-    /// A name that no other session has. It is too short to tell its inbox.
+    /// A name unique to this session. It is too short to reveal the inbox.
     pub(super) fn name(&self) -> &str {
         &self.inbox[..self.inbox.len() / 2]
     }
 
-    /// The first reply. `None` if there are no responders.
+    /// Sends a request and returns the first reply, or `None` if there are no responders.
     pub(super) async fn request(
         &mut self,
         subject: &Word,
@@ -153,7 +154,8 @@ impl Session {
         options: &ReplyOptions,
     ) -> Result<Option<ReceivedMessage>, Failure> {
         let inbox = format!("{}.{}", options.inbox_prefix.as_str(), self.inbox);
-        // A request whose reply the user may not read is not sent.
+        // Confirm the subscription first, so that no request is sent whose reply the user may not
+        // read.
         if self.prefix.take().as_ref() != Some(&options.inbox_prefix) {
             self.order(&format!("UNSUB {INBOX}\r\nSUB {inbox}.* {INBOX}\r\n"))
                 .await?;
@@ -179,7 +181,7 @@ impl Session {
             .map_err(late)?
     }
 
-    /// Whether another request can use the session. This reads what has come while it was idle.
+    /// Whether the session can be reused. Drains anything that arrived while it was idle.
     pub(super) async fn check_usable(&mut self) -> bool {
         let has_news = poll_once(self.hear()).await;
         match has_news {
@@ -189,7 +191,7 @@ impl Session {
         }
     }
 
-    /// The next event. It can be cancelled without losing data.
+    /// Receives the next event. Cancel-safe.
     pub(super) async fn hear(&mut self) -> Result<Heard, Failure> {
         let heard = self.conversation.hear().await;
         match heard.map_err(|error| self.explain_loss(error))? {
@@ -202,7 +204,7 @@ impl Session {
         }
     }
 
-    /// Publishes a message with the next read or order.
+    /// Queues a publish, which is flushed by the next `hear` or `order`.
     pub(super) fn write(
         &mut self,
         subject: &Word,
@@ -221,7 +223,7 @@ impl Session {
         Ok(())
     }
 
-    /// Why the connection to the shard has ended.
+    /// Converts the loss of the connection to the shard into a failure.
     fn explain_loss(&self, error: io::Error) -> Failure {
         match self.policies.has_changed() {
             Ok(_) => error.into(),
@@ -232,9 +234,10 @@ impl Session {
         }
     }
 
-    /// Sends lines, and waits until the server has handled them. Returns the first error.
+    /// Sends `lines` followed by a `PING`, and waits for the `PONG`. Returns the first error
+    /// received.
     async fn order(&mut self, lines: &str) -> Result<(), Failure> {
-        // If the server has closed the session, its last words say why.
+        // If the server has closed the session, keep reading: its last `-ERR` gives the reason.
         if self
             .conversation
             .send(format!("{lines}PING\r\n").as_bytes())

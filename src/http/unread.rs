@@ -1,7 +1,7 @@
-//! The rest of a request's body, when its response has come first, as a refusal often does.
+//! Drains the rest of a request body when the response is sent first, as is common for errors.
 //!
-//! hyper closes a connection of HTTP/1.1 if a body is dropped before its end. A client that still
-//! sends would then get a reset in place of the response, and one that has the response would lose
+//! hyper closes an HTTP/1.1 connection if a body is dropped before its end. A client that is still
+//! sending would then get a reset instead of the response, and one that has the response would lose
 //! its next request. HTTP/2 ends only the stream.
 
 use super::message::BODY_WITHIN;
@@ -12,13 +12,14 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use tokio::time::timeout;
 
-/// Reads and drops the rest while the response leaves. `has_expect` says that the client has asked
-/// for `100 Continue`.
+/// Reads and discards the rest of the body while the response is sent. `has_expect` is set if the
+/// client asked for `100 Continue`.
 pub(super) fn discard<B>(mut body: Incoming, has_expect: bool, response: &mut Response<B>) {
     if body.is_end_stream() {
         return;
     }
-    // If it is refused, a client may withhold its body, so its next request could be taken for it.
+    // After a rejection the client may never send its body, so its next request could be mistaken
+    // for it.
     if has_expect && !response.status().is_success() {
         let close = HeaderValue::from_static("close");
         response.headers_mut().insert(CONNECTION, close);

@@ -1,8 +1,7 @@
-//! A stream of HTTP/2 as a WebSocket (RFC 8441), and a connection to the console's port that
-//! becomes one with HTTP/1.1.
+//! WebSocket over an HTTP/2 stream (RFC 8441), and HTTP/1.1 upgrades on the console's port.
 //!
-//! The request is written as one of HTTP/1.1, and `wire::websocket` judges that. So origins,
-//! cookies and compression have one set of rules. Frames pass through here unread.
+//! The request is rewritten as HTTP/1.1 and validated by `wire::websocket`, so origins, cookies and
+//! compression follow one set of rules. Frames are relayed without being parsed.
 
 use super::HttpClient;
 use super::response::{Failure, Response, empty, set};
@@ -23,11 +22,11 @@ use trunkline_protocols::wire::handshake::{ClientFacts, Refusal, Relayed};
 use trunkline_protocols::wire::websocket::framing::Framing;
 use trunkline_protocols::wire::websocket::{Policy, upgrade};
 
-/// HTTP/2 needs no key. HTTP/1.1 does, and any will do.
+/// The upgrade headers added to an HTTP/2 request. HTTP/1.1 requires a key, and any value will do.
 const UPGRADE: &str =
     "Upgrade: websocket\r\nConnection: Upgrade\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n";
 
-/// Whether a request asks for a WebSocket instead of a page, correctly or not.
+/// Whether the request attempts a WebSocket upgrade, validly or not.
 pub(super) fn is_asked_for(request: &Request<()>) -> bool {
     let mut upgrades = request.headers().get_all(header::UPGRADE).iter();
     request.method() == Method::CONNECT
@@ -95,7 +94,7 @@ async fn open(
     Ok(response)
 }
 
-/// The response that accepts a checked request of HTTP/1.1.
+/// The response that accepts a validated HTTP/1.1 upgrade.
 fn switch_protocols(request: &Request<()>) -> Response {
     let key = request.headers().get(header::SEC_WEBSOCKET_KEY);
     let proof = upgrade::proof_of(key.and_then(|key| key.to_str().ok()).unwrap_or_default());
@@ -106,7 +105,8 @@ fn switch_protocols(request: &Request<()>) -> Response {
     response
 }
 
-/// hyper has refused line ends in all of these texts.
+/// Serializes the request as HTTP/1.1. No injection is possible, because hyper rejects line breaks
+/// in all of these parts.
 fn as_http1(request: &Request<()>) -> Vec<u8> {
     let uri = request.uri();
     let host = uri.authority().map_or("", |host| host.as_str());
@@ -123,7 +123,7 @@ fn as_http1(request: &Request<()>) -> Vec<u8> {
     head
 }
 
-/// Passes bytes on in both directions, until the session ends or the client stops reading.
+/// Relays bytes in both directions, until the session ends or the client stops reading.
 async fn pass_on(stream: OnUpgrade, mut session: UnixStream, _asking: Asking) -> io::Result<()> {
     let stream = TokioIo::new(stream.await.map_err(io::Error::other)?);
     let (mut from_client, to_client) = tokio::io::split(stream);
@@ -132,7 +132,7 @@ async fn pass_on(stream: OnUpgrade, mut session: UnixStream, _asking: Asking) ->
     let mut to_client = std::pin::pin!(to_client);
     let (mut from_session, mut to_session) = session.split();
     let inwards = async {
-        // Whatever has ended this direction, the session has the last word.
+        // However this direction ends, keep relaying the session's output until it closes.
         let _ = copy(&mut from_client, &mut to_session).await;
         let _ = to_session.shutdown().await;
         std::future::pending().await

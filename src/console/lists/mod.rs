@@ -1,20 +1,20 @@
-//! The data of the console: lists that are searched, sorted and paged here, for the whole cluster.
-//! *Control path.*
+//! The console's data: cluster-wide lists with server-side search, sorting and paging. *Control
+//! path.*
 //!
-//! Each server makes its *part* of a list: its first rows in the wanted order. The server that was
-//! asked merges the parts (docs/decisions/0045).
+//! Each server computes its *part* of a list, that is, its first rows in the requested order. The
+//! server that received the request merges the parts (docs/decisions/0045).
 //!
-//! Invariant: nothing here changes the server or reads a payload.
+//! Invariant: nothing here modifies the server or reads a payload.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `listing` | the order of rows, parts, and their merge |
+//! | `listing` | row order, parts, and merging |
 //! | `parts` | this server's part of each list |
-//! | `accounts`, `failures` | its accounts with their limits; its refused and lost work |
-//! | `history` | the events of streams |
-//! | `pairs` | its links, added up for each other server |
-//! | `flow`, `copies` | what reads from one stream: its consumers in sum, its mirrors and sources |
-//! | `peers` | the parts of the other servers |
+//! | `accounts`, `failures` | accounts with their limits; rejected and lost work |
+//! | `history` | stream events |
+//! | `pairs` | links, aggregated per remote server |
+//! | `flow`, `copies` | one stream's consumers in summary; its mirrors and sources |
+//! | `peers` | fetches the other servers' parts |
 
 mod accounts;
 mod copies;

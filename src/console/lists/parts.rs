@@ -23,7 +23,8 @@ use trunkline_monitor::troubles::rules::{self, Level, Trouble};
 use trunkline_os::machine::usage;
 use trunkline_shards::shard::survey::Inboxes;
 
-/// Number of alerts of one kind at which the console folds them into an expandable row.
+/// With `varied`, the number of alerts of each kind that sort first. This many are enough for the
+/// console to fold them into an expandable row.
 const ALIKE_FIRST: usize = 4;
 
 pub(super) async fn own(
