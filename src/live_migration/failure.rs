@@ -1,4 +1,4 @@
-//! Why a step has failed, and whether another attempt can succeed.
+//! The migration's error type, which also says whether a retry can succeed.
 
 use std::fmt;
 use trunkline_api::errors::{self, ApiError};
@@ -7,17 +7,17 @@ pub(crate) type Result<T> = std::result::Result<T, Failure>;
 
 #[derive(Clone, Debug)]
 pub(crate) struct Failure {
-    /// Such as a lost connection or an election.
+    /// The failure is transient, such as a lost connection or a leader election.
     pub(crate) is_passing: bool,
-    /// Something stands in the way, which the command has named. That is exit code 1.
+    /// A reported condition blocks the migration. Results in exit code 1.
     pub(crate) is_obstacle: bool,
-    /// The `err_code` of the API, a status, or 0.
+    /// The API's `err_code`, a status code, or 0.
     code: u16,
     text: String,
 }
 
 const NO_RESPONDERS: u16 = 503;
-/// Errors that a cluster gives while it lacks a leader, a server or time.
+/// Transient errors, which a cluster returns when it lacks a leader or a server, or is overloaded.
 const PASSING: [ApiError; 7] = [
     errors::CLUSTER_NOT_AVAILABLE,
     errors::STREAM_GENERAL,
@@ -27,7 +27,7 @@ const PASSING: [ApiError; 7] = [
     errors::STREAM_TOO_MANY_REQUESTS,
     errors::NOT_ENABLED,
 ];
-/// These begin the text of a passing error whose code has lasting ones too.
+/// Prefixes of transient errors whose code is also used for permanent ones.
 const PASSING_TEXTS: [&str; 5] = [
     "no suitable peers for placement, peer offline",
     "restore failed: another session",
@@ -92,7 +92,7 @@ impl Failure {
         self.is(&errors::STORAGE_RESOURCES_EXCEEDED) || self.is(&errors::MEMORY_RESOURCES_EXCEEDED)
     }
 
-    /// Says where it has happened.
+    /// Prefixes the message with context.
     #[must_use]
     pub(crate) fn at(mut self, place: impl fmt::Display) -> Failure {
         self.text = format!("{place}: {}", self.text);
@@ -106,7 +106,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// `None` in place of the error that says that something is not there.
+/// Maps the not-found error `absent` to `None`.
 pub(crate) fn unless_absent<T>(result: Result<T>, absent: &ApiError) -> Result<Option<T>> {
     match result {
         Err(failure) if failure.is(absent) => Ok(None),

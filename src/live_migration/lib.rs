@@ -1,7 +1,7 @@
-//! `trunkline migrate --from URL --to URL`: moves the streams of accounts from servers that keep
-//! running. *Control path*, in a process that is no broker.
+//! `trunkline migrate --from URL --to URL`: migrates the streams of accounts from running servers.
+//! *Control path*, in a process that is not a broker.
 //!
-//! It is an ordinary client of both sides, on one thread.
+//! The command is an ordinary, single-threaded client of both sides.
 //!
 //! ```text
 //! survey → follow → pause → fence → finish → gate → decide → open → switch → watch
@@ -10,20 +10,21 @@
 //!
 //! | module | what it does |
 //! |---|---|
-//! | `failure`, `report`, `tasks` | errors; what the user sees; retries and concurrency |
-//! | `client` | connections, logins and the JetStream API of one side |
-//! | `arguments` | the command line, and the file of several accounts |
-//! | `copy` | one stream: reads it, writes it, proves the two equal, and moves its consumers |
+//! | `failure`, `report`, `tasks` | errors; user-facing output; retries and concurrency |
+//! | `client` | connections, authentication and the JetStream API of one side |
+//! | `arguments` | the command line, and the accounts file |
+//! | `copy` | reads, writes and verifies one stream, and migrates its consumers |
 //! | `steps` | the steps above, for all streams |
 //!
 //! Invariants
-//! - How far a stream is, its two configurations say: the new one is marked as filling, and the old
-//!   one as fenced. So a run goes on where another ended.
-//! - One record on the new side keeps the progress of all runs, and decides whether a cut-over
-//!   opens or is undone.
-//! - On the old side it changes only subjects and pauses, from the cut-over on.
+//! - A stream's migration state is stored in its two configurations: the new one is marked as
+//!   filling, and the old one as fenced. A run can therefore resume where another stopped.
+//! - A single record on the new side holds the progress of all runs, and decides whether a cut-over
+//!   commits (opens) or is rolled back.
+//! - On the old side, the command changes only subjects and consumer pauses, and not before the
+//!   cut-over.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![forbid(unsafe_code)]
 
 mod arguments;
@@ -39,8 +40,8 @@ use report::Report;
 
 pub use arguments::{flags, is_live};
 
-/// Runs the command. `show` gets the lines for standard output. Returns the exit code: 1 if
-/// something stands in the way or has not moved, and 2 if the command could not do its work.
+/// Runs the command. `show` receives the lines for standard output. Returns the exit code: 1 if the
+/// migration is blocked or incomplete, and 2 if the command failed.
 pub fn run(words: &[String], show: fn(&str)) -> u8 {
     let is_json = words.iter().any(|word| word == "--json");
     let report = Report::new(is_json, show);
@@ -54,7 +55,7 @@ pub fn run(words: &[String], show: fn(&str)) -> u8 {
         Err(error) => return report.fail(&failure::Failure::lasting(error)),
     };
     let code = tokio::task::LocalSet::new().block_on(&runtime, steps::run(arguments, report));
-    // A lookup of a name may still be under way.
+    // Do not wait for a DNS lookup that may still be running.
     runtime.shutdown_background();
     code
 }

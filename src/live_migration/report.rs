@@ -1,4 +1,4 @@
-//! The command's output: sentences and a progress bar, or one JSON object a line.
+//! The command's output: text with a progress bar, or one JSON object per line.
 
 use crate::failure::Failure;
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_base::visible::is_hidden;
 
-/// The output about one account, or about the whole run.
+/// An output handle scoped to one account, or to the whole run.
 #[derive(Debug)]
 pub(crate) struct Report {
     account: Option<String>,
@@ -24,19 +24,19 @@ struct Output {
     is_terminal: bool,
     has_bar: Cell<bool>,
     progress_shown_at: Cell<Option<Instant>>,
-    /// The last one of each account.
+    /// The latest progress of each account.
     progress: RefCell<BTreeMap<Option<String>, Progress>>,
     /// When each warning was last shown.
     warnings: RefCell<BTreeMap<String, Instant>>,
 }
 
-/// How far the copies are.
+/// Copy progress of one account.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Progress {
     pub(crate) streams: usize,
-    /// The messages that the copies have.
+    /// Number of messages in the copies.
     pub(crate) copied: u64,
-    /// The messages that they lack.
+    /// Number of messages still to be copied.
     pub(crate) lag: u64,
     pub(crate) messages_a_second: u64,
     pub(crate) bytes_a_second: u64,
@@ -73,12 +73,12 @@ impl Report {
         self.account.as_deref()
     }
 
-    /// Says in which account something has failed, for a report about the whole run.
+    /// Prefixes a failure with this report's account, for use in a report on the whole run.
     pub(crate) fn placed(&self, failure: Failure) -> Failure {
         self.account().into_iter().fold(failure, Failure::at)
     }
 
-    /// `event` and `fields` are for scripts, and the documentation lists them.
+    /// Emits an event. `event` and `fields` are a documented interface for scripts.
     pub(crate) fn tell(&self, event: &str, text: impl AsRef<str>, mut fields: Value) {
         let mut text = text.as_ref().to_owned();
         if let Some(account) = &self.account {
@@ -103,13 +103,13 @@ impl Report {
         (self.output.show)(&text.chars().map(visible).collect::<String>());
     }
 
-    /// Says something about one stream.
+    /// Emits an event about one stream.
     pub(crate) fn tell_of(&self, event: &str, stream: &str, text: impl AsRef<str>) {
         let text = format!("{stream}: {}", text.as_ref());
         self.tell(event, text, json!({ "stream": stream }));
     }
 
-    /// Tells of a trouble that the command waits out. It is repeated twice a minute at most.
+    /// Warns of a problem that the command waits out. The same warning appears at most every 30 s.
     pub(crate) fn warn(&self, trouble: impl ToString) {
         let mut shown = self.output.warnings.borrow_mut();
         let text = trouble.to_string();
@@ -122,13 +122,13 @@ impl Report {
             });
     }
 
-    /// Returns the exit code.
+    /// Reports a fatal error, and returns the exit code.
     pub(crate) fn fail(&self, failure: &Failure) -> u8 {
         self.tell("error", format!("Error: {failure}"), json!({}));
         2 - u8::from(failure.is_obstacle)
     }
 
-    /// Shows the sum of all accounts.
+    /// Updates this account's progress, and shows the total of all accounts.
     pub(crate) fn show_progress(&self, own: &Progress) {
         let output = &*self.output;
         let mut all = output.progress.borrow_mut();
@@ -175,13 +175,13 @@ fn percent_of(progress: &Progress) -> u64 {
     (progress.copied.saturating_mul(100).checked_div(all)).unwrap_or(100)
 }
 
-/// Replaces the terminal's last line. It is cut and not wrapped, so that it can be replaced again.
+/// Redraws the terminal's last line. Wrapping is disabled, so that the line can be redrawn again.
 fn draw(line: &str) {
     let mut terminal = std::io::stdout();
     let _ = write!(terminal, "\r\x1b[K\x1b[?7l{line}\x1b[?7h").and_then(|()| terminal.flush());
 }
 
-/// A number with a comma between its thousands.
+/// Formats a number with thousands separators.
 pub(crate) fn count(number: u64) -> String {
     match number {
         ..1000 => number.to_string(),
@@ -189,7 +189,7 @@ pub(crate) fn count(number: u64) -> String {
     }
 }
 
-/// A number and its noun.
+/// Formats a number and a noun, pluralized as needed.
 pub(crate) fn counted(number: impl TryInto<u64>, noun: &str) -> String {
     match number.try_into().unwrap_or(u64::MAX) {
         1 => format!("1 {noun}"),

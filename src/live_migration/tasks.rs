@@ -1,4 +1,4 @@
-//! Repeats a step, and runs steps side by side.
+//! Helpers for retries and bounded concurrency.
 
 use crate::failure::{Failure, Result};
 use crate::report::Report;
@@ -9,17 +9,17 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use trunkline_base::cold::SortCold;
 
-/// A step is given up when it has failed for so long. An election of nats-server takes up to 10 s.
+/// How long a failing step is retried. A nats-server election takes up to 10 s.
 const PATIENCE: Duration = Duration::from_secs(45);
-/// Failures that pass sooner are not worth a warning.
+/// Failures that clear up within this time cause no warning.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
 
-/// Repeats a step until it succeeds, or fails for a reason that lasts.
+/// Retries a step with exponential backoff until it succeeds, fails permanently, or times out.
 pub(crate) async fn persist<T>(step: impl AsyncFnMut() -> Result<T>) -> Result<T> {
     persist_for(PATIENCE, step).await
 }
 
-/// The same with another patience.
+/// Like `persist`, but gives up after `patience`.
 pub(crate) async fn persist_for<T>(
     patience: Duration,
     mut step: impl AsyncFnMut() -> Result<T>,
@@ -38,7 +38,7 @@ pub(crate) async fn persist_for<T>(
     }
 }
 
-/// [`persist`] for a step that the user waits for. `state` begins its warnings.
+/// Like [`persist`], but warns the waiting user of failures. `state` prefixes the warnings.
 pub(crate) async fn persist_aloud<T>(
     report: &Report,
     state: &str,
@@ -53,8 +53,8 @@ pub(crate) async fn persist_aloud<T>(
     persist(async || step().await.inspect_err(warn)).await
 }
 
-/// Runs up to `width` of the steps at a time. All of them end, also if one fails, because a step
-/// that is dropped may still have a request on its way. The results are in the order of the steps.
+/// Runs up to `width` steps concurrently, and returns their results in order. All steps run to
+/// completion even if one fails, because a cancelled step could leave a request in flight.
 pub(crate) async fn side_by_side<T>(
     width: usize,
     steps: impl Iterator<Item = impl Future<Output = T>>,
@@ -68,25 +68,25 @@ pub(crate) async fn side_by_side<T>(
     results.into_iter().map(|(_, result)| result).collect()
 }
 
-/// So many requests to one side are open at a time. A cluster of nats-servers drops all requests
-/// when 10,000 wait.
+/// Default limit on concurrent requests to one side. A nats-server cluster drops all requests once
+/// 10,000 are queued.
 pub(crate) const WIDTH: usize = 64;
 
-/// [`side_by_side`] for steps that are all needed.
+/// Like [`side_by_side`], but returns the first error.
 pub(crate) async fn all<T>(
     steps: impl Iterator<Item = impl Future<Output = Result<T>>>,
 ) -> Result<Vec<T>> {
     side_by_side(WIDTH, steps).await.into_iter().collect()
 }
 
-/// The result of the step that ends first. The other one is dropped.
+/// Races two futures. Returns the first result and drops the other future.
 pub(crate) async fn first<T>(one: impl Future<Output = T>, other: impl Future<Output = T>) -> T {
     match select(pin!(one), pin!(other)).await {
         Either::Left((result, _)) | Either::Right((result, _)) => result,
     }
 }
 
-/// The time of day, in nanoseconds since the Unix epoch.
+/// The wall-clock time, in nanoseconds since the Unix epoch.
 pub(crate) fn wall_nanos() -> u64 {
     u64::try_from(jiff::Timestamp::now().as_nanosecond()).unwrap_or(0)
 }

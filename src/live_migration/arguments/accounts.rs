@@ -1,6 +1,6 @@
-//! The file of `--accounts`: for each account, its logins and its choice of streams.
+//! Parses the `--accounts` file, which lists the logins and the selected streams of each account.
 //!
-//! Invariant: no error repeats a value of the file, which may be a secret.
+//! Invariant: errors never quote a value from the file, because it may be a secret.
 
 use super::{Account, Selection};
 use crate::client::{Endpoint, Settings, read_file};
@@ -20,11 +20,11 @@ struct Entry {
     skip: BTreeSet<String>,
 }
 
-/// A plain map would drop an account whose name comes twice.
+/// The file's accounts. Rejects duplicate names, which a plain map would silently overwrite.
 #[derive(Default)]
 struct Entries(BTreeMap<String, Entry>);
 
-/// The accounts, by their names. `from` and `to` are what the flags say for all of them.
+/// Reads the accounts, sorted by name. `from` and `to` are the defaults from the command line.
 pub(super) fn read(path: &str, from: &Settings, to: Option<&Settings>) -> Result<Vec<Account>> {
     let entries: Entries = serde_json::from_str(&read_file(path)?).map_err(|error| {
         let line = error.line();

@@ -16,7 +16,7 @@ use trunkline_configuration::config::size::parse_size;
 
 #[derive(Debug)]
 pub(crate) struct Arguments {
-    /// By their names.
+    /// Sorted by name.
     pub(crate) accounts: Vec<Account>,
     pub(crate) choices: Choices,
 }
@@ -26,12 +26,12 @@ pub(crate) struct Account {
     /// `None` without `--accounts`.
     pub(crate) name: Option<String>,
     pub(crate) from: Endpoint,
-    /// Only `--abort` can do without.
+    /// Optional only with `--abort`.
     pub(crate) to: Option<Endpoint>,
     pub(crate) selection: Selection,
 }
 
-/// The streams of an account that move.
+/// Selects which of an account's streams are migrated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Selection {
@@ -44,12 +44,12 @@ pub(crate) struct Selection {
 #[derive(Debug)]
 pub(crate) struct Choices {
     pub(crate) mode: Mode,
-    /// Bytes a second.
+    /// Rate limit in bytes per second.
     pub(crate) rate: Option<u64>,
     pub(crate) max_repeats: Option<u64>,
-    /// By `[ACCOUNT/]STREAM/ORIGIN`: the last sequence of the origin that the stream has taken.
+    /// The last origin sequence that a stream has sourced, keyed by `[ACCOUNT/]STREAM/ORIGIN`.
     pub(crate) source_positions: BTreeMap<String, u64>,
-    /// The accounts that may change their names, as pairs of the old and the new one.
+    /// Permitted account renames, as `(old, new)` pairs.
     pub(crate) renames: Vec<(String, String)>,
     pub(crate) ack_wait: Duration,
     pub(crate) switch: Option<String>,
@@ -65,7 +65,7 @@ pub(crate) enum Mode {
     Abort,
 }
 
-/// The flags that each side has behind `--from-` and `--to-`, as the `nats` tool names them.
+/// Login flags, named as in the `nats` CLI. Each exists with a `--from-` and a `--to-` prefix.
 const LOGIN_FLAGS: [(&str, &str, &str); 8] = [
     ("context", "NAME", "A context of the nats tool, or its file"),
     ("creds", "FILE", "User credentials"),
@@ -77,7 +77,7 @@ const LOGIN_FLAGS: [(&str, &str, &str); 8] = [
     ("inbox-prefix", "PREFIX", "The beginning of reply subjects"),
 ];
 
-/// Whether these words of `migrate` ask for a live migration, and not for a conversion.
+/// Whether the arguments of `migrate` request a live migration rather than an offline conversion.
 pub fn is_live(words: &[String]) -> bool {
     let flags = [
         "--from",
@@ -159,20 +159,20 @@ impl Selection {
         self.streams.is_empty() && self.skipped.is_empty()
     }
 
-    /// Whether some stream could be in both.
+    /// Whether any stream could be in both selections.
     pub(crate) fn overlaps(&self, other: &Selection) -> bool {
         let mut named = self.streams.iter().chain(&other.streams).peekable();
         named.peek().is_none() || named.any(|it| self.selects(it) && other.selects(it))
     }
 
-    /// Whether it has each stream that the other one has.
+    /// Whether this selection is a superset of `other`.
     pub(crate) fn covers(&self, other: &Selection) -> bool {
         let mut named = other.streams.iter().chain(&self.skipped);
         (self.streams.is_empty() || !other.streams.is_empty())
             && named.all(|it| self.selects(it) || !other.selects(it))
     }
 
-    /// The streams that either one has.
+    /// Returns the union of the two selections.
     pub(crate) fn join(&self, other: &Selection) -> Selection {
         let has = |it: &&String| self.selects(it) || other.selects(it);
         let named = self.streams.iter().chain(&other.streams);
@@ -185,7 +185,7 @@ impl Selection {
         }
     }
 
-    /// As the flags of a command.
+    /// Formats the selection as command-line flags.
     pub(crate) fn flags(&self) -> String {
         let flag = |name: &str, all: &BTreeSet<String>| {
             let all: Vec<&str> = all.iter().map(String::as_str).collect();
@@ -201,7 +201,8 @@ impl Selection {
     }
 }
 
-/// A stray word may be a key or a URL with a password, so it is not repeated.
+/// Converts a clap error. A stray argument is not echoed, because it may be a key or a URL with a
+/// password.
 fn mistake(error: &clap::Error) -> Failure {
     let word = error.get(ContextKind::InvalidArg).map(ToString::to_string);
     let word = word.unwrap_or_default();
@@ -240,7 +241,7 @@ fn settings(matches: &ArgMatches, side: &str) -> Result<Option<Settings>> {
     Ok(Some(settings))
 }
 
-/// The flags of a live migration. The help of `migrate` shows them.
+/// The flags of a live migration, which also appear in the help of `migrate`.
 pub fn flags() -> Vec<Arg> {
     let name = |text: &str| {
         if is_asset_name(text) {

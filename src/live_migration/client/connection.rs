@@ -1,9 +1,10 @@
 //! Requests and subscriptions on one connection. *Hot path* of a migration.
 //!
-//! A subscription is a function that the reading task calls, so no message waits in a queue.
+//! A subscription is a callback that the reader task invokes directly, so messages are never
+//! queued.
 //!
-//! Invariant: a request counts as lost only some time after a `PING` has gone the same way and come
-//! back. So a narrow link makes nothing time out.
+//! Invariant: a request times out only after a later `PING` has completed a round trip on the same
+//! connection. A slow link therefore causes no spurious timeouts.
 
 use super::endpoint::{Address, Endpoint};
 use super::handshake::{ServerInfo, Socket, log_in};
@@ -24,26 +25,26 @@ use trunkline_protocols::protocol::message::write_tail;
 
 pub(crate) struct Connection {
     pub(crate) info: ServerInfo,
-    /// The prefix of its reply subjects.
+    /// The prefix of this connection's reply subjects.
     inbox: String,
     next_number: Cell<u64>,
     outgoing: RefCell<Vec<u8>>,
     has_outgoing: Notify,
     handlers: RefCell<BTreeMap<u64, Handler>>,
-    /// Each with its subject.
+    /// Pending requests, each with its subject.
     requests: RefCell<BTreeMap<u64, (String, ReplySender)>>,
     pings: RefCell<VecDeque<oneshot::Sender<()>>>,
     /// The text of the last `-ERR`.
     pub(crate) refusal: RefCell<String>,
     progress_at: Cell<Instant>,
-    /// Why it has ended.
+    /// Why the connection was closed, once it is.
     end: RefCell<Option<Failure>>,
     has_ended: Notify,
 }
 
 type ReplySender = oneshot::Sender<Result<Vec<u8>>>;
 
-/// It may publish, but must neither subscribe nor drop a [`Subscription`].
+/// A subscription callback. It may publish, but must not subscribe or drop a [`Subscription`].
 type Handler = Box<dyn FnMut(&Connection, &Delivery<'_>)>;
 
 #[derive(Debug)]
@@ -54,13 +55,13 @@ pub(crate) struct Delivery<'a> {
     pub(crate) payload: &'a [u8],
 }
 
-/// It ends when it is dropped.
+/// Unsubscribes on drop.
 pub(crate) struct Subscription {
     pub(crate) connection: Rc<Connection>,
     sid: u64,
 }
 
-/// A request that is on its way.
+/// An in-flight request.
 pub(crate) struct PendingReply {
     connection: Rc<Connection>,
     number: u64,
@@ -68,14 +69,14 @@ pub(crate) struct PendingReply {
 }
 
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// A connection on which nothing moves for so long is dead.
+/// A connection that makes no progress for this long is considered dead.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long a server may take for an answer. A cluster of nats-servers waits 4 s for a list.
+/// Response timeout. A nats-server cluster waits up to 4 s to assemble a list.
 pub(super) const ANSWER_MAX: Duration = Duration::from_secs(6);
 const READ_BYTES: usize = 256 << 10;
-/// Above the largest `max_pending` that servers have in practice.
+/// Maximum size of an incoming message. Exceeds the largest `max_pending` used in practice.
 const MESSAGE_BYTES_MAX: usize = 256 << 20;
-/// The subscription for replies.
+/// The SID of the reply inbox subscription.
 const INBOX_SID: u64 = 0;
 
 impl Connection {
@@ -107,7 +108,7 @@ impl Connection {
         own.check().map(|()| own)
     }
 
-    /// The reason for which it has ended, if it has.
+    /// Returns the close reason as an error if the connection is closed.
     pub(crate) fn check(&self) -> Result<()> {
         self.end.borrow().clone().map_or(Ok(()), Err)
     }
@@ -119,12 +120,12 @@ impl Connection {
         self.has_ended.notify_waiters();
     }
 
-    /// A subject that nothing else uses. It is no reply subject of a request.
+    /// Returns a unique subject that the reply inbox subscription does not match.
     pub(crate) fn new_inbox(&self) -> String {
         format!("{}.own.{}", self.inbox, self.take_number())
     }
 
-    /// A name that no other client uses.
+    /// Returns a name that is unique across clients.
     pub(crate) fn new_name(&self) -> String {
         let token = self.inbox.rsplit('.').next().unwrap_or_default();
         format!("{token}_{}", self.take_number())
@@ -162,7 +163,7 @@ impl Connection {
         }
     }
 
-    /// With `max`, the server ends it after so many messages.
+    /// Subscribes to `subject`. With `max`, the server auto-unsubscribes after that many messages.
     pub(crate) fn subscribe(
         self: &Rc<Self>,
         subject: &str,
@@ -181,7 +182,7 @@ impl Connection {
         }
     }
 
-    /// Waits until the server has handled all that was sent, and this side all that it had sent.
+    /// Does a `PING`/`PONG` round trip, after which both ends have processed all earlier traffic.
     pub(crate) async fn flush(&self) -> Result<()> {
         self.check()?;
         let (sender, mut pong) = oneshot::channel();
@@ -196,7 +197,8 @@ impl Connection {
         self.check()
     }
 
-    /// Waits for something that the server owes, until it has had `within` for that.
+    /// Awaits `owed`, which depends on the server. Times out after `within` plus one `PING` round
+    /// trip.
     pub(crate) async fn expect<T>(
         &self,
         within: Duration,
@@ -250,7 +252,8 @@ impl Connection {
             self.has_outgoing.notified().await;
             for piece in self.outgoing.take().chunks(READ_BYTES) {
                 socket.write_all(piece).await?;
-                // The kernel takes a short write also for a dead peer.
+                // The kernel accepts a small write even if the peer is dead, so that is not
+                // progress.
                 if piece.len() == READ_BYTES {
                     self.progress_at.set(Instant::now());
                 }
@@ -278,7 +281,8 @@ impl Connection {
         }
     }
 
-    /// Handles the first operation if it is whole, and returns its length.
+    /// Handles the first operation in `bytes` and returns its length, or `None` if it is
+    /// incomplete.
     fn handle(&self, bytes: &[u8]) -> Option<usize> {
         let (line, rest) = bytes.split_at(memchr::memchr(b'\n', bytes)? + 1);
         let Some(announced) = read_line(line) else {

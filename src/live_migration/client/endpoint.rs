@@ -1,6 +1,6 @@
-//! The addresses and the login of one side, from flags or from a context of the `nats` tool.
+//! The addresses and credentials of one side, from flags or from a `nats` CLI context.
 //!
-//! Invariant: no error and no `Debug` shows a password, a token or a seed.
+//! Invariant: errors and `Debug` output never contain a password, token or seed.
 
 use crate::failure::{Failure, Result};
 use data_encoding::BASE64URL_NOPAD;
@@ -19,7 +19,7 @@ use trunkline_configuration::model::ResolverTls;
 use trunkline_net::tls_files::ThisMachine;
 use trunkline_protocols::wire::tls::acceptor::World;
 
-/// The fields of a context's file. An empty one is not set.
+/// The fields of a context file. An empty string means unset.
 #[derive(Clone, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
@@ -44,10 +44,10 @@ pub(crate) struct Settings {
 
 pub(crate) struct Endpoint {
     pub(super) addresses: Vec<Address>,
-    /// Without its last dot, as the next one.
+    /// Has no trailing dot, and neither has `inbox_prefix`.
     pub(super) api_prefix: String,
     pub(super) inbox_prefix: String,
-    /// The user has asked for TLS, so a server without it is refused.
+    /// The user requested TLS, so servers without TLS are rejected.
     pub(super) needs_tls: bool,
     settings: Settings,
 }
@@ -56,12 +56,12 @@ pub(crate) struct Endpoint {
 pub(super) struct Address {
     pub(super) host: String,
     pub(super) port: u16,
-    /// The name that its certificate must have.
+    /// The name that the server's certificate must match.
     pub(super) name: String,
 }
 
 impl Settings {
-    /// `name` is that of a context, or the path of its file.
+    /// Loads a context. `name` is a context name or the path of a context file.
     pub(crate) fn of_context(name: &str) -> Result<Settings> {
         check_is_name(name)?;
         let folder = std::env::var("XDG_CONFIG_HOME").unwrap_or_default();
@@ -93,7 +93,7 @@ impl Settings {
         Ok(settings)
     }
 
-    /// These settings, with the fields that one account has of its own.
+    /// Returns these settings with one account's overrides applied.
     pub(crate) fn with(&self, fields: &BTreeMap<String, String>) -> Result<Settings> {
         let mut own = match fields.get("context") {
             Some(name) => Settings::of_context(name)?,
@@ -134,7 +134,7 @@ impl Endpoint {
             settings.tls_first || !(settings.ca.clone() + &settings.cert).is_empty();
         let mut addresses = Vec::new();
         let urls = std::mem::take(&mut settings.url);
-        // A part of the password would be taken for a host, and be shown and looked up.
+        // Otherwise part of the password would be parsed as a host, then printed and resolved.
         if urls
             .split(',')
             .skip(1)
@@ -198,7 +198,7 @@ impl Endpoint {
         self.settings.tls_first
     }
 
-    /// Reads the files anew, as they may have been renewed.
+    /// Builds the TLS configuration. Rereads the files, because certificates may have been renewed.
     pub(super) fn tls(&self) -> Result<Arc<ClientConfig>> {
         let file = |path: &str| (!path.is_empty()).then(|| expanded(path));
         let tls = ResolverTls {
@@ -210,7 +210,7 @@ impl Endpoint {
         config.map(Arc::new).map_err(Failure::lasting)
     }
 
-    /// The fields of `CONNECT` that log in.
+    /// Returns the authentication fields of `CONNECT`.
     pub(super) fn login(&self, nonce: &str) -> Result<Value> {
         let own = &self.settings;
         let mut fields = json!({});
@@ -239,7 +239,7 @@ impl Endpoint {
                 fields["nkey"] = key.public_key().into();
             }
         }
-        // The `nats` tool takes a user without a password for a token.
+        // The `nats` CLI treats a user without a password as a token.
         let (user, token) = if own.password.is_empty() && own.token.is_empty() {
             ("", &own.user)
         } else {
@@ -259,7 +259,7 @@ impl Endpoint {
 }
 
 impl Address {
-    /// Reads `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
+    /// Parses `HOST`, `HOST:PORT` or `[ADDRESS]:PORT`.
     pub(super) fn read(text: &str) -> Option<Address> {
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if !text.ends_with(']') => (host, port.parse().ok()?),
@@ -287,7 +287,7 @@ impl fmt::Debug for Endpoint {
     }
 }
 
-/// Errors show the names of files, so a secret must not be taken for one.
+/// Rejects a secret passed in place of a file name, because errors print file names.
 fn check_is_name(text: &str) -> Result<()> {
     let is_seed = KeyPair::from_seed(text.trim()).is_ok();
     let is_jwt = text.starts_with("eyJ") && text.split('.').count() == 3;
@@ -300,7 +300,7 @@ fn check_is_name(text: &str) -> Result<()> {
     }
 }
 
-/// A context may name its files from the home directory.
+/// Expands a leading `~/`, which context files may use.
 fn expanded(path: &str) -> PathBuf {
     match path.strip_prefix("~/").zip(std::env::var_os("HOME")) {
         Some((rest, home)) => Path::new(&home).join(rest),

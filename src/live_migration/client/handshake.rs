@@ -1,4 +1,4 @@
-//! From an address to a socket that is logged in.
+//! Connects to a server, negotiates TLS and authenticates.
 
 use super::endpoint::{Address, Endpoint};
 use crate::failure::{Failure, Result};
@@ -19,7 +19,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Socket for T {}
 #[serde(default)]
 pub(crate) struct ServerInfo {
     pub(crate) version: String,
-    /// The release of a Trunkline. Empty with `strict_compatibility`, which 0.5 does not have.
+    /// The Trunkline version. Empty with `strict_compatibility`, an option that 0.5 does not have.
     pub(crate) trunkline: String,
     go: String,
     server_id: String,
@@ -47,7 +47,7 @@ impl ServerInfo {
 
 const LINE_BYTES_MAX: usize = 64 << 10;
 
-/// Compares a version with a major and a minor number.
+/// Whether `version` is at least `wanted`, given as major and minor number.
 pub(crate) fn is_at_least(version: &str, wanted: [u32; 2]) -> bool {
     (version.split('.').map(|it| it.parse().unwrap_or(0))).ge(wanted)
 }
@@ -110,7 +110,7 @@ async fn secure(
     Ok(Box::new(connector.connect(name, socket).await?))
 }
 
-/// Byte by byte, so that nothing behind the line is taken.
+/// Reads one line, byte by byte so that nothing after it is consumed.
 async fn read_line(socket: &mut Box<dyn Socket>) -> Result<String> {
     let mut line = Vec::new();
     while !line.ends_with(b"\n") && line.len() < LINE_BYTES_MAX {
@@ -125,7 +125,7 @@ impl From<io::Error> for Failure {
             io::ErrorKind::UnexpectedEof => {
                 Failure::passing("the server has closed the connection")
             }
-            // A certificate is not trusted, by either side.
+            // One of the two ends does not trust the other's certificate.
             io::ErrorKind::InvalidData => Failure::lasting(format!("TLS: {error}")),
             _ => Failure::passing(go_error(&error)),
         }

@@ -1,4 +1,4 @@
-//! The answers of the JetStream API that a migration reads, from any version of either server.
+//! The JetStream API responses that a migration parses, from any version of either server.
 
 use data_encoding::BASE64;
 use serde::de::Error;
@@ -19,19 +19,19 @@ pub(crate) struct StreamInfo {
     pub(super) cluster: Option<Cluster>,
     pub(crate) mirror: Option<SourceInfo>,
     pub(crate) sources: Vec<SourceInfo>,
-    /// Of the subjects that match the request's filter.
+    /// Number of subjects that match the request's filter.
     pub(crate) total: usize,
-    /// The server's time of day.
+    /// The server's wall-clock time.
     pub(crate) ts: Time,
 }
 
-/// A configuration as the server has written it, and as Trunkline understands it.
+/// A configuration, both as the server's raw JSON and as parsed by Trunkline.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Config<T> {
-    /// An update of that server's asset must begin with this, so that it changes nothing else.
+    /// Updates on that server must start from this value, so that they preserve unknown fields.
     pub(crate) raw: Value,
     pub(crate) known: T,
-    /// Why `known` is not all of it.
+    /// The strict parse error, if `known` does not cover all of `raw`.
     pub(crate) unknown: Option<String>,
 }
 
@@ -65,9 +65,9 @@ pub(crate) struct SourceInfo {
     pub(crate) filter_subject: String,
     pub(crate) subject_transforms: Vec<SubjectTransform>,
     pub(crate) lag: u64,
-    /// The last sequence of the origin that it is done with. Before 2.15 it is 0.
+    /// The last origin sequence processed. Always 0 before nats-server 2.15.
     pub(crate) seq: u64,
-    /// Nanoseconds since the origin was heard of. Negative: never.
+    /// Nanoseconds since the last contact with the origin, or negative if there was none.
     pub(crate) active: i64,
 }
 
@@ -82,7 +82,7 @@ pub(crate) struct ConsumerInfo {
     pub(crate) num_ack_pending: u64,
     pub(crate) num_pending: u64,
     pub(crate) paused: bool,
-    /// The server's time of day.
+    /// The server's wall-clock time.
     pub(crate) ts: Time,
 }
 
@@ -125,9 +125,10 @@ impl<'de, T: ReadConfig + Default> Deserialize<'de> for Config<T> {
 }
 
 impl StreamInfo {
-    /// The name of its leader, or an empty string if it has no other replica to differ from.
+    /// Returns the leader's name, or an empty string if the stream is not replicated.
     ///
-    /// A single nats-server names itself as the leader in `STREAM.INFO`, but not in `STREAM.LIST`.
+    /// A standalone nats-server names itself as the leader in `STREAM.INFO`, but not in
+    /// `STREAM.LIST`.
     pub(crate) fn leader(&self) -> &str {
         let is_replicated =
             |it: &&Cluster| self.config.known.num_replicas > 1 || !it.replicas.is_empty();
@@ -140,7 +141,8 @@ impl StreamInfo {
 }
 
 impl ConsumerInfo {
-    /// Whether it moves. Clients create ordered consumers and watchers again by themselves.
+    /// Whether the consumer is migrated. Clients recreate ordered consumers and watchers
+    /// themselves.
     pub(crate) fn moves(&self) -> bool {
         let config = &self.config.known;
         !config.direct && (config.is_durable() || config.ack_policy != AckPolicy::None)

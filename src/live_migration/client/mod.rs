@@ -1,14 +1,14 @@
 //! A NATS client for one side of a migration.
 //!
-//! The official client would not do: it parses headers into a map, and a copy needs their bytes.
+//! The official client is unsuitable: it parses headers into a map, and a copy needs the raw bytes.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `endpoint` | the addresses and the login of a side |
-//! | `handshake` | from an address to a connection that is logged in |
+//! | `endpoint` | the addresses and credentials of a side |
+//! | `handshake` | connecting and authenticating |
 //! | `connection` | requests and subscriptions on one connection |
-//! | `infos` | the answers of the JetStream API that a migration reads |
-//! | `side` | the API of a side, over connections that come and go |
+//! | `infos` | the JetStream API responses that a migration parses |
+//! | `side` | a side's JetStream API, with reconnection |
 
 mod connection;
 mod endpoint;

@@ -1,9 +1,9 @@
-//! The JetStream API of one side, over connections that come and go.
+//! The JetStream API of one side, with automatic reconnection.
 //!
 //! Invariants
-//! - All connections of a side lead to the same kind of server in the same cluster. The switch of
-//!   the clients may give the old side's name to the new side, whose streams must not be fenced.
-//! - An answer of a stream without a leader may be stale, so it counts as a passing failure.
+//! - All connections of a side reach the same kind of server in the same cluster. Switching the
+//!   clients may point the old side's host name at the new side, whose streams must not be fenced.
+//! - A response from a leaderless stream may be stale, so it counts as a transient failure.
 
 use super::connection::Connection;
 use super::endpoint::{Address, Endpoint};
@@ -27,23 +27,24 @@ pub(crate) struct Side {
     /// "the old side" or "the new side".
     name: &'static str,
     endpoint: Endpoint,
-    /// Of the first server.
+    /// The `INFO` of the first connection.
     pub(crate) server: ServerInfo,
-    /// The endpoint's, and those that servers have announced. The next one to try is first.
+    /// The configured addresses plus those that servers have advertised, in the order to try them.
     addresses: RefCell<Vec<Address>>,
     current: Mutex<Rc<Connection>>,
-    /// Of the first connection.
+    /// Measured on the first connection.
     pub(crate) round_trip: Duration,
-    /// All accounts of a run share it.
+    /// Limits concurrent requests. Shared by all accounts of a run.
     requests: Rc<Semaphore>,
-    /// By stream: the consumers that do not move, as last seen, and whether a list has lacked any.
+    /// Per stream: the ephemeral consumers last seen, which are not migrated, and whether a
+    /// consumer list was ever incomplete.
     passing_consumers: RefCell<BTreeMap<String, (BTreeSet<String>, bool)>>,
 }
 
-/// So many requests to one side are open at a time, apart from the gets of messages.
+/// Maximum number of in-flight requests to one side, not counting message gets.
 pub(crate) const REQUESTS_MAX: usize = 256;
 
-/// One page of any list.
+/// One page of a paginated list response.
 #[derive(Deserialize)]
 struct Page<T> {
     total: usize,
@@ -75,7 +76,7 @@ impl Side {
         })
     }
 
-    /// The connection that the requests use.
+    /// Returns the connection used for requests, reconnecting if necessary.
     pub(crate) async fn connection(&self) -> Result<Rc<Connection>> {
         let mut current = self.current.lock().await;
         if current.check().is_err() {
@@ -89,9 +90,9 @@ impl Side {
         dialled.map_err(|failure| failure.at(self.name))
     }
 
-    /// The name of its cluster, or else the id of its server, which changes with each restart.
+    /// Returns the cluster name or, for a standalone server, its id, which changes on each restart.
     ///
-    /// While it stays the same, a stream that disappears was deleted by a client, and not lost.
+    /// While the identity is unchanged, a stream that disappears was deleted by a client, not lost.
     pub(crate) async fn identity(&self) -> Result<String> {
         Ok(self.connection().await?.info.identity())
     }
@@ -106,7 +107,7 @@ impl Side {
         format!("{}.{request}", self.endpoint.api_prefix)
     }
 
-    /// A body of `null` is sent as none.
+    /// Sends an API request and parses the response. A `null` body is sent as an empty payload.
     pub(crate) async fn ask<T: DeserializeOwned>(&self, request: &str, body: &Value) -> Result<T> {
         let _permit = self.requests.acquire().await;
         self.ask_at_once(request, body).await
@@ -124,7 +125,7 @@ impl Side {
         answer.map_err(|failure| failure.at(self.name))
     }
 
-    /// A request whose answer says only that it has succeeded.
+    /// Sends an API request whose response only indicates success.
     pub(crate) async fn order(&self, request: &str, body: &Value) -> Result<()> {
         let answer = self.ask::<serde::de::IgnoredAny>(request, body).await;
         answer.map(drop)
@@ -134,7 +135,7 @@ impl Side {
         Ok(self.list("STREAM.NAMES").await?.0.into_iter().collect())
     }
 
-    /// It lacks those that have no leader at the moment.
+    /// Lists the streams, omitting those that currently have no leader.
     pub(crate) async fn streams(&self) -> Result<Vec<StreamInfo>> {
         let (mut streams, _) = self.list("STREAM.LIST").await?;
         streams.retain(has_leader);
@@ -157,7 +158,8 @@ impl Side {
         }
     }
 
-    /// All consumers of a stream, by their names. One that is known not to move may be missing.
+    /// Lists a stream's consumers, sorted by name. Consumers known not to be migrated may be
+    /// missing.
     pub(crate) async fn consumers(&self, stream: &str) -> Result<Vec<ConsumerInfo>> {
         let (all, silent) = self.answering_consumers(stream).await?;
         let Some(name) = silent.first() else {
@@ -169,7 +171,8 @@ impl Side {
         Err(Failure::passing(text).at(self.name))
     }
 
-    /// The consumers that answer, and the names of the others that may have to move.
+    /// Returns the consumers that respond, and the names of unresponsive ones that may need
+    /// migrating.
     pub(crate) async fn answering_consumers(
         &self,
         stream: &str,
@@ -177,7 +180,7 @@ impl Side {
         let known = self.passing_consumers.borrow().get(stream).cloned();
         let (mut passing, has_lacked) = known.unwrap_or_default();
         let (mut all, mut silent) = if has_lacked {
-            // A list would wait for the dead server each time.
+            // A list request would wait for the dead server every time.
             self.consumers_one_by_one(stream, &passing).await?
         } else {
             self.list(&format!("CONSUMER.LIST.{stream}")).await?
@@ -224,7 +227,8 @@ impl Side {
         Ok((all, silent))
     }
 
-    /// The message with this sequence or, with a subject or a pattern, the next one of that.
+    /// Gets the message at `sequence` or, with `next_of`, the next message that matches that
+    /// filter.
     pub(crate) async fn message(
         &self,
         stream: &str,
@@ -253,7 +257,7 @@ impl Side {
         Ok(unless_absent(answer, &NO_MESSAGE_FOUND)?.map(|it: Answer| it.message))
     }
 
-    /// The items of all pages, and the names of those that have not answered.
+    /// Returns the items of all pages, and the names of the assets that did not respond.
     async fn list<T: DeserializeOwned>(&self, request: &str) -> Result<(Vec<T>, Vec<String>)> {
         let mut items = Vec::new();
         let mut missing = Vec::new();
@@ -261,7 +265,7 @@ impl Side {
         loop {
             let offset = items.len() + missing.len();
             let page: Page<T> = self.ask(request, &json!({ "offset": offset })).await?;
-            // An item that has gone from an earlier page would hide one of this page.
+            // Removing an item from an earlier page shifts the offsets, which would skip an item.
             if total.replace(page.total) > Some(page.total) {
                 return Err(Failure::passing("a list has changed while it was read"));
             }
@@ -294,7 +298,7 @@ pub(crate) fn read_answer<T: DeserializeOwned>(payload: &[u8]) -> Result<T> {
     }
 }
 
-/// Tries each address once. `first` is the server of the side's first connection.
+/// Tries each address once. `first` is the `INFO` of the side's first connection.
 async fn dial(
     endpoint: &Endpoint,
     addresses: &RefCell<Vec<Address>>,
@@ -318,7 +322,7 @@ async fn dial(
         failures.push(failure.at(&address));
         addresses.borrow_mut().rotate_left(1);
     }
-    // One server that refuses the login does not show that those which are down would.
+    // If one server rejects the login, the servers that are down might still accept it.
     let is_passing = first.is_some() && failures.iter().any(|it| it.is_passing);
     let mut failure = failures.swap_remove(0);
     failure.is_passing = is_passing;
@@ -329,8 +333,8 @@ fn is_same_side(first: &ServerInfo, other: &ServerInfo) -> bool {
     first.cluster == other.cluster && first.is_trunkline() == other.is_trunkline()
 }
 
-/// Adds the servers that one has announced. As in other clients, the certificate of an announced
-/// IP address must have the name that was dialled.
+/// Adds the addresses that `server` advertises. As in other clients, the certificate of an
+/// advertised IP address must match the name that was dialled.
 fn learn(addresses: &mut Vec<Address>, dialled: &Address, server: &ServerInfo) {
     for mut new in server
         .connect_urls

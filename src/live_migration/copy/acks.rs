@@ -1,9 +1,9 @@
-//! The acks that workers have sent to the old side. *Hot path* of a migration.
+//! Tracks the acks that workers send to the old side. *Hot path* of a migration.
 //!
-//! Consumer info says how many messages are pending, but not which. The acks say that.
+//! Consumer info reports how many messages are pending, but not which ones. The acks fill that gap.
 //!
-//! Invariant: to forget an ack is safe, as its message then comes again. To keep one of an earlier
-//! consumer of the same name is not.
+//! Invariant: forgetting an ack is safe, because its message is merely redelivered. Keeping an ack
+//! from an earlier consumer of the same name is not.
 
 use crate::client::ConsumerInfo;
 use serde::{Deserialize, Serialize};
@@ -11,13 +11,14 @@ use std::collections::BTreeMap;
 use trunkline_configuration::config::duration::parse_duration;
 use trunkline_jetstream::consumer::read_ack;
 
-/// Of the streams that move.
+/// The observed acks of all migrated streams.
 #[derive(Debug, Default)]
 pub(crate) struct Acks {
     streams: BTreeMap<String, StreamAcks>,
-    /// Entries that were added since they were last counted, and that count.
+    /// Number of map entries at the last count, plus those added since.
     entries: usize,
-    /// From the pause on, it keeps each answer that must reach the new side as it is.
+    /// Set once consumers are paused. Retains the acks that must be forwarded verbatim to the new
+    /// side.
     pub(crate) keeps_answers: bool,
 }
 
@@ -26,19 +27,19 @@ pub(crate) struct StreamAcks(BTreeMap<String, ConsumerAcks>);
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct ConsumerAcks {
-    /// A bit for each sequence that is acknowledged or terminated, in words of 64.
+    /// A sparse bitmap of acked or terminated sequences, keyed by `sequence / 64`.
     done: BTreeMap<u64, u64>,
     delays: BTreeMap<u64, Delay>,
-    /// The time of day of the first ack.
+    /// Wall-clock time of the first ack.
     since: u64,
-    /// The consumer's own sequence when it was last seen.
+    /// The consumer sequence at the last observation.
     deliveries: u64,
-    /// The time of day when it was last seen, or else [`ConsumerAcks::since`].
+    /// Wall-clock time of the last observation, initially [`ConsumerAcks::since`].
     seen_at: u64,
-    /// By sequence: the last termination, nak or progress report.
+    /// The last termination, nak or progress ack of each sequence.
     #[serde(skip)]
     answers: BTreeMap<u64, Vec<u8>>,
-    /// The number of messages that this run has seen finished.
+    /// Number of messages that this run has seen acked or terminated.
     #[serde(skip)]
     finished: u64,
 }
@@ -51,18 +52,18 @@ pub(super) struct Delay {
     pub(super) deliveries: u64,
 }
 
-/// Some 40 MiB. Further acks are forgotten.
+/// Limits the tracked entries to about 40 MiB. Further acks are dropped.
 const ENTRIES_MAX: usize = 1 << 20;
-/// The reason of a termination is cut at this length.
+/// Retained ack payloads, such as a termination reason, are truncated to this length.
 const ANSWER_BYTES_MAX: usize = 512;
 
 impl Acks {
-    /// Notes the acks of this stream from now on.
+    /// Starts recording the acks of `stream`.
     pub(crate) fn track(&mut self, stream: &str) {
         self.streams.entry(stream.to_owned()).or_default();
     }
 
-    /// Drops the acks of a stream whose sequences may belong to other messages now.
+    /// Drops the acks of a stream whose sequences may now refer to different messages.
     pub(crate) fn forget(&mut self, stream: &str) {
         let before = self
             .streams
@@ -74,7 +75,7 @@ impl Acks {
         self.streams.get(stream)
     }
 
-    /// Takes a message to `$JS.ACK.>`. `now` gives the time of day.
+    /// Records a message published to `$JS.ACK.>`. `now` returns the wall-clock time.
     pub(crate) fn note(
         &mut self,
         subject: &[u8],
@@ -112,7 +113,7 @@ impl Acks {
             *word |= 1 << (sequence % 64);
             own.delays.remove(&sequence);
         } else {
-            // Any further answer shows that a worker has had the message again.
+            // Any further ack shows that the message was redelivered to a worker.
             own.delays.remove(&sequence);
             let until = now().saturating_add(delay_of(payload.strip_prefix(b"-NAK")?)?);
             let deliveries = numbers.deliveries;
@@ -125,7 +126,7 @@ impl Acks {
         Some(())
     }
 
-    /// Takes the answers of a consumer's workers that have come since the last call.
+    /// Takes the acks retained for a consumer since the last call.
     pub(crate) fn take_answers(&mut self, stream: &str, consumer: &str) -> BTreeMap<u64, Vec<u8>> {
         let own = self.streams.get_mut(stream);
         let own = own.and_then(|it| it.0.get_mut(consumer));
@@ -135,7 +136,7 @@ impl Acks {
         answers
     }
 
-    /// Forgets what lies below the ack floors, and the acks of consumers that are gone or reset.
+    /// Drops the acks below the ack floors, and those of consumers that were deleted or reset.
     pub(crate) fn prune(&mut self, stream: &str, consumers: &[ConsumerInfo], now: u64) {
         let Some(stream) = self.streams.get_mut(stream) else {
             return;
@@ -151,7 +152,7 @@ impl Acks {
             own.done = own.done.split_off(&(floor / 64));
             own.delays = own.delays.split_off(&floor);
             own.deliveries = consumer.delivered.consumer_seq;
-            // Two ages can be compared although the two clocks differ.
+            // Compare ages rather than timestamps, because the two clocks may differ.
             let age = consumer.ts.nanos().saturating_sub(consumer.created.nanos());
             let age = u64::try_from(age).unwrap_or(0).saturating_add(ANSWER_NANOS);
             let unobserved = now.saturating_sub(std::mem::replace(&mut own.seen_at, now));
@@ -162,8 +163,8 @@ impl Acks {
         self.entries += stream.entries();
     }
 
-    /// Adds what another run has seen. If the two have seen different consumers of one name, the
-    /// next [`Acks::prune`] drops the acks of both.
+    /// Merges the acks that another run has seen. If the runs saw different consumers of the same
+    /// name, the next [`Acks::prune`] drops the acks of both.
     pub(crate) fn merge(&mut self, stream: &str, other: StreamAcks) {
         let all = self.streams.entry(stream.to_owned()).or_default();
         self.entries = self.entries.saturating_sub(all.entries());
@@ -185,10 +186,10 @@ impl Acks {
     }
 }
 
-/// A consumer that was reset looks as before once it has made as many deliveries again. So saved
-/// acks are dropped if it has delivered anything and no run has seen it for this time.
+/// How long a consumer that is delivering may go unobserved before its saved acks are dropped. A
+/// reset is undetectable once the consumer's delivery count has caught up again.
 const UNOBSERVED_NANOS_MAX: u64 = 600 * 1_000_000_000;
-/// The time between a server's answer and its use here, at most.
+/// Upper bound on the time between a server's response and its use here.
 const ANSWER_NANOS: u64 = 100_000_000;
 
 impl StreamAcks {
@@ -196,7 +197,7 @@ impl StreamAcks {
         self.0.is_empty()
     }
 
-    /// The number of messages that this run has seen finished, by all consumers together.
+    /// Number of messages that this run has seen acked or terminated, summed over all consumers.
     pub(crate) fn finished(&self) -> u64 {
         self.0.values().map(|it| it.finished).sum()
     }
@@ -205,7 +206,7 @@ impl StreamAcks {
         self.0.get(consumer)
     }
 
-    /// Leaves out the largest consumers, until its JSON has at most so many bytes.
+    /// Returns a copy whose JSON fits in `bytes_max`, dropping the largest consumers first.
     pub(crate) fn within(&self, bytes_max: usize) -> StreamAcks {
         let mut own = self.clone();
         while serde_json::to_vec(&own).is_ok_and(|json| json.len() > bytes_max)
@@ -235,7 +236,7 @@ impl ConsumerAcks {
     }
 }
 
-/// In nanoseconds, from what follows `-NAK`.
+/// Parses the delay that follows `-NAK`, in nanoseconds.
 fn delay_of(options: &[u8]) -> Option<u64> {
     let text = str::from_utf8(options).ok()?.trim();
     match serde_json::from_str::<serde_json::Value>(text) {

@@ -1,7 +1,7 @@
-//! The configuration of a copy, and the fence in that of its original.
+//! Derives a copy's configuration, and adds or removes the fence on its original.
 //!
-//! A fenced stream listens on one unused subject, so publishers get "no responders". Its own
-//! subjects are in its metadata. One update changes both, so no kill can lose them.
+//! A fenced stream listens on a single unused subject, so publishers get "no responders". Its real
+//! subjects are saved in its metadata. One update changes both, so a crash cannot lose them.
 
 use super::Sides;
 use crate::client::StreamInfo;
@@ -17,12 +17,13 @@ const FENCE_KEY: &str = "moved_to_trunkline";
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Fence {
     subjects: Vec<String>,
-    /// A single nats-server may show another time after an update and a restart.
+    /// The stream's creation time. A standalone nats-server may report a different one after an
+    /// update and a restart.
     created: Time,
-    /// The last sequence that has moved, once the copy is open.
+    /// The last migrated sequence, set once the copy is open.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) last_seq: Option<u64>,
-    /// That of the cut-over that answers for it. Release 0.5 has written none.
+    /// The epoch of the cut-over that owns the fence. Release 0.5 did not write it.
     #[serde(default)]
     pub(crate) epoch: u64,
     /// Fences are removed in this order, so that no stream republishes into a fenced one.
@@ -30,11 +31,11 @@ pub(crate) struct Fence {
     turn: Option<usize>,
 }
 
-/// What a new fence says besides its epoch.
+/// The data that a new fence records besides its epoch.
 #[derive(Clone, Copy)]
 pub(crate) enum FenceNote {
     Turn(usize),
-    /// The last sequence that has moved.
+    /// The last migrated sequence.
     Moved(u64),
 }
 
@@ -48,23 +49,23 @@ pub(crate) fn fence_of(original: &StreamInfo) -> Option<Fence> {
     serde_json::from_str(config.metadata.get(FENCE_KEY).filter(|_| is_fenced)?).ok()
 }
 
-/// Whether a client can publish into it.
+/// Whether clients can publish to the stream.
 pub(crate) fn takes_publishes(original: &StreamInfo) -> bool {
     let config = &original.config.known;
     !config.subjects.is_empty() && !config.sealed && fence_of(original).is_none()
 }
 
-/// The time that identifies a stream.
+/// The creation time, which identifies an incarnation of a stream.
 pub(crate) fn created(original: &StreamInfo) -> Time {
     fence_of(original).map_or(original.created, |fence| fence.created)
 }
 
-/// Its subjects without the fence.
+/// The stream's real subjects, ignoring any fence.
 pub(crate) fn own_subjects(original: &StreamInfo) -> Vec<String> {
     fence_of(original).map_or_else(|| original.config.known.subjects.clone(), |it| it.subjects)
 }
 
-/// When its fence is removed. If the fence does not say, a stream that republishes comes last.
+/// The stream's position in the unfencing order. By default, a stream that republishes comes last.
 pub(crate) fn turn_of(original: &StreamInfo) -> usize {
     match fence_of(original).and_then(|it| it.turn) {
         Some(turn) => turn,
@@ -73,7 +74,7 @@ pub(crate) fn turn_of(original: &StreamInfo) -> usize {
     }
 }
 
-/// The update that fences a stream.
+/// Returns the configuration update that fences a stream.
 pub(crate) fn fenced(original: &StreamInfo, epoch: u64, note: FenceNote) -> Value {
     let (turn, last_seq) = match note {
         FenceNote::Turn(turn) => (Some(turn), None),
@@ -92,7 +93,7 @@ pub(crate) fn fenced(original: &StreamInfo, epoch: u64, note: FenceNote) -> Valu
     config
 }
 
-/// The update that gives a stream its subjects back.
+/// Returns the configuration update that restores a stream's subjects.
 pub(crate) fn unfenced(original: &StreamInfo) -> Value {
     let mut config = original.config.raw.clone();
     config["subjects"] = own_subjects(original).into();
@@ -100,18 +101,18 @@ pub(crate) fn unfenced(original: &StreamInfo) -> Value {
     config
 }
 
-/// Without the metadata of servers and of the fence.
+/// Strips the metadata that servers and the fence have added.
 pub(super) fn as_asked_for(mut config: StreamConfig) -> StreamConfig {
     (config.metadata).retain(|key, _| !key.starts_with("_nats.") && key != FENCE_KEY);
     config
 }
 
-/// The configuration of a copy while it is filled.
+/// The configuration of a copy while it is being filled.
 pub(crate) fn of_copy(original: &StreamInfo, sides: &Sides) -> StreamConfig {
     let mut config = as_asked_for(original.config.known.clone());
     config.subjects = own_subjects(original);
     (config.metadata).insert(FILLING_KEY.to_owned(), created(original).to_string());
-    // No stream can be created with these.
+    // A stream cannot be created with these settings.
     config.sealed = false;
     config.mirror_direct &= config.mirror.is_some();
     let is_single = sides.new.server.cluster.is_empty();

@@ -1,9 +1,10 @@
-//! Gives a copy the consumers of its original, with their pending messages.
+//! Recreates the original's consumers on the copy, including their pending messages.
 //!
-//! A message is pending if it matches, lies between the ack floor and the last delivery, and no ack
-//! for it was seen. If that gives as many as the original counts, the state is exact.
+//! A message is considered pending if it matches the filter, lies between the ack floor and the
+//! last delivery, and no ack for it was seen. If the count equals the original's, the state is
+//! exact.
 //!
-//! Invariant: where it is not exact, more messages are pending and never fewer.
+//! Invariant: an inexact state has too many pending messages, never too few.
 
 use super::acks::{ConsumerAcks, StreamAcks};
 use super::session::Session;
@@ -19,53 +20,56 @@ use trunkline_api::json::Time;
 use trunkline_api::progress::{BackupProgress, PortablePending, PortableProgress, SequencePair};
 use trunkline_api::requests::{FillOrder, FillRecord};
 
-/// A consumer as the copy has got it.
+/// A consumer's state as written to the copy.
 #[derive(Debug)]
 pub(crate) struct MovedConsumer {
     pub(crate) name: String,
     pub(crate) created: Time,
-    /// Its pending messages whose ack was not seen, each with its delivery count in the copy. An
-    /// earlier ack may be of an earlier delivery.
+    /// Pending messages for which no ack was seen, with their delivery counts in the copy. An
+    /// earlier ack may belong to an earlier delivery.
     pub(crate) pending: BTreeMap<u64, u32>,
-    /// Whether each message that it finishes has an ack of its own.
+    /// Whether the ack policy is explicit, so that each finished message has its own ack.
     pub(crate) acks_each_message: bool,
     /// The last message that the original had delivered.
     pub(crate) delivered: u64,
     pub(crate) differences: Differences,
-    /// The messages that the copy must have pending.
+    /// Number of messages that must be pending in the copy.
     ack_pending: u64,
 }
 
-/// Between what the copy of a consumer will deliver, and what the original would.
+/// How the deliveries of a migrated consumer will differ from those of its original.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Differences {
-    /// At most so many finished messages come again.
+    /// Upper bound on the acked messages that will be redelivered.
     pub(crate) repeats: u64,
-    /// Pending messages that were removed, or that an update of the filter has left out.
+    /// Pending messages that were removed, or that no longer match after a filter update.
     pub(crate) unmatched: u64,
-    /// Messages that `last_per_subject` would have left out.
+    /// Messages that `last_per_subject` would have skipped.
     pub(crate) superseded: u64,
-    /// Messages that the original counts as not delivered yet, and the copy does not.
+    /// Messages that the original counts as undelivered, but the copy does not.
     pub(crate) fewer: u64,
 }
 
-/// The new side's time of day, by which the waits for acks end. This machine's may be wrong.
+/// The offset of the new side's wall clock, which governs ack deadlines. The local clock may be
+/// wrong.
 #[derive(Clone, Copy, Default)]
 struct NewClock {
     nanos_ahead: i64,
 }
 
 const SECOND: u64 = 1_000_000_000;
-/// With more pending messages than these, a consumer goes back to the first one beyond them.
+/// Bounds on the number of pending messages migrated per consumer. Beyond the limit, the consumer
+/// is rewound to the first message that does not fit.
 const PENDING_MAX: std::ops::RangeInclusive<u64> = 10_000..=200_000;
 
-/// Whether a mirror or a source reads through it.
+/// Whether the consumer feeds a mirror or a source.
 pub(crate) fn is_feed(config: &ConsumerConfig) -> bool {
     config.sourcing || config.ack_policy == AckPolicy::FlowControl
 }
 
 impl StreamCopy {
-    /// `acks` are those that had come when `consumers` were read.
+    /// Creates the consumers on the copy. `acks` are the acks seen by the time `consumers` was
+    /// read.
     pub(crate) async fn add_consumers(
         &mut self,
         sides: &Sides,
@@ -92,7 +96,7 @@ impl StreamCopy {
             let is_unseen = |sequence: &u64| !acks.is_some_and(|it| it.is_done(*sequence));
             let mut config = Box::new(consumer.config.known.clone());
             config.name.clone_from(&consumer.name);
-            // The migration's pause has raised the level of the original.
+            // Pausing the original for the migration raised its required API level.
             config.note_required_level();
             session.write(&FillRecord::Order(Box::new(FillOrder::Consumer {
                 progress: BackupProgress::of_portable(&progress, &config),
@@ -117,7 +121,7 @@ impl StreamCopy {
         Ok(all)
     }
 
-    /// Reads the copy's consumers back, and compares what they will get with the original's.
+    /// Reads the copy's consumers back, and compares their remaining messages with the originals'.
     async fn check_consumers(
         &self,
         sides: &Sides,
@@ -146,7 +150,7 @@ impl StreamCopy {
             if !self.original.config.known.has_origins() && !is_feed(&old.config.known) {
                 let differences = &mut moved.differences;
                 differences.fewer = old.num_pending.saturating_sub(new.num_pending);
-                // A cluster may count nothing for a consumer that it is creating or deleting.
+                // A cluster may report zero for a consumer that is being created or deleted.
                 let policy = old.config.known.deliver_policy;
                 if !has_begun && matches!(policy, DeliverPolicy::Last | DeliverPolicy::New) {
                     let expected = old.num_pending + differences.superseded;
@@ -157,8 +161,8 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// For each of these consumers, how many finished messages have no ack among `acks`. Those may
-    /// be newer than the consumers, so a message that these count as pending may have one.
+    /// Counts, per consumer, the finished messages that have no ack in `acks`. The acks may be
+    /// newer than `consumers`, so a message that is counted as pending there may have an ack.
     pub(crate) async fn count_repeats(
         &mut self,
         sides: &Sides,
@@ -183,7 +187,7 @@ impl StreamCopy {
     }
 }
 
-/// At most so many finished messages come again to a consumer, if no run sees their acks.
+/// Upper bound on the finished messages redelivered to a consumer if no run sees their acks.
 pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInfo) -> u64 {
     let config = &consumer.config.known;
     let pending = consumer.num_ack_pending;
@@ -194,7 +198,7 @@ pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInf
         .min(original.state.messages);
     let is_exact = pending == 0
         || config.ack_policy != AckPolicy::Explicit
-        // A job that has used up its deliveries stays in its queue.
+        // A message that has exhausted its deliveries stays in a work queue.
         || original.config.known.retention == Retention::WorkQueue && config.max_deliver <= 0;
     if is_exact {
         0
@@ -204,20 +208,21 @@ pub(crate) fn repeats_without_acks(original: &StreamInfo, consumer: &ConsumerInf
 }
 
 impl NewClock {
-    /// `copy` has just come from the new side.
+    /// `copy` must be a fresh response from the new side.
     fn of(copy: &StreamInfo) -> NewClock {
         NewClock {
             nanos_ahead: copy.ts.nanos().saturating_sub_unsigned(wall_nanos()),
         }
     }
 
-    /// Converts this machine's time of day to the new side's.
+    /// Converts local wall-clock time to the new side's.
     fn at(self, nanos: u64) -> u64 {
         nanos.saturating_add_signed(self.nanos_ahead)
     }
 }
 
-/// The API does not show which messages such a consumer has yet to leave out.
+/// Counts the messages that a `last_per_subject` consumer has yet to skip. The API does not say
+/// which ones they are.
 async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Result<u64> {
     let config = &consumer.config.known;
     if config.deliver_policy != DeliverPolicy::LastPerSubject {
@@ -231,7 +236,7 @@ async fn count_superseded(session: &mut Session, consumer: &ConsumerInfo) -> Res
     Ok((search.run(session, None).await?.1).saturating_sub(consumer.num_pending))
 }
 
-/// `start` is the first sequence that the consumer can have delivered, or 1.
+/// Reconstructs a consumer's state. `start` is the first sequence that it can have delivered, or 1.
 async fn progress_of(
     session: &mut Session,
     consumer: &ConsumerInfo,
@@ -259,7 +264,7 @@ async fn progress_of(
     } else if known == 0 || config.ack_policy == AckPolicy::None {
         return Ok((at(delivered), Differences::default()));
     } else if is_feed(config) {
-        // A feed passes over what it has.
+        // A mirror or source skips the messages that it already has.
         return Ok((at(floor), Differences::default()));
     }
     let acks = acks.filter(|_| config.ack_policy == AckPolicy::Explicit);
@@ -272,14 +277,14 @@ async fn progress_of(
         let from_floor = search.range.0;
         search.range.0 = start;
         if search.run(session, None).await?.1 < known {
-            // The clocks of the old servers differ, so the consumer has started earlier.
+            // The old servers' clocks differ, so the consumer started earlier than estimated.
             search.range.0 = from_floor;
         }
     }
     let (mut pending, mut count) = search.run(session, acks).await?;
     let mut repeats = count.saturating_sub(known);
     if count < known && acks.is_some() {
-        // The original has not taken some of these acks, so none is trusted.
+        // The original did not accept some of these acks, so none of them is trusted.
         let trusted = count;
         (pending, count) = search.run(session, None).await?;
         repeats = count - trusted;
@@ -300,7 +305,7 @@ async fn progress_of(
     let ack_wait = u64::try_from(config.ack_wait.0).unwrap_or(0);
     for (sequence, consumer_sequence) in pending.into_iter().zip(floor.consumer_sequence + 1..) {
         let delay = acks.and_then(|it| it.delay(sequence));
-        // After its delay, a worker may have it again.
+        // Once the delay has expired, the message may have been redelivered to a worker.
         let delayed = delay.filter(|it| it.until > wall_nanos());
         let delayed =
             delayed.map(|it| clock.at(it.until).saturating_sub(ack_wait).div_ceil(SECOND));
@@ -319,7 +324,7 @@ async fn progress_of(
     Ok((progress, differences))
 }
 
-/// For the messages of the copy that a consumer has delivered.
+/// A search of the copy for the messages that a consumer has delivered.
 struct Search {
     range: (u64, u64),
     filters: Vec<String>,
@@ -327,7 +332,7 @@ struct Search {
 }
 
 impl Search {
-    /// Returns the first matches without an ack, and the number of all of them.
+    /// Returns the first `max` unacked matches, and the total number of unacked matches.
     async fn run(
         &self,
         session: &mut Session,

@@ -1,11 +1,11 @@
-//! Compares the content of a copy with what the leader of its original serves.
+//! Verifies a copy's content against the messages that the original's leader serves.
 //!
-//! Each message that is read gets a digest, and the new side makes digests of what it has stored.
-//! So a message that this run copies is read only once. The others are read again: those of a run
-//! that has ended, and all of them after the original has got another leader.
+//! Each message is hashed as it is read, and the new side hashes what it has stored, so a message
+//! that this run copies is read only once. Messages copied by an earlier run are read again, and so
+//! are all messages after the original's leader changes.
 //!
 //! Invariant: up to [`Verified::last`], each message that the leader has served is in the copy with
-//! the same sequence, subject, headers and payload, and with no earlier time.
+//! the same sequence, subject, headers and payload, and with no earlier timestamp.
 
 use super::reader::{Batch, Reader};
 use super::sightings::Sightings;
@@ -19,7 +19,7 @@ use tokio::time::Instant;
 use trunkline_api::json::Time;
 use trunkline_api::requests::{DigestRequest, DigestShown, MessageDigest};
 
-/// How far a copy was compared. The record keeps it for later runs.
+/// How far a copy has been verified. Persisted in the migration record for later runs.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Verified {
     pub(super) created: Time,
@@ -29,7 +29,7 @@ pub(crate) struct Verified {
 }
 
 impl Verified {
-    /// Nothing of this stream is compared yet.
+    /// The initial state, in which nothing is verified.
     pub(super) fn of(original: &StreamInfo) -> Verified {
         Verified {
             created: configs::created(original),
@@ -38,7 +38,7 @@ impl Verified {
         }
     }
 
-    /// Whether it says anything about the stream as it is now.
+    /// Whether this progress still applies: the stream has the same incarnation and leader.
     pub(crate) fn holds_for(&self, original: &StreamInfo) -> bool {
         self.created == configs::created(original) && self.leader == original.leader()
     }
@@ -48,26 +48,25 @@ impl Verified {
     }
 }
 
-/// The messages of the original from `first` to `last`, as they were read.
+/// The digests of the original's messages from `first` to `last`, as they were read.
 pub(super) struct Range<'a> {
     pub(super) first: u64,
     pub(super) last: u64,
     pub(super) digests: &'a [MessageDigest],
-    /// Later messages may have replaced some of them in the copy.
+    /// Whether later messages may have replaced some of these in the copy.
     pub(super) may_be_replaced: bool,
 }
 
-/// The sequences that the first look at the end of a copy reads. Each further look takes eight
-/// times as many.
+/// Growth factor for the number of sequences that each successive probe of a copy's tail reads.
 const FIRST_LOOK: u64 = 8;
 
 impl StreamCopy {
-    /// Whether all of its messages were compared.
+    /// Whether all of the copy's messages have been verified.
     pub(crate) fn is_verified(&self) -> bool {
         self.verified.last >= self.state.last_seq
     }
 
-    /// Reads the messages again that were not compared, or does so for the time of `turn`.
+    /// Rereads and compares the unverified messages, for at most `turn` if it is given.
     pub(crate) async fn verify(&mut self, sides: &Sides, turn: Option<Duration>) -> Result<()> {
         if self.is_verified() {
             return Ok(());
@@ -87,7 +86,7 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// The first sequence up to `last` at which the copy differs from the original.
+    /// Returns the first sequence up to `last` at which the copy differs from the original.
     pub(crate) async fn find_difference(
         &mut self,
         sides: &Sides,
@@ -105,8 +104,8 @@ impl StreamCopy {
         Ok(None)
     }
 
-    /// Notices an original that has lost its last messages, and has used their sequences again.
-    /// Two histories that share one message also share all before it.
+    /// Detects an original that lost its last messages and reused their sequences. Two histories
+    /// that share one message also share all earlier ones.
     pub(super) async fn check_history(&mut self, sides: &Sides) -> Result<()> {
         let mut last = self.state.last_seq;
         let mut count = 1;
@@ -174,7 +173,8 @@ async fn read(
 }
 
 impl Range<'_> {
-    /// A message that only the copy has is no difference: the original has removed it.
+    /// Returns the first sequence that differs. A message that only the copy has does not count,
+    /// because the original has since removed it.
     pub(super) async fn first_difference(
         &self,
         sides: &Sides,
@@ -208,7 +208,7 @@ impl Range<'_> {
                 for MessageDigest(sequence, time, hash) in own.iter().copied() {
                     let found = stored.details.binary_search_by_key(&sequence, |it| it.0);
                     let differs = match found.map(|place| stored.details[place]) {
-                        // In the copy, no message is older than the one before it.
+                        // The copy keeps timestamps monotonic, so its timestamp may be later.
                         Ok(copy) => copy.2 != hash || copy.1 < time,
                         Err(_) if self.may_be_replaced => false,
                         Err(_) => sides.old.message(stream, sequence, None).await?.is_some(),

@@ -1,16 +1,16 @@
-//! One stream on its way: its original on the old side, and its copy on the new one.
+//! The migration of one stream, from its *original* on the old side to its *copy* on the new side.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `configs` | the copy's configuration, and the fence in the original's |
-//! | `reader`, `session` | reads the original's messages; writes into the copy |
-//! | `content`, `sightings` | compares the messages of the two; notes where they come from |
-//! | `proof` | finds what the original has removed, and shows that the two are equal |
-//! | `acks`, `consumers` | the acks that were seen; the pending messages that follow from them |
-//! | `start` | where a consumer started, if its info does not show that |
+//! | `configs` | derives the copy's configuration, and fences the original |
+//! | `reader`, `session` | reads the original's messages; writes to the copy |
+//! | `content`, `sightings` | compares the messages of both; records where messages came from |
+//! | `proof` | finds the messages that the original has removed, and proves both equal |
+//! | `acks`, `consumers` | tracks observed acks; derives the pending messages from them |
+//! | `start` | finds where a consumer started, if its info does not show that |
 //!
-//! Invariant: up to its last sequence, the copy has each message that the original has. It removes
-//! only what the original is known to have removed.
+//! Invariant: up to its last sequence, the copy has every message that the original has. It removes
+//! only messages that the original is known to have removed.
 
 mod acks;
 pub(crate) mod configs;
@@ -57,56 +57,60 @@ pub(crate) struct Sides {
     pub(crate) copied: Cell<(u64, u64)>,
 }
 
-/// The limits on rate and memory that the copies of all accounts share.
+/// Rate and memory limits shared by the copies of all accounts.
 pub(crate) struct Load {
-    /// Bytes a second.
+    /// Bytes per second.
     pub(crate) rate: Cell<Option<u64>>,
-    /// When the bytes that were read so far are paid for.
+    /// The time until which the bytes read so far have used up the rate limit.
     paid_at: Cell<Instant>,
-    /// These two bound the memory: the streams that a consumer reads, and the gets on their way.
+    /// `bulk` and `gets` bound memory use. They limit concurrent bulk reads and in-flight gets.
     bulk: Semaphore,
     gets: Semaphore,
     gets_max: u32,
 }
 
 pub(crate) struct StreamCopy {
-    /// As last seen.
+    /// The original's info, as last seen.
     pub(crate) original: StreamInfo,
-    /// As the new side has last confirmed it.
+    /// The copy's state, as last confirmed by the new side.
     pub(crate) state: FillShown,
-    /// The configuration that the copy has. `None` if that is not known, or there is no copy.
+    /// The copy's configuration. `None` if it is unknown or the copy does not exist.
     applied: Option<StreamConfig>,
     session: Option<Session>,
     reader: Reader,
     pub(crate) verified: Verified,
-    /// The workers are paused, so an election no longer makes it compare everything again.
+    /// The consumers are paused, so a leader election no longer restarts verification.
     pub(crate) is_closing: bool,
-    /// A proof has failed, so it reads only with gets, and infers no removal.
+    /// A proof has failed, so the original is read only with gets and no removals are inferred.
     is_careful: bool,
-    /// An earlier copy has differed from the same leader.
+    /// An earlier copy already failed verification against the same leader.
     has_differed: bool,
-    /// Since when the original's answers have said that the copy is wrong.
+    /// Since when the original's responses have contradicted the copy.
     doubted_since: Option<Instant>,
-    /// It must be deleted and made again, for this reason.
+    /// If set, the reason why the copy must be deleted and recreated.
     pub(crate) is_void: Option<&'static str>,
-    /// The reason is that the old side has another stream of this name now.
+    /// The copy is void because the old side now has a different stream of the same name.
     pub(crate) is_replaced: bool,
     compared_at: Instant,
 }
 
-/// A server that has just been elected may give stale answers, but not for so long.
+/// How long contradictions are tolerated. A newly elected leader may briefly return stale
+/// responses.
 const DOUBT_MAX: Duration = Duration::from_secs(5);
-/// A stream's turn ends after this time, so that all streams make progress.
+/// Time slice for copying one stream, so that all streams make progress.
 const TURN: Duration = Duration::from_secs(1);
-/// A turn takes some round trips before it reads, so on a far link it lasts for so many.
+/// Minimum time slice in round trips, because a turn spends several of them before it reads
+/// anything.
 const TURN_ROUND_TRIPS: u32 = 50;
-/// The digests of so many messages wait for their comparison at most.
+/// Maximum number of message digests awaiting comparison.
 const UNCOMPARED_MAX: usize = 1 << 19;
-/// The old side may make so many messages by itself after the cut-over, and no sequence is in both.
+/// Sequences reserved for messages that the old side generates itself after the cut-over, so that
+/// no sequence is used on both sides.
 const RESERVED: u64 = 100_000;
-/// While a copy has more messages than its original, they are compared so often.
+/// Interval between proofs while a copy has more messages than its original.
 const COMPARE_EVERY: Duration = Duration::from_secs(10);
-/// With a limited rate, one read may spend the bytes of so much time, or of a few round trips.
+/// Bounds on the rate limiter's burst, expressed as time. On a slow link, the upper bound is raised
+/// to a few round trips.
 const CREDIT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_millis(100);
 
 impl Load {
@@ -123,7 +127,7 @@ impl Load {
 }
 
 impl Sides {
-    /// Counts what was read, and waits as long as the rate demands.
+    /// Accounts for a read, and sleeps as long as the rate limit requires.
     async fn pay(&self, messages: u64, bytes: u64) {
         let load = &self.load;
         let before = self.copied.get();
@@ -136,8 +140,8 @@ impl Sides {
         }
     }
 
-    /// The bytes that the next read may bring. Small reads delay the old side's clients least, and
-    /// the credit makes them as large as a slow round trip needs.
+    /// The number of bytes that the next read may fetch. Small reads disturb the old side's clients
+    /// least, and accumulated credit makes reads large enough for a slow link.
     fn allowance(&self) -> u64 {
         let credit = self.load.paid_at.get().elapsed();
         let micros = credit.clamp(*CREDIT.start(), self.credit_max()).as_micros();
@@ -154,7 +158,7 @@ impl Sides {
     }
 
     pub(crate) async fn delete_copy(&self, name: &str) -> Result<()> {
-        // Another run may have opened it.
+        // Another run may have opened the copy.
         if (self.new.stream(name).await?).is_some_and(|it| it.config.known.is_filling()) {
             let deleted = self
                 .new
@@ -189,7 +193,7 @@ impl StreamCopy {
         self.original.name()
     }
 
-    /// About the messages that it lacks.
+    /// Estimates the number of messages still to be copied or verified.
     pub(crate) fn lag(&self) -> u64 {
         let original = &self.original.state;
         let sequences = original.last_seq.saturating_sub(self.state.last_seq);
@@ -197,7 +201,7 @@ impl StreamCopy {
         (sequences + unverified).min(original.messages)
     }
 
-    /// Takes newer facts about the original.
+    /// Updates the cached info of the original.
     pub(crate) fn observe(&mut self, original: StreamInfo) {
         if configs::created(&original) != configs::created(&self.original) {
             self.note_replacement();
@@ -214,7 +218,8 @@ impl StreamCopy {
         self.is_replaced = true;
     }
 
-    /// Does one turn of following. Returns whether it has all that the original had when last seen.
+    /// Copies for one time slice. Returns whether the copy has caught up with the original as last
+    /// seen.
     pub(crate) async fn follow(&mut self, sides: &Sides) -> Result<bool> {
         if self.is_void.is_some() {
             self.session = None;
@@ -227,7 +232,7 @@ impl StreamCopy {
         }
         let last = self.original.state.last_seq;
         match self.copy_to(sides, last, Some(sides.turn())).await {
-            // The original may have removed what takes the room.
+            // The original may have removed the messages that are using up the space.
             Err(failure) if failure.is_lack_of_room() && self.applied.is_some() => {
                 self.session = Some(self.take_session(sides).await?);
                 let before = self.state.messages;
@@ -245,7 +250,7 @@ impl StreamCopy {
         Ok(self.state.last_seq >= last && self.is_verified())
     }
 
-    /// Copies the messages up to `last` and perhaps further, or for the time of `turn`.
+    /// Copies messages up to at least `last`, for at most `turn` if it is given.
     pub(crate) async fn copy_to(
         &mut self,
         sides: &Sides,
@@ -278,7 +283,7 @@ impl StreamCopy {
         if self.state.last_seq >= last && !has_removed {
             return Ok(());
         }
-        // After a failure it is not known what has arrived, so the session is dropped.
+        // After a failure it is unknown which records arrived, so the session is dropped.
         let mut session = self.take_session(sides).await?;
         if !self.is_verified() {
             self.session = Some(session);
@@ -352,8 +357,9 @@ impl StreamCopy {
         self.commit(session).await
     }
 
-    /// How many messages the original may still make by itself. A watcher that switches late goes
-    /// on behind the last one that it has got, so the copy must not use their sequences.
+    /// The number of messages that the original may still generate itself. A watcher that switches
+    /// late resumes after the last sequence it received, so the copy must not reuse those
+    /// sequences.
     pub(crate) fn reserve(&self, takes_from_outside: bool) -> u64 {
         let config = &self.original.config.known;
         let has_markers = config.subject_delete_marker_ttl.0 > 0;
@@ -365,7 +371,7 @@ impl StreamCopy {
         }
     }
 
-    /// Lets the copy serve, and give sequences behind `last`.
+    /// Opens the copy for service. New messages get sequences after `last`.
     pub(crate) async fn open(&self, sides: &Sides, last: u64) -> Result<()> {
         let copy = if last > self.state.last_seq {
             sides.new.stream(self.name()).await?
@@ -395,7 +401,7 @@ impl StreamCopy {
         }
     }
 
-    /// Creates the copy, or gives it the original's present configuration.
+    /// Creates the copy, or updates it to the original's current configuration.
     async fn apply_config(&mut self, sides: &Sides) -> Result<()> {
         let wanted = configs::of_copy(&self.original, sides);
         let name = self.name().to_owned();
@@ -448,13 +454,13 @@ impl StreamCopy {
         let session = Session::begin(&sides.new, self.name()).await?;
         self.state = session.state.clone();
         if self.state.last_seq < self.verified.last {
-            // The new side has lost messages, such as those in its memory.
+            // The new side has lost messages, for example those of a memory stream.
             self.verified = Verified::of(&self.original);
         }
         Ok(session)
     }
 
-    /// Waits until all that was written is durable.
+    /// Waits until all written records are durable.
     async fn commit(&mut self, mut session: Session) -> Result<()> {
         session.finish().await?;
         self.state = session.state.clone();
@@ -462,7 +468,8 @@ impl StreamCopy {
         Ok(())
     }
 
-    /// The original's answers contradict the copy. If they go on doing so, the copy is void.
+    /// Handles a response of the original that contradicts the copy. Voids the copy if that
+    /// persists.
     fn doubt<T>(&mut self, why: &'static str) -> Result<T> {
         match self
             .doubted_since

@@ -1,9 +1,9 @@
-//! Shows that a copy has exactly the messages of its original.
+//! Proves that a copy has exactly the messages of its original.
 //!
-//! The original does not announce removals. The copy has all that the original has, as `content`
-//! shows, so equal counts at the same last sequence prove that the two are equal. A surplus is
-//! found by the original's list of holes or, if that would be too long, by the counts of its
-//! subjects.
+//! The original does not announce removals. `content` shows that the copy is a superset of the
+//! original, so equal counts at the same last sequence prove equality. Surplus messages are found
+//! from the original's list of deleted sequences (holes) or, if that would be too long, from
+//! per-subject counts.
 
 use super::session::Session;
 use super::{Sides, StreamCopy};
@@ -20,22 +20,24 @@ use trunkline_log::Change;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Proof {
-    /// Up to the copy's last sequence. The original may have later messages.
+    /// Equal up to the copy's last sequence. The original may have later messages.
     Equal,
-    /// The original has changed meanwhile, or contradicts itself.
+    /// Inconclusive: the original changed in the meantime, or its responses are inconsistent.
     Open,
 }
 
-/// So many holes are always asked for, as that is quick and proves more than a count.
+/// Up to this many holes, their list is always requested. That is fast, and proves more than a
+/// count.
 const FEW_HOLES: u64 = 20_000;
-/// The list takes some 8 bytes for each, and the original takes no message while it makes it.
+/// Maximum length of a requested list of holes. Each takes about 8 bytes, and the original accepts
+/// no messages while it builds the list.
 const HOLES_MAX: u64 = 500_000;
 
 impl StreamCopy {
     /// Removes from the copy what the original has removed, and compares the two.
     pub(crate) async fn prove(&mut self, sides: &Sides) -> Result<Proof> {
         let mut asks_for_holes = self.original.state.num_deleted <= FEW_HOLES;
-        // Long lists of many streams at once would take much memory.
+        // Fetching long lists for many streams at once would use too much memory.
         let _permit = if asks_for_holes {
             None
         } else {
@@ -102,7 +104,7 @@ impl StreamCopy {
     }
 }
 
-/// `sequences` are ascending.
+/// Removes `sequences`, which must be in ascending order, from the copy.
 fn remove(session: &mut Session, sequences: &[u64]) {
     for run in sequences.chunk_by(|one, next| one + 1 == *next) {
         session.write(&FillRecord::Change(Change::Remove(
@@ -112,13 +114,13 @@ fn remove(session: &mut Session, sequences: &[u64]) {
     }
 }
 
-/// Asks the original for the copy's messages of each subject of which it has fewer.
+/// For each subject with more messages in the copy, removes those that the original no longer has.
 async fn remove_surplus_of_subjects(
     sides: &Sides,
     name: &str,
     session: &mut Session,
 ) -> Result<()> {
-    // A hash takes less memory than a name. A collision leaves the proof open.
+    // Hashes use less memory than subjects. A collision only leaves the proof inconclusive.
     let hasher = std::hash::RandomState::new();
     let mut counts = HashMap::new();
     for_subjects(&sides.old, name, |subject, count| {
@@ -137,7 +139,7 @@ async fn remove_surplus_of_subjects(
         while surplus > 0 && next <= last {
             let found = session.find(next, last, &subject).await?;
             let sequences: Vec<u64> = found.ranges.iter().flat_map(|it| it.0..=it.1).collect();
-            // The oldest ones are the likely ones.
+            // The oldest messages are the most likely to have been removed.
             let mut rest = &sequences[..];
             while surplus > 0 && !rest.is_empty() {
                 let count = usize::try_from(surplus).map_or(256, |it| it.clamp(4, 256));

@@ -1,13 +1,14 @@
-//! Reads the messages of an original, as records for its copy. *Hot path* of a migration.
+//! Reads an original's messages and encodes them as records for its copy. *Hot path* of a
+//! migration.
 //!
-//! Many messages come through an ephemeral consumer, if the stream has limits retention. In a work
-//! queue or an interest stream, a consumer would take or hold messages, so those are read with
-//! gets. So are a few messages, for which a consumer does not pay.
+//! Bulk reads use an ephemeral consumer if the stream has limits retention. Work queue and interest
+//! streams are read with gets, because a consumer would consume or retain messages. Short ranges
+//! also use gets, because a consumer is not worth creating for them.
 //!
-//! A read asks for a window of messages at once, which grows until it fills the link.
+//! Each read requests a window of messages, which grows until it saturates the link.
 //!
-//! Invariant: all messages come from the original's leader, because a follower may differ from it.
-//! Only a get can say that no message is left.
+//! Invariant: all messages come from the original's leader, because a follower may have diverged.
+//! Only a get can establish that no message is left.
 
 use super::Sides;
 use super::sightings::Sightings;
@@ -29,13 +30,13 @@ use trunkline_log::{Change, NewMessage};
 
 pub(super) struct Reader {
     consumer: Option<Consumer>,
-    /// The old side has refused a consumer, or puts none on the stream's leader.
+    /// The old side rejected the consumer, or never placed it on the stream's leader.
     is_refused: bool,
-    /// The bytes that one read asks for. It follows the speed of the link.
+    /// The size of one read. Adapts to the speed of the link.
     batch_bytes: u64,
-    /// Of the last message that was read.
+    /// Average message size in the last read.
     message_bytes: u64,
-    /// The gets of the next read. Among many holes, most would find nothing.
+    /// Maximum number of gets in the next read. In a sparse range, most gets would find nothing.
     gets_max: u64,
 }
 
@@ -45,20 +46,20 @@ pub(super) struct Batch {
     pub(super) messages: u64,
     pub(super) digests: Vec<MessageDigest>,
     pub(super) sightings: Sightings,
-    /// The records say all about the sequences up to this one.
+    /// The records cover all sequences up to and including this one.
     pub(super) last: u64,
-    /// A message removes the oldest ones of its subject, as it has in the original.
+    /// Whether a message evicts the oldest messages of its subject, as it did in the original.
     replaces: bool,
 }
 
 struct Consumer {
-    /// The subjects for a pull, and for its deletion.
+    /// The API subjects for pulling from the consumer and for deleting it.
     requests: [String; 2],
     inbox: String,
     subscription: Subscription,
     pull: Rc<(RefCell<Pull>, Notify)>,
     batch_max: u64,
-    /// The server that it runs on.
+    /// The server that hosts the consumer.
     server: String,
     used_at: Instant,
 }
@@ -67,30 +68,31 @@ struct Consumer {
 struct Pull {
     batch: Batch,
     wanted: u64,
-    /// The sequences of the consumer's last delivery.
+    /// Stream and consumer sequence of the last delivery.
     delivered: (u64, u64),
-    /// Its end, and whether a delivery was lost before.
+    /// Set when the pull has ended: `true` if it is intact, `false` if a delivery was lost.
     end: Option<bool>,
 }
 
-/// Up to so many messages are read with gets.
+/// Ranges of up to this many messages are read with gets.
 pub(super) const FEW: u64 = 256;
-/// Of all streams together, on a near link and on a far one. A get counts once for each
-/// [`GET_BYTES`] that it is expected to bring.
+/// Limit on in-flight gets across all streams, from low-latency to high-latency links. A get counts
+/// once for each [`GET_BYTES`] of its expected size.
 const GETS: RangeInclusive<u32> = 256..=4096;
 const GET_BYTES: u64 = 32 << 10;
-/// The window of one read. It reaches its end only on a far link.
+/// Bounds on the window of one read. Only a high-latency link reaches the maximum.
 const BATCH_BYTES: RangeInclusive<u64> = 32 << 10..=16 << 20;
 const NEAR_BATCH_BYTES_MAX: u64 = 4 << 20;
 const NEAR: Duration = Duration::from_millis(5);
-/// nats-server gives a consumer with one replica to any server of its stream.
+/// Maximum attempts to get a consumer on the leader. nats-server places a single-replica consumer
+/// on any of its stream's servers.
 const PLACEMENTS_MAX: usize = 24;
 /// The protocol overhead of one message.
 const OVERHEAD_BYTES: u64 = 100;
-/// The old side deletes a consumer that has not been used for twice this time.
+/// How long an idle consumer is reused. The old side deletes it after twice this time.
 const IDLE_MAX: Duration = Duration::from_secs(10);
 
-/// The gets that may be on their way over a link with this round trip.
+/// The number of in-flight gets allowed on a link with this round-trip time.
 pub(super) fn gets_max(round_trip: Duration) -> u32 {
     let times = u32::try_from(round_trip.as_micros() / NEAR.as_micros()).unwrap_or(u32::MAX);
     GETS.start()
@@ -98,14 +100,14 @@ pub(super) fn gets_max(round_trip: Duration) -> u32 {
         .clamp(*GETS.start(), *GETS.end())
 }
 
-/// Whether many messages of this stream can be read through a consumer.
+/// Whether the stream can be read in bulk through a consumer.
 pub(crate) fn uses_consumer(original: &StreamInfo) -> bool {
     let config = &original.config.known;
-    // An application may need the last place.
+    // With a consumer limit, an application may need the last free slot.
     config.retention == Retention::Limits && config.max_consumers <= 0
 }
 
-/// Reads from a stream for a moment, and returns the rate in the bytes that the stream counts.
+/// Briefly reads from a stream and returns the throughput, in bytes as the stream accounts them.
 pub(crate) async fn bytes_a_second(sides: &Sides, original: &StreamInfo) -> Result<u64> {
     let mut reader = Reader::default();
     let began = Instant::now();
@@ -139,7 +141,8 @@ impl Default for Reader {
 }
 
 impl Reader {
-    /// Reads at least the first sequence of a range. With `is_bulk` it may read beyond the last.
+    /// Reads a batch that covers at least the range's first sequence. With `is_bulk`, it may extend
+    /// beyond the last.
     pub(super) async fn read(
         &mut self,
         sides: &Sides,
@@ -182,7 +185,7 @@ impl Reader {
             }
         }
         self.message_bytes = batch.records.len() as u64 / batch.messages.max(1);
-        // nats-server closes a client to which it cannot write all that it owes within 10 s.
+        // nats-server disconnects a client whose pending output it cannot write within 10 s.
         let took = began.elapsed();
         let round_trip = sides.old.round_trip;
         let next = match took {
@@ -196,13 +199,14 @@ impl Reader {
         } else {
             *BATCH_BYTES.end()
         };
-        // A window that was not used has proven nothing about the link.
+        // A window that was not filled says nothing about the link's capacity.
         let proven = (4 * batch.records.len() as u64).max(self.batch_bytes);
         self.batch_bytes = next.min(proven).clamp(*BATCH_BYTES.start(), most);
         Ok(batch)
     }
 
-    /// Reads a message whose subject is no UTF-8, which the JSON of a get cannot carry.
+    /// Reads a message whose subject is not UTF-8, which the JSON response to a get cannot
+    /// represent.
     async fn pull_unspelled(
         &mut self,
         sides: &Sides,
@@ -251,8 +255,8 @@ impl Reader {
     }
 }
 
-/// Asks for `count` sequences at once. If the last of them is a hole, it looks for the hole's end.
-/// It stops before a message whose subject has not come as it is, and returns its sequence.
+/// Gets `count` sequences concurrently. If the last is a hole, also finds the end of that hole.
+/// Stops before a message whose subject was mangled by JSON, and returns its sequence.
 async fn get(
     sides: &Sides,
     original: &StreamInfo,
@@ -297,7 +301,7 @@ async fn get(
     }
 }
 
-/// JSON has the replacement character in place of each byte that is no UTF-8.
+/// Whether the subject arrived intact. JSON substitutes U+FFFD for each byte that is not UTF-8.
 async fn is_spelled(sides: &Sides, stream: &str, message: &StoredMessage) -> Result<bool> {
     if !message.subject.contains(char::REPLACEMENT_CHARACTER) {
         return Ok(true);
@@ -365,7 +369,7 @@ impl Consumer {
         Err(Failure::lasting("no consumer runs on the leader"))
     }
 
-    /// It delivers the messages behind `position`.
+    /// Creates a consumer that delivers the messages after `position`.
     async fn create(sides: &Sides, original: &StreamInfo, position: u64) -> Result<Consumer> {
         let stream = original.name();
         let connection = sides.old.connection().await?;
@@ -456,10 +460,10 @@ impl Drop for Consumer {
 }
 
 impl Pull {
-    /// Returns whether the pull has ended.
+    /// Handles a delivery. Returns whether the pull has ended.
     #[inline]
     fn take(&mut self, delivery: &Delivery<'_>) -> bool {
-        // A status has no reply subject. Whatever it says, gets can go on from here.
+        // A status message has no reply subject. Whatever the status, gets can continue from here.
         self.end = read_ack(delivery.reply).map_or(Some(true), |(_, numbers)| {
             let sequence = numbers.stream_sequence;
             let own = numbers.consumer_sequence;

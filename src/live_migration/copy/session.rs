@@ -1,4 +1,4 @@
-//! The client's end of a session of `STREAM.FILL`. *Hot path* of a migration.
+//! The client side of a `STREAM.FILL` session. *Hot path* of a migration.
 
 use crate::client::{Connection, PendingReply, Side, StreamInfo, read_answer};
 use crate::failure::{Failure, Result};
@@ -16,18 +16,18 @@ pub(crate) struct Session {
     connection: Rc<Connection>,
     subject: String,
     next_chunk: u64,
-    /// Records that have not left.
+    /// Buffered records that have not been sent yet.
     records: Vec<u8>,
     unanswered: VecDeque<PendingReply>,
-    /// From the last answer.
+    /// The copy's state in the last response.
     pub(crate) state: FillShown,
     answered_at: Instant,
 }
 
 const CHUNK_BYTES: usize = 128 << 10;
-/// Chunks that may wait for their answers.
+/// Maximum number of unacknowledged chunks.
 const WINDOW: usize = 64;
-/// The server ends a session after twice this time without a chunk.
+/// How long an idle session is reused. The server ends it after twice this time.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
 impl Session {
@@ -51,17 +51,17 @@ impl Session {
         })
     }
 
-    /// Whether the server is likely to have it still.
+    /// Whether the session is likely to still exist on the server.
     pub(super) fn is_fresh(&self) -> bool {
         self.answered_at.elapsed() < IDLE_MAX && self.connection.check().is_ok()
     }
 
-    /// Adds a record, which leaves with the next call that waits.
+    /// Buffers a record, which the next async call sends.
     pub(crate) fn write(&mut self, record: &FillRecord<'_>) {
         record.write(&mut self.records);
     }
 
-    /// Sends the records that were written, and then these. It waits only for room in the window.
+    /// Sends the buffered records, then `records`. Waits only if the window is full.
     pub(super) async fn send(&mut self, records: &[u8]) -> Result<()> {
         let written = std::mem::take(&mut self.records);
         let bytes_max = self.connection.info.max_payload.saturating_sub(8);
@@ -84,7 +84,7 @@ impl Session {
         Ok(())
     }
 
-    /// The first ranges of the messages that match, from `first` to `last`.
+    /// Returns the first ranges of messages from `first` to `last` that match `filters`.
     pub(super) async fn find(
         &mut self,
         first: u64,
@@ -118,29 +118,29 @@ impl Session {
     }
 }
 
-/// The new side's room and time of day, which only the leader of a stream reports.
+/// The new side's free capacity and wall-clock time, which only a stream leader reports.
 pub(crate) struct Probe {
-    /// The bytes that one stream could have.
+    /// The number of bytes that one stream could store.
     pub(crate) room: u64,
     pub(crate) stream: StreamInfo,
 }
 
 pub(crate) const PROBE_NAME: &str = "TRUNKLINE_MIGRATE_PROBE";
 
-/// A stream of the command's own, which never opens.
+/// The configuration of an internal stream of the migration, which is never opened.
 pub(crate) fn own_config(name: &str, storage: Storage, replicas: i64) -> StreamConfig {
     StreamConfig {
         name: name.to_owned(),
         storage,
         num_replicas: replicas,
-        // An account may demand a limit.
+        // An account may require `max_bytes`.
         max_bytes: 1,
         metadata: [(FILLING_KEY.to_owned(), "2000-01-01T00:00:00Z".to_owned())].into(),
         ..StreamConfig::default()
     }
 }
 
-/// Creates an empty stream for a moment, with the storage, replicas and placement of `like`.
+/// Briefly creates an empty stream with the storage, replicas and placement of `like`.
 pub(crate) async fn probe(new: &Side, like: &StreamConfig) -> Result<Probe> {
     let mut config = own_config(PROBE_NAME, like.storage, like.num_replicas.max(1));
     config.placement.clone_from(&like.placement);

@@ -1,4 +1,4 @@
-//! What the headers of a stream's messages say about where they come from. *Hot path* of a
+//! Records where a stream's messages came from, according to their headers. *Hot path* of a
 //! migration.
 
 use serde::{Deserialize, Serialize};
@@ -7,15 +7,15 @@ use trunkline_protocols::protocol::headers;
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Sightings {
-    /// By the key of a source: the sequence of its last message that was read.
+    /// Per source key: the sequence of the last message read that came from that source.
     sources: BTreeMap<String, u64>,
-    /// The last sequence whose message was gone before it was read.
+    /// The highest sequence whose message was removed before it could be read.
     gap: u64,
-    /// The names of the streams that have republished messages into it.
+    /// The names of the streams that have republished into this one.
     pub(crate) republishers: BTreeSet<String>,
 }
 
-/// Any client can write such headers.
+/// Limits the number of tracked names, because any client can set these headers.
 const NAMES_MAX: usize = 1 << 14;
 
 impl Sightings {
@@ -42,14 +42,15 @@ impl Sightings {
         self.gap = self.gap.max(last);
     }
 
-    /// Takes those of the next messages.
+    /// Merges in the sightings of the messages that follow.
     pub(super) fn add(&mut self, later: Sightings) {
         self.sources.extend(later.sources);
         self.republishers.extend(later.republishers);
         self.note_gap(later.gap);
     }
 
-    /// Whether the headers tell how far this source is: no message behind its last one was missed.
+    /// Whether the headers reveal this source's position, which requires no gap after its last
+    /// message.
     pub(crate) fn show_position(&self, key: &str) -> bool {
         self.sources.get(key).copied().unwrap_or(0) >= self.gap
     }

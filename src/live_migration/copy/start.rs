@@ -1,11 +1,11 @@
-//! Finds the sequence at which a consumer started, where its info does not show that.
+//! Finds the sequence at which a consumer started, when its info does not show it.
 //!
-//! Before 2.15, nats-server reports an ack floor of 0 until the first ack. A replicated consumer of
-//! 2.10 with the policy `last` also reports 0 as its last delivery until it has made one. The start
-//! then follows from the consumer's policy and its creation time.
+//! Before 2.15, nats-server reports an ack floor of 0 until the first ack. In 2.10, a replicated
+//! consumer with the policy `last` also reports 0 as its last delivery until it has made one. The
+//! start is then derived from the consumer's deliver policy and creation time.
 //!
-//! Invariant: a count can reject such a start in favour of the stream's beginning, but it never
-//! chooses one. Counts are often wrong, and a start that is too late would skip messages.
+//! Invariant: a message count can reject a derived start in favour of the stream's beginning, but
+//! never selects one. Counts are often wrong, and a start that is too late would skip messages.
 
 use super::Sides;
 use super::session::Session;
@@ -49,7 +49,7 @@ pub(super) async fn first_sequence(
     Ok(start)
 }
 
-/// A binary search for the sequence after the original's last message that is older than `time`.
+/// Binary-searches for the sequence after the original's last message that is older than `time`.
 async fn first_from(sides: &Sides, original: &StreamInfo, time: Time) -> Result<u64> {
     let mut range = 1..original.state.last_seq + 1;
     while !range.is_empty() {
@@ -72,7 +72,7 @@ struct Matches {
     last: Option<u64>,
 }
 
-/// The messages of the copy from `first` to `last` that match the filters.
+/// Counts the copy's messages from `first` to `last` that match `filters`.
 async fn matches(
     session: &mut Session,
     mut first: u64,

@@ -1,7 +1,8 @@
-//! Gives the old side its subjects and its consumers back, and deletes the unfinished copies.
+//! Aborts a migration: restores the old side's subjects and consumers, and deletes unfinished
+//! copies.
 //!
-//! Invariant: the record says so first, so that no other run can open the copy of a stream that
-//! serves again.
+//! Invariant: the abort is written to the record first, so that no other run can open the copy of a
+//! stream that is serving again.
 
 use super::for_accounts;
 use super::migration::Migration;
@@ -40,9 +41,9 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     };
     for_accounts(accounts, async |own| runs::claim(own, &[], &[]).await).await?;
     let fenced = found.iter().map(|it| it.fenced).max().unwrap_or(0);
-    // Without a record, no cut-over is under way.
+    // Without a record, no cut-over is in progress.
     let hold = Hold::take(accounts, |_| Vec::new(), fenced, Phase::Undoing).await?;
-    // A cut-over may have opened before this run had the record.
+    // A cut-over may have opened the copies before this run acquired the record.
     let Some(found) = find_all().await? else {
         hold.end(false).await?;
         return Ok(false);
@@ -63,7 +64,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     Ok(tell(report, put_back, copies))
 }
 
-/// `None` if a copy is open.
+/// Finds the streams to restore and the copies to delete. Returns `None` if a copy is already open.
 async fn find(own: &Migration) -> Result<Option<Found>> {
     let originals = chosen(&own.sides.old, &own.selection).await?;
     let mut fenced = 0;
@@ -91,7 +92,7 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
         match original {
             None if !is_filling => {}
             None if own.selection.streams.contains(name) => copies.push(name.to_owned()),
-            // It may have the last of its messages, or come from other servers.
+            // The copy may hold the only remaining messages, or come from different servers.
             None => {
                 let text = format!(
                     "its unfinished copy stays, because the old side lacks the stream. Delete it \
@@ -117,7 +118,8 @@ async fn find(own: &Migration) -> Result<Option<Found>> {
     Ok((!is_too_late).then_some(found))
 }
 
-/// For a new side that is out of reach. Only the user can know that it has not opened.
+/// Aborts without the new side, which is unreachable. Only the user can know that it has not
+/// opened.
 pub(super) async fn without_new_side<'a>(
     accounts: impl Iterator<Item = (&'a Side, &'a Selection, &'a Report)>,
     report: &Report,
@@ -132,10 +134,10 @@ pub(super) async fn without_new_side<'a>(
     Ok(tell(report, put_back, 0))
 }
 
-/// Also names the fences of an unfinished cut-over in streams that were not chosen.
+/// Restores the selected streams. Also reports unselected ones that an unfinished cut-over fenced.
 async fn put_all_back(accounts: Vec<(&Side, Vec<String>, &Report)>, epoch: u64) -> PutBack {
     let each = accounts.iter().map(async |(old, names, report)| {
-        // An undo goes on without the streams that do not answer.
+        // The rollback continues without the streams that do not respond.
         let listed = old.streams().await.unwrap_or_default();
         let mut unchosen: BTreeMap<_, _> = listed.iter().map(|it| (it.name(), it)).collect();
         let originals = names.iter().map(|name| Original {
@@ -169,7 +171,7 @@ async fn chosen(old: &Side, selection: &Selection) -> Result<Vec<String>> {
         .collect())
 }
 
-/// Returns whether nothing is left.
+/// Reports the result. Returns whether all streams were restored.
 fn tell(report: &Report, put_back: PutBack, copies: usize) -> bool {
     let state = match put_back.left {
         0 => "Aborted. The old side serves".to_owned(),

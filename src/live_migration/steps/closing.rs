@@ -1,11 +1,12 @@
-//! Brings the old streams to rest, and makes their copies equal to them.
+//! Quiesces the old streams, and makes their copies identical to them.
 //!
 //! Invariants
-//! - It succeeds only if each copy is proven equal to its fenced original, with its consumers.
-//! - Consumers are read before messages. A job that is finished in between is then gone from the
-//!   copy, and not left in it for ever.
-//! - A stream that a client deletes meanwhile is left out. A lost one is a failure.
-//! - It takes the fence of another cut-over only while the record is its own.
+//! - Closing succeeds only if each copy, including its consumers, is proven equal to its fenced
+//!   original.
+//! - Consumers are read before messages. A job that is acked in between is then removed from the
+//!   copy, rather than left in it forever.
+//! - A stream that a client deletes in the meantime is skipped. A lost stream is a failure.
+//! - A run takes over another cut-over's fence only while it owns the record.
 
 use super::flows::Flows;
 use super::migration::{Interruption, Migration};
@@ -28,16 +29,17 @@ use tokio::time::{Instant, sleep};
 pub(super) struct Closing<'a> {
     pub(super) own: &'a Migration,
     pub(super) copy: StreamCopy,
-    /// The places of its origins among the streams of the cut-over.
+    /// The indexes of this stream's origins among the streams of the cut-over.
     pub(super) origins: BTreeMap<OriginId, usize>,
-    /// The number of its group in [`Flows::opening`].
+    /// The index of this stream's group in [`Flows::opening`].
     pub(super) turn: usize,
-    /// For its other origins whose end it needs: the last sequence, and since when that is known.
+    /// For origins outside the cut-over whose end is needed: the last sequence, and when it was
+    /// first seen.
     outside: BTreeMap<OriginId, (u64, Instant)>,
-    /// As last read.
+    /// The original's consumers, as last read.
     consumers: Vec<ConsumerInfo>,
     pub(super) moved: Vec<MovedConsumer>,
-    /// The [`StreamAcks::finished`] of the acks with which the consumers have moved.
+    /// The value of [`StreamAcks::finished`] when the consumers were migrated.
     pub(super) finished: u64,
     /// A client has deleted the original during the cut-over.
     pub(super) is_deleted: bool,
@@ -45,7 +47,7 @@ pub(super) struct Closing<'a> {
     old_side: Option<String>,
 }
 
-/// All streams of a cut-over.
+/// Closes all streams of a cut-over.
 pub(super) struct Closer<'a, 's> {
     pub(super) streams: &'s mut [Closing<'a>],
     pub(super) hold: &'s Hold<'a>,
@@ -53,22 +55,22 @@ pub(super) struct Closer<'a, 's> {
     pub(super) interruption: &'s Interruption,
 }
 
-/// What the streams of one group know of those before them.
+/// The context for finishing one group of streams, with the results of the earlier groups.
 struct Round<'a> {
     hold: &'a Hold<'a>,
-    /// By their places: the last sequence of each stream that is finished.
+    /// The last sequence of each finished stream, keyed by stream index.
     finished: &'a BTreeMap<usize, u64>,
     began: Instant,
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// How long the fenced side may take to come to rest: its consumers, and its sources. These hear of
-/// their origins once a second.
+/// How long the fenced side may take to settle: `REST_MAX` for consumers, and `DRAIN_MAX` for
+/// sources, which contact their origins once per second.
 const REST_MAX: Duration = Duration::from_millis(500);
 const DRAIN_MAX: Duration = Duration::from_secs(3);
-/// The position of a source counts as unknown after this time.
+/// After this time, a source's position is declared unknown.
 const POSITION_MAX: Duration = Duration::from_secs(8);
-/// The time for a republished message to reach the queue of the next stream.
+/// Time allowed for a republished message to reach the queue of the next stream.
 const REPUBLISHED_WITHIN: Duration = Duration::from_millis(250);
 
 impl<'a> Closer<'a, '_> {
@@ -77,7 +79,7 @@ impl<'a> Closer<'a, '_> {
         let hold = self.hold;
         let is_fenced = |it: &Closing<'_>| configs::fence_of(&it.copy.original).is_some();
         if hold.earlier.is_some() || self.streams.iter().any(is_fenced) {
-            // The earlier run may only hang, and be about to undo.
+            // The earlier run may merely be stalled, and about to roll back.
             let claim = async |it: &mut Closing<'_>| {
                 it.look().await?;
                 if is_fenced(it) {
@@ -101,13 +103,13 @@ impl<'a> Closer<'a, '_> {
         self.fence_and_finish(flows).await
     }
 
-    /// Closes streams that were created after the others were surveyed.
+    /// Closes streams that were created after the survey.
     pub(super) async fn close_late(&mut self, flows: &Flows) -> Result<()> {
         self.pause().await?;
         self.fence_and_finish(flows).await.map(drop)
     }
 
-    /// Moves the consumers of the streams at these ascending places again.
+    /// Migrates the consumers of the streams at `places` (ascending indexes) again.
     pub(super) async fn finish_again(&mut self, places: &[usize]) -> Result<()> {
         let ends = self.streams.iter().map(|it| it.copy.state.last_seq);
         self.finish(places, &mut ends.enumerate().collect()).await
@@ -131,7 +133,7 @@ impl<'a> Closer<'a, '_> {
                 fenced_at
             };
             tokio::time::sleep_until(since + REPUBLISHED_WITHIN).await;
-            // After an abort this group serves again, and must be able to republish.
+            // After an abort, this group serves again and must be able to republish.
             let confirm = async || {
                 self.interruption.check()?;
                 hold.confirm().await
@@ -149,14 +151,14 @@ impl<'a> Closer<'a, '_> {
         Ok(fenced_at)
     }
 
-    /// Pauses the consumers, and copies what has come meanwhile.
+    /// Pauses the consumers, and copies the messages that arrived in the meantime.
     async fn pause(&mut self) -> Result<()> {
         for stream in &mut *self.streams {
             stream.copy.is_closing = true;
             stream.own.acks.borrow_mut().keeps_answers = true;
         }
         let began = Instant::now();
-        // First all are paused. Then they wait for their acks together.
+        // Pause all consumers first, then wait for their acks concurrently.
         for waits in [false, true] {
             let pause = async |it: &mut Closing<'_>| {
                 let until = match waits && old_side::can_pause(&it.own.sides.old) {
@@ -192,7 +194,7 @@ impl<'a> Closer<'a, '_> {
         Ok(())
     }
 
-    /// Fails if a source may be ahead of its origin's copy, in which it would skip messages.
+    /// Fails if a source may be ahead of its origin's copy, because it would then skip messages.
     async fn check_origins(&mut self, finished: &BTreeMap<usize, u64>) -> Result<()> {
         // A mirror has the same sequences on both sides.
         let has_sources = |it: &Closing<'_>| !it.copy.original.config.known.sources.is_empty();
@@ -218,7 +220,7 @@ impl<'a> Closer<'a, '_> {
         Err(stream.placed(Failure::lasting(text)))
     }
 
-    /// Persists in a step for each stream at these ascending places, or for all.
+    /// Runs `step` with retries on the streams at `places` (ascending indexes), or on all streams.
     pub(super) async fn for_each(
         &mut self,
         places: Option<&[usize]>,
@@ -270,7 +272,7 @@ impl<'a> Closing<'a> {
         }
     }
 
-    /// Finds out whether a client has deleted the original, and returns that.
+    /// Checks whether a client has deleted the original, and updates `is_deleted`.
     async fn check_deletion(&mut self) -> bool {
         let identity = self.own.sides.old.identity().await.ok();
         self.is_deleted = identity.is_some()
@@ -279,7 +281,7 @@ impl<'a> Closing<'a> {
         self.is_deleted
     }
 
-    /// Lets the next save include what the cut-over has verified.
+    /// Stages the cut-over's verification progress for the next save.
     pub(super) fn note_progress(&self) {
         if self.copy.is_void.is_some() {
             self.own.acks.borrow_mut().forget(self.copy.name());
@@ -292,7 +294,7 @@ impl<'a> Closing<'a> {
         self.own.report.placed(failure.at(self.copy.name()))
     }
 
-    /// Whether the original goes on taking messages from a stream that is not fenced.
+    /// Whether the original keeps receiving messages from a stream that is not fenced.
     pub(super) fn takes_from_outside(&self) -> bool {
         let mut all = self.copy.original.config.known.origins();
         all.any(|it| {
@@ -313,8 +315,8 @@ impl<'a> Closing<'a> {
         Ok(())
     }
 
-    /// Pauses its consumers, and reads them until they are as at the last reading. With
-    /// `awaits_acks` they must have nothing pending, too. Returns the acks seen before that.
+    /// Pauses the consumers and polls them until two readings agree. With `awaits_acks`, they must
+    /// also have no pending acks. Returns the acks seen before the last reading.
     async fn read_consumers(&mut self, until: Instant, awaits_acks: bool) -> Result<StreamAcks> {
         let own = self.own;
         let stream = self.copy.name();
@@ -344,7 +346,8 @@ impl<'a> Closing<'a> {
         }
     }
 
-    /// Leaves the original with no message that a client could still add.
+    /// Fences the original and waits for in-flight publishes, so that clients can add no more
+    /// messages.
     async fn fence(&mut self, hold: &Hold<'_>) -> Result<()> {
         let old = &self.own.sides.old;
         let copy = &mut self.copy;
@@ -355,7 +358,7 @@ impl<'a> Closing<'a> {
         if is_foreign || configs::takes_publishes(&copy.original) {
             let note = configs::FenceNote::Turn(self.turn);
             let fenced = old_side::fence(old, &copy.original, hold.epoch, note).await?;
-            // The fence has the creation time of the stream that was last seen under this name.
+            // The fence holds the creation time of the stream that was last seen under this name.
             if !is_foreign && fenced.created != copy.original.created {
                 copy.note_replacement();
                 return Err(Failure::passing("the stream was created again"));
@@ -375,11 +378,11 @@ impl<'a> Closing<'a> {
         }
     }
 
-    /// Makes the copy equal to its original, with its consumers.
+    /// Makes the copy equal to its original, including the consumers.
     async fn finish(&mut self, round: &Round<'_>) -> Result<()> {
         let sides = &self.own.sides;
         if configs::takes_publishes(&self.copy.original) {
-            // An application has declared the stream again.
+            // An application has redeclared the stream, which removed the fence.
             self.fence(round.hold).await?;
         }
         let acks = self
@@ -393,7 +396,7 @@ impl<'a> Closing<'a> {
             .next()
             .filter(|_| earlier.config.known.mirror.is_some());
         match origin.and_then(|it| round.finished.get(it)) {
-            // An origin with sources of its own may have gone on, and a mirror must not be ahead.
+            // An origin with sources of its own may have advanced, and a mirror must not be ahead.
             Some(end) => {
                 self.copy
                     .copy_exactly_to(sides, earlier.state.last_seq.min(*end))
@@ -409,7 +412,7 @@ impl<'a> Closing<'a> {
         self.watch_outside(&mut ends).await;
         let later = &self.copy.original;
         let sightings = self.copy.verified.sightings();
-        // What a mirror or a source has taken meanwhile, its copy will take too.
+        // Messages that a mirror or source has received since will also reach its copy.
         let is_whole =
             later.state.last_seq == self.copy.state.last_seq || later.config.known.has_origins();
         if proof != Proof::Equal || !is_whole || configs::takes_publishes(later) {
@@ -433,7 +436,8 @@ impl<'a> Closing<'a> {
         Ok(())
     }
 
-    /// The original once it has taken all from its origins that are finished, and their ends.
+    /// Waits until the original has drained its finished origins. Returns its info and the origins'
+    /// ends.
     async fn await_drain(&self, round: &Round<'_>) -> Result<(StreamInfo, Ends)> {
         loop {
             let waited = round.began.elapsed();
@@ -459,8 +463,8 @@ impl<'a> Closing<'a> {
         }
     }
 
-    /// Reads the origins that do not move and must tell a position. One that has gone on since the
-    /// last reading leaves `ends`.
+    /// Polls the unmigrated origins that are needed to determine a source position. An origin that
+    /// has advanced since the last poll is removed from `ends`.
     async fn watch_outside(&mut self, ends: &mut Ends) {
         let sightings = Some(self.copy.verified.sightings());
         for source in origins::unshown(self.own, &self.copy.original, sightings) {

@@ -1,9 +1,10 @@
 //! The cut-over of all accounts, as one transaction.
 //!
 //! Invariants
-//! - No copy opens before all are proven equal to their fenced originals, and the record says so.
-//! - A failure before that is undone, so that the old side serves again. The fence of a stream
-//!   whose copy may be open is never removed.
+//! - No copy opens until all copies are proven equal to their fenced originals, and the record says
+//!   so.
+//! - A failure before that point is rolled back, so that the old side serves again. The fence of a
+//!   stream whose copy may be open is never removed.
 
 use super::closing::{Closer, Closing};
 use super::flows::Flows;
@@ -24,10 +25,10 @@ use serde_json::json;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A round that copies all within this time shows that the lag is small.
+/// If a round copies everything within this time, the lag is small enough.
 const SHORT_ROUND: Duration = Duration::from_millis(200);
 const ROUNDS_MAX: u32 = 4;
-/// An undo waits so long for the record, if it can also do without.
+/// How long a rollback waits for the record when it could also proceed without it.
 const RECORD_WAIT: Duration = Duration::from_secs(5);
 
 pub(super) async fn run(
@@ -58,7 +59,7 @@ pub(super) async fn run(
     Ok(outcome.is_switched && outcome.is_complete)
 }
 
-/// Does all steps until the new side serves. `None` if a stream stands in the way.
+/// Runs all steps until the new side serves. Returns `None` if a stream blocks the migration.
 async fn close_and_open<'a>(
     accounts: &'a [Migration],
     report: &Report,
@@ -86,7 +87,7 @@ async fn close_and_open<'a>(
         surveys[place.expect("it is one of them")].kinds(own)
     };
     let hold = Hold::take(accounts, kinds, fenced.unwrap_or(0), Phase::Closing).await?;
-    // Only then is it certain without the record that no copy is open.
+    // Only in this case is it certain, without reading the record, that no copy is open.
     let mut is_alone = fenced.is_none() && hold.earlier.is_none_or(|it| it == Phase::Open);
     let decided = async {
         let mut closer = Closer {
@@ -157,7 +158,8 @@ async fn close_and_open<'a>(
     Ok(Some((hold, watches)))
 }
 
-/// Follows until the lag is small and each copy was compared. `None` if a stream stands in the way.
+/// Copies until the lag is small and all copies are verified. Returns `None` if a stream is
+/// blocked.
 async fn prepare<'a>(
     accounts: &'a [Migration],
     report: &Report,
@@ -208,7 +210,7 @@ async fn prepare<'a>(
     }
 }
 
-/// Catches up, and compares each copy. Returns a survey from after that.
+/// Catches up and verifies each copy, then returns a fresh survey.
 async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
     let own = follower.own;
     loop {
@@ -225,7 +227,7 @@ async fn get_ready(follower: &mut Follower<'_>) -> Result<Survey> {
         }
         sleep(Duration::from_millis(500)).await;
     }
-    // Streams and consumers may have come or gone while it was copying.
+    // Streams and consumers may have been created or deleted during the copy.
     let survey = Survey::take(own).await?;
     if own.run.has_successor() {
         return Err(Failure::lasting("another run has taken over"));
@@ -246,7 +248,7 @@ async fn catch_up(follower: &mut Follower<'_>) -> Result<()> {
     Ok(())
 }
 
-/// Reports the finished messages that come again, and fails if they exceed the `limit`.
+/// Reports the acked messages that will be redelivered, and fails if they exceed `limit`.
 fn check_repeats(streams: &[Closing<'_>], limit: Option<u64>, report: &Report) -> Result<()> {
     let consumers = || {
         let kept = streams.iter().filter(|it| !it.is_deleted);
@@ -281,8 +283,8 @@ async fn open(stream: &Closing<'_>) -> Result<()> {
     opened.map_err(|it| stream.placed(it))
 }
 
-/// Lets the old side serve again, if the record allows that. If the run `is_alone`, it does without
-/// a new side that is out of reach. `undone` is what it says after a success.
+/// Rolls back so that the old side serves again, if the record allows it. With `is_alone`, proceeds
+/// even if the new side is unreachable. `undone` is the message for a successful rollback.
 async fn undo(
     hold: &Hold<'_>,
     streams: &[Closing<'_>],
@@ -341,7 +343,7 @@ async fn undo(
     let put_back = old_side::put_back(originals.collect(), hold.epoch).await;
     let republishes = |it: &Closing<'_>| it.copy.original.config.known.republish.is_some();
     if hold.is_lost() && put_back.streams > 0 && streams.iter().any(republishes) {
-        // The old side has no update that compares and sets, so a run can hang just before one.
+        // The old side has no compare-and-set update, so a run can stall just before an update.
         let text = "This run had fences or pauses left behind the abort. A stream lacks the \
                     messages that were republished into it while it was fenced";
         report.tell("note", text, json!({}));

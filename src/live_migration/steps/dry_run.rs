@@ -1,4 +1,5 @@
-//! Says what would move, what stands in the way, what will differ, and how long the copying takes.
+//! `--dry-run`: reports what would be migrated, what blocks the migration, what will differ
+//! afterwards, and how long copying will take.
 
 use super::gate;
 use super::migration::Migration;
@@ -18,9 +19,9 @@ use trunkline_api::config::{PersistMode, overlap};
 use trunkline_api::errors::STREAM_NOT_FOUND;
 use trunkline_configuration::config::duration::GoDuration;
 
-/// How long it listens for publishers that want no acknowledgement.
+/// How long to sample traffic for publishers that do not request an acknowledgement.
 const SAMPLE_TIME: Duration = Duration::from_secs(2);
-/// The messages of each subject that it takes for that.
+/// Maximum number of messages sampled per subject.
 const SAMPLE_MAX: u64 = 100;
 
 pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool> {
@@ -47,7 +48,7 @@ pub(super) async fn run(accounts: &[Migration], report: &Report) -> Result<bool>
     Ok(is_clear)
 }
 
-/// Lists the streams of an account, with what will differ on the new side.
+/// Lists an account's streams, with notes on what will differ on the new side.
 async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
     let unacknowledged = find_core_publishers(own, &survey.movable).await?;
     for stream in &survey.movable {
@@ -92,7 +93,7 @@ async fn describe(own: &Migration, survey: &Survey) -> Result<()> {
     Ok(())
 }
 
-/// What a user must know about a stream that moves.
+/// Returns the caveats that the user should know about a migrated stream.
 fn differences(
     own: &Migration,
     all: &[Movable],
@@ -166,7 +167,8 @@ fn differences(
     notes
 }
 
-/// For each stream that gets a message without a reply subject meanwhile, the subject of one.
+/// Samples traffic. For each stream that receives a message without a reply subject, returns the
+/// subject of one such message.
 async fn find_core_publishers(
     own: &Migration,
     streams: &[Movable],
@@ -175,7 +177,7 @@ async fn find_core_publishers(
     let found = Rc::new(RefCell::new(BTreeMap::new()));
     let mut subscriptions = Vec::new();
     for original in streams.iter().map(|it| &it.original) {
-        // A subscription to all would take the requests and the deliveries of others for its own.
+        // A catch-all subscription would also capture the requests and deliveries of other clients.
         for subject in original
             .config
             .known
@@ -206,7 +208,7 @@ async fn find_core_publishers(
     Ok(found.take())
 }
 
-/// From a short reading of the largest stream, for each of the two ways to read.
+/// Extrapolates from a short read of the largest stream, separately for consumer reads and gets.
 async fn estimate_seconds(accounts: &[Migration], surveys: &[Survey]) -> Result<u64> {
     let mut seconds = 0;
     for way in [false, true] {

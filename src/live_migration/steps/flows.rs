@@ -1,8 +1,8 @@
-//! The order of the streams of a cut-over, by the flow of messages between them.
+//! Orders the streams of a cut-over by the flow of messages between them.
 //!
-//! A source takes what it has missed, so its stream only has to be finished behind its origin. But
-//! a message that is republished into a fenced stream, or into one that is not open yet, is lost.
-//! So a stream is fenced behind all that feed it by republishing, and opens before them.
+//! A source catches up on missed messages, so its stream only has to be finished after its origin.
+//! A message republished into a stream that is fenced or not yet open is lost, however. A stream is
+//! therefore fenced after all streams that republish into it, and opened before them.
 
 use super::closing::Closing;
 use super::origins::{id_of, look_up};
@@ -11,20 +11,20 @@ use crate::tasks::{WIDTH, side_by_side};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_api::config::{StreamConfig, overlap};
 
-/// Groups of places among the streams, each group behind those that it depends on.
+/// Groups of stream indexes in topological order: each group follows those that it depends on.
 pub(super) type Groups = Vec<Vec<usize>>;
 
 pub(super) struct Flows {
     /// The streams that republish, and those that feed them. Each group is fenced and finished
-    /// before the next one.
+    /// before the next.
     pub(super) upstream: Groups,
-    /// The others. They are fenced at once, and finished group by group.
+    /// All other streams. They are fenced together, and finished group by group.
     pub(super) others: Groups,
     pub(super) opening: Groups,
 }
 
 impl Flows {
-    /// Also tells each stream its turn, and which of its origins are among the streams.
+    /// Computes the order. Also sets each stream's `turn` and `origins`.
     pub(super) async fn find(streams: &mut [Closing<'_>]) -> Flows {
         let mut by_name: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
         for (place, it) in streams.iter().enumerate() {
@@ -67,7 +67,7 @@ impl Flows {
         let by_sources = feeders.clone();
         for (place, own) in feeders.iter_mut().enumerate() {
             let subjects = configs::own_subjects(&all[place].copy.original);
-            // A client does not see imports. The messages that have come through one show it.
+            // Imports are invisible to a client. Only the messages that came through one reveal it.
             let seen = &all[place].copy.verified.sightings().republishers;
             let feeds = |other: &usize| {
                 if is_near(place, *other) {
@@ -117,7 +117,7 @@ impl Flows {
     }
 }
 
-/// Whether a stream may republish a message on one of these subjects.
+/// Whether `stream` may republish a message on one of `subjects`.
 pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bool {
     let Some(republish) = &stream.republish else {
         return false;
@@ -133,7 +133,7 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
                 .iter()
                 .any(|it| token.to_lowercase().contains(it))
         {
-            // It makes any number of tokens.
+            // These functions produce any number of tokens.
             tokens.push(">");
             break;
         }
@@ -143,7 +143,7 @@ pub(super) fn republishes_into(stream: &StreamConfig, subjects: &[String]) -> bo
     subjects.iter().any(|it| overlap(it, &pattern))
 }
 
-/// Streams that feed each other come last, together.
+/// Sorts `left` topologically into groups. Streams that form a cycle come last, in one group.
 fn in_order(mut left: BTreeSet<usize>, feeders: &[BTreeSet<usize>]) -> Groups {
     let mut groups = Groups::new();
     while !left.is_empty() {

@@ -1,7 +1,8 @@
-//! Copies the streams, and keeps up with the old side.
+//! Copies the streams, and keeps the copies up to date.
 //!
-//! It works in rounds. Each reads the state of all streams with one list, and gives a turn to those
-//! that have changed. So an idle stream costs the old side neither a consumer nor a request.
+//! Work proceeds in rounds. Each round reads the state of all streams with one list request, and
+//! gives a time slice to those that changed. An idle stream thus costs the old side neither a
+//! consumer nor a request.
 
 use super::migration::{Interruption, Migration};
 use super::survey::{Standing, Survey, is_gone, is_of_mqtt, standing_of};
@@ -18,21 +19,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// The streams that a run has.
+/// Keeps the copies of one account's streams up to date.
 pub(super) struct Follower<'a> {
     pub(super) own: &'a Migration,
     pub(super) copies: BTreeMap<String, StreamCopy>,
-    /// The originals whose copies an earlier run has opened.
+    /// The originals whose copies an earlier run opened.
     pub(super) moved: Vec<StreamInfo>,
-    /// These cannot move, or have moved.
+    /// Streams that are blocked or already migrated.
     ignored: BTreeSet<String>,
     pruned_at: Instant,
-    /// By stream and consumer: the repeats that it has announced. And when it has counted them.
+    /// The redelivery counts last reported, by stream and consumer. `counted_at` is when they were
+    /// computed.
     repeats: BTreeMap<(String, String), u64>,
     counted_at: Option<Instant>,
 }
 
-/// Streams that have their turn at the same time.
+/// Number of streams that are copied concurrently.
 const WIDTH: usize = 16;
 const ROUND_PAUSE: Duration = Duration::from_millis(500);
 const PRUNE_EVERY: Duration = Duration::from_secs(10);
@@ -128,7 +130,8 @@ impl<'a> Follower<'a> {
         Ok(follower)
     }
 
-    /// Returns when later runs have taken all its streams. It calls `note_level` once.
+    /// Follows until later runs have taken over all streams. Calls `note_level` when first caught
+    /// up.
     async fn follow(&mut self, note_level: &dyn Fn()) -> Result<()> {
         let report = &self.own.report;
         let mut has_caught_up = false;
@@ -141,7 +144,7 @@ impl<'a> Follower<'a> {
                         note_level();
                     }
                 }
-                // The follower keeps running, so that it sees the acks while the new side is full.
+                // Keep running, so that acks are still observed while the new side is full.
                 Err(failure) if failure.is_lack_of_room() => {
                     report.warn(failure.at("waiting for room"))
                 }
@@ -152,7 +155,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Says how many finished messages would come again, whenever that has changed much.
+    /// Reports how many acked messages would be redelivered, whenever that count has halved or
+    /// doubled.
     async fn announce_repeats(&mut self) {
         if self.counted_at.is_some_and(|at| at.elapsed() < COUNT_EVERY) {
             return;
@@ -183,13 +187,14 @@ impl<'a> Follower<'a> {
         self.repeats.retain(|_, count| *count > 0);
     }
 
-    /// Whether later runs have taken all its streams.
+    /// Whether later runs have taken over all of this follower's streams.
     pub(super) fn is_relieved(&self) -> bool {
         let run = &self.own.run;
         run.has_successor() && self.copies.keys().all(|name| run.has_lost(name))
     }
 
-    /// Does a round, and waits out its passing failures. Returns whether all copies have caught up.
+    /// Runs a round and shows progress. A transient failure is only a warning. Returns whether all
+    /// copies have caught up.
     pub(super) async fn round_with_progress(&mut self) -> Result<bool> {
         let own = self.own;
         let refreshed = self.refresh().await;
@@ -229,7 +234,7 @@ impl<'a> Follower<'a> {
         }
     }
 
-    /// Gives each copy a turn.
+    /// Gives each copy one time slice.
     async fn round(&mut self) -> Result<bool> {
         let own = self.own;
         let failure = &Cell::new(None);
@@ -247,7 +252,7 @@ impl<'a> Follower<'a> {
             match followed {
                 Ok(is_level) => return is_level,
                 Err(_) if own.run.has_lost(name) => {}
-                // The next round deletes its copy. Short-lived streams must not hold up the others.
+                // The next round deletes the copy. Short-lived streams must not hold up the others.
                 Err(_) if is_gone(own, &copy.original).await => return true,
                 Err(it) if it.is_passing && copy.is_void.is_some() => own.report.warn(it.at(name)),
                 Err(it) => {
@@ -262,7 +267,7 @@ impl<'a> Follower<'a> {
         failure.take().map_or(Ok(is_level), Err)
     }
 
-    /// Learns which streams the old side has now, and how far they are.
+    /// Refreshes the set of streams on the old side, and their state.
     pub(super) async fn refresh(&mut self) -> Result<()> {
         let own = self.own;
         self.copies.retain(|name, _| !own.run.has_lost(name));
@@ -304,7 +309,8 @@ impl<'a> Follower<'a> {
         Ok(())
     }
 
-    /// Takes in a stream that the old side has got meanwhile.
+    /// Starts following a stream that was created on the old side since the survey, if it
+    /// qualifies.
     async fn consider(&mut self, name: &str) -> Result<()> {
         let is_known = self.copies.contains_key(name) || self.ignored.contains(name);
         let is_own = self.own.selection.selects(name) && !self.own.run.has_lost(name);

@@ -1,8 +1,8 @@
-//! What must hold before a cut-over begins, and `--verify`, which also compares the contents.
+//! The preconditions of a cut-over, and `--verify`, which also compares the streams' contents.
 //!
 //! Invariants
 //! - The dry run, `--verify` and the cut-over all get their verdict from [`check`].
-//! - It takes no stream from a run that follows.
+//! - The check never takes a stream over from a following run.
 
 use super::flows::republishes_into;
 use super::migration::Migration;
@@ -18,9 +18,9 @@ use serde_json::{Value, json};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// A run that follows has copied a message within this time.
+/// Time allowed for a following run to copy a message.
 const FOLLOWED_WITHIN: Duration = Duration::from_secs(5);
-/// Each of these streams may hold a whole read in memory.
+/// Number of streams compared concurrently. Each may hold a whole read in memory.
 const COMPARED_AT_ONCE: usize = 4;
 
 pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bool> {
@@ -65,7 +65,7 @@ pub(super) async fn verify(accounts: &[Migration], report: &Report) -> Result<bo
     Ok(is_clear)
 }
 
-/// Surveys all accounts, and reports each obstacle. Also returns whether there is none.
+/// Surveys all accounts and reports each obstacle. The flag is `true` if there are none.
 pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Vec<Survey>, bool)> {
     let results = for_accounts(accounts, async |own| {
         let mut survey = Survey::take(own).await?;
@@ -83,7 +83,8 @@ pub(super) async fn check(accounts: &[Migration], report: &Report) -> Result<(Ve
     Ok((results.into_iter().map(|it| it.0).collect(), is_clear))
 }
 
-/// Reports the obstacles that changes on the old side can bring. Returns whether there is none.
+/// Reports the obstacles that changes on the old side can introduce. Returns `true` if there are
+/// none.
 pub(super) async fn tell_of_obstacles(own: &Migration, survey: &Survey) -> Result<bool> {
     let answers = survey
         .movable
@@ -132,7 +133,8 @@ own.report.tell_of("note", name, format!("the cut-over may stop, if {text}"))
     Ok(is_clear & !side_by_side(WIDTH, each).await.contains(&false))
 }
 
-/// Describes the difference, unless the copy has each message that the original had at the survey.
+/// Describes the difference, or returns `None` if the copy has every message that the original had
+/// at the time of the survey.
 async fn compare(own: &Migration, original: &StreamInfo) -> Result<Option<String>> {
     let name = original.name();
     let last = original.state.last_seq;

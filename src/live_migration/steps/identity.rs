@@ -1,4 +1,4 @@
-//! Checks that the two logins of an account lead to the same account.
+//! Checks that an account's two logins belong to the same account.
 //!
 //! With swapped logins, a migration would give one tenant's messages to another.
 
@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
 
-/// Reports a mismatch, and returns whether the account may move.
+/// Reports any mismatch, and returns whether the account may be migrated.
 pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<bool> {
     let old = persist(async || account_of(&own.sides.old).await).await?;
     let new = persist(async || account_of(&own.sides.new).await).await?;
@@ -32,7 +32,7 @@ pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<b
                 "The account on the {side} side is unknown, because its user gets no reply to \
                  {USER_INFO}. Allow that user to publish there"
             );
-            // The name in the file stands in for the unknown one.
+            // The name in the accounts file substitutes for the unknown name.
             let known = old.as_ref().or(new.as_ref());
             if !has_other_accounts || known.map(String::as_str) == own.report.account() {
                 own.report.warn(text);
@@ -45,7 +45,8 @@ pub(super) async fn check(own: &Migration, has_other_accounts: bool) -> Result<b
     Ok(false)
 }
 
-/// `None` if the user may not ask, or if the server has no system account to answer.
+/// Returns the login's account. `None` if the request is denied, or the server has no system
+/// account to respond.
 async fn account_of(side: &Side) -> Result<Option<String>> {
     let connection = side.connection().await?;
     match connection.request(USER_INFO, b"", b"").payload().await {
@@ -54,7 +55,7 @@ async fn account_of(side: &Side) -> Result<Option<String>> {
             Ok(reply["data"]["account"].as_str().map(str::to_owned))
         }
         Err(_) => {
-            // A denied request must not count as the reason of a later failure.
+            // A denied request must not be reported as the cause of a later failure.
             connection.refusal.take();
             connection.check().map(|()| None)
         }

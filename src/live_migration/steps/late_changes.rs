@@ -1,8 +1,8 @@
 //! Handles the streams and consumers that applications create or delete during the cut-over.
 //!
-//! Some applications do that all the time, so waiting for a quiet moment would never end. The
-//! cut-over catches up once. What comes after that is no different from what comes just after the
-//! opening, and the watch reports it.
+//! Some applications do that constantly, so waiting for a quiet moment would never end. The
+//! cut-over catches up once. A later change is equivalent to one just after the opening, and the
+//! watch step reports it.
 
 use super::closing::{Closer, Closing};
 use super::flows::Flows;
@@ -19,7 +19,7 @@ use serde_json::Value;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A new stream up to this size is copied while the other streams are fenced.
+/// Maximum size of a new stream that is copied while the other streams are fenced.
 pub(super) const LATE_BYTES_MAX: u64 = 4 << 20;
 
 pub(super) struct LateChanges<'a, 's> {
@@ -31,8 +31,8 @@ pub(super) struct LateChanges<'a, 's> {
 }
 
 impl<'a> LateChanges<'a, '_> {
-    /// Adds the new streams to `streams`, closed like the others, and marks the deleted ones. Fails
-    /// if a fence has not held.
+    /// Closes the new streams and adds them to `streams`, and marks the deleted ones. Fails if a
+    /// fence was removed.
     pub(super) async fn take_in(&self, streams: &mut Vec<Closing<'a>>) -> Result<()> {
         self.check_fences(streams).await?;
         let known = streams.len();
@@ -64,7 +64,8 @@ impl<'a> LateChanges<'a, '_> {
         }
     }
 
-    /// Also moves the consumers of a stream again if they have changed.
+    /// Checks that the fences still hold, and migrates a stream's consumers again if they have
+    /// changed.
     async fn check_fences(&self, streams: &mut [Closing<'a>]) -> Result<()> {
         let lists = for_accounts(self.accounts, async |own| {
             let listed = persist(async || own.sides.old.streams().await).await?;
@@ -116,7 +117,7 @@ impl<'a> LateChanges<'a, '_> {
     }
 }
 
-/// `None` if the stream is gone again.
+/// Admits a new stream to the cut-over. Returns `None` if it has already been deleted again.
 async fn admit<'a>(own: &'a Migration, name: &str) -> Result<Option<Closing<'a>>> {
     let why = match persist(async || standing_of(own, name, true).await)
         .await?
@@ -133,8 +134,8 @@ async fn admit<'a>(own: &'a Migration, name: &str) -> Result<Option<Closing<'a>>
     Err(Failure::obstacle(format!("it was created during the cut-over, and {why}")).at(name))
 }
 
-/// Whether the original's durable consumers differ from those that have moved. Fails if a client
-/// has declared the stream again. `listed` is its entry in a recent list.
+/// Whether the original's durable consumers differ from the migrated ones. Fails if a client has
+/// redeclared the stream. `listed` is the stream's entry in a recent list.
 async fn has_other_consumers(stream: &Closing<'_>, listed: Option<&StreamInfo>) -> Result<bool> {
     let old = &stream.own.sides.old;
     let name = stream.copy.name();

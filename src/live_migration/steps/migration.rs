@@ -1,5 +1,5 @@
-//! What the steps share of one account: its two sides, the user's choices, and the acks that it
-//! sees.
+//! Per-account state that all steps share: the two sides, the user's options, and the observed
+//! acks.
 
 use super::runs::OwnRun;
 use crate::arguments::{Choices, Selection};
@@ -25,19 +25,19 @@ pub(super) struct Migration {
     pub(super) report: Report,
     pub(super) moving: Rc<Moving>,
     pub(super) acks: Rc<RefCell<Acks>>,
-    /// By stream: how far this run, or an earlier one, has compared its copy.
+    /// Per stream: how far this run, or an earlier one, has verified the copy.
     pub(super) verified: RefCell<BTreeMap<String, Verified>>,
     pub(super) run: OwnRun,
-    /// Acks have a connection of their own, so that a flood of them does not hold up the copying.
+    /// Acks use a dedicated connection, so that a flood of them does not delay copying.
     ack_listener: tokio::sync::Mutex<Option<crate::client::Subscription>>,
     are_acks_denied: Cell<bool>,
 }
 
-/// The streams of all accounts that the run moves, each by its name and its time of creation.
+/// The streams that this run migrates in any account, identified by name and creation time.
 pub(super) type Moving = RefCell<BTreeSet<(String, Time)>>;
 
-/// The first SIGINT, SIGTERM or SIGHUP ends a step in order. A second one of the first two ends the
-/// process.
+/// The first SIGINT, SIGTERM or SIGHUP stops a step gracefully. A second SIGINT or SIGTERM kills
+/// the process.
 pub(super) struct Interruption(Arc<AtomicBool>);
 
 impl Migration {
@@ -61,8 +61,8 @@ impl Migration {
         }
     }
 
-    /// Subscribes to the old side's acks unless it has, and takes in those that are on their way. A
-    /// failure costs no message, and is only reported. Returns whether the acks are seen.
+    /// Subscribes to the old side's acks if necessary, and processes those in flight. A failure
+    /// loses no message, so it is only a warning. Returns whether acks are being observed.
     pub(super) async fn hear_acks(&self) -> bool {
         let heard = async {
             let connection = self.ack_connection().await?;
@@ -118,7 +118,7 @@ impl Interruption {
         }
     }
 
-    /// Runs a step that may be dropped at any point. `None` if it was.
+    /// Runs a cancel-safe step until a signal arrives. Returns `None` if the step was cancelled.
     pub(super) async fn unless<T>(&self, step: impl Future<Output = T>) -> Option<T> {
         let signal = async {
             while self.check().is_ok() {
@@ -130,7 +130,7 @@ impl Interruption {
     }
 }
 
-/// Whether it runs under `nohup`.
+/// Whether SIGHUP is ignored, as it is under `nohup`.
 fn ignores_hangups() -> bool {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|it| it.strip_prefix("SigIgn:"));

@@ -1,21 +1,21 @@
-//! The steps of a migration, for all its streams.
+//! The steps of a migration, each applied to all streams.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `migration` | one account of a run, and what it listens to |
-//! | `identity` | checks that both logins lead to the same account |
-//! | `record` | what the new side remembers of a move, and who may decide it |
-//! | `runs` | the progress that each run saves there, and which run has a stream |
+//! | `migration` | per-account state, the ack subscription, and signal handling |
+//! | `identity` | checks that both logins belong to the same account |
+//! | `record` | the migration's state on the new side, and which run may decide it |
+//! | `runs` | each run's saved progress, and which run owns a stream |
 //! | `survey`, `dry_run` | which streams can move; what will differ, and how long it takes |
-//! | `follow` | copies, and keeps up with the old side |
+//! | `follow` | copies the streams, and keeps the copies up to date |
 //! | `gate` | the check that the dry run, `--verify` and the cut-over share; `--verify` itself |
-//! | `new_side`, `repeats` | its parts: capacity, placements and clocks; repeated messages |
-//! | `cut_over` | closes the old streams, decides, and opens the copies or undoes all |
-//! | `closing`, `old_side` | pauses, fences and finishes the streams; the requests for that |
-//! | `late_changes` | the streams and consumers that come and go meanwhile |
-//! | `flows`, `origins` | the order of the streams; what mirrors and sources need |
-//! | `switch`, `watch` | the user's command; what reaches the old side afterwards |
-//! | `abort` | gives the old side back |
+//! | `new_side`, `repeats` | parts of that check: capacity, placements and clocks; redeliveries |
+//! | `cut_over` | closes the old streams, decides, and opens the copies or rolls back |
+//! | `closing`, `old_side` | pauses, fences and finishes the streams; the API requests for that |
+//! | `late_changes` | streams and consumers that are created or deleted during the cut-over |
+//! | `flows`, `origins` | the order of the streams; handling of mirrors and sources |
+//! | `switch`, `watch` | the user's switch command; traffic that reaches the old side afterwards |
+//! | `abort` | restores the old side |
 
 mod abort;
 mod closing;
@@ -57,7 +57,7 @@ pub(crate) async fn run(arguments: Arguments, report: Report) -> u8 {
     }
 }
 
-/// Returns whether nothing stands in the way, and nothing is left behind.
+/// Runs the selected mode. Returns `true` if nothing is blocked or left unmigrated.
 async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
     let choices = Rc::new(arguments.choices);
     let moving = Rc::default();
@@ -122,7 +122,7 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
         Mode::CutOver => cut_over::run(&accounts, report, &Interruption::listen()?).await,
         Mode::Abort => abort::run(&accounts, report).await,
     };
-    // The last acks, answers and deletions of consumers have not left yet.
+    // The last acks, responses and consumer deletions are still buffered.
     let sides = accounts
         .iter()
         .flat_map(|it| [&it.sides.old, &it.sides.new]);
@@ -131,7 +131,7 @@ async fn perform(arguments: Arguments, report: &Report) -> Result<bool> {
     outcome
 }
 
-/// Does a step for all accounts side by side. A failure names its account.
+/// Runs `step` for all accounts concurrently. A failure is prefixed with its account.
 async fn for_accounts<'a, T>(
     accounts: &'a [Migration],
     step: impl AsyncFn(&'a Migration) -> Result<T>,

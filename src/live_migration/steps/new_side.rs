@@ -1,5 +1,5 @@
-//! Checks whether the new side can take the streams: their subjects, placements and sizes, and
-//! whether its clock is right.
+//! Checks that the new side can host the streams, given their subjects, placements and sizes, and
+//! that its clock is correct.
 
 use super::migration::Migration;
 use super::survey::{Movable, Survey, tell_of_clocks};
@@ -13,7 +13,7 @@ use trunkline_api::config::filling::RECORD_NAME;
 use trunkline_api::config::{Storage, StreamConfig, overlap};
 
 /// Moves the streams that cannot be created to [`Survey::blocked`]. Reports the obstacles that
-/// concern all streams, and returns whether there is none.
+/// affect all streams, and returns `true` if there are none.
 pub(super) async fn check(own: &Migration, survey: &mut Survey) -> Result<bool> {
     find_overlaps(own, survey).await?;
     check_placements(own, survey).await;
@@ -52,7 +52,7 @@ async fn check_placements(own: &Migration, survey: &mut Survey) {
     }
 }
 
-/// Blocks the streams whose subjects another stream of the new side has.
+/// Blocks the streams whose subjects overlap with another stream on the new side.
 async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
     let others = persist(async || own.sides.new.streams().await).await?;
     for stream in std::mem::take(&mut survey.movable) {
@@ -73,7 +73,7 @@ async fn find_overlaps(own: &Migration, survey: &mut Survey) -> Result<()> {
     Ok(())
 }
 
-/// Returns whether the new side can have these streams, as far as a client can tell.
+/// Returns whether the new side has capacity for these streams, as far as a client can determine.
 async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> Result<bool> {
     let uncopied = streams.iter().filter(|it| it.copy.is_none()).count();
     let streams: Vec<_> = streams
@@ -110,7 +110,7 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
     };
     let room = match probed {
         Ok(probe) => probe.room,
-        // The account may allow no further stream, and needs none.
+        // The account may be at its stream limit, and no further stream is needed.
         Err(_) if has_all_copies => return Ok(true),
         Err(failure) => {
             let replicas = counted(replicas, "replica");
@@ -135,7 +135,7 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
     let all = needs().fold(0, u64::saturating_add);
     let largest = needs().max().unwrap_or(0);
     let account: Value = persist(async || own.sides.new.ask("INFO", &Value::Null).await).await?;
-    // The record of the cut-over is a stream too.
+    // The migration record is a stream too.
     let record = persist(async || own.sides.new.stream(RECORD_NAME).await).await?;
     let new = uncopied as u64 + u64::from(record.is_none());
     let streams_max = account["limits"]["max_streams"]
@@ -164,7 +164,7 @@ async fn check_room(own: &Migration, streams: &[Movable], storage: Storage) -> R
 
 /// Returns whether the clocks allow a cut-over.
 async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
-    // The copies show the new side's time, which `gate` compares.
+    // Existing copies already show the new side's time, which `gate` compares.
     let first = streams
         .first()
         .filter(|_| streams.iter().all(|it| it.copy.is_none()));
@@ -172,7 +172,7 @@ async fn check_clocks(own: &Migration, streams: &[Movable]) -> Result<bool> {
         return Ok(true);
     };
     let wanted = configs::of_copy(first, &own.sides);
-    // `check_room` has said why the new side takes no stream.
+    // `check_room` has already reported why the new side accepts no stream.
     let Ok(probe) = probe(&own.sides.new, &wanted).await else {
         return Ok(true);
     };

@@ -1,4 +1,4 @@
-//! The only changes that a migration makes on the old side: pauses and fences, and their undoing.
+//! The only changes that a migration makes on the old side: pauses, fences, and their removal.
 
 use crate::client::{ConsumerInfo, REQUESTS_MAX, Side, StreamInfo, is_at_least};
 use crate::copy::{configs, is_feed};
@@ -10,17 +10,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 use trunkline_api::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 
-/// No user chooses this time, so any run can tell the pauses of a migration from a user's.
+/// A sentinel that no user would choose, so any run can distinguish a migration's pause from a
+/// user's.
 const PAUSED_UNTIL: &str = "2222-02-22T22:22:22Z";
-/// No stream has this sequence, so the message is refused.
+/// Headers of a barrier publish. No stream has this sequence, so the message is always rejected.
 const BARRIER: &[u8] = b"NATS/1.0\r\nNats-Expected-Last-Sequence: 4611686018427387904\r\n\r\n";
-/// If a stream does not answer the barrier, the messages before it have this time to be stored.
+/// If a stream does not respond to the barrier, the time allowed for earlier messages to be stored.
 const QUIET: Duration = Duration::from_millis(500);
-/// An undo waits so long for a stream or a consumer. An election of nats-server takes up to 10 s.
+/// How long a rollback waits for a stream or consumer. A nats-server election takes up to 10 s.
 const UNDO_PATIENCE: Duration = Duration::from_secs(15);
 
-/// A run removes a fence only within this time of reading it. So twice this time after a later run
-/// has put its epoch there, no earlier one removes it any more.
+/// A run removes a fence only within this time of reading it. Once a later run has written its
+/// epoch to the fence and waited twice this time, no earlier run can remove it.
 pub(super) fn lease(old: &Side) -> Duration {
     Duration::from_secs(1) + 2 * old.round_trip
 }
@@ -33,8 +34,8 @@ fn is_paused_by_us(consumer: &ConsumerInfo) -> bool {
     (consumer.config.known.pause_until).is_some_and(|it| it.time.to_string() == PAUSED_UNTIL)
 }
 
-/// Pauses the consumers that move, unless their user has. Returns them as they were before, and
-/// without the pauses of a migration.
+/// Pauses the migrated consumers, unless the user already has. Returns their info from before this
+/// call, with any migration pause stripped.
 pub(super) async fn pause(old: &Side, stream: &str) -> Result<Vec<ConsumerInfo>> {
     let mut consumers = old.consumers(stream).await?;
     consumers.retain(ConsumerInfo::moves);
@@ -54,7 +55,7 @@ async fn set_pause(old: &Side, stream: &str, consumer: &ConsumerInfo, body: &Val
     unless_absent(old.order(&request, body).await, &CONSUMER_NOT_FOUND).map(drop)
 }
 
-/// Fences a stream, or notes in its fence how far it has moved.
+/// Fences a stream, or records the last migrated sequence in its fence.
 pub(super) async fn fence(
     old: &Side,
     original: &StreamInfo,
@@ -66,11 +67,11 @@ pub(super) async fn fence(
         .await
 }
 
-/// Waits until a fenced stream has dealt with the publishes that it took before. Returns a sequence
-/// that it will reach with those.
+/// Waits until a fenced stream has processed the publishes that it accepted before the fence.
+/// Returns a sequence that the stream will reach with them.
 ///
-/// The answer to an update does not show that. The refusal of a publish comes behind them, and
-/// names the last sequence, also if that is not committed yet.
+/// The response to the update does not guarantee that. The rejection of a barrier publish is
+/// ordered after those publishes, and names the last sequence even if it is not yet committed.
 pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result<u64> {
     let subject = configs::fence_subject(original.name());
     if !original.config.known.no_ack {
@@ -84,7 +85,7 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
                 }
             }
             Err(failure) if failure.is_passing => return Err(failure.at("the old side")),
-            // The user may not publish there.
+            // The user lacks permission to publish there.
             Err(_) => {}
         }
     }
@@ -92,30 +93,30 @@ pub(super) async fn await_publishes(old: &Side, original: &StreamInfo) -> Result
     Ok(0)
 }
 
-/// A stream of the old side that an undo puts back.
+/// A stream on the old side that a rollback restores.
 pub(super) struct Original<'a> {
     pub(super) old: &'a Side,
     pub(super) name: &'a str,
     /// See [`configs::turn_of`].
     pub(super) turn: usize,
-    /// A client has deleted it. A later stream of its name may still have been fenced.
+    /// A client deleted the stream. A later stream of the same name may still have been fenced.
     pub(super) may_be_gone: bool,
     pub(super) report: &'a Report,
 }
 
-/// What an undo has done.
+/// The result of a rollback.
 #[derive(Default)]
 pub(super) struct PutBack {
-    /// The streams that have had a fence or a pause.
+    /// Number of streams that had a fence or a pause.
     pub(super) streams: usize,
-    /// Those that may still have one.
+    /// Number of streams that may still have a fence or a pause.
     pub(super) left: usize,
-    /// Those that the old side no longer has.
+    /// Number of streams that no longer exist on the old side.
     pub(super) gone: usize,
 }
 
-/// Removes the fences and the pauses of these streams, each on its own, and names what is left. It
-/// leaves a stream alone whose fence is of a later cut-over than `epoch`.
+/// Removes each stream's fence and pauses independently, and reports failures. Skips streams fenced
+/// by a cut-over later than `epoch`.
 pub(super) async fn put_back(mut originals: Vec<Original<'_>>, epoch: u64) -> PutBack {
     originals.sort_by_key(|it| it.turn);
     let mut total = PutBack::default();

@@ -1,12 +1,13 @@
-//! What the cut-over of mirrors and sources needs: their origins, and the positions of sources.
+//! Cut-over support for mirrors and sources: finds their origins, and the positions of sources.
 //!
-//! Origins are finished first. A work queue removes what a source has taken, so a source that was
-//! read earlier than its origin could lack a message that neither copy has.
+//! Origins are finished first. A work queue removes the messages that a source has consumed, so
+//! reading the source before its origin could lose a message from both copies.
 //!
-//! An old mirror or source cannot be stopped in a way that can be undone. So it goes on taking the
-//! messages of an origin that does not move, and no cut-over begins while that would remove them.
+//! A mirror or source on the old side cannot be stopped reversibly. It therefore keeps consuming
+//! from an origin that is not migrated, and no cut-over starts while that would remove the origin's
+//! messages.
 //!
-//! Invariant: no position is guessed. A source whose position is not known stands in the way.
+//! Invariant: positions are never guessed. A source with an unknown position blocks the cut-over.
 
 use super::migration::Migration;
 use crate::client::{SourceInfo, StreamInfo, read_answer};
@@ -15,21 +16,22 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use trunkline_api::config::{External, Retention, StreamSource};
 
-/// The name of an origin, and the API by which it is reached if that is another one.
+/// An origin's name, and its API prefix if it is external.
 pub(super) type OriginId = (String, Option<String>);
 
-/// For each origin that has come to rest: its last sequence, and for how long that had been known
-/// when the stream was asked for.
+/// For each quiesced origin: its last sequence, and how long that had been known when the stream's
+/// info was requested.
 pub(super) type Ends = BTreeMap<OriginId, (u64, Duration)>;
 
-/// A source that has heard nothing for so long has stored what it had heard.
+/// After this much silence, a source has stored everything that it received.
 const QUIET: Duration = Duration::from_millis(100);
 
 pub(super) fn id_of(name: &str, external: &Option<External>) -> OriginId {
     (name.to_owned(), external.as_ref().map(|it| it.api.clone()))
 }
 
-/// The origin as it is now. `None` if it is out of reach, or its account does not export that.
+/// Fetches the origin's current info. `None` if it is unreachable, or its account does not export
+/// it.
 pub(super) async fn look_up(own: &Migration, origin: &StreamSource) -> Option<StreamInfo> {
     let old = &own.sides.old;
     let request = format!("STREAM.INFO.{}", origin.name);
@@ -42,13 +44,14 @@ pub(super) async fn look_up(own: &Migration, origin: &StreamSource) -> Option<St
     answer.and_then(|it| read_answer(&it)).ok()
 }
 
-/// Whether this run moves a stream, in any of its accounts.
+/// Whether this run migrates `stream` in any of its accounts.
 pub(super) fn is_moving(own: &Migration, stream: &StreamInfo) -> bool {
     let key = (stream.name().to_owned(), configs::created(stream));
     own.moving.borrow().contains(&key)
 }
 
-/// An origin of this stream that does not move, is within reach, and removes what the stream takes.
+/// Finds a reachable, unmigrated origin of `stream` that removes the messages that `stream`
+/// consumes.
 pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) -> Option<&'a str> {
     let config = &stream.config.known;
     for origin in config.origins().filter(|_| !config.sealed) {
@@ -64,7 +67,7 @@ pub(super) async fn drained_origin<'a>(own: &Migration, stream: &'a StreamInfo) 
     None
 }
 
-/// Whether a stream has taken all from the origins that have come to rest, as far as that matters.
+/// Whether a stream has consumed everything from its quiesced origins, to the extent required.
 pub(super) fn has_drained(stream: &StreamInfo, ends: &Ends) -> bool {
     let mut all = stream.sources.iter().chain(&stream.mirror);
     all.all(|it| match end_of(it, ends) {
@@ -76,8 +79,8 @@ pub(super) fn has_drained(stream: &StreamInfo, ends: &Ends) -> bool {
     })
 }
 
-/// The sources whose positions neither the user has given nor the stream shows, by its headers or
-/// by its info. Only their origins can tell them.
+/// The sources whose position is neither given by the user nor evident from the stream's headers or
+/// info. Only their origins can supply it.
 pub(super) fn unshown<'a>(
     own: &'a Migration,
     stream: &'a StreamInfo,
@@ -92,7 +95,7 @@ pub(super) fn unshown<'a>(
     })
 }
 
-/// The rest of a sentence about a stream with such a source.
+/// The error text for a source with an unknown position. It follows the stream's name.
 pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> String {
     format!(
         "it is not known how far it has taken {origin}. Let the old side reach {origin} while that \
@@ -102,11 +105,12 @@ pub(super) fn unknown_position(own: &Migration, stream: &str, origin: &str) -> S
     )
 }
 
-/// The positions that the headers of the copy's messages may not tell, because the original has
-/// removed such messages. `earlier` and `later` show the original before and after it was copied.
+/// Returns the source positions that the copy's message headers may not reveal, because the
+/// original removed those messages. `earlier` and `later` are the original's info before and after
+/// copying.
 ///
 /// # Errors
-/// With the name of an origin, if its source's position is not known yet.
+/// The name of an origin whose source position is not known yet.
 pub(super) fn positions<'a>(
     own: &Migration,
     (earlier, later): (&StreamInfo, &'a StreamInfo),
@@ -163,7 +167,8 @@ fn is_quiet(info: &SourceInfo) -> bool {
     !u64::try_from(info.active).is_ok_and(|it| Duration::from_nanos(it) < QUIET)
 }
 
-/// It has heard of its origin since that has ended, had nothing left then, and is still quiet.
+/// Whether the source has caught up with its fenced origin: the last contact came after the
+/// origin's end was known, showed no lag, and was followed by silence.
 fn is_level(info: &SourceInfo, ends: &Ends) -> bool {
     let silence = u64::try_from(info.active).map(Duration::from_nanos);
     let since = end_of(info, ends).map_or(Duration::ZERO, |it| it.1);

@@ -1,18 +1,19 @@
-//! The record of a migration: one message in a stream of the new side. It remembers which streams
-//! were chosen and which [runs](super::runs) have them, and decides whether a cut-over opens or is
-//! undone. The stream's other messages hold the progress of each copy.
+//! The migration record: one message in a stream on the new side. It stores which streams were
+//! selected and which [runs](super::runs) own them, and decides whether a cut-over opens or is
+//! rolled back. The stream's other messages hold the progress of each copy.
 //!
 //! ```text
-//! Closing ──► Opening ──► Open        a later run takes any of them over, with a higher epoch
+//! Closing ──► Opening ──► Open     a later run takes over any phase, with a higher epoch
 //!    └──► Undoing
 //! ```
 //!
-//! The stream stays filling, and a session of `STREAM.FILL` ends the previous one. So a run that
-//! reads and writes in one session compares and sets.
+//! The stream stays in the filling state, and each `STREAM.FILL` session ends the previous one.
+//! Reading and writing within one session is therefore a compare-and-set.
 //!
 //! Invariants
-//! - No copy opens unless its cut-over is `Opening`, and nothing leads back from there.
-//! - Of several accounts, the record of the first decides. Those of the others name that account.
+//! - No copy opens unless its cut-over is `Opening`, and that phase is irreversible.
+//! - With several accounts, the first account's record decides. The other records name that
+//!   account.
 
 use super::for_accounts;
 use super::migration::Migration;
@@ -38,10 +39,10 @@ use trunkline_log::{Change, NewMessage};
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Record {
-    /// Those of the runs that follow only some streams, or drop placements.
+    /// The selections of following runs that cover only some streams, or drop placements.
     followed: Vec<Selection>,
     cut_overs: Vec<CutOver>,
-    /// The oldest first.
+    /// Oldest first.
     pub(super) runs: Vec<Run>,
 }
 
@@ -63,24 +64,26 @@ pub(super) enum Phase {
     Open,
 }
 
-/// A run's hold on the cut-over of its accounts.
+/// A run's ownership of the cut-over of its accounts.
 pub(super) struct Hold<'a> {
     accounts: &'a [Migration],
     pub(super) epoch: u64,
-    /// That of the cut-over which it has taken over.
+    /// The phase of the earlier cut-over that this run took over, if any.
     pub(super) earlier: Option<Phase>,
     confirmed_at: Cell<Instant>,
     is_lost: Cell<bool>,
 }
 
-/// The stream of a record that is made has the first of these kinds that the account allows.
+/// Storage types and replica counts for the record's stream. The first that the account allows is
+/// used.
 pub(super) type Kinds = [(Storage, i64)];
 
-/// A later run needs at least so long before it opens or undoes: it asks this one, and waits.
+/// How long confirmed ownership stays valid. A later run needs at least this long before it opens
+/// or rolls back, because it asks this run to stop and then waits.
 const CONFIRMED_FOR: Duration = Duration::from_secs(5);
 const TAKEN_OVER: &str = "a later run has the cut-over now";
 
-/// Gives a run without a choice of streams that of the earlier runs.
+/// If this run has no stream selection, adopts that of earlier runs.
 pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Report) -> Result<()> {
     let record = persist_aloud(report, "waiting", async || read(new).await).await?;
     let cut_overs = record.cut_overs.iter().map(|it| &it.selection);
@@ -110,7 +113,7 @@ pub(super) async fn recall(new: &Side, selection: &mut Selection, report: &Repor
     Ok(())
 }
 
-/// Remembers the choice of a run that follows, in place of the earlier ones that it overlaps.
+/// Stores a following run's selection, replacing the earlier selections that overlap it.
 pub(super) async fn remember(own: &Migration) -> Result<()> {
     let selection = &own.selection;
     let is_usual = *selection == Selection::default();
@@ -125,8 +128,8 @@ pub(super) async fn remember(own: &Migration) -> Result<()> {
 }
 
 impl<'a> Hold<'a> {
-    /// Takes the cut-over of these accounts, also from a run that hangs. The epoch is above
-    /// `fenced`, the highest one in any fence. `phase` is `Closing`, or `Undoing` for an abort.
+    /// Acquires the cut-over of `accounts`, even from a stalled run. The new epoch exceeds
+    /// `fenced`, the highest epoch in any fence. `phase` is `Closing`, or `Undoing` for an abort.
     pub(super) async fn take(
         accounts: &'a [Migration],
         kinds: impl Fn(&Migration) -> Vec<(Storage, i64)>,
@@ -176,7 +179,7 @@ impl<'a> Hold<'a> {
             });
             Ok(())
         };
-        // No account is taken unless all can be.
+        // Check first that all accounts can be acquired.
         for (own, mut record) in accounts.iter().zip(records) {
             take(own, &mut record).map_err(|it| own.report.placed(it))?;
         }
@@ -197,17 +200,17 @@ impl<'a> Hold<'a> {
         })
     }
 
-    /// Whether a later run may have taken it since the last look, while this one hung.
+    /// Whether the last confirmation is so old that a later run may have taken over.
     pub(super) fn is_old(&self) -> bool {
         self.confirmed_at.get().elapsed() > CONFIRMED_FOR
     }
 
-    /// Whether [`Hold::decide_to_undo`] has found that an abort has ended the cut-over.
+    /// Whether [`Hold::decide_to_undo`] found that an abort had ended the cut-over.
     pub(super) fn is_lost(&self) -> bool {
         self.is_lost.get()
     }
 
-    /// Fails if a later run has taken it.
+    /// Confirms ownership. Fails if a later run has taken over.
     pub(super) async fn confirm(&self) -> Result<()> {
         let asked_at = Instant::now();
         let record = read(&self.accounts[0].sides.new).await?;
@@ -219,7 +222,7 @@ impl<'a> Hold<'a> {
         Ok(())
     }
 
-    /// From now on, the cut-over can only be finished.
+    /// The commit point: afterwards, the cut-over can only be completed.
     pub(super) async fn decide_to_open(&self) -> Result<()> {
         let decide = |record: &mut Record| {
             let own = self.own_in(record).filter(|it| it.phase != Phase::Undoing);
@@ -229,12 +232,13 @@ impl<'a> Hold<'a> {
         change(&self.accounts[0], &[], decide).await
     }
 
-    /// Returns the phase of the cut-over that forbids an undo: its own, or that of another run.
+    /// Decides to roll back. If a cut-over, this run's or another's, forbids that, returns its
+    /// phase.
     pub(super) async fn decide_to_undo(&self) -> Result<Option<Phase>> {
         let first = &self.accounts[0];
         let decide = |record: &mut Record| {
             let mut all = record.cut_overs.iter_mut();
-            // Without any, an abort has ended it, and this run may have set fences since.
+            // If there is none, an abort ended it, and this run may have set fences since.
             Ok(
                 match all.find(|it| it.selection.overlaps(&first.selection)) {
                     Some(own) if own.epoch != self.epoch || own.phase == Phase::Opening => {
@@ -251,7 +255,7 @@ impl<'a> Hold<'a> {
         change(first, &[], decide).await
     }
 
-    /// All copies are open.
+    /// Records that all copies are open.
     pub(super) async fn note_open(&self) -> Result<()> {
         self.change_all(|own, record| {
             runs::note_end(own, record);
@@ -262,7 +266,8 @@ impl<'a> Hold<'a> {
         .await
     }
 
-    /// Removes the cut-over from the records. With `is_over`, no run follows its streams any more.
+    /// Removes the cut-over from the records. With `is_over`, also ends the following of its
+    /// streams.
     pub(super) async fn end(&self, is_over: bool) -> Result<()> {
         if is_over {
             for_accounts(self.accounts, runs::finish).await?;
@@ -276,7 +281,7 @@ impl<'a> Hold<'a> {
         .await
     }
 
-    /// The record that decides comes last.
+    /// Applies `step` to every account's record, the deciding record last.
     async fn change_all(&self, step: impl Fn(&Migration, &mut Record)) -> Result<()> {
         for group in [&self.accounts[1..], &self.accounts[..1]] {
             let each = for_accounts(group, async |own| {
@@ -323,7 +328,7 @@ pub(super) async fn read(new: &Side) -> Result<Record> {
     Ok(read_with_sequence(new).await?.0)
 }
 
-/// The sequence is 0 if there is no record.
+/// Reads the record and its sequence, which is 0 if there is no record.
 async fn read_with_sequence(new: &Side) -> Result<(Record, u64)> {
     let Some(message) = last_message(new, RECORD_NAME).await? else {
         return Ok(Default::default());
@@ -339,8 +344,8 @@ pub(super) async fn last_message(new: &Side, subject: &str) -> Result<Option<Sto
     Ok(unless_absent(last, &STREAM_NOT_FOUND)?.flatten())
 }
 
-/// Reads the record and writes what `step` makes of it, unless another run writes in between. That
-/// is a passing failure, and so `step` must bear a repeat. An empty record has no stream.
+/// Applies `step` to the record with compare-and-set. A conflict with another run is a transient
+/// failure, so `step` must be idempotent. If the record ends up empty, its stream is deleted.
 pub(super) async fn change<T>(
     own: &Migration,
     kinds: &Kinds,
@@ -349,7 +354,7 @@ pub(super) async fn change<T>(
     change_with(own, kinds, |record| Ok((step(record)?, Vec::new()))).await
 }
 
-/// A message of the record's stream. It replaces the previous one with its subject.
+/// A message in the record's stream. It replaces the previous message with the same subject.
 pub(super) struct RecordMessage {
     pub(super) subject: String,
     pub(super) payload: String,
@@ -361,7 +366,7 @@ pub(super) async fn change_with<T>(
     kinds: &Kinds,
     step: impl Fn(&mut Record) -> Result<(T, Vec<RecordMessage>)>,
 ) -> Result<T> {
-    // Two sessions of this run would end each other.
+    // Concurrent sessions of this run would end each other.
     let _turn = own.run.record_turn.lock().await;
     let new = &own.sides.new;
     let begun = unless_absent(Session::begin(new, RECORD_NAME).await, &STREAM_NOT_FOUND)?;
@@ -394,10 +399,10 @@ pub(super) async fn change_with<T>(
     for entry in &entries {
         write(&entry.subject, &entry.payload, true);
     }
-    // The previous record goes only after the new one is there, in case that finds no room.
+    // Remove the previous record only after the new one is stored, in case storage is full.
     write(RECORD_NAME, &json!(record).to_string(), false);
     session.write(&FillRecord::Change(Change::Remove(previous, previous)));
-    // A session that another one has ended takes no chunk.
+    // This fails if another session has ended this one.
     session.finish().await?;
     if record == Record::default() {
         let deleted = new

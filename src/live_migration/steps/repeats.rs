@@ -1,9 +1,9 @@
-//! Predicts how many finished messages a cut-over would deliver again.
+//! Predicts how many finished (acked) messages a cut-over would redeliver.
 //!
-//! Those are the messages above a consumer's ack floor that are finished, and whose acks no run has
-//! seen. Workers keep acknowledging while they are counted, so the acks are newer than the consumer
-//! info, and the count can be too low. It is never too high, so it blocks no healthy system. The
-//! cut-over counts exactly once the consumers are paused, and is undone if that exceeds the limit.
+//! These are the finished messages above a consumer's ack floor whose acks no run has seen. Workers
+//! keep acking during the count, so the acks are newer than the consumer info, and the count can be
+//! too low. It is never too high, so it never blocks a healthy system. The cut-over takes an exact
+//! count after pausing the consumers, and rolls back if that exceeds the limit.
 
 use super::migration::Migration;
 use super::survey::Movable;
@@ -18,10 +18,10 @@ use tokio::time::{Instant, sleep};
 use trunkline_api::errors::STREAM_NOT_FOUND;
 
 const POLL_EVERY: Duration = Duration::from_millis(100);
-/// The wait for gaps to close is that of the cut-over for acks, but no longer than this.
+/// Caps the wait for ack gaps to close, which is otherwise the cut-over's `--ack-wait`.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Reports it if more finished messages would come again than the user allows.
+/// Returns whether `repeats` is within the user's limit, and reports an obstacle if not.
 pub(super) fn are_allowed(limit: Option<u64>, repeats: u64, report: &Report) -> bool {
     let Some(limit) = limit.filter(|it| repeats > *it) else {
         return true;
@@ -36,8 +36,8 @@ pub(super) fn are_allowed(limit: Option<u64>, repeats: u64, report: &Report) -> 
     false
 }
 
-/// Reports the consumers that would get finished messages again, and returns the sum. The run must
-/// be subscribed to the acks.
+/// Reports the consumers that would have finished messages redelivered, and returns the total. The
+/// run must be subscribed to the acks.
 pub(super) async fn announce(own: &Migration, streams: &[Movable]) -> Result<u64> {
     let deadline = Instant::now() + own.choices.ack_wait.min(WAIT_MAX);
     let with_consumers = streams.iter().filter(|it| !it.consumers.is_empty());
@@ -55,8 +55,8 @@ pub(super) async fn announce(own: &Migration, streams: &[Movable]) -> Result<u64
     Ok(all(each).await?.into_iter().sum())
 }
 
-/// Busy workers finish messages out of order all the time. Only a gap that is still open at the
-/// `deadline` counts.
+/// Counts redeliveries per consumer. Busy workers constantly ack out of order, so only a gap that
+/// is still open at `deadline` counts.
 async fn lasting_repeats(
     own: &Migration,
     stream: &Movable,
@@ -87,8 +87,8 @@ async fn lasting_repeats(
     Ok(counts)
 }
 
-/// For each consumer that moves, its name and how many finished messages would come to it again.
-/// `consumers` must have been read just now.
+/// Returns each migrated consumer's name and predicted redeliveries. `consumers` must be freshly
+/// read.
 pub(super) async fn count_with_acks(
     own: &Migration,
     copy: &mut StreamCopy,

@@ -1,8 +1,8 @@
-//! What the runs of a migration know of each other. They share nothing but the record.
+//! Coordination between the runs of a migration, which share nothing but the record.
 //!
-//! A run that copies *claims* its streams in the record, and saves its progress there a few times a
-//! second: how far each copy is verified, and the acks that it has seen. So a later run loses
-//! neither, whether the earlier one is still running, was interrupted, or has undone a cut-over.
+//! A run that copies *claims* its streams in the record, and saves its progress there a few times
+//! per second: how far each copy is verified, and the acks it has seen. A later run inherits both,
+//! whether the earlier run is still running, was interrupted, or rolled back a cut-over.
 //!
 //! ```text
 //! earlier run:  save ── save ── save ── save ── save: finds the claim, and lets go
@@ -10,10 +10,11 @@
 //! ```
 //!
 //! Invariants
-//! - A stream belongs to the last run in the record that has selected it.
-//! - A run loads after two further saves, of which the second began after its own subscription. So
-//!   no ack falls between two runs that overlap.
-//! - No run claims the streams of a cut-over that is still saving. It would write to their copies.
+//! - A stream belongs to the last run in the record that selected it.
+//! - A run loads only after two more saves by the other run, the second of which started after its
+//!   own subscription. No ack is therefore missed between two overlapping runs.
+//! - No run claims the streams of a cut-over that is still saving, because it would write to their
+//!   copies.
 
 use super::migration::Migration;
 use super::record::{self, Kinds, Record, RecordMessage};
@@ -30,11 +31,11 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 const SAVE_EVERY: Duration = Duration::from_millis(250);
-/// A run that has not saved for this time counts as dead or hung.
+/// A run that has not saved for this long is considered dead or stalled.
 const SILENCE_MAX: Duration = Duration::from_secs(3);
-/// The time that a run gives the new side for its last save.
+/// Timeout for a run's final save.
 const LAST_SAVE_WITHIN: Duration = Duration::from_secs(3);
-/// The acks of the largest consumers are left out beyond this size.
+/// Maximum size of a stream's saved acks. Beyond it, the largest consumers are omitted.
 const ACKS_BYTES_MAX: usize = 512 << 10;
 const TAKEN_OVER: &str = "another run has taken over";
 
@@ -61,13 +62,13 @@ struct Progress {
 /// This run's state in one account.
 #[derive(Default)]
 pub(super) struct OwnRun {
-    /// `None` until it has claimed its streams.
+    /// `None` until the run has claimed its streams.
     id: Cell<Option<u64>>,
     /// The selections of the later runs, as of the last save.
     successors: RefCell<Vec<Selection>>,
-    /// The runs that were found silent, each with its number of saves.
+    /// The runs found to be unresponsive, as pairs of id and save count.
     silent: RefCell<BTreeSet<(u64, u64)>>,
-    /// By stream, the progress that is in the record.
+    /// The serialized progress last written to the record, per stream.
     saved: RefCell<BTreeMap<String, String>>,
     pub(super) record_turn: tokio::sync::Mutex<()>,
 }
@@ -102,7 +103,7 @@ fn subject_of(stream: &str) -> String {
     format!("progress.{stream}")
 }
 
-/// Loads the progress that other runs have made with these streams, and lets those runs go on.
+/// Loads the progress that other runs have made on `streams`, without taking the streams over.
 pub(super) async fn load(own: &Migration, streams: &[&str]) -> Result<()> {
     for stream in streams {
         own.acks.borrow_mut().track(stream);
@@ -115,7 +116,7 @@ pub(super) async fn load(own: &Migration, streams: &[&str]) -> Result<()> {
         let subject = subject_of(stream);
         let message = persist(async || record::last_message(&own.sides.new, &subject).await);
         let progress = message.await?.map(|it| serde_json::from_slice(&it.data));
-        // Without it, the copy is compared again, and finished messages may be repeated.
+        // Without saved progress, the copy is verified again and acked messages may be redelivered.
         if let Some(Ok(Progress { verified, acks })) = progress {
             own.verified
                 .borrow_mut()
@@ -127,7 +128,7 @@ pub(super) async fn load(own: &Migration, streams: &[&str]) -> Result<()> {
     all(each).await.map(drop)
 }
 
-/// Takes the selected streams over from earlier runs, and loads their progress with `streams`.
+/// Takes the selected streams over from earlier runs, and loads the saved progress of `streams`.
 pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> Result<()> {
     let new = &own.sides.new;
     let overlaps = |it: &&Run| it.selection.overlaps(&own.selection) && own.run.is_active(it);
@@ -153,7 +154,7 @@ pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> R
                 "another run is in the midst of its cut-over",
             ));
         }
-        // An active run stays until it has saved for the last time.
+        // An active run stays in the record until its final save.
         let is_replaced = |it: &Run| !own.run.is_active(it) && own.selection.covers(&it.selection);
         record.runs.retain(|it| it.id != run.id && !is_replaced(it));
         record.runs.push(run.clone());
@@ -167,8 +168,8 @@ pub(super) async fn claim(own: &Migration, kinds: &Kinds, streams: &[&str]) -> R
     load(own, streams).await
 }
 
-/// Waits until each other run with any of the selected streams has saved twice, has ended, or has
-/// turned out to be silent. Returns whether there is any such run.
+/// Waits until each other run with an overlapping selection has saved twice, ended, or timed out.
+/// Returns whether the record lists any run.
 async fn await_saves(own: &Migration) -> Result<bool> {
     let new = &own.sides.new;
     let read = async || persist(async || record::read(new).await).await;
@@ -192,11 +193,11 @@ async fn await_saves(own: &Migration) -> Result<bool> {
     Ok(has_any)
 }
 
-/// Saves the progress of all accounts from their claims on. It never returns.
+/// Periodically saves the progress of each account that has claimed its streams. Never returns.
 pub(super) async fn keep_saving<T>(accounts: &[Migration]) -> T {
     let each = accounts.iter().map(async |own| {
         loop {
-            // The pause leaves other runs time for their changes on a slow link too.
+            // Scale the pause, so that other runs get time for their updates on a slow link too.
             sleep(SAVE_EVERY + 4 * own.sides.new.round_trip).await;
             if let Err(failure) = save(own, false).await
                 && !failure.is_passing
@@ -209,12 +210,12 @@ pub(super) async fn keep_saving<T>(accounts: &[Migration]) -> T {
     unreachable!("a run has an account")
 }
 
-/// Saves for the last time, so that later runs need not wait for this one.
+/// Saves for the last time and marks the run as ended, so that later runs need not wait for it.
 pub(super) async fn end(accounts: &[Migration]) {
     let each = accounts
         .iter()
         .map(|own| persist(async || save(own, true).await));
-    // After a failure, a later run finds this one silent.
+    // If this fails, a later run times out on this one instead.
     let _ = timeout(LAST_SAVE_WITHIN, join_all(each)).await;
 }
 
@@ -261,7 +262,7 @@ async fn save(own: &Migration, has_ended: bool) -> Result<()> {
     result
 }
 
-/// By stream, the progress that differs from the saved one.
+/// Returns the serialized progress of each stream for which it changed since the last save.
 fn changed_progress(own: &Migration) -> BTreeMap<String, String> {
     let acks = own.acks.borrow();
     let saved = own.run.saved.borrow();
@@ -290,14 +291,14 @@ pub(super) fn begin_cut_over(own: &Migration, record: &mut Record) -> Result<()>
     Ok(())
 }
 
-/// Marks this run as one that saves nothing more.
+/// Marks this run as ended, so that no further saves are expected.
 pub(super) fn note_end(own: &Migration, record: &mut Record) {
     if let Some(index) = own.run.index_in(record) {
         record.runs[index].has_ended = true;
     }
 }
 
-/// The selected streams have moved, or were given back. Removes the runs that have nothing left.
+/// Removes the runs that have no work left, after the selected streams were migrated or restored.
 pub(super) async fn finish(own: &Migration) -> Result<()> {
     let mut left = unfinished_copies(own).await?;
     left.retain(|it| !own.selection.selects(it));

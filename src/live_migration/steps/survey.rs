@@ -1,4 +1,4 @@
-//! Which streams of the old side can move, have moved, or cannot.
+//! Classifies the old side's streams as movable, already moved, or blocked.
 
 use super::migration::Migration;
 use super::record;
@@ -15,19 +15,19 @@ use trunkline_api::consumer_config::{self as consumers, Surroundings};
 use trunkline_api::errors::{REQUIRED_API_LEVEL, STREAM_NOT_FOUND};
 use trunkline_configuration::config::duration::GoDuration;
 
-/// The chosen streams, each in one of the lists.
+/// The selected streams, classified.
 #[derive(Default)]
 pub(super) struct Survey {
     pub(super) movable: Vec<Movable>,
-    /// An earlier run has opened their copies.
+    /// Streams whose copies an earlier run opened.
     pub(super) moved: Vec<StreamInfo>,
-    /// Each name with the reason.
+    /// Stream names, each with the reason why it is blocked.
     pub(super) blocked: Vec<(String, String)>,
-    /// The old side may have lost them, and the new side has their unfinished copies.
+    /// Streams that the old side may have lost, and of which the new side has unfinished copies.
     pub(super) orphans: Vec<String>,
-    /// A client has deleted them, and the new side still has their unfinished copies.
+    /// Streams that a client deleted, and of which the new side still has unfinished copies.
     pub(super) stale: Vec<String>,
-    /// Those of MQTT sessions, which Trunkline keeps in another form.
+    /// MQTT streams, whose data Trunkline stores in a different format.
     pub(super) of_mqtt: Vec<String>,
 }
 
@@ -42,13 +42,13 @@ pub(super) enum Standing {
     Movable(Box<Movable>),
     Moved(Box<StreamInfo>),
     Blocked(String),
-    /// Only its unfinished copy is left.
+    /// Only the unfinished copy is left.
     Orphan,
-    /// The old side does not have it.
+    /// The old side does not have the stream.
     Absent,
 }
 
-/// The new side's clock may be so far ahead of the old side's.
+/// How far the new side's clock may be ahead of the old side's.
 const CLOCK_LEAD_MAX: Duration = Duration::from_secs(5);
 
 pub(super) fn is_of_mqtt(stream: &str) -> bool {
@@ -60,7 +60,7 @@ impl Survey {
         let mut names: BTreeSet<String> =
             persist(async || own.sides.old.stream_names().await).await?;
         let copies = unfinished_copies(own).await?;
-        // A cluster that has lost all its data has the same name as before.
+        // A cluster that has lost all its data keeps its name, so the identity alone is not enough.
         let is_intact =
             own.sides.old.server.cluster.is_empty() || copies.iter().any(|it| names.contains(it));
         let identity = persist(async || own.sides.old.identity().await).await?;
@@ -114,7 +114,8 @@ impl Survey {
         Ok(survey)
     }
 
-    /// The kinds of stream that the account is likely to allow for a record, the safest first.
+    /// The storage types and replica counts that the account likely allows for the record, safest
+    /// first.
     pub(super) fn kinds(&self, own: &Migration) -> Vec<(Storage, i64)> {
         let originals = self
             .movable
@@ -126,7 +127,7 @@ impl Survey {
         vec![(Storage::File, replicas), (Storage::Memory, replicas)]
     }
 
-    /// Names the streams that do not move. Returns whether none stands in the way.
+    /// Reports the streams that will not be migrated. Returns `true` if none blocks the migration.
     pub(super) fn tell(&self, own: &Migration) -> bool {
         if self
             .movable
@@ -160,7 +161,7 @@ impl Survey {
     }
 }
 
-/// The streams of the new side that any migration fills.
+/// The streams on the new side that any migration is filling.
 pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
     let mut streams = persist_aloud(&own.report, "waiting", async || {
         own.sides.new.streams().await
@@ -172,8 +173,9 @@ pub(super) async fn unfinished_copies(own: &Migration) -> Result<Vec<String>> {
     Ok(streams.iter().map(|it| it.name().to_owned()).collect())
 }
 
-/// Returns whether the clocks allow a cut-over. Each pair has an answer of the new side and a later
-/// one of the old side, so a slow link cannot look like a clock that is ahead.
+/// Reports excessive clock skew, and returns whether a cut-over is allowed. Each pair has a
+/// response from the new side and a later one from the old side, so latency cannot be mistaken for
+/// a fast clock.
 pub(super) fn tell_of_clocks<'a>(
     own: &Migration,
     answers: impl Iterator<Item = (&'a StreamInfo, &'a StreamInfo)>,
@@ -192,7 +194,7 @@ pub(super) fn tell_of_clocks<'a>(
     lead <= CLOCK_LEAD_MAX
 }
 
-/// Fails unless the new side has JetStream for this user, and knows the request that fills.
+/// Fails unless both sides have JetStream for this user, and the new side supports `STREAM.FILL`.
 pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     let release = &new.server.trunkline;
     if !new.server.is_trunkline() {
@@ -204,7 +206,7 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
         return Err(Failure::lasting(text));
     }
     for side in [old, new] {
-        // Without JetStream nothing listens, and no wait would change that.
+        // Without JetStream there are no responders, and retrying would not help.
         match side.order("INFO", &Value::Null).await {
             Err(it) if it.has_no_responders() => {
                 return Err(it.at("JetStream is off for this user, or has another domain"));
@@ -213,7 +215,7 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
             _ => {}
         }
     }
-    // This shows a missing permission, and ends no session.
+    // Detects a missing permission without ending any session.
     let asked = new
         .order("STREAM.FILL.TRUNKLINE_MIGRATE_NONE", &Value::Null)
         .await;
@@ -225,9 +227,9 @@ pub(super) async fn check_sides(old: &Side, new: &Side) -> Result<()> {
     }
 }
 
-/// Also returns whether the new side has a *stale* copy: that of a stream which a client has
-/// deleted. `was_deleted` tells how to take a copy without its original. A run that has claimed the
-/// stream deletes a stale copy.
+/// Classifies a stream. Also returns whether the new side has a *stale* copy, whose original a
+/// client deleted. `was_deleted` says whether a missing original counts as deleted rather than
+/// lost. A run that has claimed the stream deletes a stale copy.
 pub(super) async fn standing_of(
     own: &Migration,
     name: &str,
@@ -256,7 +258,7 @@ pub(super) async fn standing_of(
         if let Some(copy) = &copy {
             let is_own = copy.created == configs::created(&original);
             match copy.config.known.is_filling() {
-                // A cluster creates a memory stream again after all its servers have restarted.
+                // A cluster recreates a memory stream, empty, after all its servers have restarted.
                 true if is_own && original.state.last_seq == 0 && copy.state.messages > 0 => {
                     return Ok(Standing::Orphan);
                 }
@@ -300,13 +302,13 @@ pub(super) async fn standing_of(
     Ok((standing, is_stale))
 }
 
-/// Whether the old side no longer has this stream, though it may have another one of its name.
+/// Whether this incarnation of the stream is gone from the old side. Another may have its name.
 pub(super) async fn is_gone(own: &Migration, original: &StreamInfo) -> bool {
     let now = own.sides.old.stream(original.name()).await;
     now.is_ok_and(|it| it.is_none_or(|it| configs::created(&it) != configs::created(original)))
 }
 
-/// Why the new side's account would refuse one of the stream's consumers.
+/// Returns why the new side's account limits would reject the stream's consumers, if they would.
 fn beyond_limits(own: &Migration, stream: &Movable, account: &Value) -> Option<String> {
     let replicas = configs::of_copy(&stream.original, &own.sides)
         .num_replicas
@@ -331,7 +333,7 @@ fn beyond_limits(own: &Migration, stream: &Movable, account: &Value) -> Option<S
     ))
 }
 
-/// Why any Trunkline would refuse the stream or one of its consumers.
+/// Returns why Trunkline would reject the stream or one of its consumers regardless of limits.
 fn obstacle(own: &Migration, original: &StreamInfo, all: &[ConsumerInfo]) -> Option<String> {
     if let Some(why) = &original.config.unknown {
         return Some(format!("Trunkline lacks one of its settings ({why})"));

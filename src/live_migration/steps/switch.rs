@@ -1,4 +1,4 @@
-//! The user's command that sends the clients to the new side.
+//! Runs the user's `--switch` command, which redirects the clients to the new side.
 
 use crate::failure::{Failure, Result};
 use std::fs::File;
@@ -6,7 +6,8 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
-/// Refuses a command whose program is not there or cannot start, while that still costs nothing.
+/// Rejects a command whose program is missing or cannot start, before the cut-over changes
+/// anything.
 pub(super) fn check(command: &str) -> Result<()> {
     let program = command.split_whitespace().next().unwrap_or_default();
     let is_plain = program
@@ -24,7 +25,7 @@ pub(super) fn check(command: &str) -> Result<()> {
     }
 }
 
-/// `word` may name a script, in the present directory or on the `PATH`.
+/// If `word` names a script in the current directory or on `PATH`, checks that it can start.
 fn check_script(word: &str) -> Result<()> {
     let word = word.trim_matches(['"', '\'']);
     let paths = std::env::var_os("PATH").unwrap_or_default();
@@ -59,7 +60,7 @@ fn check_script(word: &str) -> Result<()> {
     Err(Failure::lasting(format!("--switch: {word:?} {why}")))
 }
 
-/// Its output goes to standard error, which scripts do not parse.
+/// Spawns the command. Its output goes to standard error, which scripts do not parse.
 pub(super) fn begin(command: &str) -> Result<Child> {
     let mut shell = Command::new("sh");
     shell
@@ -71,7 +72,7 @@ pub(super) fn begin(command: &str) -> Result<Child> {
         .map_err(|error| Failure::from(error).at("The switch has not started: sh"))
 }
 
-/// `None` while it runs.
+/// Polls the command's exit status. Returns `None` while it is running.
 pub(super) fn result(switch: &mut Result<Option<Child>>) -> Option<Result<()>> {
     let status = match switch {
         Ok(child) => child.as_mut()?.try_wait().transpose()?,

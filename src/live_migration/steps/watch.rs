@@ -1,8 +1,8 @@
-//! After the cut-over: switches the clients, and watches the accounts of the old side.
+//! After the cut-over: switches the clients, and monitors the old side's accounts.
 //!
-//! An application that declares its stream on the old side removes the fence, or makes a new
-//! stream. The watch fences both, and names each message that has come meanwhile. It also passes on
-//! the acks, naks and terminations that workers still send to the old side.
+//! An application that declares its stream on the old side removes the fence or creates a new
+//! stream. The watch fences both, and reports each message that arrived in between. It also
+//! forwards the acks, naks and terminations that workers still send to the old side.
 
 use super::closing::Closing;
 use super::migration::{Interruption, Migration};
@@ -25,53 +25,54 @@ use trunkline_api::json::Time;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_protocols::protocol::headers;
 
-/// One account of the old side.
+/// Monitors one account on the old side.
 pub(super) struct Watch<'a> {
     own: &'a Migration,
     epoch: u64,
     streams: BTreeMap<String, Watched>,
-    /// When it has last listed the consumers of all streams.
+    /// When the consumers of all streams were last listed.
     listed_at: Option<Instant>,
-    /// What had reached the streams that have moved, before the old side deleted them.
+    /// Totals for migrated streams that the old side has since deleted.
     of_removed: LeftBehind,
 }
 
 pub(super) struct Watched {
     original: StreamInfo,
-    /// The last sequence that has moved, and the last one that was looked at.
+    /// The last migrated sequence. `seen_seq` is the last one inspected.
     moved_seq: u64,
     seen_seq: u64,
     consumers: Vec<MovedConsumer>,
-    /// Its consumers that have moved or were named. `None` if they are not known.
+    /// The consumers that were migrated or already reported. `None` if they are unknown.
     known_consumers: Option<BTreeSet<(String, Time)>>,
-    /// The new side has had it when the watch began.
+    /// The new side had this stream when the watch started.
     has_moved: bool,
-    /// It takes publishes, and the watch has said why it stays so.
+    /// The stream accepts publishes, and the watch has reported why it stays unfenced.
     is_given_up: bool,
-    /// `None` unless it is a queue in which each finished message has an ack of its own.
+    /// `None` unless the stream is a queue in which each finished message has its own ack.
     queue: Option<QueueAccount>,
-    /// What has reached only this stream. It no longer counts once a client deletes the stream.
+    /// Messages and changes that reached only the original. Discarded if a client deletes an
+    /// unmigrated stream.
     left_behind: LeftBehind,
     /// The durable consumers that only the old side has.
     late_consumers: BTreeSet<String>,
 }
 
-/// Tells the messages that workers have finished on the old side from those that were purged.
+/// Distinguishes messages that workers acked on the old side from those that were purged.
 struct QueueAccount {
-    /// The messages that the queue had when it moved, less the removals that were reported.
+    /// The queue's message count at the cut-over, minus the removals already reported.
     messages: u64,
-    /// The acks that had been seen by then.
+    /// Number of acks seen by the cut-over.
     finished: u64,
     consumers: usize,
 }
 
 pub(super) struct Outcome {
     pub(super) is_switched: bool,
-    /// Nothing has reached only the old side.
+    /// No message or change reached only the old side.
     pub(super) is_complete: bool,
 }
 
-/// What has reached only the old side.
+/// Counts the messages and changes that reached only the old side.
 #[derive(Default)]
 struct LeftBehind {
     messages: Cell<u64>,
@@ -79,13 +80,13 @@ struct LeftBehind {
     changes: Cell<u64>,
 }
 
-/// By account and stream.
+/// The migrated consumers, by account and stream.
 type Consumers<'a> = Vec<(&'a Migration, BTreeMap<String, Vec<MovedConsumer>>)>;
 
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const CONSUMERS_EVERY: Duration = Duration::from_secs(5);
 const ACKS_EVERY: Duration = Duration::from_millis(50);
-/// A server has made a message with one of these, and the new side makes its own.
+/// Headers that mark a server-generated message. The new side generates its own.
 const OF_SERVERS: [&str; 3] = ["Nats-Scheduler", "Nats-Marker-Reason", "Nats-Stream-Source"];
 
 impl<'a> Watch<'a> {
@@ -104,7 +105,7 @@ impl<'a> Watch<'a> {
         }
     }
 
-    /// The number of messages, and that of other changes, which have reached only the old side.
+    /// Returns the number of messages, and of other changes, that reached only the old side.
     fn left_behind(&self) -> (u64, u64) {
         let all = || (self.streams.values().map(|it| &it.left_behind)).chain([&self.of_removed]);
         let consumers = self
@@ -115,7 +116,8 @@ impl<'a> Watch<'a> {
         (all().map(|it| it.messages.get()).sum(), changes.sum())
     }
 
-    /// The old side has deleted a stream, or replaced it with another one of its name.
+    /// Stops watching a stream that the old side has deleted, or replaced with one of the same
+    /// name.
     fn remove(&mut self, name: &str) -> Option<Watched> {
         let stream = self.streams.remove(name)?;
         if stream.has_moved {
@@ -155,7 +157,7 @@ impl<'a> Watch<'a> {
         }
         let unlisted = self.streams.keys().filter(|it| !listed.contains_key(*it));
         for name in unlisted.cloned().collect::<Vec<_>>() {
-            // A restart takes streams in memory, and the switch may restart the old servers.
+            // A restart loses memory streams, and the switch may restart the old servers.
             let is_in_file = self.streams[&name].original.config.known.storage == Storage::File;
             if own.sides.old.stream(&name).await?.is_none()
                 && self.remove(&name).is_some_and(|it| it.has_moved)
@@ -176,7 +178,7 @@ impl<'a> Watch<'a> {
                     stream.look(own, epoch).await?;
                     stream.compare_with(&before, is_due, own).await
                 };
-                // The next look notices a stream that was deleted just now.
+                // A stream that was just deleted is handled by the next poll.
                 unless_absent(looked.await, &STREAM_NOT_FOUND)
             })
         });
@@ -294,7 +296,7 @@ impl Watched {
         }
     }
 
-    /// `consumers` are those that this run has moved.
+    /// `consumers` are the consumers that this run migrated.
     fn new(original: StreamInfo, moved_seq: u64, consumers: Option<Vec<MovedConsumer>>) -> Watched {
         let names =
             |all: &Vec<MovedConsumer>| all.iter().map(|it| (it.name.clone(), it.created)).collect();
@@ -318,8 +320,8 @@ impl Watched {
         Watched::new(original, last, None)
     }
 
-    /// Names the consumers that clients have made, and the messages that they have removed. Unless
-    /// it `is_due`, it lists the consumers only if their number has changed.
+    /// Reports the consumers that clients have created and the messages that they have removed.
+    /// Unless `is_due`, lists the consumers only if their count has changed.
     async fn compare_with(
         &mut self,
         before: &StreamInfo,
@@ -391,7 +393,7 @@ impl Watched {
         Ok(())
     }
 
-    /// Puts the fence back, and names the messages that have come since the last look.
+    /// Restores the fence if necessary, and reports the messages that arrived since the last poll.
     async fn look(&mut self, own: &Migration, epoch: u64) -> Result<()> {
         let left_behind = &self.left_behind;
         let old = &own.sides.old;
@@ -457,7 +459,8 @@ impl Watched {
     }
 }
 
-/// Whether the user has deleted a stream on the new side, so that an abort can put it back.
+/// Whether the user has deleted the stream on the new side, so that an abort can restore the
+/// original.
 async fn is_given_up(own: &Migration, name: &str) -> bool {
     let copy = own.sides.new.stream(name).await;
     copy.is_ok_and(|it| it.is_none_or(|it| it.config.known.is_filling()))
@@ -469,7 +472,7 @@ fn is_of_client(message: &StoredMessage) -> bool {
         .any(|name| headers::has(&message.hdrs, name))
 }
 
-/// It never ends.
+/// Periodically forwards acks from the old side to the new side. Never returns.
 async fn pass_acks_on<T>(accounts: &mut Consumers<'_>) -> T {
     loop {
         for (own, streams) in &mut *accounts {
@@ -507,7 +510,7 @@ async fn pass_on(own: &Migration, streams: &mut BTreeMap<String, Vec<MovedConsum
     }
 }
 
-/// Consumers that cannot be paused go on delivering on the old side.
+/// Reports deliveries made on the old side after the cut-over, by consumers that cannot be paused.
 async fn tell_of_late_work(own: &Migration, streams: &BTreeMap<String, Vec<MovedConsumer>>) {
     let each = streams.iter().filter(|(_, moved)| !moved.is_empty());
     let each = each.map(async |(stream, moved)| {
