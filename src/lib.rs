@@ -1,8 +1,8 @@
-//! Trunkline: a message broker that speaks the NATS protocol. Each folder of `src` is a crate, and
-//! `docs/internals/architecture.md` says how they work together. This library only gathers their
-//! modules, for the program and the tests.
+//! Trunkline, a NATS-compatible message broker. Each directory of `src` is a crate, and
+//! `docs/internals/architecture.md` explains how they fit together. This library only re-exports
+//! their modules, for the binary and the tests.
 //!
-//! The Rust items are the broker's inside, not an interface: any release may change them.
+//! These items are internal to the broker, and are not a stable API: any release may change them.
 #![forbid(unsafe_code)]
 
 pub use trunkline_archive as archive;
@@ -26,14 +26,13 @@ pub use trunkline_shards::{SERVICES, account_loader, grants, session, shard};
 pub use trunkline_wal as wal;
 pub use {trunkline_mqtt as mqtt, trunkline_stan as stan};
 
-// Other paths to the same modules, for code outside this repository.
+// Aliases of the same modules, for code outside this repository.
 #[doc(hidden)]
 pub use self::{account_loader as registry, http as gateway, lanes as mesh, links as cluster};
 #[doc(hidden)]
 pub use self::{commands::health, commands::top, os::logger};
 
-/// The crate `trunkline_jetstream`, with other paths to its services for code outside this
-/// repository.
+/// Re-exports `trunkline_jetstream`, with aliases of its services for code outside this repository.
 pub mod jetstream {
     pub use trunkline_coordinator as coordinator;
     pub use trunkline_jetstream::*;
@@ -58,7 +57,7 @@ pub mod jetstream {
     }
 }
 
-/// The wire protocols, with another path to that of NATS Streaming.
+/// Re-exports the wire protocols, with an alias of the NATS Streaming protocol.
 pub mod protocol {
     pub use trunkline_protocols::protocol::*;
     #[doc(hidden)]

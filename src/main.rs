@@ -1,4 +1,4 @@
-//! The broker's binary: it reads the command line and calls the library.
+//! The broker's binary, which parses the command line and calls the library.
 
 use std::ffi::OsString;
 use std::io;
@@ -14,9 +14,9 @@ use trunkline::supervisor::config_file::ProcessSurroundings;
 use trunkline::supervisor::signals::Inbox;
 use trunkline::supervisor::{self, config_file};
 
-// Outboxes and payloads are often allocated on one core and freed on another. mimalloc is fast at
-// that. AddressSanitizer can only watch the system's allocator, so `scripts/sanitize` builds
-// without mimalloc.
+// Outboxes and payloads are often allocated on one core and freed on another, which mimalloc
+// handles well. AddressSanitizer can only instrument the system allocator, so `scripts/sanitize`
+// builds without mimalloc.
 #[cfg(not(system_allocator))]
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -81,10 +81,10 @@ fn main() -> ExitCode {
     exit_status(status)
 }
 
-/// Runs with a configuration file, or only checks the file.
+/// Runs the server with a configuration file, or only validates the file.
 fn configure(identity: &Identity, request: &FileRequest) -> ExitCode {
     let program = &identity.program;
-    // Before the file is read: signals may arrive meanwhile.
+    // Install the signal handlers first, since signals may arrive while the file is being read.
     let inbox = (!request.check_only).then(Inbox::open);
     let configured = match request.configure(&ProcessSurroundings) {
         Ok(configured) => configured,

@@ -1,7 +1,7 @@
-//! The description of a command: what it does, what it takes, and examples. Pure.
+//! Declarative command descriptions: what a command does, its arguments, and examples. No I/O.
 //!
-//! Each command has one, beside its code. Its help, the suggestions after a typing error and the
-//! shells' completions are all made from it. It runs nothing.
+//! Each command has a description next to its code. Its help, the suggestions after a typo and the
+//! shell completions are all generated from it.
 
 use clap::builder::PossibleValuesParser;
 use clap::{Arg, Command, ValueHint};
@@ -12,26 +12,26 @@ pub(crate) use trunkline_configuration::config::arguments::{operand, option, swi
 use trunkline_configuration::config::help::{dashed, nearest};
 use trunkline_configuration::config::table::{OptionKind, Request, Row};
 
-/// A command, or a command of a command.
+/// Describes a command or a subcommand.
 #[derive(Debug)]
 pub(crate) struct Description {
     pub(crate) name: &'static str,
     /// One line without a full stop, for lists of commands.
     pub(crate) summary: &'static str,
-    /// Whole sentences, in lines of at most 100 columns.
+    /// Complete sentences, in lines of at most 100 columns.
     pub(crate) details: &'static str,
-    /// Each way to call the command, as the words behind its name.
+    /// The usage forms, each given as the arguments after the command's name.
     pub(crate) forms: &'static [&'static str],
     pub(crate) examples: &'static [Example],
     pub(crate) arguments: fn() -> Vec<Arg>,
     pub(crate) commands: &'static [Description],
 }
 
-/// A purpose, and the words behind the program's name that achieve it.
+/// An example: its purpose, and the arguments after the program's name.
 pub(crate) type Example = (&'static str, &'static str);
 
 impl Description {
-    /// The command for clap. `parent` is what the user types before its name.
+    /// Builds the clap command. `parent` is what the user types before this command's name.
     pub(crate) fn to_clap(&self, parent: &str) -> Command {
         let path = format!("{parent} {}", self.name);
         let program = parent.split(' ').next().unwrap_or(parent);
@@ -52,7 +52,7 @@ impl Description {
             .subcommands(self.commands.iter().map(|it| it.to_clap(&path)))
     }
 
-    /// The help of this command, or of its command that is among `words`.
+    /// Renders the help of this command, or of its subcommand if `words` name one.
     pub(crate) fn help(&self, program: &str, words: &[String]) -> String {
         let mut command = match self.command_among(words) {
             Some(command) => command.to_clap(&format!("{program} {}", self.name)),
@@ -61,7 +61,7 @@ impl Description {
         command.render_help().to_string()
     }
 
-    /// The text for `words` that the command has refused: the mistake, if it is a wrong name, and
+    /// Formats the error for rejected arguments: the mistake, if it is an unknown name, followed by
     /// the usage.
     pub(crate) fn refusal(&self, program: &str, words: &[String]) -> String {
         let (topic, name) = match self.command_among(words) {
@@ -78,7 +78,7 @@ impl Description {
         format!("{name} {mistake}\nUsage: {usage}\n`{path} --help` says more.")
     }
 
-    /// The flag of this command that `word` resembles, with its dashes.
+    /// Returns this command's flag that `word` resembles, with its dashes.
     pub(crate) fn similar_flag(&self, word: &str) -> Option<String> {
         let name = flag_in(word)?.trim_start_matches('-');
         let flags = self.flags();
@@ -100,7 +100,7 @@ impl Description {
         lines.join("\n       ")
     }
 
-    /// The names of its flags, without dashes.
+    /// Returns the names of this command's flags, without dashes.
     fn flags(&self) -> Vec<String> {
         let mut names = vec!["help".to_owned()];
         for argument in (self.arguments)() {
@@ -129,12 +129,13 @@ impl Description {
     }
 }
 
-/// The word without its value, which may be a secret. `None` if the word is no flag.
+/// Returns the flag in `word` without its value, which may be a secret. Returns `None` if `word` is
+/// not a flag.
 pub(crate) fn flag_in(word: &str) -> Option<&str> {
     word.split('=').next().filter(|it| it.starts_with('-'))
 }
 
-/// Examples as lines that a shell accepts.
+/// Formats examples as lines that can be pasted into a shell.
 pub(crate) fn examples(program: &str, examples: &[Example]) -> String {
     let mut text = String::new();
     for (purpose, words) in examples {
@@ -148,12 +149,12 @@ pub(crate) fn config(help: &'static str) -> Arg {
     option("config", "FILE", help).short('c')
 }
 
-/// The flag `name` of the server, from its row in the table of options.
+/// Builds the server flag `name` from its row in the option table.
 pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
     if row.is_switch() {
         return switch(name, row.help);
     }
-    // Other signs have a meaning in the scripts of the shells.
+    // Other characters are special in the completion scripts.
     let value = row.operand.trim_matches(['<', '>']).to_uppercase();
     let is_plain = value.bytes().all(|it| it.is_ascii_uppercase());
     let flag = option(name, if is_plain { &value } else { "VALUE" }, row.help);
@@ -169,15 +170,15 @@ pub(crate) fn server_flag(name: &'static str, row: &Row) -> Arg {
     one_of(flag, choices)
 }
 
-/// A flag whose value is one of these words. Its help text must name them.
+/// Restricts a flag's value to one of `words`. The flag's help text must list them.
 pub(crate) fn one_of(flag: Arg, words: impl IntoIterator<Item = &'static str>) -> Arg {
     flag.value_parser(PossibleValuesParser::new(words))
         .hide_possible_values(true)
-        // With another hint, bash puts no space behind the word.
+        // With any other hint, bash adds no space after the completed word.
         .value_hint(ValueHint::Unknown)
 }
 
-/// The flags of the server that take one of a few words.
+/// The server flags that take one of a fixed set of values.
 const CHOICES: &[(&str, &[&str])] = &[
     ("io", &["auto", "io_uring", "epoll"]),
     ("pin", &["auto", "always", "never"]),

@@ -1,5 +1,5 @@
-//! `trunkline explain`: why a user may publish or subscribe, or may not. *Control path*, in a
-//! process that is no broker.
+//! `trunkline explain`: explains why a user is allowed or denied a publish or a subscription.
+//! *Control path*, outside the broker process.
 
 use super::output::{show, show_error};
 use crate::description::{Description, config, option};

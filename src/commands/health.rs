@@ -1,14 +1,15 @@
-//! `trunkline health`: asks a server whether it is healthy, for images that have no HTTP client.
-//!
-//! *Control path*, in a process that is no broker.
-//!
-//! The `HEALTHCHECK` of an image cannot know the arguments of a container. So without a URL, the
-//! command finds the running server, and reads its command line and configuration file as the
-//! server did. It asks `/healthz` if there is a monitoring port, and otherwise connects as a
+//! `trunkline health`: checks whether a server is healthy, for container images that have no HTTP
 //! client.
 //!
-//! In a JetStream cluster it checks the server alone. Docker Swarm publishes the name of a task
-//! only when that is healthy, so servers that needed each other for their health would never meet.
+//! *Control path*, outside the broker process.
+//!
+//! An image's `HEALTHCHECK` cannot know a container's arguments. So without a URL, the command
+//! finds the running server, and reads its command line and configuration file as the server did.
+//! It requests `/healthz` if there is a monitoring port, and otherwise connects as a client.
+//!
+//! In a JetStream cluster it checks only the local server. Docker Swarm publishes a task's name
+//! only once the task is healthy, so servers whose health depended on each other would never find
+//! each other.
 
 use super::output::{show_error, show_line};
 use crate::description::{Description, operand, switch};
@@ -24,9 +25,9 @@ use trunkline_configuration::model::ResolverTls;
 use trunkline_net::https;
 use trunkline_server::supervisor::config_file;
 
-/// The time for an answer.
+/// Timeout for connecting and for the response.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// How much of an answer is shown.
+/// Maximum number of bytes of an error response to print.
 const SHOWN_BYTES_MAX: u64 = 1024;
 
 pub(crate) const DESCRIPTION: Description = Description {
@@ -52,13 +53,14 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[],
 };
 
-/// Returns the exit code of the process: 0 for healthy, and 1 for all else, as Docker demands.
+/// Runs the command, and returns the exit code: 0 for healthy and 1 for everything else, as Docker
+/// requires.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let command = DESCRIPTION.to_clap(&identity.program);
     let arguments = match command.try_get_matches_from(words) {
         Ok(arguments) => arguments,
         Err(error) => {
-            // The exit code tells the result even if the output is closed.
+            // The exit code reports the result even if the output is closed.
             let _ = error.print();
             return u8::from(error.use_stderr());
         }
@@ -79,7 +81,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     }
 }
 
-/// Completes what the user wrote to the URL of `/healthz`.
+/// Expands the user's input to the full URL of `/healthz`.
 fn page_url(given: &str) -> String {
     let (address, query) = given.split_at(given.find('?').unwrap_or(given.len()));
     let address = address.trim_end_matches('/');
@@ -102,7 +104,8 @@ fn options_of_running_server(identity: &Identity) -> Result<Options, String> {
     match (servers.next(), servers.next()) {
         (Some((_, Action::Run(options))), None) => Ok(*options),
         (Some((pid, Action::Configure(request))), None) => {
-            // Relative paths are those of the server. Only its user may follow this link.
+            // Resolve relative paths as the server does. Only the server's user may follow this
+            // link.
             let _ = std::env::set_current_dir(format!("/proc/{pid}/cwd"));
             match request.configure(&ServerSurroundings(pid)) {
                 Ok(configured) => Ok(configured.options),
@@ -122,7 +125,7 @@ fn ask_server(options: &Options) -> Result<(), String> {
         ("http", options.monitor_port),
         ("https", options.monitor_https_port),
     ];
-    // Port 0 is one that the kernel has chosen.
+    // Skip port 0, for which the kernel chose an unknown port.
     let monitor = ports
         .into_iter()
         .find_map(|(scheme, port)| Some((scheme, port.filter(|port| *port != 0)?)));
@@ -137,7 +140,8 @@ fn ask_server(options: &Options) -> Result<(), String> {
         } else {
             ""
         };
-        // The certificate is for the server's public name, and the request has no secret.
+        // Skip verification: the certificate is for the server's public name, and the request
+        // contains no secret.
         return ask_page(&(page_url(&base) + query), true);
     }
     if let Some(path) = &options.unix_socket {
@@ -150,7 +154,8 @@ fn ask_server(options: &Options) -> Result<(), String> {
     greet_at_port(&address, options).map_err(|error| format!("{address}: {error}"))
 }
 
-/// Where this machine reaches a listener. One on all addresses accepts IPv4, too.
+/// Returns the address at which this machine can reach a listener. A listener on the unspecified
+/// address also accepts IPv4.
 fn local_address(host: &str, port: u16) -> String {
     if host.is_empty() || host.parse().is_ok_and(|ip: IpAddr| ip.is_unspecified()) {
         host_port(&Ipv4Addr::LOCALHOST.to_string(), port)
@@ -162,7 +167,8 @@ fn local_address(host: &str, port: u16) -> String {
 fn ask_page(url: &str, insecure: bool) -> Result<(), String> {
     let config = ureq::Agent::config_builder()
         .timeout_global(Some(ANSWER_MAX))
-        // Docker passes its proxy to every container, and the proxy cannot reach the server.
+        // Docker passes its proxy settings to every container, but the proxy cannot reach the
+        // server.
         .proxy(None)
         .max_redirects(0)
         .http_status_as_error(false)
@@ -197,7 +203,7 @@ fn greet_at_port(address: &str, options: &Options) -> io::Result<()> {
     let tls = options.tls.as_ref();
     let is_tls_first = tls.is_some_and(|tls| tls.handshake_first != HandshakeFirst::No);
     if options.proxy_protocol || is_tls_first {
-        // The server waits for the client to speak.
+        // The server waits for the client to send first, so there is no INFO to read.
         return Ok(());
     }
     stream.set_read_timeout(Some(ANSWER_MAX))?;
@@ -210,7 +216,8 @@ fn greet_at_socket(path: &Path) -> io::Result<()> {
     expect_info(stream)
 }
 
-/// Reads the whole line: closing a socket with unread bytes would reset the connection.
+/// Waits for the server's INFO. Reads the whole line, because closing a socket with unread data
+/// would reset the connection.
 fn expect_info(stream: impl Read) -> io::Result<()> {
     const LINE_BYTES_MAX: u64 = 1 << 20;
     let mut line = Vec::new();

@@ -1,7 +1,6 @@
-//! `trunkline jwt`: shows tokens, and verifies them. *Control path*, in a process that is no
-//! broker.
+//! `trunkline jwt`: displays and verifies tokens. *Control path*, outside the broker process.
 //!
-//! Of a file with a secret key, such as a `.creds` file, only the token is shown.
+//! For a file that contains a secret key, such as a `.creds` file, only the token is shown.
 
 use super::output::{show, show_error};
 use crate::description::{Description, operand};
@@ -34,8 +33,8 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[],
 };
 
-/// Shows the tokens that the words are, or the first one of each file that they name. Returns the
-/// exit code of the process: 0 if all tokens are valid.
+/// Shows each argument's token. An argument is either a token, or a file whose first token is used.
+/// Returns the exit code: 0 if all tokens are valid.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let program = &identity.program;
     if words.is_empty() || words.iter().any(|word| word.starts_with('-')) {
@@ -59,7 +58,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     u8::from(!are_valid)
 }
 
-/// The word if it is a token, or the contents of the file that it names.
+/// Returns `word` if it is a token, or else the contents of the file that it names.
 pub(super) fn text(word: &str) -> Result<String, String> {
     if word.starts_with(TOKEN_PREFIX) {
         return Ok(word.to_owned());

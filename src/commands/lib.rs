@@ -1,23 +1,23 @@
-//! The commands of the binary other than the server itself. Each runs in a process that is no
-//! broker.
+//! The binary's commands other than the server itself. None of them runs inside a broker process.
 //!
 //! | module | command |
 //! |---|---|
-//! | [`command_line`] | the list of the commands; the help, suggestions and completions |
-//! | `description` | how each command describes itself for those |
+//! | [`command_line`] | the command table; help, suggestions and completions |
+//! | `description` | the command descriptions from which those are generated |
 //! | [`top`] | `trunkline top`: a live view of a server in the terminal |
-//! | [`health`] | `trunkline health`: asks a running server |
+//! | [`health`] | `trunkline health`: checks a running server |
 //! | [`signal`] | `--signal`: sends a signal to running servers |
-//! | `running_servers` | how those two find a server |
-//! | [`doctor`] | `trunkline doctor`: whether this machine can run the broker |
+//! | `running_servers` | finds server processes for `health` and `--signal` |
+//! | [`doctor`] | `trunkline doctor`: checks whether this machine can run the broker |
 //! | [`store`] | `trunkline store`: checks, repairs and converts the store of a stopped server |
-//! | [`migrate`] | `trunkline migrate`: converts the store of another server in its place |
+//! | [`migrate`] | `trunkline migrate`: converts another server's store in place |
 //! | [`archive`] | `trunkline archive`: lists, checks and restores the archive in a bucket |
-//! | [`explain`] | `trunkline explain`: why a user may publish or subscribe, or may not |
-//! | [`jwt`] | `trunkline jwt`: shows and verifies tokens |
-//! | [`output`] | what they all print with |
+//! | [`explain`] | `trunkline explain`: explains a user's publish and subscribe permissions |
+//! | [`jwt`] | `trunkline jwt`: displays and verifies tokens |
+//! | [`output`] | the printing functions that all commands use |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, and is not a stable API: any release may change
+//! it.
 #![forbid(unsafe_code)]
 
 pub mod archive;

@@ -1,8 +1,8 @@
-//! `trunkline migrate`: converts the store of a stopped nats-server in its place, or back. It also
-//! converts that of nats-streaming-server. *Control path*, in a process that is no broker.
+//! `trunkline migrate`: converts the store of a stopped nats-server in place, or converts it back.
+//! It also converts the store of nats-streaming-server. *Control path*, outside the broker process.
 //!
-//! It takes the flags of a server, so that it finds the store and the port as that server does.
-//! With `--from`, the crate `live_migration` does the work.
+//! The command takes the server's flags, so that it finds the same store and port as the server.
+//! With `--from`, it delegates to the `live_migration` crate.
 
 use crate::description::{Description, config, flag_in, switch};
 use crate::output::show_line;
@@ -51,7 +51,8 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[],
 };
 
-/// The flags of both ways. Those that they share stand first, and the others under headings.
+/// Returns the flags of offline and live migration. Shared flags come first, and the rest are
+/// grouped under headings.
 fn arguments() -> Vec<Arg> {
     let own = vec![
         config("The configuration of the server"),
@@ -74,7 +75,7 @@ fn arguments() -> Vec<Arg> {
     flags
 }
 
-/// Returns the exit code, as `trunkline store` does.
+/// Runs the command. The exit codes are those of `trunkline store`.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     if trunkline_live_migration::is_live(words) {
         return trunkline_live_migration::run(words, |line| show_line(line));
@@ -83,7 +84,7 @@ pub fn run(identity: &Identity, words: &[String]) -> u8 {
     exit_code(migrate(identity, words, say), say)
 }
 
-/// What `-t` says if the start would refuse the store.
+/// Returns the warning that `-t` prints if the server would reject the store at startup.
 pub fn warning(options: &Options) -> Option<String> {
     if let Err(refusal) = old_channels::check(options) {
         return Some(refusal);
@@ -120,7 +121,7 @@ fn migrate(
     if !transfer.is_export {
         trunkline_server::supervisor::check(&options)?;
     }
-    // nats-server does not lock its store.
+    // nats-server does not lock its store, so detect a running server by its port.
     let host = &options.host;
     let port = options.port;
     let is_in_use = |error: std::io::Error| error.kind() == ErrorKind::AddrInUse;
@@ -148,10 +149,10 @@ fn migrate(
     Ok(is_done)
 }
 
-/// The options of a server with these flags.
+/// Parses server flags into the options that a server would run with.
 ///
 /// # Errors
-/// If they are wrong, with a text for the operator.
+/// If the flags or the configuration are invalid, with a message for the operator.
 pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, String> {
     let arguments: Vec<OsString> = words.iter().map(OsString::from).collect();
     match parse_command_line(identity, &arguments, &ProcessSurroundings)
@@ -167,7 +168,8 @@ pub fn configure(identity: &Identity, words: &[String]) -> Result<Options, Strin
     }
 }
 
-/// The refusal of a word that is no flag of the server, and resembles one of this command.
+/// Returns the error for an argument that is not a server flag, but resembles one of this command's
+/// flags.
 fn misspelt_flag(program: &str, words: &[String]) -> Option<String> {
     let is_foreign = |flag: &str| find_flag(flag.trim_start_matches('-')).is_none();
     let word = words

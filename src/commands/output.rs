@@ -1,4 +1,4 @@
-//! The standard output and the standard error of a command.
+//! Writes to a command's standard output and standard error.
 
 use std::fmt::Display;
 use std::io::{self, ErrorKind, Write};
@@ -8,8 +8,9 @@ use std::sync::atomic::Ordering::Relaxed;
 
 static HAS_FAILED: AtomicBool = AtomicBool::new(false);
 
-/// Prints a text. If that fails, the command goes on, because a conversion must not stop halfway
-/// for its report. A reader that has left, such as `head`, is no failure.
+/// Prints to standard output. On failure the command continues, because a conversion must not stop
+/// halfway just because its report cannot be written. A broken pipe, as with `head`, does not count
+/// as a failure.
 pub fn show(text: impl Display) {
     let mut output = io::stdout();
     if let Err(error) = write!(output, "{text}").and_then(|()| output.flush())
@@ -20,18 +21,18 @@ pub fn show(text: impl Display) {
     }
 }
 
-/// Prints a text and a line end, as [`show`] does.
+/// Like [`show`], with a trailing newline.
 pub fn show_line(text: impl Display) {
     show(format_args!("{text}\n"));
 }
 
-/// Prints a line on the standard error. Unlike `eprintln!`, it does not panic if the reader has
-/// left.
+/// Prints a line to standard error. Unlike `eprintln!`, this does not panic on a broken pipe.
 pub fn show_error(text: impl Display) {
     let _ = writeln!(io::stderr(), "{text}");
 }
 
-/// The status of a command that has ended with `own`. It is no success if output was lost.
+/// Returns the exit status of a command that ended with `own`. Success becomes failure if any
+/// output was lost.
 pub fn exit_status(own: ExitCode) -> ExitCode {
     if own == ExitCode::SUCCESS && HAS_FAILED.load(Relaxed) {
         ExitCode::FAILURE

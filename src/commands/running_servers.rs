@@ -1,8 +1,9 @@
-//! Finds the servers among the processes, for `--signal` and `health`. *Control path*, in a process
-//! that is no broker.
+//! Finds running server processes, for `--signal` and `health`. *Control path*, outside the broker
+//! process.
 //!
-//! nats-server asks `pgrep`, which also finds processes whose name only contains its own. This
-//! program's name does not suffice either, because `top` and the other commands have it too.
+//! nats-server uses `pgrep`, which also matches processes whose name merely contains its own. An
+//! exact name match is not enough here either, because `top` and the other commands run under the
+//! same name.
 
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::OsStrExt;
@@ -13,19 +14,21 @@ use trunkline_configuration::config::language::Surroundings;
 use trunkline_configuration::config::{Action, Identity, parse_command_line};
 use trunkline_server::supervisor::config_file::ProcessSurroundings;
 
-/// These stand for each other. Operators give the program other names to tell servers apart.
+/// The standard program names, which are treated as interchangeable. Operators use other names to
+/// distinguish servers.
 pub(crate) const USUAL_NAMES: [&str; 2] = ["trunkline", "nats-server"];
-/// The kernel cuts the names of processes to this length.
+/// The kernel truncates process names (`comm`) to this length.
 const COMM_BYTES_MAX: usize = 15;
 
 pub(crate) struct RunningServer {
     pub(crate) pid: i32,
-    /// `None` if this version does not understand its command line.
+    /// The parsed command line, or `None` if this version cannot parse it.
     pub(crate) action: Option<Action>,
 }
 
-/// The files of this process, and the environment of the server with this pid, which a script may
-/// have set. Only the server's user may read that, so others get their own.
+/// Reads files as this process does, but environment variables from the server with this pid, since
+/// a start script may have set them. Only the server's user may read its environment, so other
+/// users fall back to their own.
 pub(crate) struct ServerSurroundings(pub(crate) i32);
 
 impl Surroundings for ServerSurroundings {
@@ -47,8 +50,9 @@ impl Surroundings for ServerSurroundings {
     }
 }
 
-/// The servers with one of these names, by rising pids. If there is none, those that run the file
-/// of this process: the two may have been started by different links.
+/// Returns the servers with one of `names`, in ascending pid order. If there are none, falls back
+/// to servers that run the same executable as this process, since the two may have been started
+/// through different links.
 pub(crate) fn find(names: &[&str]) -> io::Result<Vec<RunningServer>> {
     let named = servers(|pid| names.iter().any(|name| is_named(pid, name)))?;
     let Some(own_file) = file_of("self").filter(|_| named.is_empty()) else {
@@ -89,7 +93,7 @@ fn as_server(pid: i32) -> Option<RunningServer> {
     is_server.then_some(RunningServer { pid, action })
 }
 
-/// `None` for a thread of the kernel, and for a process that has ended.
+/// Reads a process's arguments. Returns `None` for a kernel thread or a process that has exited.
 fn command_line(pid: i32) -> Option<Vec<OsString>> {
     let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
     let words = line.strip_suffix(b"\0")?.split(|byte| *byte == 0);
@@ -102,7 +106,7 @@ fn is_named(pid: i32, name: &str) -> bool {
         || fs::read(format!("/proc/{pid}/comm")).is_ok_and(|it| it.trim_ascii_end() == cut)
 }
 
-/// The path of a process's program, also after an upgrade has replaced the file.
+/// Returns the path of a process's executable, even after an upgrade has replaced the file.
 fn file_of(process: &str) -> Option<Vec<u8>> {
     let path = fs::read_link(format!("/proc/{process}/exe")).ok()?;
     let path = path.as_os_str().as_bytes();

@@ -1,8 +1,8 @@
 //! `--signal`: finds running servers and sends them a signal.
 //!
-//! *Control path.* Texts are nats-server's with additions: why a target is not a pid, and what the
-//! system refused. Unlike nats-server, it refuses pid 0 and negative pids, which the system takes
-//! for process groups; it accepts a line end in a pid file; and it reports an error if a pid
+//! *Control path.* The error messages are nats-server's, extended with why a target is not a pid
+//! and with the OS error. Unlike nats-server, this rejects pid 0 and negative pids, which the
+//! kernel treats as process groups; accepts a newline in a pid file; and reports an error if a pid
 //! pattern matches no process.
 #![allow(
     clippy::disallowed_methods,
@@ -19,11 +19,10 @@ use trunkline_base::go_text::{go_error, go_quote};
 use trunkline_configuration::config::{Identity, SignalCommand, SignalRequest};
 use trunkline_os::regular_file;
 
-/// Sends the signal of `request`. The caller exits with 0, or prints the error and exits with 1.
+/// Sends the signal in `request`. The caller exits with 0, or prints the error and exits with 1.
 ///
 /// # Errors
-/// When the target is not a pid, when it is not clear which process is meant, or when the system
-/// refuses.
+/// If the target is not a pid, if it matches no process or is ambiguous, or if `kill` fails.
 pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), SignalError> {
     let program = &identity.program;
     let target = Target::read(request.target.as_deref().unwrap_or_default());
@@ -49,7 +48,8 @@ pub fn send_signal(identity: &Identity, request: &SignalRequest) -> Result<(), S
     }
 }
 
-/// Why not every process got the signal. The caller prints the program's name and `: ` before it.
+/// A failure to signal one or more processes. The caller prefixes it with the program's name and `:
+/// `.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignalError(String);
 
@@ -61,8 +61,8 @@ impl fmt::Display for SignalError {
 
 impl std::error::Error for SignalError {}
 
-/// The pids that `target` stands for: a pid, all pids with the digits before a `*`, or the only
-/// running process.
+/// Resolves `target` to pids: a single pid, all pids that start with the digits before a `*`, or
+/// the only running server.
 fn choose(
     program: &str,
     target: &Target,
@@ -101,7 +101,7 @@ fn choose(
 /// The value of `--signal`, or the content of the file that it names.
 struct Target {
     text: String,
-    /// Where the text comes from, for the error message.
+    /// Where the text came from, for the error message.
     origin: String,
 }
 
@@ -134,7 +134,7 @@ fn signal(command: SignalCommand) -> Signal {
     }
 }
 
-/// Longer than any pid with a line end.
+/// Maximum number of bytes read from a pid file. Longer than any pid plus a newline.
 const PID_FILE_BYTES_MAX: u64 = 64;
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
-//! Limits the number of connections. When all permits are taken, a new connection gets the permit
-//! of the one that has been idle for longest. So clients that connect and ask nothing cannot shut
-//! out others.
+//! Limits the number of HTTP connections. When all permits are taken, the connection that has been
+//! idle for longest is evicted to admit a new one. So clients that connect and send no request
+//! cannot lock others out.
 //!
-//! - A connection whose request is being answered keeps its permit. If all are, new ones wait.
+//! - A connection with a request in progress keeps its permit. If all connections are busy, new
+//!   ones wait.
 //! - Dropping a permit frees it, however the connection ends.
 //!
-//! This file does not close connections. It asks them to close.
+//! This module does not close connections itself. It only signals them to close.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -14,24 +15,24 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use trunkline_protocols::wire::websocket::upgrade::REQUEST_BYTES_MAX;
 
-/// Bytes of a request without its body.
+/// Maximum size of a request, excluding its body.
 pub const HEAD_BYTES_MAX: usize = REQUEST_BYTES_MAX;
-/// How long a client may stop reading.
+/// Maximum time for which a client may stop reading.
 pub const STUCK_MAX: Duration = Duration::from_secs(10);
 
-/// All permits.
+/// A shared pool of connection permits.
 #[derive(Clone, Debug)]
 pub struct ConnectionPermits(Rc<Permits>);
 
 #[derive(Debug)]
 struct Permits {
     free: Cell<usize>,
-    /// Idle connections in the order in which they became idle.
+    /// The eviction signals of idle connections, in the order in which they became idle.
     idle: RefCell<BTreeMap<u64, Rc<Notify>>>,
     next_moment: Cell<u64>,
-    /// A connection was asked to close and is still open.
+    /// Whether an evicted connection has yet to close.
     is_leaving: Cell<bool>,
-    /// A permit was freed, or a connection became idle.
+    /// Notified when a permit is freed or a connection becomes idle.
     changed: Notify,
 }
 
@@ -46,8 +47,8 @@ impl ConnectionPermits {
         }))
     }
 
-    /// Takes a permit. If none is free, the connection that has been idle for longest is asked to
-    /// close. If none is idle, this waits.
+    /// Acquires a permit. If none is free, evicts the connection that has been idle for longest,
+    /// and waits for it to close. If no connection is idle, waits until one is.
     pub async fn take(&self) -> Rc<ConnectionPermit> {
         loop {
             let free = self.0.free.get();
@@ -65,7 +66,8 @@ impl ConnectionPermits {
             if !self.0.is_leaving.get() {
                 self.dismiss();
             }
-            // No other task runs before this line waits, so no notification is missed.
+            // No other task runs between the checks above and this await, so no notification is
+            // missed.
             self.0.changed.notified().await;
         }
     }
@@ -84,23 +86,23 @@ impl ConnectionPermits {
 pub struct ConnectionPermit {
     connection_permits: ConnectionPermits,
     dismissed: Rc<Notify>,
-    /// Requests that are being answered.
+    /// The number of requests in progress.
     asking: Cell<usize>,
     idle_since: Cell<u64>,
 }
 
 impl ConnectionPermit {
-    /// Returns when the connection has to close.
+    /// Completes when the connection is evicted and must close.
     pub async fn dismissed(&self) {
         self.dismissed.notified().await;
     }
 
-    /// A number that stays the same while the connection stays idle. `None` while it is not.
+    /// Returns an id for the current idle period, or `None` while a request is in progress.
     pub fn idle_period(&self) -> Option<u64> {
         (self.asking.get() == 0).then(|| self.idle_since.get())
     }
 
-    /// A request has arrived. Its answer ends when the result is dropped.
+    /// Marks the connection as busy with a request, until the returned guard is dropped.
     pub fn asks(self: &Rc<ConnectionPermit>) -> Asking {
         self.asking.set(self.asking.get() + 1);
         self.become_busy();
@@ -132,7 +134,7 @@ impl Drop for ConnectionPermit {
     }
 }
 
-/// A request that is being answered.
+/// A guard for a request in progress. While it exists, its connection does not count as idle.
 #[derive(Debug)]
 pub struct Asking(Rc<ConnectionPermit>);
 
@@ -174,7 +176,7 @@ mod tests {
         let first = taken(&connection_permits);
         let second = taken(&connection_permits);
         let third = taken(&connection_permits);
-        // The first one is idle again, but for a shorter time than the second.
+        // The first connection is idle again, but for a shorter time than the second.
         drop(first.asks());
         {
             let mut fourth = pin!(connection_permits.take());

@@ -1,9 +1,8 @@
-//! The client side of the protocol: a connection of another thread to a shard, over a private pair
-//! of sockets.
+//! A minimal NATS client, with which another thread connects to a shard over a private socket pair.
 //!
 //! Invariants
-//! - An invalid message ends the connection. Only a mistake in this program can cause one.
-//! - [`Conversation::hear`] and [`Conversation::flush`] can be cancelled at any time without losing
+//! - An invalid message ends the connection. Only a bug in this program can cause one.
+//! - [`Conversation::hear`] and [`Conversation::flush`] are cancel safe: cancelling them loses no
 //!   data.
 
 use rustix::net::{AddressFamily, SocketFlags, SocketType, socketpair};
@@ -23,13 +22,13 @@ use trunkline_runtime::doorbell::Doorbells;
 pub struct Conversation {
     stream: UnixStream,
     incoming: Vec<u8>,
-    /// Bytes of it that were parsed.
+    /// The number of bytes of `incoming` that were parsed.
     heard: usize,
-    /// Data for the shard.
+    /// Data queued for the shard.
     outgoing: Vec<u8>,
-    /// Bytes of it that were written.
+    /// The number of bytes of `outgoing` that were written.
     written: usize,
-    /// Subscriptions made so far.
+    /// The number of subscriptions made so far, which is also the next SID.
     sids: usize,
 }
 
@@ -39,27 +38,27 @@ pub enum Heard {
     Message(ReceivedMessage),
     /// The shard has handled everything before the last `PING`.
     Pong,
-    /// The JSON of an `INFO`, and the text of a `-ERR`. Only sessions of clients send these.
+    /// The JSON of an `INFO`, and the text of a `-ERR`. Only client sessions send these.
     Info(Vec<u8>),
     Error(String),
-    /// All data has been written.
+    /// All queued data has been written.
     Written,
 }
 
-/// A message to one of the subscriptions.
+/// A message delivered to one of the subscriptions.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct ReceivedMessage {
-    /// The subscription, counted from zero.
+    /// The zero-based index of the subscription.
     pub subscription: usize,
     pub subject: String,
-    /// Empty for none.
+    /// The reply subject, or empty if there is none.
     pub reply: String,
     pub headers: Vec<u8>,
     pub body: Vec<u8>,
 }
 
 impl Conversation {
-    /// The client's end of a [`socket_pair`].
+    /// Wraps the client's end of a [`socket_pair`].
     pub fn on(stream: UnixStream) -> Conversation {
         Conversation {
             stream,
@@ -74,7 +73,7 @@ impl Conversation {
     /// Connects the server to itself, as a client of `account`.
     ///
     /// # Errors
-    /// When the process is out of descriptors.
+    /// If the process is out of file descriptors.
     pub async fn internal(bells: &Doorbells, account: AccountId) -> io::Result<Conversation> {
         let (ours, theirs) = socket_pair()?;
         bells
@@ -83,7 +82,7 @@ impl Conversation {
         Ok(Conversation::on(ours))
     }
 
-    /// Subscribes to all of these subjects. The numbers continue those of earlier calls.
+    /// Subscribes to all `subjects`. Their indexes continue from earlier calls.
     pub async fn subscribe(&mut self, subjects: &[String]) -> io::Result<()> {
         let mut lines = String::new();
         for subject in subjects {
@@ -99,13 +98,13 @@ impl Conversation {
         self.flush().await
     }
 
-    /// Publishes a message, which is written by the next [`Conversation::flush`] or
+    /// Queues a message, to be written by the next [`Conversation::flush`] or
     /// [`Conversation::hear`].
     pub fn publish_later(&mut self, subject: &str, headers: &[u8], body: &[u8]) {
         self.request_later(subject, "", headers, body);
     }
 
-    /// The same with a reply subject.
+    /// Like `publish_later`, with a reply subject.
     pub fn request_later(&mut self, subject: &str, reply: &str, headers: &[u8], body: &[u8]) {
         let verb: &[u8] = if headers.is_empty() {
             b"PUB "
@@ -118,17 +117,17 @@ impl Conversation {
         write_tail(&mut self.outgoing, reply.as_bytes(), headers, body);
     }
 
-    /// Bytes that are not written yet.
+    /// Returns the number of queued bytes that have not been written yet.
     pub fn unwritten(&self) -> usize {
         self.outgoing.len() - self.written
     }
 
-    /// Gives up writing, so that what the shard has sent can still be heard.
+    /// Discards the queued data, so that what the shard has already sent can still be received.
     pub fn forget_unwritten(&mut self) {
         self.written = self.outgoing.len();
     }
 
-    /// Asks for a [`Heard::Pong`].
+    /// Sends a `PING`, to which the shard responds with a [`Heard::Pong`].
     pub async fn ping(&mut self) -> io::Result<()> {
         self.send(PING).await
     }
@@ -138,10 +137,10 @@ impl Conversation {
         self.flush().await
     }
 
-    /// Writes all data.
+    /// Writes all queued data.
     ///
     /// # Errors
-    /// When the connection is lost.
+    /// If the connection is lost.
     pub async fn flush(&mut self) -> io::Result<()> {
         while self.unwritten() > 0 {
             self.stream.writable().await?;
@@ -150,7 +149,7 @@ impl Conversation {
         Ok(())
     }
 
-    /// Writes as much as the socket accepts now.
+    /// Writes as much as the socket accepts without blocking.
     pub fn write_some(&mut self) -> io::Result<()> {
         match self.stream.try_write(&self.outgoing[self.written..]) {
             Ok(written) => self.written += written,
@@ -159,17 +158,17 @@ impl Conversation {
         }
         if self.unwritten() == 0 {
             self.outgoing.clear();
-            // One large message may have made it large.
+            // Release the capacity that a large message may have left behind.
             self.outgoing.shrink_to(READ_AT_ONCE);
             self.written = 0;
         }
         Ok(())
     }
 
-    /// Waits for the next event, and writes data meanwhile.
+    /// Waits for the next event, writing queued data in the meantime.
     ///
     /// # Errors
-    /// When the connection is lost, or the shard sends an invalid message.
+    /// If the connection is lost, or the shard sends an invalid message.
     pub async fn hear(&mut self) -> io::Result<Heard> {
         loop {
             if self.unwritten() > 0 {
@@ -192,7 +191,7 @@ impl Conversation {
         }
     }
 
-    /// The next event in the bytes that were read.
+    /// Parses the next event from the buffered input.
     fn next_parsed(&mut self) -> io::Result<Option<Heard>> {
         let mut found = None;
         while found.is_none()
@@ -204,13 +203,14 @@ impl Conversation {
             self.heard += len;
             found = heard;
         }
-        // After an event, the conversation may be idle for long.
+        // Compact the buffer now, because the connection may stay idle for a long time after an
+        // event.
         if found.is_none() || self.heard >= self.incoming.len() / 2 {
             self.incoming.drain(..self.heard);
             self.heard = 0;
         }
         if self.incoming.len() < READ_AT_ONCE && (found.is_some() || self.incoming.is_empty()) {
-            // One large message may have made it large.
+            // Release the capacity that a large message may have left behind.
             self.incoming.shrink_to(READ_AT_ONCE);
         }
         Ok(found)
@@ -230,23 +230,23 @@ impl Conversation {
     }
 }
 
-/// Two connected sockets: one for this thread, and one for a shard.
+/// Creates two connected sockets: one for this thread, and one for a shard.
 ///
 /// # Errors
-/// When the process is out of descriptors.
+/// If the process is out of file descriptors.
 pub fn socket_pair() -> io::Result<(UnixStream, OwnedFd)> {
     let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
     let (ours, theirs) = socketpair(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
     Ok((UnixStream::from_std(ours.into())?, theirs))
 }
 
-/// Bytes that one call reads from the socket.
+/// Maximum number of bytes per read from the socket.
 const READ_AT_ONCE: usize = 16 * 1024;
 
 type Next = Option<(Option<Heard>, usize)>;
 
-/// The first operation in `bytes` if it is complete, and its length. Operations without a meaning
-/// here give no event.
+/// Parses the first operation in `bytes`, if it is complete, and returns its event and length.
+/// Operations that are irrelevant here produce no event.
 fn next(bytes: &[u8]) -> io::Result<Next> {
     let Some(end) = memchr::memchr(b'\n', bytes) else {
         return Ok(None);

@@ -1,4 +1,5 @@
-//! The body of an HTTP response: bytes that exist already, then perhaps a stream of further ones.
+//! An HTTP response body: a buffer of initial bytes, optionally followed by a stream of further
+//! chunks.
 
 use crate::connection_permits::Asking;
 use bytes::Bytes;
@@ -8,10 +9,10 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use tokio::sync::mpsc::Receiver;
 
-/// Bytes that hyper gets at a time. The rest is known to be unsent.
+/// Maximum chunk size passed to hyper, so that the remainder is known to be unsent.
 const PIECE_BYTES: usize = 64 * 1024;
 
-/// A body that is sent in pieces. Its `Guard` is dropped when the body is sent or given up.
+/// A body that is sent in chunks. Its `Guard` is dropped when the body has been sent or abandoned.
 #[derive(Debug, Default)]
 pub struct HttpBody<Guard = ()> {
     left: Bytes,
@@ -30,7 +31,7 @@ impl<Guard> HttpBody<Guard> {
         }
     }
 
-    /// The same body with another guard.
+    /// Transforms the body's guard.
     pub fn map_guard<Other>(self, change: impl FnOnce(Guard) -> Other) -> HttpBody<Other> {
         HttpBody {
             left: self.left,
@@ -40,7 +41,8 @@ impl<Guard> HttpBody<Guard> {
         }
     }
 
-    /// For the response to `HEAD`. hyper leaves its body out in HTTP/1, but not in HTTP/2.
+    /// Empties the body, for a response to `HEAD`. hyper omits the body in HTTP/1, but not in
+    /// HTTP/2.
     pub fn leave_out(&mut self) {
         self.left = Bytes::new();
         self.more = None;
@@ -50,7 +52,8 @@ impl<Guard> HttpBody<Guard> {
         self.more.is_some()
     }
 
-    /// The connection of this request does not count as idle while the body is being sent.
+    /// Attaches the request's guard, so that its connection does not count as idle while the body
+    /// is being sent.
     pub fn asked_by(&mut self, asking: Asking) {
         self._asking = Some(asking);
     }

@@ -1,7 +1,7 @@
-//! HTTPS to a resolver or a monitoring port. All of it may block.
+//! An HTTPS client for a resolver or a monitoring port. Every function here may block.
 //!
-//! ureq takes no verifier of certificates. So it gets its TLS from here, and all servers are
-//! trusted by the same rules.
+//! ureq does not accept a custom certificate verifier. So this module provides its TLS layer, and
+//! all servers are verified by the same rules.
 
 use crate::tls_files::ThisMachine;
 use rustls::pki_types::pem::PemObject;
@@ -25,10 +25,10 @@ use ureq::{Agent, Error};
 /// Reads a file with certificates or a key.
 type ReadFile = fn(&Path) -> Result<Vec<u8>, String>;
 
-/// An agent that speaks TLS on all of its connections.
+/// Creates an agent that uses TLS on all of its connections.
 ///
 /// # Errors
-/// If a file cannot be used.
+/// If a certificate or key file cannot be used.
 pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent, String> {
     let tls = TlsConnector(Arc::new(client_config(tls, read)?));
     let connector = ().chain(TcpConnector::default()).chain(tls);
@@ -39,10 +39,10 @@ pub fn agent(config: Config, tls: &ResolverTls, read: ReadFile) -> Result<Agent,
     ))
 }
 
-/// How to speak TLS with a server.
+/// Builds the rustls client configuration.
 ///
 /// # Errors
-/// If a file cannot be used.
+/// If a certificate or key file cannot be used.
 pub fn client_config(tls: &ResolverTls, read: ReadFile) -> Result<ClientConfig, String> {
     let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
     let authorities = Authorities::of_readable(match &tls.ca_file {
@@ -102,7 +102,7 @@ impl<Socket: Transport> Connector<Socket> for TlsConnector {
         let connection = ClientConnection::new(Arc::clone(&self.0), name)?;
         let socket = TransportAdapter::new(socket, Arc::clone(&details.current_time));
         let config = details.config;
-        // The first write makes the handshake, within its own time limit.
+        // The handshake happens during the first write, under that write's timeout.
         Ok(Some(TlsTransport {
             stream: StreamOwned::new(connection, socket),
             buffers: LazyBuffers::new(config.input_buffer_size(), config.output_buffer_size()),

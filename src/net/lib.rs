@@ -1,16 +1,17 @@
-//! The basics of the threads that use the network beside the shards: the monitor, the HTTP gateway,
-//! the dialler of links, and lookups. *Control path.*
+//! Building blocks for the network threads other than the shards: the monitor, the HTTP gateway,
+//! the link dialler, and lookups. *Control path.*
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | [`tasks`] | threads that run tokio |
-//! | [`conversation`] | such a thread as a client of a shard |
-//! | [`connection_permits`] | which HTTP connections stay when there are too many |
-//! | [`http_body`] | the body of a response of the monitor or the HTTP gateway |
-//! | [`https`] | the server as a client of a resolver, and `trunkline top` as one of the monitor |
-//! | [`tls_files`] | the certificates and keys of a `tls` block |
+//! | [`tasks`] | threads that run a tokio runtime |
+//! | [`conversation`] | a NATS client that connects such a thread to a shard |
+//! | [`connection_permits`] | the limit on HTTP connections, with eviction of idle ones |
+//! | [`http_body`] | the response body of the monitor and the HTTP gateway |
+//! | [`https`] | the HTTPS client for resolvers, and for `trunkline top` |
+//! | [`tls_files`] | loads the certificates and keys of a `tls` block |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, and is not a stable API: any release may change
+//! it.
 #![forbid(unsafe_code)]
 
 pub mod connection_permits;

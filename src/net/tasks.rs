@@ -1,19 +1,19 @@
-//! Threads beside the shards that run tasks of tokio. *Control path.*
+//! Auxiliary threads that run tokio tasks alongside the shards. *Control path.*
 
 use std::io;
 use tokio::task::LocalSet;
 use trunkline_os::machine::scheduler;
 
-/// Pages and logins may wait, messages may not. Where such a thread shares a core with a shard, the
-/// shard gets nearly all of it.
+/// The nice value of these threads. Monitoring pages and logins can wait, but messages cannot, so a
+/// shard that shares a core with such a thread gets nearly all of it.
 const NICENESS: i32 = 10;
-/// Further threads for work that blocks. They end after ten seconds without work.
+/// Maximum number of additional threads for blocking work. They exit after ten idle seconds.
 const BLOCKING_THREADS_MAX: usize = 32;
 
-/// Starts a thread that runs `main`, and the tasks that it spawns, until `main` ends.
+/// Starts a thread that runs `main`, and the tasks that it spawns, until `main` returns.
 ///
 /// # Errors
-/// When the thread cannot be started.
+/// If the thread cannot be started.
 pub fn spawn_thread(name: &str, main: impl AsyncFnOnce() + Send + 'static) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_io()
@@ -30,7 +30,7 @@ pub fn spawn_thread(name: &str, main: impl AsyncFnOnce() + Send + 'static) -> io
     Ok(())
 }
 
-/// Runs hyper's own tasks on the thread that has the connection.
+/// An executor that runs hyper's internal tasks on the thread that owns the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct OnThisThread;
 

@@ -1,6 +1,7 @@
-//! Reads the certificates and keys of a `tls` block. *At start and on reload.*
+//! Loads the certificates and keys of a `tls` block. *At start and on reload.*
 //!
-//! It waits for files, so no shard may call it. No error shows the contents of a key file.
+//! This module blocks on file I/O, so shards must not call it. Errors never include the contents of
+//! a key file.
 
 use rustls::pki_types::CertificateDer;
 use rustls::time_provider::{DefaultTimeProvider, TimeProvider};
@@ -17,15 +18,15 @@ use trunkline_protocols::wire::tls::Acceptor;
 use trunkline_protocols::wire::tls::Connector;
 use trunkline_protocols::wire::tls::acceptor::World;
 
-/// No bundle of authorities is that large.
+/// Maximum size of a certificate or key file. No CA bundle is this large.
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// The permission of other users to read.
+/// The mode bit for world-readable files.
 const READABLE_BY_OTHERS: u32 = 0o004;
 
-/// Makes a `tls` block ready for handshakes. Gives warnings for the operator, too.
+/// Builds the acceptor for a `tls` block, and returns it with any warnings for the operator.
 ///
 /// # Errors
-/// The first fault, with the name of its file or option.
+/// The first error, with the name of its file or option.
 pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
     let acceptor = Acceptor::new(tls, &ThisMachine).map_err(|error| format!("tls: {error}"))?;
     let mut warnings = acceptor.warnings().to_vec();
@@ -37,10 +38,11 @@ pub fn load(tls: &Tls) -> Result<(Arc<Acceptor>, Vec<String>), String> {
     Ok((Arc::new(acceptor), warnings))
 }
 
-/// Makes a `tls` block ready for dials. `hosts` are those of the configured URLs.
+/// Builds the connector for outbound connections from a `tls` block. `hosts` are the hosts of the
+/// configured URLs.
 ///
 /// # Errors
-/// The first fault, with the name of its file.
+/// The first error, with the name of its file.
 pub fn connector<'h>(
     tls: &Tls,
     hosts: impl Iterator<Item = &'h str>,
@@ -55,7 +57,7 @@ fn is_open_to_all(path: &Path) -> bool {
     metadata(path).is_ok_and(|about| about.permissions().mode() & READABLE_BY_OTHERS != 0)
 }
 
-/// The files, authorities and clock of this machine.
+/// The real `World`: this machine's files, system CAs and clock.
 #[derive(Debug)]
 pub struct ThisMachine;
 

@@ -7,11 +7,12 @@ use trunkline_archive::format::names;
 pub(super) struct Arguments {
     pub(super) command: Command,
     pub(super) config: String,
-    /// Nanoseconds since the Unix epoch. `u64::MAX` means the end.
+    /// The time to restore to, in nanoseconds since the Unix epoch. `u64::MAX` means the newest
+    /// point.
     pub(super) at: u64,
-    /// The time of the bucket's own versions that are read.
+    /// `--bucket-at`: read a versioned bucket as it was at this time.
     pub(super) bucket_at: Option<u64>,
-    /// Each stream keeps the acks of its last point.
+    /// `--latest-acks`: each stream keeps the acks of its last restore point.
     pub(super) has_latest_acks: bool,
     pub(super) deployment: Option<u64>,
     pub(super) discarded: Vec<u64>,

@@ -1,8 +1,9 @@
-//! Brings back the keys of a bucket that were deleted after the time that all streams have reached.
+//! Restores the keys of a key-value bucket that were deleted after the time that all streams have
+//! reached.
 //!
-//! A key can be a job, which a worker deletes after it has published the result. If that result is
-//! not in the archive, the job must run again. So the key gets its last value back, and its later
-//! delete markers are left out. A key that was only overwritten keeps its newest value.
+//! A key can be a job, which a worker deletes after publishing the result. If that result is not in
+//! the archive, the job must run again. So the key gets its last value back, and its later delete
+//! markers are omitted. A key that was only overwritten keeps its newest value.
 
 use std::collections::HashMap;
 use trunkline_archive::Error;
@@ -14,13 +15,14 @@ use trunkline_protocols::protocol::headers;
 
 #[derive(Default)]
 pub(super) struct DeletedKeys {
-    /// By subject: the sequence of the message that becomes its last one, if the archive has any.
+    /// For each deleted key's subject, the sequence of the message to restore as its last, if the
+    /// archive has one.
     last_values: HashMap<Box<[u8]>, Option<Sequence>>,
 }
 
 impl DeletedKeys {
-    /// Finds the keys that are deleted in the last point up to `at`, and were not at `since`. The
-    /// stream ended at `last_then` at that time.
+    /// Finds the keys that are deleted in the last point up to `at`, but were not at `since`.
+    /// `last_then` is the stream's last sequence at `since`.
     pub(super) fn find(
         reader: &mut Reader<'_>,
         manifests: &[ManifestName],
@@ -62,7 +64,7 @@ impl DeletedKeys {
         self.last_values.is_empty()
     }
 
-    /// The number of keys that come back.
+    /// Returns the number of keys that are restored.
     pub(super) fn restored(&self) -> usize {
         self.last_values.values().flatten().count()
     }

@@ -1,4 +1,5 @@
-//! The help texts of `trunkline archive` and its commands. `arguments` reads their words.
+//! The help texts of `trunkline archive` and its subcommands. The arguments are parsed in
+//! `arguments`.
 
 use crate::description::{Description, config, operand, option, switch};
 use clap::{Arg, ArgAction};

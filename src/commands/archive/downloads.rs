@@ -1,7 +1,7 @@
-//! Keeps the objects of a restore beside its store until that is whole. So they are fetched side by
-//! side and once, also if the restore is broken off and run again.
+//! Caches downloaded objects next to the new store until the restore is complete. Objects can thus
+//! be fetched in parallel, and are fetched only once even if the restore is interrupted and rerun.
 //!
-//! Invariant: it gives up all its files before the store could lack their room.
+//! Invariant: the cache deletes all its files before the store could run out of disk space.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,8 @@ use trunkline_disk::offline::copying::failure;
 use trunkline_disk::offline::staging::create_directories;
 
 const FOLDER: &str = "jetstream.downloads";
-/// Far more than the objects that are on their way give when they are unpacked.
+/// The cache is abandoned below this much free space. It is far more than the unpacked size of the
+/// objects in flight.
 const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug)]
@@ -33,7 +34,7 @@ impl Downloads {
         })
     }
 
-    /// The folder, if it has anything for the next run. An empty one is removed.
+    /// Returns the directory if it holds anything for the next run. An empty directory is removed.
     pub(super) fn kept(&self) -> Option<&Path> {
         let is_kept = fs::remove_dir(&self.path).is_err() && self.path.exists();
         is_kept.then_some(&self.path)
@@ -41,7 +42,7 @@ impl Downloads {
 
     pub(super) fn remove(&self) {
         self.has_given_up.store(true, Ordering::Relaxed);
-        // A folder that cannot be removed costs room, and does no other harm.
+        // A leftover directory only wastes disk space.
         let _ = fs::remove_dir_all(&self.path);
     }
 
@@ -58,7 +59,8 @@ impl Downloads {
         has_room
     }
 
-    /// The names of objects have only digits, letters, dashes and slashes.
+    /// Returns the cache path of an object. Object names contain only digits, letters, dashes and
+    /// slashes.
     fn file(&self, name: &str) -> PathBuf {
         self.path.join(name.replace('/', "+"))
     }
@@ -67,7 +69,7 @@ impl Downloads {
 impl Cache for Downloads {
     fn get(&self, name: &str) -> Option<Vec<u8>> {
         let object = fs::read(self.file(name)).ok();
-        // The store grows with each object that is read, too.
+        // Check the free space on reads too, since each object read makes the store grow.
         self.has_room();
         object
     }

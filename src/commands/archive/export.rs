@@ -1,4 +1,4 @@
-//! `trunkline archive export`: writes one stream as the folder that `nats backup stream` makes.
+//! `trunkline archive export`: writes one stream in the directory format of `nats backup stream`.
 
 use super::progress::Progress;
 use super::{Views, plan, quoted, spool, verdict};
@@ -18,11 +18,11 @@ use trunkline_jetstream::{config, json};
 use trunkline_log::{LogState, Storage};
 use trunkline_os::clock::unix_seconds;
 
-/// The names that the `nats` command expects.
+/// The file names that the `nats` CLI expects.
 const REQUEST_FILE: &str = "backup.json";
 const CONTENT_FILE: &str = "stream.arc.s2";
 
-/// `wanted` is the name of a stream, perhaps behind its account and a slash.
+/// Exports the stream `wanted`, given as `NAME` or `ACCOUNT/NAME`, to the directory `to`.
 pub(super) fn export(views: &Views, at: u64, wanted: &str, to: &Path) -> Result<bool, String> {
     if fs::read_dir(to).is_ok_and(|mut entries| entries.next().is_some()) {
         return Err(format!("{} exists, and is not empty", to.display()));
@@ -82,7 +82,8 @@ pub(super) fn is_named(wanted: &str, account: &str, name: &str) -> bool {
     wanted == name || wanted.rsplit_once('/') == Some((account, name))
 }
 
-/// Returns how many messages are lost. It reads them twice, because their totals come first.
+/// Writes the backup, and returns the number of lost messages. The messages are read twice, because
+/// the format has their totals first.
 fn write_snapshot(
     reader: &mut Reader<'_>,
     number: u64,
@@ -139,13 +140,13 @@ fn write_snapshot(
     file.write_all(&writer.packed)
         .and_then(|()| file.sync_all())
         .map_err(&failed)?;
-    // This file comes last, so that no tool takes a part of a snapshot for a whole one.
+    // Write this file last, so that no tool mistakes a partial backup for a complete one.
     fs::write(to.join(REQUEST_FILE), request).map_err(failed)?;
     Ok(lost)
 }
 
 /// Writes the configurations of a memory stream and its consumers, and prints the commands that
-/// create them. The `nats` command loads no snapshot of such a stream.
+/// create them. The `nats` CLI cannot load a backup of a memory stream.
 pub(super) fn write_definitions(
     point: &Point,
     stream: &PortableStream,

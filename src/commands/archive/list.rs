@@ -1,5 +1,5 @@
-//! `trunkline archive list`: the streams of a deployment, and the period that each can be restored
-//! to.
+//! `trunkline archive list`: shows the streams of a deployment, and the time range that each can be
+//! restored to.
 
 use super::{Views, shown_time, spool, verdict};
 use crate::output::show_line;
@@ -62,7 +62,7 @@ pub(super) fn show(views: &Views, at: u64) -> Result<bool, String> {
     verdict::report(views, &survey, &findings, &reader.faults)
 }
 
-/// `claims` are those of the stores that were copied.
+/// Describes a fork and its writers. `claims` are the claims of the stores that were copied.
 pub(super) fn show_fork<'a>(claims: impl Iterator<Item = &'a Claim>) {
     let mut periods = BTreeMap::new();
     for claim in claims {

@@ -1,18 +1,18 @@
-//! `trunkline archive`: reads the archive in a bucket. It needs no server and no store. *In a
-//! process of its own.*
+//! `trunkline archive`: reads the archive in a bucket, without a server or a store. *Runs in its
+//! own process.*
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `description` | the help |
-//! | `arguments` | reads the command line |
-//! | `views` | finds the deployments, also behind delete markers |
-//! | `restore`, `export` | write all streams as a store, or one of them as a snapshot |
-//! | `plan` | makes the streams of a restore fit each other |
-//! | `deleted_keys` | brings back keys whose deletion is newer than other streams |
-//! | `downloads` | lets a restore go on after a break |
+//! | `description` | the help text |
+//! | `arguments` | parses the command line |
+//! | `views` | finds the deployments, including those behind delete markers |
+//! | `restore`, `export` | write all streams as a store, or one stream as a backup |
+//! | `plan` | makes the restored streams consistent with each other |
+//! | `deleted_keys` | restores keys whose deletion is newer than other streams |
+//! | `downloads` | caches objects, so that an interrupted restore can resume |
 //! | `list`, `points` | show what can be restored: all streams, or the points of one |
-//! | `verdict` | says up to when all is whole, or what is missing |
-//! | `progress` | shows that a long command goes on |
+//! | `verdict` | reports up to when the archive is complete, or what is missing |
+//! | `progress` | reports the progress of a long command |
 
 mod arguments;
 mod deleted_keys;
@@ -46,8 +46,8 @@ use views::{Source, Views};
 
 pub(crate) use description::DESCRIPTION;
 
-/// Returns the exit code: 0 if every stream is whole up to the time that is printed, 1 if that is
-/// not so or not known, 2 if the command could not do its work.
+/// Runs the command, and returns the exit code: 0 if every stream is complete up to the printed
+/// time, 1 if not or if that is unknown, 2 if the command failed.
 pub fn run(identity: &Identity, words: &[String]) -> u8 {
     let result = Arguments::read(&identity.program, words).and_then(|it| run_with(identity, &it));
     exit_code(result, &mut |why| {
@@ -138,7 +138,8 @@ fn resolve(deployment: &Deployment, discarded: &[u64]) -> Result<bool, String> {
     Ok(true)
 }
 
-/// `ids` are those of losses, or of streams that have vanished. Nothing is written unless all are.
+/// Dismisses losses, and records vanished streams as deleted. Nothing is written unless every id is
+/// one of the two.
 fn forget(deployment: &Deployment, ids: &[u64]) -> Result<bool, String> {
     let survey = Survey::read(deployment, u64::MAX, &mut BTreeSet::new())?;
     let archived = deployment.streams()?;
@@ -184,7 +185,7 @@ fn quoted(text: &str) -> String {
     format!("'{}'", text.replace('\'', r"'\''"))
 }
 
-/// A temporary file without a name.
+/// Creates an unlinked temporary file.
 fn spool() -> Result<Box<dyn Spool>, String> {
     let path = std::env::temp_dir().join(format!(
         "trunkline-spool-{:x}",
@@ -201,7 +202,8 @@ fn spool() -> Result<Box<dyn Spool>, String> {
     Ok(Box::new(file))
 }
 
-/// Rounds up, so that `--at` with this text reaches the point.
+/// Formats a time in milliseconds. Rounds up, so that passing the text to `--at` includes the
+/// point.
 fn shown_time(nanos: u64) -> String {
     let time = jiff::Timestamp::from_millisecond(nanos.div_ceil(1_000_000).cast_signed());
     format!("{:.3}", time.unwrap_or_default())

@@ -1,11 +1,11 @@
-//! Makes the streams of a restore fit each other, although their last points are of different
-//! moments.
+//! Makes the restored streams consistent with each other, although their last points are from
+//! different times.
 //!
 //! Invariants
 //! - Each stream keeps all messages of its last point.
-//! - Consumers have the acks of a moment that all streams have reached, and the messages that later
-//!   acks have removed are there again. So work is at worst repeated.
-//! - No origin gives a sequence again that a mirror has, or that a source would pass over.
+//! - Consumers get their ack state as of a time that all streams have reached, and messages removed
+//!   by later acks are restored. So at worst, work is repeated.
+//! - No origin reuses a sequence that a mirror already has, or that a source would skip.
 
 use super::shown_time;
 use super::verdict::title;
@@ -20,22 +20,24 @@ use trunkline_jetstream::portable::{PortableStream, SourcePositions};
 use trunkline_jetstream::stream::{is_identity_of, read_portable};
 use trunkline_log::{Applied, Change, Log, Sequence};
 
-/// By account and name.
+/// Stream definitions, keyed by account and stream name.
 type Definitions = BTreeMap<(String, String), PortableStream>;
 
 #[derive(Default)]
 pub(super) struct Plan {
-    /// The moment whose acks count.
+    /// The time as of which acks are restored.
     pub(super) acks_at: u64,
     /// The time of the archive's first point.
     pub(super) began: u64,
-    /// By account and name: the last sequences of origins whose mirrors are ahead of them.
+    /// The raised last sequences of origins whose mirrors are ahead of them, keyed by account and
+    /// stream name.
     pub(super) raised: BTreeMap<(String, String), Sequence>,
-    /// By account and name: the sources that are ahead of their origins.
+    /// The rewound positions of sources that are ahead of their origins, keyed by account and
+    /// stream name.
     pub(super) lowered: BTreeMap<(String, String), SourcePositions>,
 }
 
-/// Prints what it changes.
+/// Computes the plan, and prints each adjustment.
 pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Result<Plan, String> {
     let mut all = Definitions::new();
     for one in findings.iter().filter(|it| it.standing.is_restored()) {
@@ -44,7 +46,7 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
         all.insert((one.account.clone(), one.name.clone()), stream);
     }
     let reached = findings.iter().filter_map(reached_by).fold(at, u64::min);
-    // Work from before the archive began is not repeated for a stream that has never got there.
+    // Never rewind to before the archive began, even if some stream has not reached that time.
     let first_points = findings.iter().filter_map(|it| it.manifests.first());
     let began = first_points.map(|it| it.time).min().unwrap_or(0);
     let mut plan = Plan {
@@ -75,8 +77,8 @@ pub(super) fn plan(reader: &mut Reader<'_>, findings: &[Finding], at: u64) -> Re
     Ok(plan)
 }
 
-/// Takes the streams with work into the restore that were deleted after the moment of the acks: the
-/// results of that work may be in no other stream.
+/// Adds to the restore the streams with work (queues, or streams with consumers) that were deleted
+/// after `acks_at`, since the results of that work may be in no other stream.
 pub(super) fn undelete(
     reader: &mut Reader<'_>,
     findings: &mut [Finding],
@@ -122,7 +124,7 @@ pub(super) fn undelete(
     Ok(())
 }
 
-/// The time up to which a stream has the results of the other streams' work.
+/// Returns the time up to which a stream has the results of the other streams' work.
 fn reached_by(one: &Finding) -> Option<u64> {
     match one.standing {
         Standing::Broken(0) => one.reached.as_ref().map(|it| it.time),
@@ -131,14 +133,14 @@ fn reached_by(one: &Finding) -> Option<u64> {
         | Standing::Missing(time)
         | Standing::Behind(time)
         | Standing::Broken(time) => Some(time),
-        // Without checkpoints, an idle stream cannot be told from one that is behind.
+        // Without checkpoints, an idle stream is indistinguishable from one that is behind.
         _ => None,
     }
 }
 
-/// The stream that gives the sequences of a stream, which may be a mirror of a mirror.
+/// Follows a chain of mirrors to the stream that assigns the sequences.
 fn root_of<'a>(all: &'a Definitions, mut key: &'a (String, String)) -> &'a (String, String) {
-    // Mirrors may form a circle.
+    // Bound the loop, because mirrors may form a cycle.
     for _ in 0..all.len() {
         let mirror = all[key]
             .config
@@ -161,13 +163,13 @@ impl Plan {
         let is_mirror = stream.config.mirror.is_some();
         let origin = match source.external {
             None => all.get_key_value(&(key.0.clone(), source.name.clone())),
-            // It may be in another account of this deployment.
+            // An external origin may be in another account of this deployment.
             Some(_) => all.iter().find(|(other, it)| {
                 let is_it = is_mirror || is_identity_of(&identity, it.created);
                 *other != key && other.1 == source.name && is_it
             }),
         };
-        // An origin in memory comes back without any sequence, as after each restart.
+        // A memory origin is restored without its sequences, as after any restart.
         let Some((origin, _)) = origin.filter(|it| it.1.config.storage == Storage::File) else {
             return;
         };
@@ -208,13 +210,13 @@ impl Plan {
     }
 }
 
-/// The last point of a stream up to the time `at`, without the messages that were erased later.
+/// Returns a stream's last point up to `at`, without the messages that were erased later.
 pub(super) fn point_of(reader: &mut Reader<'_>, one: &Finding, at: u64) -> Result<Point, String> {
     let point = reader.point_to_restore(&one.manifests, at)?;
     point.ok_or_else(|| format!("the manifest of {} has gone meanwhile", title(one)))
 }
 
-/// Gives a log the states and the end of a point.
+/// Writes a point's states and its last sequence to `log`.
 pub(super) fn save(point: &Point, log: &mut Log) {
     log.apply(&Change::SkipTo(point.next, point.last_time));
     for (name, state) in &point.states {
@@ -227,7 +229,7 @@ pub(super) fn save(point: &Point, log: &mut Log) {
 }
 
 pub(super) fn definition(point: &Point) -> Result<PortableStream, String> {
-    // In memory, only the log of a replica keeps states.
+    // An in-memory log keeps states only if it is replicated.
     let mut log = Log::in_memory(1, 0);
     log.replicate(Applied::default(), None);
     save(point, &mut log);
@@ -246,7 +248,8 @@ pub(super) fn title_of(point: &Point) -> String {
     )
 }
 
-/// Prints which point a stream has reached, and notes in its standing if messages are `lost`.
+/// Prints the point that a stream was restored to, and marks the stream as broken if messages were
+/// `lost`.
 pub(super) fn show_reached(
     one: &mut Finding,
     point: &Point,

@@ -1,7 +1,7 @@
-//! `trunkline archive list STREAM`: the restore points of one stream, for choosing `--at`.
+//! `trunkline archive list STREAM`: shows the restore points of one stream, for choosing `--at`.
 //!
-//! A week has up to 60,000 points. So the table shows the newest ones up to `--at` in full, and
-//! earlier ones at growing distances. A second run with a time from the table zooms in.
+//! A week has up to 60,000 points, so the table shows all of the newest ones up to `--at`, and
+//! samples earlier ones at growing intervals. Running it again with a time from the table zooms in.
 
 use super::export::is_named;
 use super::{Views, shown_time, spool, verdict};

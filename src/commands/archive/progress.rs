@@ -1,4 +1,4 @@
-//! Tells on the standard error how far a long command is.
+//! Reports the progress of a long command on standard error.
 
 use std::io::Write;
 use std::time::Duration;
@@ -6,7 +6,7 @@ use trunkline_base::clock::Now;
 use trunkline_os::clock::Clock;
 
 const SHOWN_EVERY: Duration = Duration::from_secs(2);
-/// Among small things, it reads the clock once in so many bytes.
+/// The clock is read once per this many bytes, instead of for every small item.
 const LOOK_BYTES: u64 = 64 << 10;
 
 pub(super) struct Progress {
@@ -30,7 +30,7 @@ impl Progress {
         }
     }
 
-    /// One more thing of so many bytes is done.
+    /// Records one finished item of `bytes` bytes.
     pub(super) fn add(&mut self, bytes: usize) {
         self.count += 1;
         self.bytes += bytes as u64;
@@ -39,7 +39,7 @@ impl Progress {
             self.shown_at = self.clock.now();
             let total = self.total.map(|it| format!(" of {it}")).unwrap_or_default();
             let bytes = (self.bytes > 0).then(|| format!(", {} MB", self.bytes / 1_000_000));
-            // The work goes on without a reader of these lines.
+            // The command continues even if nobody reads standard error.
             let _ = writeln!(
                 std::io::stderr(),
                 "Read {}{total} {}{}",

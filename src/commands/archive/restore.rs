@@ -2,8 +2,9 @@
 //! which a cluster can adopt.
 //!
 //! Invariants
-//! - It replaces no store, and its own gets its name only when it is whole.
-//! - The new store has no claim, so its server begins a new deployment in the bucket.
+//! - An existing store is never replaced, and the new store is renamed into place only when it is
+//!   complete.
+//! - The new store has no claim, so its server starts a new deployment in the bucket.
 
 use super::arguments::Arguments;
 use super::deleted_keys::DeletedKeys;
@@ -30,22 +31,22 @@ use trunkline_jetstream::json::Time;
 use trunkline_jetstream::stream::{make_room, rewind_consumers, rewind_sources, save_for_adoption};
 use trunkline_log::{NewMessage, StreamDirectory};
 
-/// The directory beside the store with the definitions of memory streams.
+/// The directory next to the store that receives the definitions of memory streams.
 const MEMORY_STREAMS: &str = "memory-streams";
 
-/// Writes the streams of a restore, one after the other.
+/// Writes the restored streams one at a time.
 struct Restorer<'a> {
     reader: Reader<'a>,
     plan: Plan,
     at: u64,
-    /// By stream, the time of its deletion.
+    /// The deletion time of each deleted stream, keyed by stream number.
     deleted: BTreeMap<u64, u64>,
-    /// The checkpoints around the moment of the acks, once they are needed.
+    /// The checkpoints around `acks_at`, loaded on first use.
     survey_of_acks: Option<Survey>,
     store: StoreDirectory,
     to: &'a Path,
     progress: Progress,
-    /// The consumers that have gone back.
+    /// The number of consumers that were rewound.
     rewound: usize,
 }
 
@@ -114,7 +115,8 @@ fn write_store(
         let restored = findings.iter().filter(|it| it.standing.is_restored());
         restored.filter_map(|it| Some((it.number, it.reached.as_ref()?)))
     };
-    // The segments of a larger stream come side by side while it is written.
+    // Prefetch only small streams. A larger stream's segments are downloaded in parallel while it
+    // is written.
     let small = reached().filter(|it| it.1.segments.len() < deployment.downloads);
     let paths = small.flat_map(|(number, it)| it.segments.iter().map(move |it| it.path(number)));
     deployment.prefetch(&paths.collect::<Vec<_>>())?;
@@ -173,7 +175,7 @@ impl Restorer<'_> {
             None
         };
         let then = earlier.as_ref().filter(|it| it.time <= plan.acks_at);
-        // A stream without a point of that moment may have had no message then.
+        // A stream without a point at that time may have been empty then.
         let last_then = then.map_or(0, |it| it.next - 1);
         let period = (plan.acks_at, at);
         let is_queue = is_emptied_by_clients(&stream.config);
@@ -223,7 +225,8 @@ impl Restorer<'_> {
             ));
         }
         if let Some(earlier) = &earlier {
-            // The first point of a young stream has acks that are later than the moment.
+            // Ignore the first point of a stream created later, because its acks are newer than
+            // `acks_at`.
             let is_young = then.is_none() && stream.created > Time::since_epoch(plan.began);
             let states = if is_young {
                 &BTreeMap::new()
@@ -232,7 +235,8 @@ impl Restorer<'_> {
             };
             self.rewound += rewind_consumers(&mut point.states, states, last_then, plan.moment());
         }
-        // A job that has come and gone between two points is in none, and its result may be lost.
+        // A job that was added and removed between two points is in neither, and its result may be
+        // lost.
         if let (Standing::Whole(until), true) = (one.standing, has_jobs_back)
             && last_then + later + 1 < point.next
         {
@@ -280,7 +284,7 @@ impl Restorer<'_> {
 }
 
 /// Whether any removal from the stream can mean that a job is finished. In a stream with limits,
-/// most removals only make room.
+/// most removals are only evictions.
 fn is_emptied_by_clients(config: &StreamConfig) -> bool {
     let limits = [
         config.max_msgs,

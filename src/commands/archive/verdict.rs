@@ -1,7 +1,7 @@
-//! Ends each command with its verdict: the time up to which every stream is whole, or else each
-//! stream with its gap.
+//! Prints the verdict that ends each command: the time up to which every stream is complete, or
+//! else each stream's gap.
 //!
-//! Invariant: a command exits with 0 only if this has printed that time.
+//! Invariant: a command exits with 0 only if this module has printed that time.
 
 use super::{Views, list, quoted, shown_time};
 use crate::output::show_line;
@@ -10,7 +10,7 @@ use trunkline_archive::claims;
 use trunkline_archive::losses::ArchivedLoss;
 use trunkline_archive::survey::{Finding, Standing, Survey, whole_until};
 
-/// Prints what a restore leaves out on purpose.
+/// Prints the streams that a restore intentionally omits.
 pub(super) fn show_left_out(findings: &[Finding]) {
     for one in findings.iter().filter(|it| !it.name.is_empty()) {
         let why = match one.standing {
@@ -30,8 +30,8 @@ pub(super) fn show_left_out(findings: &[Finding]) {
     }
 }
 
-/// Prints the faults, the gaps, the losses, and a fork that no discarded writer explains. Returns
-/// whether there is none of these.
+/// Prints the errors, the gaps, the losses, and any fork that no discarded writer explains. Returns
+/// `true` if there are none.
 pub(super) fn report(
     views: &Views,
     survey: &Survey,

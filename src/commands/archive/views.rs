@@ -1,7 +1,7 @@
 //! Finds the deployments in a bucket, and the best view of each.
 //!
-//! A bucket with versioning still has the objects that were deleted or overwritten. They are read
-//! if that restores as much as the present objects do, or more.
+//! A versioned bucket retains deleted and overwritten objects. They are used if that restores at
+//! least as much as the current objects do.
 
 use super::arguments::{Arguments, Command};
 use super::export::is_named;
@@ -17,27 +17,28 @@ use trunkline_configuration::config::archive::Archive;
 use trunkline_configuration::model::Secret;
 use trunkline_server::archive::s3::{S3Bucket, Versioning, View};
 
-/// A request is tried for about half a minute.
+/// Number of attempts per request, which adds up to about half a minute.
 const ATTEMPTS: u32 = 9;
 const DOWNLOADS: usize = 8;
 
-/// A bucket, as the command line wants it.
+/// A bucket, opened as the command line specifies.
 pub(super) struct Source<'a> {
     options: &'a Archive,
     arguments: &'a Arguments,
     current: Arc<dyn Bucket>,
-    /// `None` unless the bucket has versions, and the command may look behind delete markers.
+    /// The view that ignores delete markers. `None` unless the bucket is versioned and the command
+    /// may use that view.
     undeleted: Option<Arc<dyn Bucket>>,
     pub(super) ids: Vec<u64>,
 }
 
-/// One deployment.
+/// Two views of one deployment: its current objects, and the view that restores the most.
 pub(super) struct Views {
     pub(super) current: Deployment,
     pub(super) best: Deployment,
-    /// The options that select this deployment, for the commands that a report suggests.
+    /// The command-line options that select this deployment, for use in suggested commands.
     pub(super) options: String,
-    /// Restore points before this time are kept only for a loss.
+    /// Restore points before this time are retained only because of a loss.
     pub(super) horizon: u64,
 }
 
@@ -77,7 +78,7 @@ impl<'a> Source<'a> {
         };
         let is_wanted = |id: &u64| arguments.deployment.is_none_or(|wanted| wanted == *id);
         ids.retain(is_wanted);
-        // A deployment that an operator has deleted stays hidden while another one is there.
+        // A deployment that an operator deleted stays hidden as long as another one exists.
         if has_versions && (ids.is_empty() || arguments.bucket_at.is_some()) {
             first.view = arguments.bucket_at.map_or(View::Undeleted, View::At);
             ids = Deployment::all(&first)?;
@@ -137,8 +138,8 @@ impl<'a> Source<'a> {
         Ok(own)
     }
 
-    /// How much a view gives: whether it is whole, how late its checkpoints are, and how many
-    /// streams it restores without a gap.
+    /// Ranks a view by whether it is complete, then by its newest checkpoint, then by the number of
+    /// streams that it restores without a gap.
     fn rank(&self, deployment: &Deployment) -> Result<(bool, Option<u64>, usize), String> {
         let survey = Survey::read(deployment, self.arguments.at, &mut BTreeSet::new())?;
         let mut reader = Reader::selective(deployment, spool()?);
@@ -149,7 +150,7 @@ impl<'a> Source<'a> {
                 })?,
             _ => survey.all_streams(&mut reader, false)?,
         };
-        // A view that hides a loss is no better for that.
+        // Losses are ignored here, so that a view does not rank higher by hiding one.
         let has_gap = findings.iter().any(|it| it.standing.is_gap());
         let is_whole = !has_gap && survey.newest().is_some();
         let sound = findings

@@ -1,8 +1,8 @@
-//! `trunkline completions SHELL`: prints the script with which a shell completes the command line.
+//! `trunkline completions SHELL`: prints a shell completion script.
 //!
-//! `clap_complete` writes the script from the descriptions of the commands and the table of
-//! options. It does not know flags such as `-js`, with one dash and several letters. So these get a
-//! long name with a mark, and the mark is replaced in the finished script.
+//! `clap_complete` generates the script from the command descriptions and the option table. It does
+//! not support flags such as `-js`, with one dash and several letters. These are given a long name
+//! with a marker, which is replaced in the generated script.
 
 use super::{descriptions, help};
 use crate::description::{Description, server_flag};
@@ -62,13 +62,14 @@ const FOR_BASH: (&str, &str) = (
     "completions bash > ~/.local/share/bash-completion/completions/trunkline",
 );
 
-/// The scripts are for this name, also if a link has started the program.
+/// The program name in the scripts, even if the program was started through a link.
 const PROGRAM: &str = "trunkline";
-/// Stands before the name of a flag that has one dash and several letters.
+/// The marker that prefixes a flag with one dash and several letters.
 const ONE_DASH: &str = "ONE_DASH_";
 
-/// clap's script offers flags in every place, also where a file belongs. This offers them only
-/// after a dash, so that bash falls back to the names of files.
+/// Appended to the bash script. clap's script offers flags everywhere, even where a file is
+/// expected. This wrapper offers them only after a dash, so that bash otherwise falls back to file
+/// names.
 const BASH_ENDING: &str = r#"
 _trunkline_without_early_flags() {
     _trunkline "$@"
@@ -82,8 +83,8 @@ _trunkline_without_early_flags() {
 complete -F _trunkline_without_early_flags -o bashdefault -o default trunkline
 "#;
 
-/// clap's function of this name gives up at a flag such as `-js`. It must print the command and
-/// fail if the line has one.
+/// Appended to the fish script, to replace clap's function of the same name, which gives up at a
+/// flag such as `-js`. If the line has a command, the function must print it and fail.
 const FISH_ENDING: &str = r#"
 function __fish_trunkline_needs_command
     set -l words (commandline -opc)
@@ -123,7 +124,7 @@ fn whole_program() -> Command {
     Command::new(PROGRAM)
         .args(server_flags())
         .subcommands(descriptions().map(|it| it.to_clap(PROGRAM)))
-        // clap's own `help` has itself as a topic, and fish then offers no topic at all.
+        // clap's built-in `help` lists itself as a topic, which makes fish offer no topics at all.
         .disable_help_subcommand(true)
         .subcommand(help.subcommands(descriptions().map(topic)))
 }
@@ -134,7 +135,7 @@ fn topic(description: &Description) -> Command {
         .subcommands(description.commands.iter().map(topic))
 }
 
-/// The flags that the general help describes, as it spells them. clap adds `--help` itself.
+/// Returns the server flags as the general help spells them. clap adds `--help` itself.
 fn server_flags() -> Vec<Arg> {
     let mut flags = Vec::new();
     for row in described_rows().filter(|it| !matches!(it.kind, OptionKind::Request(Request::Help)))

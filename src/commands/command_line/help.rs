@@ -1,6 +1,6 @@
 //! `trunkline --help` and `trunkline help COMMAND`.
 //!
-//! The general help has the first steps, then the commands, and then the flags of the server in
+//! The general help shows the first steps, then the commands, and then the server flags in
 //! nats-server's layout.
 
 use super::{descriptions, find, suggestion};
@@ -24,8 +24,8 @@ const FIRST_STEPS: &[Example] = &[
     ),
 ];
 
-/// Shows the help of the command that `topic` begins with. As in nats-server, any other topic gets
-/// the general help, and is no error.
+/// Shows the help of the command named by the first word of `topic`. As in nats-server, an unknown
+/// topic shows the general help and is not an error.
 pub fn show_help(identity: &Identity, topic: &[String]) {
     let program = &identity.program;
     let Some((name, words)) = topic.split_first() else {

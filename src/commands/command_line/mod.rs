@@ -1,13 +1,13 @@
-//! The list of the program's commands, and the way from a name to its command. *Control path*, in
-//! a process that is no broker.
+//! The table of the program's commands, and dispatch by name. *Control path*, outside the broker
+//! process.
 //!
-//! A new command needs an entry in `COMMANDS`. The help, the suggestions and the completions then
-//! have it, and a test asks for its paragraph in the manual page.
+//! A new command needs an entry in `COMMANDS`. That adds it to the help, the suggestions and the
+//! completions, and a test then requires a paragraph for it in the manual page.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `help` | the general help, and the choice of a command's help |
-//! | `suggestion` | what a word that is no command may have meant |
+//! | `help` | the general help, and the selection of a command's help |
+//! | `suggestion` | "did you mean" suggestions for an unknown command |
 //! | `completions` | `trunkline completions`: the scripts for bash, zsh and fish |
 
 mod completions;
@@ -22,12 +22,13 @@ use trunkline_server::supervisor::config_file::ProcessSurroundings;
 
 pub use help::show_help;
 
-/// Runs a command with the words behind its name, and returns the exit code.
+/// A command's entry point. Takes the arguments after the command's name, and returns the exit
+/// code.
 type Run = fn(&Identity, &[String]) -> u8;
 
-/// All commands, in the order of the help.
+/// All commands, in the order that the help lists them.
 const COMMANDS: &[(&Description, Option<Run>)] = &[
-    // It takes the server's flags, so `parse_command_line` reads it as an action of its own.
+    // `doctor` takes the server's flags, so `parse_command_line` parses it as a separate action.
     (&doctor::DESCRIPTION, None),
     (&health::DESCRIPTION, Some(health::run)),
     (&top::DESCRIPTION, Some(|_, words| top::run(words))),
@@ -50,7 +51,7 @@ const VERSION: Description = Description {
     commands: &[],
 };
 
-/// Runs the command `name`, or shows its help if `words` ask for that. Returns the exit code.
+/// Runs the command `name`, or shows its help if `words` request it. Returns the exit code.
 pub fn run(identity: &Identity, name: &str, words: &[String]) -> u8 {
     let Some((description, Some(run))) = find(name) else {
         show_error(format_args!("{}", suggestion::refusal(identity, name)));
@@ -63,7 +64,7 @@ pub fn run(identity: &Identity, name: &str, words: &[String]) -> u8 {
     run(identity, words)
 }
 
-/// As in nats-server, the case of a name does not matter.
+/// Looks up a command. As in nats-server, names are case-insensitive.
 fn find(name: &str) -> Option<(&'static Description, Option<Run>)> {
     let mut all = COMMANDS.iter().copied();
     all.find(|(it, _)| it.name.eq_ignore_ascii_case(name))
@@ -73,7 +74,8 @@ fn descriptions() -> impl Iterator<Item = &'static Description> {
     COMMANDS.iter().map(|(description, _)| *description)
 }
 
-/// The word `help` counts only in the place of a command. Elsewhere it may name a file or a host.
+/// Whether `words` request help. The bare word `help` counts only in the position of a subcommand.
+/// Elsewhere it may name a file or a host.
 fn asks_for_help(description: &Description, words: &[String]) -> bool {
     let is_flag = |word: &String| matches!(word.as_str(), "-h" | "--h" | "-help" | "--help");
     let has_commands = !description.commands.is_empty();

@@ -1,7 +1,7 @@
-//! Suggests a command, a file, a signal or a flag for a word that is no command.
+//! Suggests a command, a file, a signal or a flag for an unrecognized command.
 //!
-//! The text begins as nats-server's does. Under the name `nats-server`, it is the same unless there
-//! is something to suggest.
+//! The message starts like nats-server's. When the program runs as `nats-server`, it is identical
+//! unless there is a suggestion.
 
 use super::descriptions;
 use std::path::Path;
@@ -10,7 +10,7 @@ use trunkline_configuration::config::help::{dashed, nearest};
 use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Identity, SignalCommand};
 
-/// The whole line for standard error.
+/// Returns the error line for the unrecognized command `word`.
 pub(super) fn refusal(identity: &Identity, word: &str) -> String {
     let program = &identity.program;
     let advice = match meant(word) {
@@ -24,7 +24,7 @@ pub(super) fn refusal(identity: &Identity, word: &str) -> String {
     )
 }
 
-/// The command that `word` resembles, or the one that has a command of this name.
+/// Returns the command that `word` resembles, or the command that has a subcommand of that name.
 pub(super) fn similar_command(word: &str) -> Option<String> {
     let word = word.to_lowercase();
     let parent = descriptions().find(|it| it.commands.iter().any(|it| it.name == word));
@@ -34,7 +34,7 @@ pub(super) fn similar_command(word: &str) -> Option<String> {
     }
 }
 
-/// The words behind the program's name that do what `word` seems to ask for.
+/// Guesses the arguments that the user meant by `word`.
 fn meant(word: &str) -> Option<String> {
     let path = Path::new(word);
     let with_file = |words: &str| Some(format!("{words} {}", for_a_shell(word)));
@@ -53,7 +53,7 @@ fn signal(word: &str) -> Option<String> {
         .into_iter()
         .find(|it| it.name() == word)?
     {
-        // `--signal stop` kills the server, which is more than the word asks for.
+        // `--signal stop` kills the server, which is more drastic than the word suggests.
         SignalCommand::Stop => SignalCommand::Term,
         signal => signal,
     };

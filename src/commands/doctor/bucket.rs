@@ -1,5 +1,5 @@
-//! Tries the bucket of the archive: writes, reads, lists and deletes one object below its prefix,
-//! and compares the key with that of the archive which is there.
+//! Checks the archive's bucket: writes, reads, lists and deletes one object under its prefix, and
+//! checks that the key opens the existing archive.
 
 use crate::migrate::configure;
 use crate::output::show_line;
@@ -15,9 +15,9 @@ use trunkline_runtime::probe::Finding;
 use trunkline_server::archive::bucket_of;
 use trunkline_server::archive::s3::S3Bucket;
 
-/// `None` if the configuration file has no archive.
+/// Runs the check. Returns `None` if the configuration file has no archive.
 pub(super) fn examine(identity: &Identity, config: &str) -> Option<Finding> {
-    // To judge the file is the work of `-t`.
+    // An invalid file is not a finding, because validating it is the job of `-t`.
     let options = configure(identity, &["-c".to_owned(), config.to_owned()]);
     let options = options
         .inspect_err(|why| {

@@ -1,5 +1,5 @@
-//! `trunkline doctor --store DIR`: what the disk of a directory can do, and what its file system
-//! promises. *In a process of its own.*
+//! `trunkline doctor --store DIR`: measures the disk behind a directory, and reports its file
+//! system's durability guarantees. *Runs in its own process.*
 #![allow(
     clippy::disallowed_methods,
     reason = "it measures time, and no shard runs in this process"
@@ -16,20 +16,21 @@ use trunkline_disk::figures::FLUSH_STALL;
 use trunkline_disk::wal::WalFile;
 use trunkline_runtime::probe::{Diagnosis, Finding};
 
-/// Flushes that are measured, and the longest time for them.
+/// Maximum number of fsyncs to measure. `FLUSHING_MAX` limits their total time.
 const FLUSHES: u64 = 1000;
 const WAL_WRITES: u64 = 256;
 const FLUSHING_MAX: Duration = Duration::from_secs(3);
 
-/// What a flush of the measurement writes. Small commit batches of messages have this size.
+/// The data written before each measured fsync. It is the size of a small commit batch.
 const BLOCK: [u8; 4096] = [b'x'; 4096];
 
-/// Bytes that are written for the bandwidth, at most, and the longest time for them.
+/// Maximum bytes and time for the bandwidth measurement.
 const WRITTEN_MAX: u64 = 256 << 20;
 const WRITING_MAX: Duration = Duration::from_secs(3);
 const PIECE_BYTES: usize = 1 << 20;
 
-/// Measures the disk of a directory. A disk that stalls can still hold a store, so it is a warning.
+/// Measures the disk behind `directory`. A stall is only a warning, because such a disk can still
+/// hold a store.
 pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     let directory = Path::new(directory);
     let mounts = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
@@ -87,7 +88,7 @@ pub(super) fn examine(directory: &str, diagnosis: &mut Diagnosis) {
     }
 }
 
-/// The advice for the user, if one of these flushes has stalled.
+/// Returns advice for the user if any of the fsyncs stalled.
 fn stall(flushes: &[Duration]) -> Option<String> {
     let longest = flushes.iter().max().filter(|it| **it >= FLUSH_STALL)?;
     Some(format!(
@@ -97,7 +98,7 @@ fn stall(flushes: &[Duration]) -> Option<String> {
     ))
 }
 
-/// Writes single blocks as a write-ahead log does.
+/// Measures single-block writes, done the way the write-ahead log does them.
 fn examine_wal(directory: &Path) -> io::Result<Finding> {
     let path = directory.join(format!("trunkline-doctor-wal-{}", std::process::id()));
     let file = WalFile::make(&path, WAL_WRITES * BLOCK.len() as u64)?;
@@ -127,7 +128,7 @@ fn examine_wal(directory: &Path) -> io::Result<Finding> {
     })
 }
 
-/// A file for the measurement. It goes at the end.
+/// A temporary file for the measurement, removed on drop.
 struct Scratch {
     path: PathBuf,
     file: File,
@@ -141,11 +142,10 @@ impl Scratch {
         Ok(Scratch { path, file })
     }
 
-    /// Writes and flushes small blocks one after the other, as streams do. Returns how long each
-    /// took.
+    /// Writes and fsyncs small blocks sequentially, as streams do. Returns the duration of each.
     fn flush(&self) -> io::Result<Vec<Duration>> {
-        // Streams reserve space too. Without it, each flush would write metadata. Not all file
-        // systems can.
+        // Preallocate as streams do, since otherwise each fsync would also write metadata. Not all
+        // file systems support it.
         let length = FLUSHES * BLOCK.len() as u64;
         let _ = rustix::fs::fallocate(&self.file, FallocateFlags::empty(), 0, length);
         self.file.sync_all()?;
@@ -164,7 +164,7 @@ impl Scratch {
         Ok(flushes)
     }
 
-    /// Writes a large file. Returns the megabytes of a second.
+    /// Writes and fsyncs a large file. Returns the bandwidth in MB/s.
     fn write(&self) -> io::Result<f64> {
         let piece = vec![b'x'; PIECE_BYTES];
         let begun = Instant::now();
@@ -188,16 +188,16 @@ impl Drop for Scratch {
 /// A mounted file system.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Mount {
-    /// Such as `ext4`.
+    /// The file system type, such as `ext4`.
     kind: String,
-    /// Such as `/dev/sda1`.
+    /// The mount source, such as `/dev/sda1`.
     source: String,
-    /// The options of the file system.
+    /// The superblock options.
     options: String,
 }
 
 impl Mount {
-    /// The file system of a path, from the text of `/proc/self/mountinfo`.
+    /// Finds the file system that contains `path`, given the text of `/proc/self/mountinfo`.
     fn of(mounts: &str, path: &Path) -> Option<Mount> {
         let mut found: Option<(usize, Mount)> = None;
         for line in mounts.lines() {
@@ -212,7 +212,7 @@ impl Mount {
                 source: word(),
                 options: word(),
             };
-            // A later mount at the same place hides the earlier one.
+            // A later mount on the same mount point hides the earlier one.
             let is_nearer = found
                 .as_ref()
                 .is_none_or(|(length, _)| point.len() >= *length);
@@ -223,7 +223,7 @@ impl Mount {
         found.map(|(_, mount)| mount)
     }
 
-    /// What a flush means there.
+    /// Describes what an fsync guarantees on this file system.
     fn promise(&self, path: &Path) -> Finding {
         let has_barriers = !self
             .options
@@ -279,13 +279,13 @@ impl Mount {
     }
 }
 
-/// What the kernel knows of the cache in a path's disk.
+/// Returns the write cache mode of the disk behind `path`, from sysfs.
 fn write_cache(path: &Path) -> Option<String> {
     let device = fs::metadata(path).ok()?.dev();
     let major = rustix::fs::major(device);
     let minor = rustix::fs::minor(device);
     let device = PathBuf::from(format!("/sys/dev/block/{major}:{minor}"));
-    // A partition has the queue of its disk.
+    // A partition uses its parent disk's queue.
     let mut queues = ["queue/write_cache", "../queue/write_cache"].into_iter();
     let text = queues.find_map(|queue| fs::read_to_string(device.join(queue)).ok())?;
     Some(text.trim().to_owned())

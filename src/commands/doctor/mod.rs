@@ -1,4 +1,5 @@
-//! `trunkline doctor`: prints whether this machine can run the broker, and what to do if not.
+//! `trunkline doctor`: checks whether this machine can run the broker, and prints what to change if
+//! not.
 
 mod bucket;
 mod disk;
@@ -12,7 +13,7 @@ use trunkline_configuration::config::table::find_flag;
 use trunkline_configuration::config::{Identity, Io, Pin};
 use trunkline_runtime::probe::{self, Finding};
 
-/// The store and the routes take some hundreds.
+/// Minimum acceptable file descriptor limit. The store and the routes need a few hundred.
 const DESCRIPTORS_MIN: u64 = 1024;
 
 pub(crate) const DESCRIPTION: Description = Description {
@@ -32,7 +33,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[],
 };
 
-/// The flags that change what the command checks.
+/// Returns the flags that affect what the command checks.
 fn arguments() -> Vec<Arg> {
     let mut flags = vec![
         option("store", "DIR", "Measure the disk of this directory"),
@@ -44,7 +45,7 @@ fn arguments() -> Vec<Arg> {
     flags
 }
 
-/// The server raises its own limit to the hard one.
+/// Checks the hard limit on file descriptors, to which the server raises its soft limit.
 fn too_few_descriptors() -> Option<Finding> {
     let limit = getrlimit(Resource::Nofile).maximum;
     let limit = limit.filter(|limit| *limit < DESCRIPTORS_MIN)?;
@@ -57,7 +58,8 @@ fn too_few_descriptors() -> Option<Finding> {
     })
 }
 
-/// Checks the machine, the disk of the directory `store`, and the bucket of the file `config`.
+/// Checks the machine, the disk behind the directory `store`, and the bucket named in the file
+/// `config`.
 pub fn run(
     identity: &Identity,
     shards: Option<u8>,

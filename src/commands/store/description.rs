@@ -1,4 +1,4 @@
-//! The help texts of `trunkline store` and its commands.
+//! The help texts of `trunkline store` and its subcommands.
 
 use crate::description::{Description, config, operand, option, switch};
 use clap::{Arg, ArgAction};
@@ -107,7 +107,8 @@ pub(crate) const DESCRIPTION: Description = Description {
     ],
 };
 
-/// The flags of every conversion. `Transfer::from_words` reads these and the next two groups.
+/// The flags common to all conversions. `Transfer::from_words` parses these and the next two
+/// groups.
 pub(crate) fn transfer_flags() -> Vec<Arg> {
     vec![
         switch(
@@ -138,7 +139,7 @@ pub(crate) fn streaming_flags() -> Vec<Arg> {
     ]
 }
 
-/// The flag for the way back to nats-server.
+/// The flag for converting back to nats-server.
 pub(crate) fn domain_flag() -> Arg {
     option(
         "domain",

@@ -1,4 +1,4 @@
-//! `trunkline store`: the commands for the store of a stopped server. *In a process of its own.*
+//! `trunkline store`: the commands for the store of a stopped server. *Runs in its own process.*
 
 mod description;
 
@@ -12,11 +12,11 @@ use trunkline_migration::Transfer;
 
 pub(crate) use description::{DESCRIPTION, domain_flag, streaming_flags, transfer_flags};
 
-/// Makes the options of a server from its flags.
+/// Parses server flags into options.
 type Configure<'a> = dyn Fn(&[String]) -> Result<Options, String> + 'a;
 
-/// Runs the command with the words after `store`. `say` gets the lines of the report. Returns the
-/// exit code: 0 if all is good, 1 if something is damaged, 2 if the command could not do its work.
+/// Runs the command with the arguments after `store`, passing each line of the report to `say`.
+/// Returns the exit code: 0 if all is well, 1 if something is damaged, 2 if the command failed.
 pub fn run(
     program: &str,
     words: &[String],
@@ -28,7 +28,7 @@ pub fn run(
     exit_code(result, say)
 }
 
-/// The exit code for the result of such a command. `say` gets its error.
+/// Converts a command's result to its exit code, passing any error to `say`.
 pub fn exit_code(result: Result<bool, String>, say: &mut dyn FnMut(&str)) -> u8 {
     match result {
         Ok(true) => 0,
@@ -57,7 +57,7 @@ fn run_words(
         transfer.keys = keys.map_err(|fault| fault.to_string())?;
         server_flags.extend(others.drain(at..at + 2));
     }
-    // The files of nats-streaming-server do not have its limits.
+    // The files of nats-streaming-server do not record its limits, so take them from its flags.
     if let [command, from, _, ..] = &others[..]
         && command == "import"
         && is_streaming_store(from.as_ref())

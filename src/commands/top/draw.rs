@@ -1,4 +1,4 @@
-//! The screen: it shows the state and changes nothing.
+//! Renders the state to the screen, without modifying it.
 
 use super::input::{Input, Mode};
 use super::state::{SortKey, State};
@@ -10,17 +10,18 @@ use ratatui::style::{Color, Modifier, Style};
 use ratatui::text::Line;
 use ratatui::widgets::{Paragraph, Wrap};
 
-/// How many rows of the table fit on a screen of this height.
+/// Returns the number of table rows that fit on a screen of this height.
 pub(super) fn page(height: u16) -> usize {
     usize::from(height.saturating_sub(lines_above(height) + LINES_BELOW))
 }
 
-/// Lines above the rows of the table: the server, its history, the titles.
+/// Returns the number of lines above the table rows: the server summary, the history and the column
+/// titles.
 fn lines_above(height: u16) -> u16 {
     if has_history(height) { 8 + 3 } else { 8 }
 }
 
-/// A low screen has no sparklines: connections matter more.
+/// Whether to show the sparklines. A short screen omits them in favour of connections.
 fn has_history(height: u16) -> bool {
     height >= 20
 }
@@ -76,7 +77,7 @@ fn server_lines(state: &State, input: &Input, screen: Rect) -> Vec<Line<'static>
     lines
 }
 
-/// The question that is being answered, the last error, or the keys.
+/// Returns the footer: the active prompt, the last error, or the key hints.
 fn foot_line(state: &State, input: &Input) -> (String, Style) {
     let alarm = Style::new().fg(Color::Red).add_modifier(Modifier::BOLD);
     let options = &state.options;

@@ -1,5 +1,5 @@
-//! Leaf nodes and gateways: the fields of `/leafz` and `/gatewayz` that are shown, and their table.
-//! Pure.
+//! The table of leaf nodes and gateways, and the fields of `/leafz` and `/gatewayz` that it shows.
+//! No I/O.
 
 use super::figure;
 use super::sample::{Connection, Traffic, list, printable, text as printed, texts};
@@ -46,7 +46,7 @@ struct Gateway {
     connection: Connection,
 }
 
-/// A remote or a gateway without a link. Only Trunkline lists these.
+/// A remote or a gateway that is not connected. Only Trunkline reports these.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Down {
@@ -61,21 +61,21 @@ struct Down {
     attempts: u64,
 }
 
-/// A line of the table.
+/// A row of the table.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct EdgeRow {
-    /// What the other end is.
+    /// The kind of peer.
     kind: &'static str,
     name: String,
     account: String,
     host: String,
-    /// `None` while it is down.
+    /// `None` while the link is down.
     link: Option<Connection>,
     state: String,
     pub(super) rates: Option<Rates>,
 }
 
-/// All lines, and how many there are of each kind.
+/// All rows, and the count of each kind.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Edges {
     pub(super) rows: Vec<EdgeRow>,
@@ -85,7 +85,8 @@ pub(super) struct Edges {
 }
 
 impl Edges {
-    /// What is down comes first, then the gateways, then the leaf nodes with the most messages.
+    /// Builds the rows: links that are down first, then gateways, then leaf nodes by descending
+    /// message count.
     pub(super) fn new(mut leafz: Leafz, gatewayz: Gatewayz) -> Edges {
         let gateways = gatewayz
             .gateways_down
@@ -154,7 +155,7 @@ impl EdgeRow {
         }
     }
 
-    /// The number of its link, and what has passed that.
+    /// Returns the link's connection id and traffic counters, if it is up.
     pub(super) fn traffic(&self) -> Option<(u64, Traffic)> {
         self.link.as_ref().map(|link| (link.cid, link.traffic))
     }

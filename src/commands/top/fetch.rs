@@ -1,8 +1,8 @@
-//! A thread that reads the pages of a monitoring port again and again.
+//! A thread that periodically polls a server's monitoring endpoints.
 //!
-//! - After an error, it asks again at the next refresh.
-//! - An answer has limits ([`ANSWER_MAX`], [`PAGE_MAX`]): another program may listen at the
-//!   address.
+//! - After an error, it retries at the next refresh.
+//! - Responses are limited in time and size ([`ANSWER_MAX`], [`PAGE_MAX`]), because some other
+//!   program may be listening at the address.
 
 use super::edges::Edges;
 use super::request::Source;
@@ -18,15 +18,15 @@ use std::time::{Duration, Instant};
 use trunkline_configuration::model::ResolverTls;
 use trunkline_net::https;
 
-/// The time for one page.
+/// Timeout for one request.
 const ANSWER_MAX: Duration = Duration::from_secs(5);
-/// The bytes of one page: 100,000 connections of 1 KiB each.
+/// Maximum size of one response: enough for 100,000 connections of 1 KiB each.
 const PAGE_MAX: u64 = 128 << 20;
 
-/// An answer of the server, or why there is none.
+/// A sample from the server, or an error message.
 type Answer = Result<Sample, String>;
 
-/// The other end of the thread.
+/// The handle to the polling thread.
 #[derive(Debug)]
 pub(super) struct Fetcher {
     options: Sender<Options>,
@@ -34,10 +34,10 @@ pub(super) struct Fetcher {
 }
 
 impl Fetcher {
-    /// Asks at once, and then every `every`.
+    /// Starts the thread, which polls immediately and then at intervals of `every`.
     ///
     /// # Errors
-    /// A certificate file cannot be used, or the thread does not start.
+    /// If a certificate file cannot be used, or the thread cannot be started.
     pub(super) fn start(
         source: &Source,
         options: Options,
@@ -56,18 +56,18 @@ impl Fetcher {
         })
     }
 
-    /// Asks with these options, at once and from now on.
+    /// Replaces the options, and triggers an immediate poll.
     pub(super) fn change(&self, options: &Options) {
-        // The thread runs as long as its fetcher exists.
+        // The thread runs as long as its `Fetcher` exists, so sending cannot fail.
         let _ = self.options.send(options.clone());
     }
 
-    /// The next answer, if it has come.
+    /// Returns the next sample without blocking, if there is one.
     pub(super) fn answer(&self) -> Option<Answer> {
         self.answers.try_recv().ok()
     }
 
-    /// Waits for the next answer.
+    /// Blocks until the next sample arrives.
     pub(super) fn wait(&self) -> Answer {
         self.answers
             .recv()
@@ -94,7 +94,7 @@ fn run(
     }
 }
 
-/// Reads pages over one connection.
+/// Fetches monitoring pages over one HTTP connection.
 struct Reader {
     agent: ureq::Agent,
     base: String,
@@ -109,10 +109,9 @@ impl Reader {
     fn new(source: &Source) -> Result<Reader, String> {
         let config = ureq::Agent::config_builder()
             .timeout_global(Some(ANSWER_MAX))
-            // Monitoring ports are in the local network. A proxy of the environment is for the
-            // others.
+            // Monitoring ports are on the local network, so ignore any proxy from the environment.
             .proxy(None)
-            // A refusal says more than its status.
+            // The body of an error response is more informative than its status.
             .http_status_as_error(false)
             .user_agent(concat!("trunkline-top/", env!("CARGO_PKG_VERSION")))
             .build();
@@ -161,14 +160,15 @@ impl Reader {
         })
     }
 
-    /// The rows of a list of the console. Without them, `/jsz` has this server's own troubles.
+    /// Fetches one of the console's lists, or nothing on error. Without it, `/jsz` still provides
+    /// this server's own alerts.
     fn console_list<T: DeserializeOwned>(&self, of: &str) -> Vec<T> {
         let list = self.page::<Listed<T>>(&format!("/dashboard/list?of={of}&limit=1000"));
         list.map(|list| list.rows).unwrap_or_default()
     }
 
     fn page<T: DeserializeOwned>(&self, page: &str) -> Result<T, String> {
-        // With `strict_compatibility`, a server gives its own fields only on request.
+        // With `strict_compatibility`, Trunkline includes its own fields only on request.
         let separator = if page.contains('?') { '&' } else { '?' };
         let url = format!("{}{page}{separator}trunkline=1", self.base);
         let failed = |error: ureq::Error| why(&error, &self.base);
@@ -184,7 +184,7 @@ impl Reader {
                 let name = page.split_once('?').map_or(page, |(name, _)| name);
                 format!("{name} is not a page of a NATS server: {error}")
             }),
-            // The words of nats-server, Trunkline and most proxies.
+            // nats-server, Trunkline and most proxies mention HTTPS in this error.
             400 if memchr::memmem::find(&text, b"HTTPS").is_some() => {
                 Err(format!("the port speaks TLS; try {}", with_tls(&self.base)))
             }
@@ -194,12 +194,12 @@ impl Reader {
     }
 }
 
-/// `https://host:port` for `http://host:port`.
+/// Converts `http://host:port` to `https://host:port`.
 fn with_tls(base: &str) -> String {
     base.replacen("http:", "https:", 1)
 }
 
-/// What went wrong, and what the user can do.
+/// Describes an error, with advice for the user.
 fn why(error: &ureq::Error, base: &str) -> String {
     match error {
         ureq::Error::HostNotFound => "the host is not known".to_owned(),
@@ -212,7 +212,7 @@ fn why(error: &ureq::Error, base: &str) -> String {
     }
 }
 
-/// The text of rustls alone does not tell an operator what to do.
+/// Adds advice to rustls errors, which do not say what to do.
 fn explained(error: &str, base: &str) -> String {
     if error.contains("InvalidContentType") {
         let plain = base.replacen("https:", "http:", 1);

@@ -1,8 +1,8 @@
-//! Numbers as short text: `950`, `1.2K`, `3.4M`. With `is_raw`, all digits. Pure.
+//! Formats numbers compactly: `950`, `1.2K`, `3.4M`. With `is_raw`, all digits are shown. No I/O.
 
 use std::time::Duration;
 
-/// A count, in steps of 1000.
+/// Formats a count, with units in powers of 1000.
 pub(super) fn count(number: u64, is_raw: bool) -> String {
     if is_raw {
         number.to_string()
@@ -11,7 +11,7 @@ pub(super) fn count(number: u64, is_raw: bool) -> String {
     }
 }
 
-/// A count of bytes, in steps of 1024.
+/// Formats a byte count, with units in powers of 1024.
 pub(super) fn bytes(number: u64, is_raw: bool) -> String {
     if is_raw {
         number.to_string()
@@ -20,7 +20,7 @@ pub(super) fn bytes(number: u64, is_raw: bool) -> String {
     }
 }
 
-/// A count per second.
+/// Formats a count per second.
 pub(super) fn rate(per_second: f64, is_raw: bool) -> String {
     let is_slow = per_second > 0.0 && per_second < 10.0;
     if is_raw || is_slow {
@@ -30,7 +30,7 @@ pub(super) fn rate(per_second: f64, is_raw: bool) -> String {
     }
 }
 
-/// Bytes per second.
+/// Formats bytes per second.
 pub(super) fn byte_rate(per_second: f64, is_raw: bool) -> String {
     if is_raw {
         format!("{per_second:.0}")
@@ -39,7 +39,7 @@ pub(super) fn byte_rate(per_second: f64, is_raw: bool) -> String {
     }
 }
 
-/// How long something takes: `57 s`, `12 min`, `3.5 h`.
+/// Formats a duration: `57 s`, `12 min`, `3.5 h`.
 pub(super) fn span(span: Duration) -> String {
     let seconds = span.as_secs_f64();
     if seconds < 100.0 {
@@ -58,7 +58,7 @@ fn shortened(number: f64, step: f64) -> String {
     let mut scaled = number;
     let mut unit = "";
     for next in UNITS {
-        // 999.96 K would be written as 1000.0K: it is 1.0M.
+        // Compare after rounding, so that 999.96K becomes 1.0M and not 1000.0K.
         if (scaled * 10.0).round() / 10.0 < step {
             break;
         }
@@ -68,7 +68,7 @@ fn shortened(number: f64, step: f64) -> String {
     format!("{scaled:.1}{unit}")
 }
 
-/// Enough for 64 bits.
+/// Enough units for any `u64`.
 const UNITS: [&str; 6] = ["K", "M", "G", "T", "P", "E"];
 
 #[allow(

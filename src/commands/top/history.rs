@@ -1,7 +1,7 @@
-//! The traffic since `top` started, drawn as sparklines. Pure.
+//! The traffic since `top` started, drawn as sparklines. No I/O.
 //!
-//! - The last [`POINTS_MAX`] readings are kept.
-//! - A column shows the highest rate of its time, so a short peak stays visible after hours.
+//! - The last [`POINTS_MAX`] samples are kept.
+//! - Each column shows the peak rate of its time span, so a short spike stays visible after hours.
 
 use super::figure;
 use super::state::{Options, Rates};
@@ -9,17 +9,17 @@ use std::collections::VecDeque;
 use std::iter::once;
 use std::time::Duration;
 
-/// A day of readings, one a second, in 4 MB.
+/// Maximum number of samples kept: a day at one per second, in 4 MB.
 pub(super) const POINTS_MAX: usize = 86_400;
 
 #[derive(Debug)]
 pub(super) struct History {
-    /// The time between two readings.
+    /// The interval between samples.
     every: Duration,
     points: VecDeque<Point>,
 }
 
-/// What went in and out between two readings, per second.
+/// The combined inbound and outbound rates between two samples.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     since: Duration,
@@ -36,7 +36,7 @@ impl History {
         }
     }
 
-    /// `since` and `until` are the times of two readings.
+    /// Records the rates between the samples taken at `since` and `until`.
     pub(super) fn add(&mut self, since: Duration, until: Duration, rates: Rates) {
         if self.points.len() == POINTS_MAX {
             self.points.pop_front();
@@ -49,7 +49,7 @@ impl History {
         });
     }
 
-    /// A sparkline of messages, one of bytes, and the time that both show.
+    /// Renders a sparkline of messages, a sparkline of bytes, and their time axis.
     pub(super) fn lines(&self, width: usize, options: &Options) -> [String; LINES] {
         let columns = width.saturating_sub(LABEL_WIDTH + PEAK_WIDTH);
         let step = self.step(columns, options.recent_only);
@@ -69,8 +69,8 @@ impl History {
         ]
     }
 
-    /// The time of one column: a multiple of the time between readings, so that all columns have
-    /// equally many.
+    /// Returns the time span of one column. It is a multiple of the sample interval, so that all
+    /// columns cover the same number of samples.
     fn step(&self, columns: usize, is_recent_only: bool) -> Duration {
         let ends = self.points.front().zip(self.points.back());
         let shown = match ends {
@@ -83,10 +83,11 @@ impl History {
         self.every * readings.div_ceil(columns.max(1)).max(1)
     }
 
-    /// The highest value of each column, the newest last. `None` is a time without readings.
+    /// Returns the peak value of each column, newest last. `None` marks a column without samples.
     fn columns(&self, count: usize, step: Duration, value: fn(&Point) -> f64) -> Vec<Option<f64>> {
         let mut columns = vec![None; count];
-        // Columns begin at fixed times: a peak stays in its column when a new reading comes.
+        // Columns start at fixed times, so that a peak stays in its column when a new sample
+        // arrives.
         let column = |at: Duration| {
             let step = step.as_millis().max(1);
             usize::try_from((at.as_millis() + step / 2) / step).unwrap_or(usize::MAX)
@@ -114,7 +115,8 @@ fn highest(columns: &[Option<f64>]) -> f64 {
     columns.iter().flatten().copied().fold(0.0, f64::max)
 }
 
-/// Bars from zero to the highest value. The lowest bar is for zero alone, a space for no reading.
+/// Draws bars scaled from zero to the peak. The lowest bar means exactly zero, and a space means no
+/// sample.
 fn sparkline(columns: &[Option<f64>]) -> String {
     let highest = highest(columns);
     let bar = |value: f64| {
@@ -127,7 +129,7 @@ fn sparkline(columns: &[Option<f64>]) -> String {
 
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
-/// Lines of text that [`History::lines`] gives.
+/// The number of lines that [`History::lines`] returns.
 pub(super) const LINES: usize = 3;
 /// `  Bytes/Sec  `
 const LABEL_WIDTH: usize = 13;
@@ -139,7 +141,7 @@ mod tests {
     use super::*;
     use crate::top::state::tests::options;
 
-    /// One reading a second, with these rates of messages without payload.
+    /// Builds a history with one sample per second, at these rates of empty messages.
     fn history(msgs: &[u32]) -> History {
         let mut history = History::new(Duration::from_secs(1));
         for (second, msgs) in (0..).zip(msgs) {
@@ -193,7 +195,7 @@ mod tests {
         };
         history.add(Duration::from_secs(2), Duration::from_secs(5), rates);
         assert_eq!(bars(&history, 6), " ██▄▄▄");
-        // Another server has taken the place of the first one, which left no rate.
+        // A gap: another server replaced the first one, so that interval has no rate.
         history.add(Duration::from_secs(6), Duration::from_secs(7), rates);
         assert_eq!(bars(&history, 8), " ██▄▄▄ ▄");
     }
@@ -202,7 +204,7 @@ mod tests {
     fn readings_are_limited_and_no_width_is_too_small() {
         let mut history = history(&vec![1; POINTS_MAX + 5]);
         assert_eq!(history.points.len(), POINTS_MAX);
-        // A key was pressed: two readings at nearly the same time.
+        // A key press caused two samples at nearly the same time.
         let last = history.points.back().unwrap().until;
         history.add(last, last, Rates::default());
         for width in 0..60 {

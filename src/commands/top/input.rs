@@ -1,15 +1,16 @@
-//! What a key does. Pure: it changes the options, and returns what the caller has to do.
+//! Keyboard handling. No I/O: a key press changes the options, and returns an action for the
+//! caller.
 
 use super::state::{LIMIT_MAX, Options, SortKey};
 use ratatui::crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 
-/// The state of the keyboard.
+/// The input state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Input {
     pub(super) mode: Mode,
-    /// The first line of the table that is shown.
+    /// The index of the first visible table row.
     pub(super) scroll: usize,
-    /// Why the last answer was not accepted.
+    /// The reason that the last prompt input was rejected.
     pub(super) error: Option<String>,
 }
 
@@ -18,26 +19,27 @@ pub(super) enum Mode {
     #[default]
     Normal,
     Help,
-    /// The user types a sort key.
+    /// The user is typing a sort key.
     Sort(String),
-    /// The user types a number of connections.
+    /// The user is typing a row limit.
     Limit(String),
 }
 
-/// What the caller has to do after a key.
+/// The action that the caller must take after a key press.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
     Nothing,
-    /// Ask the server at once, with the new options.
+    /// Poll the server immediately, with the new options.
     Ask,
     Quit,
 }
 
-/// More characters than any valid answer.
+/// Maximum length of prompt input. Longer than any valid value.
 const TYPED_MAX: usize = 16;
 
 impl Input {
-    /// `page` is how many lines of the table fit on the screen, `rows` how many there are.
+    /// Handles a key press. `page` is the number of table rows that fit on the screen, and `rows`
+    /// is the total.
     pub(super) fn press(
         &mut self,
         key: KeyEvent,
@@ -128,12 +130,12 @@ impl Input {
         Outcome::Nothing
     }
 
-    /// Scrolls back if there is an empty line below the last row.
+    /// Clamps the scroll position, so that no empty lines show below the last row.
     pub(super) fn keep_within(&mut self, page: usize, rows: usize) {
         self.scroll = self.scroll.min(rows.saturating_sub(page));
     }
 
-    /// Uses what the user has typed. An empty answer changes nothing.
+    /// Applies the prompt input. Empty input changes nothing.
     fn answer(&mut self, options: &mut Options) -> Outcome {
         let outcome = match std::mem::take(&mut self.mode) {
             Mode::Sort(typed) if !typed.is_empty() => match SortKey::named(&typed) {

@@ -1,23 +1,23 @@
 //! `trunkline top`: a live view of a server in the terminal, like nats-top.
 //!
-//! It reads the monitoring port of any NATS server. It is a program of its own in the same binary:
-//! it uses no other room, and no shard runs in its process. So its threads may wait and read the
-//! clock.
+//! It reads the monitoring port of any NATS server. It is effectively a separate program in the
+//! same binary: it is independent of the broker's components, and no shard runs in its process. Its
+//! threads may therefore block and read the clock.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | `request` | the arguments of the command line |
-//! | `fetch` | the thread that reads pages |
-//! | `sample` | the fields of the pages |
+//! | `request` | the command-line arguments |
+//! | `fetch` | the thread that polls the monitoring pages |
+//! | `sample` | the fields of those pages |
 //! | `names` | the threads that look up host names |
 //! | `state` | rates, rows and their order |
 //! | `streams`, `replicas` | the list of streams and consumers; leaders and replicas |
-//! | `troubles` | the troubles and the flush times of the whole cluster |
+//! | `troubles` | the alerts and fsync times of the whole cluster |
 //! | `edges` | the list of leaf nodes and gateways |
 //! | `history` | the traffic of the session, as sparklines |
-//! | `summary`, `table`, `figure` | lines, cells and numbers as text |
+//! | `summary`, `table`, `figure` | formatting of lines, cells and numbers |
 //! | `snapshot` | the text that `-o` writes |
-//! | `input`, `draw`, `screen` | keys, the screen, and the loop between them |
+//! | `input`, `draw`, `screen` | key handling, rendering, and the event loop |
 
 mod draw;
 mod edges;
@@ -103,7 +103,7 @@ fn write(mut state: State, fetcher: &Fetcher, rounds: u32, output: &Output) -> R
         let text = snapshot::text(&state, output.delimiter.as_deref(), round);
         let written = file.write_all(text.as_bytes()).and_then(|()| file.flush());
         match written {
-            // The reader has ended, as `head` does.
+            // The reader closed the pipe, as `head` does.
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => return Ok(()),
             written => written.map_err(|error| format!("cannot write: {error}"))?,
         }

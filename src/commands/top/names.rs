@@ -1,8 +1,8 @@
-//! Host names of addresses, looked up by threads: a name server may take seconds to answer.
+//! Reverse DNS lookups on worker threads, because a name server may take seconds to respond.
 //!
-//! - Each address is looked up once, whatever the outcome, and [`NAMES_MAX`] addresses at most. The
-//!   others stay numbers.
-//! - The owner of an address chooses its name, so the name is made printable.
+//! - Each address is looked up once, whatever the outcome, up to [`NAMES_MAX`] addresses. The rest
+//!   stay numeric.
+//! - An address's owner controls its name, so names are sanitized for the terminal.
 
 use super::sample::printable;
 use super::state::State;
@@ -12,26 +12,26 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 use std::time::Duration;
 
-/// A look-up that hangs delays only the addresses of its thread.
+/// Number of lookup threads. A lookup that hangs delays only the addresses assigned to its thread.
 const WORKERS: usize = 8;
 const NAMES_MAX: usize = 100_000;
-/// How long a snapshot waits for the next name.
+/// How long a snapshot waits for each further name.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 type LookUp = fn(&IpAddr) -> Option<String>;
 type Answer = (IpAddr, Option<String>);
 
-/// Threads start with the first look-up.
+/// The resolver pool. Its threads are started on demand.
 #[derive(Debug)]
 pub(super) struct Names {
     resolver: LookUp,
     workers: Vec<Sender<IpAddr>>,
     answers: Receiver<Answer>,
-    /// For new workers.
+    /// Cloned for each new worker.
     answer_sender: Sender<Answer>,
     /// Every address that has been sent to a worker.
     known: HashSet<IpAddr>,
-    /// Look-ups without an answer so far.
+    /// The number of lookups in flight.
     pending: usize,
 }
 
@@ -52,7 +52,7 @@ impl Names {
         }
     }
 
-    /// Gives new names to the state. Returns whether there were any.
+    /// Moves newly resolved names into `state`. Returns whether there were any.
     pub(super) fn update(&mut self, state: &mut State) -> bool {
         let mut names = Vec::new();
         while let Ok(answer) = self.answers.try_recv() {
@@ -78,7 +78,7 @@ impl Names {
         state.add_host_names(names);
     }
 
-    /// Starts to look up the addresses that are new.
+    /// Starts lookups for addresses that have not been seen before.
     pub(super) fn look_up(&mut self, state: &State) {
         for row in state.rows() {
             let Ok(address) = row.connection.ip.parse() else {
@@ -90,7 +90,7 @@ impl Names {
             if self.workers.len() < WORKERS {
                 self.workers.extend(self.worker());
             }
-            // Without any thread, addresses stay numbers.
+            // If no thread could be started, addresses stay numeric.
             let Some(worker) = self.known.len().checked_rem(self.workers.len()) else {
                 return;
             };

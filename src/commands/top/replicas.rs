@@ -1,9 +1,9 @@
-//! The leader and the replicas of a stream or of the catalog, as `/jsz` shows them. Pure.
+//! The leader and replicas of a stream or of the meta group, as reported by `/jsz`. No I/O.
 
 use super::sample::{list, text};
 use serde::Deserialize;
 
-/// `cluster` of a stream, or `meta_cluster`.
+/// A Raft group: a stream's `cluster` field, or `meta_cluster`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Group {
@@ -30,13 +30,14 @@ impl Group {
         }
     }
 
-    /// The entries that the slowest replica lacks. `server` knows them only if it leads.
+    /// Returns the lag of the slowest replica, in entries. `server` knows it only if it is the
+    /// leader.
     pub(super) fn lag(&self, server: &str) -> Option<u64> {
         let lags = self.replicas.iter().map(|one| one.lag);
         lags.max().filter(|_| self.leader == server)
     }
 
-    /// The names of the servers that are down.
+    /// Returns the comma-separated names of the offline servers.
     pub(super) fn missing(&self) -> String {
         let offline = self.replicas.iter().filter(|one| one.offline);
         offline.map(|one| &*one.name).collect::<Vec<_>>().join(",")

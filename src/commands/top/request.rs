@@ -1,7 +1,7 @@
-//! The arguments of `trunkline top`. Pure.
+//! Parses the arguments of `trunkline top`. No I/O.
 //!
-//! The flags are those of nats-top, in Go's style: `-sort bytes_to` and `--sort=bytes_to` are the
-//! same.
+//! The flags are those of nats-top, in Go's style: `-sort bytes_to` and `--sort=bytes_to` are
+//! equivalent.
 
 use super::state::{LIMIT_MAX, Options, SortKey};
 use crate::description::{Description, one_of, operand, option, switch};
@@ -15,33 +15,34 @@ pub(super) struct Request {
     pub(super) source: Source,
     pub(super) options: Options,
     pub(super) every: Duration,
-    /// Stop after so many refreshes. `None` is never, but for a file it is 1.
+    /// The number of refreshes after which to stop. `None` means unlimited on the screen, and 1 for
+    /// a file.
     pub(super) rounds: Option<u32>,
     pub(super) output: Option<Output>,
 }
 
-/// The monitoring port, and how to speak TLS with it.
+/// The monitoring port's URL and TLS settings.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Source {
-    /// `http://127.0.0.1:8222`, without a slash at its end.
+    /// The base URL without a trailing slash, such as `http://127.0.0.1:8222`.
     pub(super) base: String,
     pub(super) authorities: Option<PathBuf>,
     pub(super) certificate: Option<PathBuf>,
     pub(super) key: Option<PathBuf>,
-    /// Accept every certificate of the server.
+    /// Whether to skip verification of the server's certificate.
     pub(super) is_unverified: bool,
 }
 
 /// Where to write snapshots instead of showing them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Output {
-    /// `None` is standard output.
+    /// `None` means standard output.
     pub(super) path: Option<PathBuf>,
-    /// The text between two cells. `None` aligns the cells instead.
+    /// The cell delimiter. With `None`, cells are aligned instead.
     pub(super) delimiter: Option<String>,
 }
 
-/// Why `top` does not run.
+/// The reason that parsing produced no `Request`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     /// The user asked for help or for the version.
@@ -93,7 +94,7 @@ pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
         path: (path != "-").then(|| PathBuf::from(path)),
         delimiter: matches.get_one("l").cloned(),
     });
-    // As in nats-top, 0 and negative numbers mean never.
+    // As in nats-top, 0 and negative numbers mean no limit.
     let rounds: Option<i32> = matches.get_one("r").copied();
     let rounds = rounds.and_then(|rounds| u32::try_from(rounds).ok());
     let rounds = rounds.filter(|rounds| *rounds > 0);
@@ -107,9 +108,9 @@ pub(super) fn parse(words: &[String]) -> Result<Request, Refusal> {
     })
 }
 
-/// nats-top's default.
+/// The default row limit, as in nats-top.
 const LIMIT: u32 = 1024;
-/// The usual monitoring port.
+/// The default monitoring port.
 const PORT: u16 = 8222;
 
 pub(crate) const DESCRIPTION: Description = Description {
@@ -204,7 +205,8 @@ fn arguments() -> Vec<Arg> {
     ]
 }
 
-/// Clap wants one dash before a letter and two before a word. Go accepts both for both.
+/// Normalizes a flag's dashes. clap requires one dash before a letter and two before a word, while
+/// Go accepts either for both.
 fn with_claps_dashes(word: &str) -> String {
     let Some(flag) = word.strip_prefix("--").or_else(|| word.strip_prefix('-')) else {
         return word.to_owned();
@@ -232,7 +234,7 @@ fn seconds(text: &str) -> Result<f64, String> {
 
 const SECONDS: std::ops::RangeInclusive<f64> = 0.1..=3600.0;
 
-/// The URL, or one made of `-s`, `-m` and `-ms`.
+/// Returns the base URL: either the URL argument, or one built from `-s`, `-m` and `-ms`.
 fn base(matches: &ArgMatches) -> Result<String, Refusal> {
     if let Some(url) = matches.get_one::<String>("url") {
         return base_of_url(url);
@@ -290,7 +292,8 @@ fn base_of_url(url: &str) -> Result<String, Refusal> {
     Ok(format!("{whole}:{PORT}"))
 }
 
-/// Quotes and line ends have other meanings in a table, so they cannot separate its cells.
+/// Validates a delimiter. Quotes and newlines are not allowed, because they have other meanings in
+/// the output.
 fn delimiter(text: &str) -> Result<String, &'static str> {
     if text.is_empty() || text.contains(['"', '\n', '\r']) {
         Err("expected a text without quotes and line ends, such as , or ;")

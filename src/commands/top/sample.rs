@@ -1,15 +1,16 @@
-//! One reading of `/varz`, and of the pages of one list: the fields that are shown. Pure.
+//! One sample of `/varz` and of the pages for the current list, reduced to the fields that are
+//! shown. No I/O.
 //!
-//! - Every field may be missing, because old servers have fewer.
-//! - Clients choose their names, languages and versions. Such text is made printable here, so that
-//!   a client cannot send commands to the operator's terminal.
+//! - Every field is optional, because older servers report fewer.
+//! - Clients choose their own names, languages and versions. Such text is sanitized here, so that a
+//!   client cannot inject escape sequences into the operator's terminal.
 
 use super::edges::Edges;
 use super::streams::Streams;
 use serde::{Deserialize, Deserializer};
 use std::time::Duration;
 
-/// The pages, and when they were read. Only one of the lists is filled.
+/// The fetched pages and their timestamp. Only one of the lists is populated.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Sample {
     /// The time since `top` started.
@@ -48,7 +49,7 @@ pub(super) struct Server {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Connections {
-    /// The number of all connections. The list may have fewer.
+    /// The total number of connections. The list may be truncated.
     pub(super) total: u64,
     #[serde(rename = "connections", deserialize_with = "list")]
     pub(super) list: Vec<Connection>,
@@ -86,7 +87,7 @@ pub(super) struct Connection {
 }
 
 impl Connection {
-    /// The readable name of the account, if it has one.
+    /// Returns the account's name tag if it has one, or else its name.
     pub(super) fn account(&self) -> &str {
         if self.name_tag.is_empty() {
             &self.account
@@ -96,7 +97,7 @@ impl Connection {
     }
 }
 
-/// Sums since a server or a connection began. "In" is what the server received.
+/// Cumulative counters of a server or a connection. "In" means received by the server.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Traffic {
@@ -116,15 +117,15 @@ pub(super) fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<St
     Ok(texts.into_iter().map(printable).collect())
 }
 
-/// Go writes `null` for an empty list.
+/// Deserializes a list that may be `null`, which is how Go encodes an empty one.
 pub(super) fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     deserializer: D,
 ) -> Result<Vec<T>, D::Error> {
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
-/// Text without control characters, and without Unicode's invisible ones: some reverse the text
-/// that follows them, and so can hide or forge it.
+/// Replaces control characters and invisible Unicode characters with `?`. Some of the latter
+/// reverse the text that follows them, and so can hide or spoof it.
 pub(super) fn printable(text: String) -> String {
     let is_harmful = |c: char| {
         c.is_control()

@@ -1,6 +1,6 @@
-//! The live view: a loop that shows samples and handles keys.
+//! The live view: an event loop that displays samples and handles keys.
 //!
-//! It draws only after a change. It restores the terminal at its end, also after a panic or a
+//! It redraws only after a change. The terminal is restored on exit, including after a panic or a
 //! signal.
 
 use super::draw;
@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// The longest delay of a sample or a signal.
+/// Poll timeout, which bounds the delay before a sample or a signal is noticed.
 const POLL_EVERY: Duration = Duration::from_millis(100);
 
 /// Shows the server until the user quits, or for `rounds` samples.
@@ -28,7 +28,7 @@ pub(super) fn show(state: State, fetcher: &Fetcher, rounds: Option<u32>) -> Resu
     for signal in [SIGINT, SIGTERM, SIGHUP] {
         signal_hook::flag::register(signal, Arc::clone(&is_stopped)).map_err(failed)?;
     }
-    // A terminal that is gone is no terminal any more.
+    // Check this up front, because `is_terminal` returns false once the terminal has hung up.
     let reads_stdin = io::stdin().is_terminal();
     let mut terminal = ratatui::try_init().map_err(failed)?;
     let mut view = View {
@@ -40,8 +40,8 @@ pub(super) fn show(state: State, fetcher: &Fetcher, rounds: Option<u32>) -> Resu
     };
     let ended = view.run(&mut terminal, fetcher, &is_stopped);
     if reads_stdin && !io::stdin().is_terminal() {
-        // The terminal is gone: nothing can be restored, and a `DefaultTerminal` that is dropped
-        // panics because it cannot say so.
+        // The terminal has hung up, so nothing can be restored. Dropping a `DefaultTerminal` would
+        // panic when it fails to print its error.
         std::mem::forget(terminal);
         return Ok(());
     }
@@ -53,9 +53,9 @@ struct View {
     state: State,
     input: Input,
     names: Names,
-    /// Samples that are left to be shown.
+    /// The number of samples left to show.
     rounds: Option<u32>,
-    /// Keys come from the standard input. Otherwise `crossterm` opens the terminal itself.
+    /// Whether keys come from standard input. Otherwise `crossterm` opens the terminal itself.
     reads_stdin: bool,
 }
 
@@ -67,7 +67,7 @@ impl View {
         is_stopped: &AtomicBool,
     ) -> io::Result<()> {
         let mut is_stale = true;
-        // One read of the terminal may bring several keys. After one, do not wait for the next.
+        // One read from the terminal may return several keys, so do not wait after an event.
         let mut wait = POLL_EVERY;
         let mut awaited = PollFlags::IN;
         while !is_stopped.load(Ordering::Relaxed) {
@@ -105,8 +105,8 @@ impl View {
                 wait = Duration::ZERO;
             }
             let has_event = event::poll(wait)?;
-            // `crossterm` reads a key that came with a resize only with the next key: until then,
-            // the terminal would be ready all the time.
+            // `crossterm` reads a key that arrived with a resize only when the next key arrives.
+            // Until then the terminal stays readable, so stop polling for input to avoid spinning.
             awaited = if ready.contains(PollFlags::IN) && !has_event {
                 PollFlags::empty()
             } else {
@@ -121,7 +121,7 @@ impl View {
                 continue;
             }
             is_stale = true;
-            // After a resize, drawing is enough.
+            // A resize only needs a redraw.
             if let Event::Key(key) = event::read()?
                 && key.kind != KeyEventKind::Release
             {
@@ -138,8 +138,8 @@ impl View {
     }
 }
 
-/// Waits for what is `awaited` from the terminal, for its end, or for a signal, `wait` at most.
-/// `crossterm` would read from a terminal that is gone for ever, and nothing could stop that.
+/// Polls the terminal for `awaited` events, a hangup or a signal, for at most `wait`. Left to
+/// itself, `crossterm` would read from a hung-up terminal forever, with no way to stop it.
 fn poll_terminal(awaited: PollFlags, wait: Duration) -> io::Result<PollFlags> {
     let stdin = io::stdin();
     let mut terminal = [PollFd::new(&stdin, awaited)];

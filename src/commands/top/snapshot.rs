@@ -1,17 +1,17 @@
-//! The text that `-o` writes. Pure.
+//! Formats the snapshots that `-o` writes. No I/O.
 //!
-//! - For people: the server, and a table with aligned columns.
-//! - For programs, with a delimiter (`-l`): only the table, with the number of the
-//!   snapshot first. Numbers have all digits. A cell with the delimiter, a quote or a line end is
-//!   quoted, as in RFC 4180. A text that a spreadsheet would take for a formula gets a `'` in
-//!   front.
+//! - For humans: the server summary, and a table with aligned columns.
+//! - For programs, with a delimiter (`-l`): only the table, with the snapshot number in the first
+//!   column. Numbers have all digits. A cell that contains the delimiter, a quote or a newline is
+//!   quoted as in RFC 4180. Text that a spreadsheet would interpret as a formula is prefixed with
+//!   `'`.
 
 use super::state::State;
 use super::summary;
 use super::table::Table;
 use std::borrow::Cow;
 
-/// The text of one snapshot. The first `round` is 0.
+/// Formats one snapshot. `round` starts at 0.
 pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String {
     let table = Table::of(state);
     let mut text = String::new();
@@ -55,7 +55,8 @@ pub(super) fn text(state: &State, delimiter: Option<&str>, round: u32) -> String
     text
 }
 
-/// Clients choose their names, and spreadsheets run a cell that begins with one of these signs.
+/// Prevents formula injection. Clients choose their own names, and spreadsheets evaluate a cell
+/// that starts with one of these characters.
 fn without_formula(text: &str) -> Cow<'_, str> {
     const SIGNS: [char; 8] = ['=', '+', '-', '@', '＝', '＋', '－', '＠'];
     if text.trim_start().starts_with(SIGNS) {
@@ -66,7 +67,8 @@ fn without_formula(text: &str) -> Cow<'_, str> {
 }
 
 fn delimited(cells: &[impl AsRef<str>], delimiter: &str) -> String {
-    // A part of a long delimiter at the edge of a cell would move the border between two cells.
+    // Quote on any character of the delimiter: part of a multi-character delimiter at the edge of a
+    // cell would shift the cell boundary.
     let is_special = |one: char| matches!(one, '"' | '\n' | '\r') || delimiter.contains(one);
     let quoted = |cell: &str| {
         if !cell.contains(is_special) {
@@ -86,7 +88,7 @@ pub(super) mod tests {
     use crate::top::state::tests::options;
     use std::time::Duration;
 
-    /// After two samples.
+    /// Returns a state that has received two samples.
     pub(in crate::top) fn state() -> State {
         let every = Duration::from_secs(2);
         let mut state = State::new("http://127.0.0.1:8222".to_owned(), options(), every);

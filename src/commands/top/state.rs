@@ -1,7 +1,7 @@
-//! The state of the view: the last sample, the rates since the sample before, the options. Pure.
+//! The view's state: the last sample, the rates since the previous sample, and the options. No I/O.
 //!
-//! The server sorts the connections before it cuts the list, so that the first of many thousands
-//! are seen. Servers do not know rates: connections are sorted by rate here.
+//! The server sorts the connections before truncating the list, so the top ones among many
+//! thousands are shown. Servers do not track rates, so sorting by rate happens here.
 
 use super::edges::{EdgeRow, Edges};
 use super::figure::as_float;
@@ -19,29 +19,29 @@ use trunkline_base::cold::SortCold;
 pub(super) struct Options {
     pub(super) sort: SortKey,
     pub(super) is_reversed: bool,
-    /// The length of the list that the server sends.
+    /// The maximum number of rows to request from the server.
     pub(super) limit: u32,
-    /// Bytes with all digits.
+    /// Show byte counts with all digits.
     pub(super) raw_bytes: bool,
-    /// Messages and subscriptions with all digits, for programs that read them.
+    /// Show message and subscription counts with all digits, for machine-readable output.
     pub(super) raw_counts: bool,
     pub(super) with_subscriptions: bool,
-    /// Streams and consumers instead of connections.
+    /// Show streams and consumers instead of connections.
     pub(super) with_streams: bool,
-    /// Leaf nodes and gateways instead of connections.
+    /// Show leaf nodes and gateways instead of connections.
     pub(super) with_edges: bool,
-    /// Host names instead of addresses, where there is one.
+    /// Show host names instead of addresses, where known.
     pub(super) with_names: bool,
-    /// Traffic per second instead of the sum since the connection began.
+    /// Show traffic per second instead of totals since the connection was opened.
     pub(super) as_rates: bool,
-    /// Sparklines of the last refreshes instead of the whole session.
+    /// Limit the sparklines to the last refreshes instead of the whole session.
     pub(super) recent_only: bool,
 }
 
-/// The greatest `limit`: each refresh lays out the whole list.
+/// Maximum `limit`, since each refresh lays out the whole list.
 pub(super) const LIMIT_MAX: u32 = 100_000;
 
-/// The order of connections, with nats-top's names where it has them.
+/// The sort order of connections, using nats-top's names where it has them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SortKey {
     Cid,
@@ -98,10 +98,10 @@ impl SortKey {
         Self::ALL.into_iter().find(|key| key.name() == name)
     }
 
-    /// The order that the server is asked for.
+    /// Returns the sort order to request from the server.
     pub(super) fn of_server(self) -> &'static str {
         match self {
-            // The connections that were active last are the likeliest to be active now.
+            // The most recently active connections are the likeliest to be active now.
             SortKey::Rate => SortKey::Last.name(),
             key => key.name(),
         }
@@ -118,7 +118,8 @@ pub(super) struct Rates {
 }
 
 impl Rates {
-    /// `None` if no time has passed, or if a count is smaller than before: then it began anew.
+    /// Computes the rates between two samples. Returns `None` if no time has passed, or if a
+    /// counter decreased, which means that it was reset.
     fn between(before: Traffic, after: Traffic, passed: Duration) -> Option<Rates> {
         let seconds = passed.as_secs_f64();
         let per_second = |before: u64, after: u64| {
@@ -138,7 +139,7 @@ impl Rates {
     }
 }
 
-/// A line of the table.
+/// A row of the connection table.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Row {
     pub(super) connection: Connection,
@@ -164,18 +165,18 @@ pub(super) struct State {
     pub(super) options: Options,
     server: Option<Server>,
     at: Duration,
-    /// Rates are the differences to these counters.
+    /// The baseline from which rates are computed.
     before: Option<Counts>,
     rates: Option<Rates>,
     pub(super) history: History,
     connections_total: u64,
     rows: Vec<Row>,
-    /// Without its lines, which are in `stream_rows`.
+    /// The `/jsz` totals. The rows have been moved to `stream_rows`.
     stream_totals: Streams,
     stream_rows: Vec<StreamRow>,
     edges: Edges,
     host_names: HashMap<IpAddr, Rc<str>>,
-    /// Why the last request failed.
+    /// The error of the last request, if it failed.
     fault: Option<String>,
 }
 
@@ -200,7 +201,7 @@ impl State {
         }
     }
 
-    /// Shows the answer of the server.
+    /// Applies a new sample.
     pub(super) fn update(&mut self, sample: Sample) {
         let Sample {
             at,
@@ -209,12 +210,12 @@ impl State {
             mut streams,
             mut edges,
         } = sample;
-        // A key asks for a sample at once. It may come right after the last one: then rates are
-        // still the differences to the sample before that.
+        // A key press triggers an immediate sample, which may come right after the last one. In
+        // that case, keep the older baseline for the rates.
         if at.saturating_sub(self.at) >= RATE_SPAN_MIN {
             self.before = self.counts();
         }
-        // Another server at the same address counts from zero, and numbers its connections anew.
+        // A different server at the same address counts from zero and reuses connection ids.
         self.before
             .take_if(|before| before.server_id != server.server_id);
         let before = self.before.as_ref();
@@ -272,7 +273,7 @@ impl State {
     fn counts(&self) -> Option<Counts> {
         let server = self.server.as_ref()?;
         let identified = |row: &Row| (row.connection.cid, row.connection.traffic);
-        // Links have their numbers from the same sequence.
+        // Links get their ids from the same sequence as connections.
         let links = self.edges.rows.iter().filter_map(EdgeRow::traffic);
         Some(Counts {
             at: self.at,
@@ -283,7 +284,7 @@ impl State {
         })
     }
 
-    /// Shows that the server does not answer. Its last figures stay on the screen.
+    /// Records a failed request. The last values stay on the screen.
     pub(super) fn fail(&mut self, why: String) {
         self.fault = Some(why);
     }
@@ -325,7 +326,7 @@ impl State {
         &self.edges
     }
 
-    /// The number of lines in the table.
+    /// The number of rows in the current table.
     pub(super) fn line_count(&self) -> usize {
         match self.options.with_streams {
             _ if self.options.with_edges => self.edges.rows.len(),
@@ -347,7 +348,7 @@ fn host_name(names: &HashMap<IpAddr, Rc<str>>, connection: &Connection) -> Optio
     names.get(&address).cloned()
 }
 
-/// Differences over less time are not meaningful. `-d` cannot be as short.
+/// Minimum interval for computing meaningful rates. `-d` cannot be set this low.
 const RATE_SPAN_MIN: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
@@ -468,7 +469,7 @@ pub(super) mod tests {
         assert_eq!(state.fault(), None);
         state.fail("gone".to_owned());
         assert_eq!(state.rows().len(), 1);
-        // The rate is over the whole time without an answer.
+        // The rate covers the whole outage.
         state.update(sample(11, "NA", 200, &[(5, 60)]));
         assert_eq!(state.rates().unwrap().in_msgs, 10.0);
     }

@@ -1,4 +1,4 @@
-//! Streams and consumers: the fields of `/jsz` that are shown, and their table. Pure.
+//! The table of streams and consumers, and the fields of `/jsz` that it shows. No I/O.
 
 use super::figure;
 use super::replicas::Group;
@@ -14,19 +14,20 @@ use trunkline_base::cold::SortCold;
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 pub(super) struct Streams {
-    /// The server has no JetStream.
+    /// Whether JetStream is disabled on the server.
     pub(super) disabled: bool,
     #[serde(rename = "streams")]
     pub(super) count: u64,
     pub(super) consumers: u64,
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    /// In a cluster.
+    /// The meta group, if the server is clustered.
     #[serde(rename = "meta_cluster")]
     pub(super) catalog: Option<Group>,
     #[serde(rename = "account_details", deserialize_with = "list")]
     accounts: Vec<Account>,
-    /// Of the whole cluster, the worst first. Those of rows leave with [`Streams::take_rows`].
+    /// The alerts of the whole cluster, worst first. [`Streams::take_rows`] moves out those that
+    /// belong to a row.
     #[serde(skip)]
     pub(super) troubles: Vec<Trouble>,
     #[serde(skip)]
@@ -36,7 +37,7 @@ pub(super) struct Streams {
 #[derive(Clone, Debug, Default, PartialEq, Deserialize)]
 #[serde(default)]
 struct Account {
-    /// In operator mode its key, which is unique and which troubles name.
+    /// The account id. In operator mode this is its key, which is unique and which alerts refer to.
     #[serde(rename = "id", deserialize_with = "printed")]
     name: String,
     #[serde(rename = "stream_detail", deserialize_with = "list")]
@@ -52,7 +53,7 @@ struct Stream {
     cluster: Option<Group>,
     #[serde(rename = "consumer_detail", deserialize_with = "list")]
     consumers: Vec<Consumer>,
-    /// By consumer. The stream's own has an empty name. nats-server tells none.
+    /// Alerts by consumer name. The stream's own alert has an empty name. nats-server reports none.
     troubles: HashMap<String, Trouble>,
     ledger: Option<Ledger>,
     consumer_ledgers: HashMap<String, Ledger>,
@@ -102,20 +103,20 @@ struct Delivered {
     consumer_seq: u64,
 }
 
-/// Names a line between two samples: account, stream and consumer.
+/// Identifies a row across samples: account, stream and consumer.
 type Key = [String; 3];
 
-/// What has moved through each stream and consumer.
+/// The cumulative message count of each stream and consumer.
 pub(super) type Moved = HashMap<Key, u64>;
 
-/// A line of the table: a stream, or one of its consumers.
+/// A row of the table: a stream, or one of its consumers.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct StreamRow {
-    /// The consumer is empty for a stream.
+    /// For a stream, the consumer name is empty.
     key: Key,
     /// Messages that the stream has stored, or the consumer has delivered, since it was created.
     moved: u64,
-    /// The same per second, from the second sample on.
+    /// The rate of `moved` per second, known from the second sample on.
     rate: Option<f64>,
     messages: Option<u64>,
     bytes: Option<u64>,
@@ -137,8 +138,8 @@ impl Streams {
         }
     }
 
-    /// Takes out the lines, by account and name: each stream, then its consumers. `server` is the
-    /// name of the server that has answered.
+    /// Extracts the rows: each stream followed by its consumers, ordered by alert severity, and
+    /// then by account and name. `server` is the name of the server that responded.
     pub(super) fn take_rows(&mut self, server: &str) -> Vec<StreamRow> {
         let mut rows = Vec::new();
         for account in std::mem::take(&mut self.accounts) {
@@ -174,7 +175,7 @@ impl Streams {
         }
         // nats-server lists streams in random order.
         rows.sort_cold_by(|left, right| left.key.cmp(&right.key));
-        // The worst trouble of a row comes last, and stays.
+        // Apply the worst alert of a row last, so that it wins.
         self.troubles.reverse();
         self.troubles.retain(|trouble| {
             let key = trouble.key();
@@ -200,7 +201,7 @@ impl Streams {
 }
 
 impl StreamRow {
-    /// The worst trouble comes first.
+    /// A sort key that puts the worst alert first.
     fn rank(&self) -> u8 {
         match &self.trouble {
             Some(trouble) if trouble.level == "critical" => 0,
@@ -213,8 +214,8 @@ impl StreamRow {
         (self.key.clone(), self.moved)
     }
 
-    /// Compares the line with what had moved `seconds` before. A smaller number means that the
-    /// stream or consumer is a new one.
+    /// Computes the rate from the counts of `seconds` ago. A lower count means that the stream or
+    /// consumer was recreated.
     pub(super) fn set_rate(&mut self, before: &Moved, seconds: f64) {
         let before = before.get(&self.key);
         let moved = before.and_then(|before| self.moved.checked_sub(*before));
@@ -224,7 +225,7 @@ impl StreamRow {
     }
 }
 
-/// What only the other kind of line has is empty.
+/// Formats a count, or an empty cell if the column does not apply to this kind of row.
 fn count(of: Option<u64>, options: &Options) -> String {
     of.map_or_else(String::new, |count| {
         figure::count(count, options.raw_counts)
@@ -270,7 +271,7 @@ const IN_CLUSTER: &[Column<StreamRow>] = &[
     }),
 ];
 
-/// New columns come last, because programs read the others by their places.
+/// New columns go last, because programs read the existing ones by position.
 const OF_LEDGER: &[Column<StreamRow>] =
     &[number("LOST", 5, |row, options| count(row.lost, options))];
 

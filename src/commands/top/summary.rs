@@ -1,10 +1,10 @@
-//! The server in some lines of text, in nats-top's form. Pure.
+//! The summary lines above the table, in nats-top's format. No I/O.
 
 use super::figure;
 use super::state::{Options, Rates, State};
 use super::troubles;
 
-/// The server and its traffic. Nothing before its first answer.
+/// Formats the server's status and traffic. Empty before the first sample.
 pub(super) fn server(state: &State) -> Vec<String> {
     let Some(server) = state.server() else {
         return Vec::new();
@@ -57,12 +57,13 @@ pub(super) fn server(state: &State) -> Vec<String> {
     ]
 }
 
-/// The line between the server and its list. It is empty unless troubles have no row.
+/// Formats the line between the summary and the table, which lists the alerts that belong to no
+/// row.
 pub(super) fn further_troubles(state: &State) -> String {
     troubles::line(&state.stream_totals().troubles)
 }
 
-/// What the table lists.
+/// Formats the heading of the current table.
 pub(super) fn list(state: &State) -> String {
     match state.options.with_streams {
         _ if state.options.with_edges => edges(state),
@@ -102,7 +103,7 @@ fn streams(state: &State) -> String {
     line + &troubles::flush_times(&totals.disks)
 }
 
-/// How many connections there are, and how many of them are in the table.
+/// Formats the total number of connections, and how many of them are shown.
 fn connections(state: &State) -> String {
     let total = state.connections_total();
     match u64::try_from(state.rows().len()) {

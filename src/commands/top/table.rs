@@ -1,25 +1,25 @@
-//! Tables of connections and of other things: columns, cells, widths. Pure.
+//! Table layout: columns, cells and widths. No I/O.
 //!
-//! A column is as wide as its widest cell, up to a limit. A narrow screen shows fewer columns, but
-//! all digits of those: half a number would be a wrong number.
+//! A column is as wide as its widest cell, up to a limit. A narrow screen drops whole columns
+//! instead of truncating numbers, because a truncated number would be wrong.
 
 use super::state::{Options, Rates, Row, State};
 use super::{edges, figure};
 use unicode_width::UnicodeWidthStr;
 
-/// A column for lines of the type `R`, and what makes the text of a cell.
+/// A column for rows of type `R`: its heading, and the function that formats a cell.
 pub(super) type Column<R> = (Heading, fn(&R, &Options) -> String);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Heading {
     pub(super) title: &'static str,
-    /// Aligned to the right.
+    /// Numbers are right-aligned.
     pub(super) is_number: bool,
-    /// On a screen, longer cells are cut.
+    /// On a screen, longer cells are truncated.
     width_max: usize,
-    /// A narrow screen leaves out the column with the greatest rank first.
+    /// A narrow screen drops the column with the highest rank first.
     rank: u8,
-    /// As wide as the other columns allow.
+    /// Whether the column takes whatever width the others leave.
     is_elastic: bool,
 }
 
@@ -70,7 +70,7 @@ const IDENTITY: &[Column<Row>] = &[
     }),
 ];
 
-/// Traffic since the connection began, and messages per second.
+/// Total traffic since the connection was opened, and messages per second.
 const TRAFFIC: &[Column<Row>] = &[
     number("MSGS_TO", 6, |row, options| {
         figure::count(row.connection.traffic.out_msgs, options.raw_counts)
@@ -128,7 +128,7 @@ const SUBSCRIPTIONS: Column<Row> = {
     (heading, cell)
 };
 
-/// For a rate before the second sample. No traffic is `0`.
+/// The placeholder for a rate before the second sample. A known rate of zero is shown as `0`.
 fn unknown() -> String {
     "-".to_owned()
 }
@@ -171,7 +171,7 @@ fn columns(options: &Options) -> Vec<Column<Row>> {
     columns
 }
 
-/// The cells as text: every line has one for every column.
+/// The formatted cells. Every row has one cell per column.
 #[derive(Debug)]
 pub(super) struct Table {
     pub(super) columns: Vec<Heading>,
@@ -179,7 +179,7 @@ pub(super) struct Table {
 }
 
 impl Table {
-    /// The table that the options ask for.
+    /// Builds the table that the options select.
     pub(super) fn of(state: &State) -> Table {
         let options = &state.options;
         match options.with_streams {
@@ -189,7 +189,7 @@ impl Table {
         }
     }
 
-    /// The connections.
+    /// Builds the table of connections.
     fn new(rows: &[Row], options: &Options) -> Table {
         Table::with(&columns(options), rows, options)
     }
@@ -202,7 +202,8 @@ impl Table {
         }
     }
 
-    /// The titles and the lines, padded and cut to `width`. Without a width, nothing is cut.
+    /// Returns the title line and the rows, padded and truncated to `width`. Without a width,
+    /// nothing is truncated.
     pub(super) fn aligned(&self, width: Option<usize>) -> (String, Vec<String>) {
         let mut widths = self.widths(width.is_some());
         if let Some(width) = width {
@@ -226,7 +227,7 @@ impl Table {
         self.columns.iter().enumerate().map(width_of).collect()
     }
 
-    /// Leaves out columns (`None`) until the others fit. The first column always stays.
+    /// Drops columns (sets them to `None`) until the rest fit. The first column always stays.
     fn fit(&self, widths: &mut [Option<usize>], width: usize) {
         let wanted = widths.to_vec();
         for (column, width) in self.columns.iter().zip(&mut *widths) {
@@ -283,7 +284,7 @@ fn taken(widths: &[Option<usize>]) -> usize {
 /// The space between two columns.
 const GAP: &str = "  ";
 
-/// At most `width` cells of a terminal wide. Text that was cut ends in `…`.
+/// Truncates `text` to at most `width` terminal cells. Truncated text ends in `…`.
 fn cut(text: &str, width: usize) -> String {
     if text.width() <= width {
         return text.to_owned();

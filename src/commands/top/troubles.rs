@@ -1,6 +1,7 @@
-//! The troubles and the flush times of the whole cluster, from the lists of the console. Pure.
+//! The alerts and fsync times of the whole cluster, from the console's lists. No I/O.
 //!
-//! Only a stream's leader knows most of its troubles. With these lists, each server shows the same.
+//! Most of a stream's alerts are known only to its leader. These lists let `top` show the same
+//! alerts whichever server it polls.
 
 use super::figure;
 use super::sample::{list, text};
@@ -8,7 +9,7 @@ use serde::Deserialize;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
 
-/// A list of the console.
+/// The response of one of the console's list endpoints.
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(bound = "T: Deserialize<'de>")]
 pub(super) struct Listed<T> {
@@ -24,7 +25,7 @@ pub(super) struct Trouble {
     pub(super) kind: String,
     #[serde(deserialize_with = "text")]
     about: String,
-    /// As `/jsz` names it.
+    /// The account id, as `/jsz` reports it.
     #[serde(deserialize_with = "text")]
     account: String,
     #[serde(deserialize_with = "text")]
@@ -51,18 +52,19 @@ struct Flushes {
 }
 
 impl Trouble {
-    /// Other notices are silenced troubles, or follow from a planned restart.
+    /// Whether to display the alert. Hidden notices are silenced alerts, or consequences of a
+    /// planned restart.
     pub(super) fn is_shown(&self) -> bool {
         self.level != "notice" || ["restart", "lame_duck"].contains(&&*self.kind)
     }
 
-    /// The account, the stream and the consumer that it is about.
+    /// Returns the account, stream and consumer that the alert concerns.
     pub(super) fn key(&self) -> [String; 3] {
         [&self.account, &self.stream, &self.consumer].map(String::clone)
     }
 }
 
-/// The troubles that no row of the table shows. Empty if there are none.
+/// Formats the alerts that no table row shows. Empty if there are none.
 pub(super) fn line(troubles: &[Trouble]) -> String {
     let shown = troubles.iter().map(|one| {
         let account = if one.account == "$G" {
@@ -85,7 +87,8 @@ pub(super) fn line(troubles: &[Trouble]) -> String {
     }
 }
 
-/// The mean and the longest flush of each server, the slowest first. Empty if none has written.
+/// Formats each server's mean and longest fsync time, slowest first. Empty if no server has written
+/// anything.
 pub(super) fn flush_times(disks: &[Disk]) -> String {
     let mut all: Vec<_> = disks
         .iter()
