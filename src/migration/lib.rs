@@ -1,23 +1,24 @@
-//! Converts a store of nats-server into one of ours, or back: `trunkline store import`, `store
-//! export` and `trunkline migrate`. An import also takes the files of nats-streaming-server. *In a
-//! process of its own.*
+//! Converts a nats-server store to a Trunkline store, or back: `trunkline store import`, `store
+//! export` and `trunkline migrate`. An import also accepts the files of nats-streaming-server. *In
+//! a process of its own.*
 //!
 //! | file | what it does |
 //! |---|---|
-//! | [`nats_server`] | the store of nats-server |
-//! | [`nats_mqtt`] | its streams for MQTT clients, which the two servers divide differently |
-//! | [`streaming_server`] | the store of nats-streaming-server |
-//! | `own` | reads and writes our logs |
-//! | `report` | the lines for the operator |
+//! | [`nats_server`] | nats-server's store format |
+//! | [`nats_mqtt`] | its MQTT streams, which the two servers organize differently |
+//! | [`streaming_server`] | nats-streaming-server's store format |
+//! | `own` | reads and writes Trunkline's logs |
+//! | `report` | output for the operator |
 //!
-//! One stream is copied at a time, and read again from its new files. Memory holds a block or a
-//! segment, and what a server would keep of that stream: its subjects and its consumers.
+//! Streams are copied one at a time, and each is verified by reading its new files back. Memory
+//! holds one block or segment, plus the state that a server would keep for the stream: its subjects
+//! and consumers.
 //!
 //! Invariants
-//! - The source is only read.
-//! - The new store gets its name in one step, when all of it is verified and durable.
+//! - The source is never modified.
+//! - The new store is renamed into place atomically, once all of it is verified and durable.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![forbid(unsafe_code)]
 
 pub mod nats_mqtt;
@@ -50,31 +51,31 @@ use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence};
 use trunkline_os::machine::capacity;
 
-/// A dry run reads a stream so often while a running server changes it.
+/// How many times a dry run tries to read a stream that a running server is changing.
 const LIVE_ATTEMPTS: usize = 3;
 
-/// What the report of each export ends with.
+/// The warning that ends the report of every export.
 const NOT_FOR_A_CLUSTER: &str = "WARNING: the new store is for a single nats-server. In a cluster, \
     nats-server DELETES ALL ITS STREAMS as orphans. To get a cluster, start nats-server without \
     `cluster`, run `nats backup account`, and restore that on a cluster with empty stores";
 
-/// What the operator has asked for.
+/// The operator's options for a conversion.
 #[derive(Debug, Default)]
 pub struct Transfer {
-    /// From our store to nats-server's.
+    /// Convert from Trunkline's format to nats-server's.
     pub is_export: bool,
     pub is_dry_run: bool,
     pub accepts_loss: bool,
     /// Each is `STREAM` or `ACCOUNT/STREAM`.
     pub skipped: Vec<String>,
     pub keys: StoreKeys,
-    /// The JetStream domain of the nats-server that is to find MQTT sessions, or empty.
+    /// The JetStream domain of the nats-server that will load the MQTT sessions, or empty.
     pub domain: String,
     /// The options of the nats-streaming-server whose files are read, if they are known.
     streaming: Option<Arc<Streaming>>,
-    /// Its `file_crc_poly`.
+    /// That server's `file_crc_poly`.
     crc_polynomial: Option<u32>,
-    /// None of its payloads is encrypted, whatever they look like.
+    /// Treat all of that server's payloads as unencrypted, even if they look encrypted.
     is_plain: bool,
 }
 
@@ -84,34 +85,36 @@ struct Entry {
     account: String,
     name: String,
     path: PathBuf,
-    /// The streams that it is made of, if the source does not have it as it is.
+    /// The source streams from which this one is assembled, if it has no direct counterpart in the
+    /// source.
     origins: Vec<Entry>,
 }
 
-/// One stream of a store.
+/// Reads one stream of a store.
 trait Reader {
-    /// Its end and its sources may be unknown before its messages are read.
+    /// The stream's metadata. Its last sequence and its sources may be unknown until `read` has
+    /// run.
     fn stream(&self) -> &PortableStream;
     fn read(&mut self, findings: &mut Findings, each: &mut EachMessage<'_>) -> Result<(), Failure>;
 }
 
-/// One new stream.
+/// Writes one new stream.
 trait Writer {
     fn add(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> Result<(), Failure>;
-    /// Returns its directory.
+    /// Completes the stream, and returns its directory.
     fn finish(&mut self, stream: &PortableStream) -> Result<PathBuf, Failure>;
 }
 
 #[derive(Debug)]
 enum Store {
-    /// With its directory `jetstream`.
+    /// Holds the path of the `jetstream` directory.
     Nats(PathBuf),
     Streaming(StreamingStore),
     Own(OwnStore),
 }
 
 impl Transfer {
-    /// Takes the flags that all three commands have. Returns the other words too.
+    /// Parses the flags common to all three commands, and also returns the remaining arguments.
     ///
     /// # Errors
     /// If a flag lacks its value.
@@ -150,7 +153,7 @@ impl Transfer {
         Ok((transfer, others))
     }
 
-    /// Takes the keys of a server, and how it serves NATS Streaming.
+    /// Takes the encryption keys and the NATS Streaming settings from a server's options.
     pub fn adopt(&mut self, options: &Options) {
         if let Some(jetstream) = &options.jetstream {
             self.keys = jetstream.keys.clone();
@@ -158,16 +161,16 @@ impl Transfer {
         self.streaming.clone_from(&options.streaming);
     }
 
-    /// Writes the streams of the `store_dir` `from` into a new store in `to`. `say` gets the lines
-    /// of the report. Returns `false` if a stream cannot move: then nothing is written.
+    /// Copies the streams of the `store_dir` `from` to a new store in `to`. `say` receives the
+    /// lines of the report. Returns `false`, and writes nothing, if any stream cannot be converted.
     ///
     /// # Errors
-    /// When it cannot do its work, with a text for the operator.
+    /// A message for the operator, if the conversion fails.
     pub fn copy(&self, from: &Path, to: &Path, say: &mut dyn FnMut(&str)) -> Result<bool, String> {
         if !self.is_export && is_streaming_store(from) {
             return self.import_channels(from, to, say);
         }
-        // The logs of both servers show the directory below `store_dir`.
+        // Both servers log the subdirectory of `store_dir`, so accept that path too.
         let absolute = std::path::absolute(from).map_err(failure(from))?;
         let is_store_itself = absolute.ends_with(STORE) && !from.join(STORE).exists();
         let from = absolute
@@ -187,7 +190,7 @@ impl Transfer {
         })
     }
 
-    /// The same within one `store_dir`. The old store stays beside the new one.
+    /// Converts a store in place, within one `store_dir`. The old store is kept beside the new one.
     ///
     /// # Errors
     /// As [`Transfer::copy`].
@@ -245,7 +248,7 @@ impl Transfer {
         }
     }
 
-    /// Converts the files of nats-streaming-server. The new store may stand beside them.
+    /// Converts the files of nats-streaming-server. The new store may be in the same directory.
     fn import_channels(
         &self,
         from: &Path,
@@ -295,7 +298,7 @@ impl Transfer {
         }
     }
 
-    /// `finish` gives the new store its name.
+    /// Runs the conversion. `finish` renames the new store into place.
     fn convert(
         &self,
         source: &Store,
@@ -340,7 +343,7 @@ impl Transfer {
         }
     }
 
-    /// The streams that are to move.
+    /// Lists the streams to convert.
     fn select(&self, source: &Store, say: &mut dyn FnMut(&str)) -> Result<Vec<Entry>, String> {
         let (mut entries, others) = match source {
             Store::Nats(root) => nats_server::reader::list(root)?,
@@ -375,7 +378,8 @@ impl Transfer {
         self.skipped.iter().any(|name| entry.is_named(name))
     }
 
-    /// Finds what is refused before the long work begins. Our own streams take long to open.
+    /// Finds unsupported configurations before the slow copy starts. Skipped for an export, because
+    /// Trunkline's streams are slow to open.
     fn check_configurations(
         &self,
         source: &Store,
@@ -434,7 +438,7 @@ impl Transfer {
         })
     }
 
-    /// Reads all streams, and writes nothing.
+    /// The dry run: reads all streams and writes nothing.
     fn try_all(
         &self,
         source: &Store,
@@ -482,7 +486,7 @@ impl Transfer {
         Ok(refused == 0)
     }
 
-    /// Returns the bytes of its messages, and the lines about it.
+    /// Copies one stream. Returns the total size of its messages, and its report lines.
     fn copy_stream(
         &self,
         source: &Store,
@@ -557,7 +561,7 @@ impl Transfer {
         Ok((tally.bytes, findings.lines(line)))
     }
 
-    /// Reads a new stream, and compares it with what its source has given.
+    /// Reads a new stream back, and compares it with what was read from the source.
     fn verify(
         &self,
         target: &Store,
@@ -589,7 +593,7 @@ impl Transfer {
         }
     }
 
-    /// `None` if the directory has no stream.
+    /// Opens a stream for reading. Returns `None` if the directory holds no stream.
     fn open<'a>(
         &'a self,
         store: &'a Store,
@@ -639,7 +643,7 @@ impl Store {
 }
 
 impl Entry {
-    /// The directories that it is read from.
+    /// The directories that the stream is read from.
     fn paths(&self) -> BTreeSet<&Path> {
         let all = std::iter::once(self).chain(&self.origins);
         all.map(|entry| entry.path.as_path()).collect()
@@ -650,7 +654,7 @@ impl Entry {
     }
 
     fn is_named(&self, name: &str) -> bool {
-        // A directory of nats-streaming-server has the name of its channel.
+        // nats-streaming-server names a directory after its channel.
         name == self.name
             || self.path.file_name() == Some(name.as_ref())
             || name.rsplit_once('/') == Some((&self.account, &self.name))

@@ -1,5 +1,5 @@
-//! Our store as the source or the target of a transfer. A stream is opened as by `store check`, so
-//! reading changes nothing.
+//! A Trunkline store as the source or target of a conversion. Streams are opened as in `store
+//! check`, so reading modifies nothing.
 
 use super::{EachMessage, Entry, Failure, Findings, Reader, Writer, failure, random};
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ impl OwnStore {
         self.directory.path()
     }
 
-    /// The streams, and what else is there.
+    /// Lists the streams, and the paths that are not streams.
     pub(super) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
         let listed = list_whole(&self.directory)?;
         let entries = listed.streams.into_iter().map(|found| Entry {

@@ -1,4 +1,4 @@
-//! What a transfer tells the operator: what it has found in a stream, and how far it is.
+//! A conversion's output for the operator: findings about each stream, and progress.
 #![allow(
     clippy::disallowed_types,
     reason = "no shard runs in the process of a transfer"
@@ -15,11 +15,11 @@ use std::time::Duration;
 
 const STATUS_EVERY: Duration = Duration::from_secs(5);
 
-/// What is changed or lost of one stream.
+/// The changes and losses found in one stream.
 #[derive(Debug, Default)]
 pub(super) struct Findings {
     pub(super) notes: Vec<String>,
-    /// The transfer itself has written the files.
+    /// The conversion itself wrote the files being read.
     pub(super) are_files_new: bool,
     accepts_loss: bool,
 }
@@ -39,7 +39,7 @@ impl Findings {
         }
     }
 
-    /// Notes damage. It ends the transfer, unless the operator accepts it.
+    /// Records damage. Returns an error unless the operator accepts data loss.
     pub(super) fn lose(&mut self, what: impl fmt::Display) -> Result<(), Failure> {
         if self.are_files_new {
             return Err(Failure::Target(format!("in its new files, {what}")));
@@ -58,7 +58,7 @@ impl Findings {
     }
 }
 
-/// How far a transfer is.
+/// The progress of a conversion.
 #[derive(Debug, Default)]
 pub(super) struct Status {
     position: Mutex<Position>,
@@ -67,14 +67,14 @@ pub(super) struct Status {
 
 #[derive(Debug, Default)]
 struct Position {
-    /// `None` after the last one.
+    /// The current stream, or `None` after the last one.
     stream: Option<String>,
     streams_begun: usize,
     step: &'static str,
 }
 
 impl Status {
-    /// While `work` takes long, a line goes to standard error from time to time.
+    /// Runs `work`, and periodically prints a progress line to standard error in the meantime.
     pub(super) fn show_during<T>(streams: usize, work: impl FnOnce(&Status) -> T) -> T {
         let status = &Status::default();
         let (running, end) = mpsc::channel::<()>();

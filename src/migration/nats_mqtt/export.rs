@@ -1,12 +1,12 @@
-//! The logs of an account's session stores, as the MQTT streams of nats-server. *In `trunkline
+//! Converts the logs of an account's session stores to nats-server's MQTT streams. *In `trunkline
 //! store export`.*
 //!
-//! Queued and retained messages keep their sequences. Each subscription of QoS 1 or 2 gets a
-//! consumer that stands where its queue begins, and has its messages in flight as pending ones.
+//! Queued and retained messages keep their sequences. Each QoS 1 or 2 subscription becomes a
+//! consumer that is positioned at the start of its queue, with its in-flight messages as pending.
 //!
-//! The messages of a further store follow those of the store before it, so a topic keeps its order.
-//! A consumer then stands behind the last message that its session is done with, and has all
-//! earlier ones that the session still needs as pending ones.
+//! With several session stores, the logs are concatenated, which preserves the order within a
+//! topic. A consumer is then positioned after the last message that its session has finished, and
+//! all earlier messages that the session still needs become pending.
 
 use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord};
 use serde_json::{Value, json};
@@ -28,34 +28,35 @@ use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
 const SECOND: u64 = 1_000_000_000;
 
-/// The defaults of nats-server. It lets the consumers of a session have 65,535 pending together.
+/// `ACK_WAIT` and `PENDING_MAX` are nats-server's defaults. It allows 65,535 pending messages
+/// across all consumers of a session.
 const ACK_WAIT: u64 = 30 * SECOND;
 const PENDING_MAX: usize = 1024;
 const PENDING_OF_SESSION_MAX: usize = 0xffff;
 
 type Each<'a, E> = dyn FnMut(Sequence, &NewMessage<'_>) -> Result<(), E> + 'a;
 
-/// Makes one of nats-server's five streams from the logs of the session stores.
+/// Builds one of nats-server's five MQTT streams from the logs of the session stores.
 #[derive(Debug)]
 pub(super) struct Export {
     part: Part,
-    /// The new stream. Its end and its consumers are known after [`Export::finish`].
+    /// The new stream. Its last sequence and its consumers are known after [`Export::finish`].
     pub(super) stream: PortableStream,
     layout: Layout,
-    /// For each log, the number that is added to its sequences.
+    /// The offset added to the sequences of each log.
     offsets: Vec<Sequence>,
-    /// The time of the last message.
+    /// The timestamp of the last message.
     time: u64,
     clients: Vec<Client>,
-    /// With several logs: the patterns of all readers, by their places in `readers`.
+    /// With several logs: the patterns of all readers, mapped to indexes in `readers`.
     patterns: Patterns,
-    /// The place of a client, and that of a reader among its own.
+    /// Pairs of a client index and a reader index within that client.
     readers: Vec<(usize, usize)>,
-    /// The clients that have each message in flight.
+    /// For each in-flight message, the indexes of the clients that it was sent to.
     in_flight: BTreeMap<Sequence, Vec<usize>>,
     domain: String,
     now: u64,
-    /// How often each kind of thing stays behind.
+    /// Counts of the items that cannot be exported, by description.
     left: BTreeMap<&'static str, u64>,
     /// Lines for the operator.
     pub(super) notes: Vec<String>,
@@ -75,16 +76,17 @@ struct Reader {
     pattern: Vec<u8>,
     qos: u8,
     config: Value,
-    /// Where its queue begins in each log.
+    /// The first sequence of the reader's queue in each log.
     starts: Vec<Sequence>,
     next: Sequence,
-    /// With several logs, it also has the needed messages from `next` on, until the end.
+    /// With several logs, this also collects the needed messages from `next` on, which `finish`
+    /// drops.
     pending: Vec<Sequence>,
 }
 
 impl Export {
-    /// `logs` has the first store first, and each with its stream. `domain` is that of
-    /// nats-server's JetStream, or empty. `now` is the time of day in nanoseconds.
+    /// `logs` pairs each store's log with its stream, starting with the first store. `domain` is
+    /// nats-server's JetStream domain, or empty. `now` is the wall-clock time in nanoseconds.
     pub(super) fn new(
         part: Part,
         (layout, logs): (Layout, &[(&Log, &PortableStream)]),
@@ -137,7 +139,7 @@ impl Export {
         own
     }
 
-    /// `parts` has the session as each log has it.
+    /// `parts` holds the session's state in each log.
     fn add_client(&mut self, session: &StoredSession, parts: &[Option<&StoredSession>]) {
         let any = |has: fn(&StoredSession) -> bool| parts.iter().flatten().any(|it| has(it));
         let id = String::from_utf8_lossy(session.client_id());
@@ -202,16 +204,16 @@ impl Export {
         self.clients.push(client);
     }
 
-    /// Whether the stream has messages of the log.
+    /// Whether this stream contains messages from the logs.
     pub(super) fn needs_messages(&self) -> bool {
         matches!(self.part, Part::Queued | Part::Retained)
     }
 
-    /// Takes a message of the log at `place`, whose store has this `index`, and passes it to `each`
-    /// if the stream is to have it.
+    /// Handles a message of the log at position `place`, whose store has the number `index`. Passes
+    /// it to `each` if it belongs in this stream.
     ///
     /// # Errors
-    /// Those of `each`.
+    /// Any error from `each`.
     pub(super) fn take<E>(
         &mut self,
         (place, index, log): (usize, u8, &Log),
@@ -279,7 +281,7 @@ impl Export {
                 }
             }
         }
-        // Times may not fall within a stream.
+        // Timestamps must not decrease within a stream.
         self.time = self.time.max(message.time);
         each(
             sequence,
@@ -291,10 +293,10 @@ impl Export {
         )
     }
 
-    /// Passes on the messages that stand for states, and completes the stream.
+    /// Emits the messages that encode session state, and completes the stream.
     ///
     /// # Errors
-    /// Those of `each`.
+    /// Any error from `each`.
     pub(super) fn finish<E>(&mut self, each: &mut Each<'_, E>) -> Result<(), E> {
         for client in std::mem::take(&mut self.clients) {
             match self.part {
@@ -352,7 +354,7 @@ impl Export {
         each(self.stream.last, &message)
     }
 
-    /// `pending` ascends, and is before `next`.
+    /// `pending` is in ascending order, and all below `next`.
     fn add_consumer(&mut self, config: &Value, next: Sequence, pending: &[Sequence]) {
         let name = config["durable_name"].as_str().expect("it has one");
         let mut file = config.clone();
@@ -386,7 +388,8 @@ impl Export {
 }
 
 impl Client {
-    /// `leave` gets what stays behind, as words before the id of the client.
+    /// Adds the session's subscriptions. `leave` receives a description of each item that cannot be
+    /// exported, worded to precede the client id.
     fn subscribe(
         &mut self,
         session: &StoredSession,
@@ -441,7 +444,7 @@ fn sessions_of(log: &Log) -> impl Iterator<Item = StoredSession> {
     states.filter_map(|(name, saved)| StoredSession::read(name, saved))
 }
 
-/// `among` is the number of consumers that its session may have.
+/// `among` is the maximum number of consumers of the session, which share its pending limit.
 fn consumer_config(name: &str, to: &str, filter: &str, among: usize) -> Value {
     json!({
         "durable_name": name,
@@ -455,7 +458,7 @@ fn consumer_config(name: &str, to: &str, filter: &str, among: usize) -> Value {
     })
 }
 
-/// Whether a subject stands for a topic with white space or the like.
+/// Whether a subject contains escapes, which encode white space or similar characters of a topic.
 fn has_escape(subject: &[u8]) -> bool {
     let mut levels = subject.split(|byte| *byte == b'.');
     levels.any(|level| {

@@ -1,14 +1,14 @@
-//! The five streams in which nats-server keeps the MQTT clients of an account.
+//! The five streams in which nats-server stores an account's MQTT state.
 //!
 //! | stream | subject after `$MQTT.` | message |
 //! |---|---|---|
 //! | `$MQTT_sess` | `sess.[DOMAIN.]HASH` | a [`SessionRecord`] |
-//! | `$MQTT_out` | `out.pubrel.HASH` | a `PUBREL` without its `PUBCOMP` |
+//! | `$MQTT_out` | `out.pubrel.HASH` | a `PUBREL` that awaits its `PUBCOMP` |
 //! | `$MQTT_rmsgs` | `rmsgs.SUBJECT` | a retained message |
-//! | `$MQTT_msgs` | `msgs.SUBJECT` | one of QoS 1 or 2. Each such subscription has a consumer |
-//! | `$MQTT_qos2in` | `qos2.in.CLIENT.ID` | one of QoS 2 that its publisher has yet to release |
+//! | `$MQTT_msgs` | `msgs.SUBJECT` | a QoS 1 or 2 message. Each such subscription has a consumer |
+//! | `$MQTT_qos2in` | `qos2.in.CLIENT.ID` | a QoS 2 message that its publisher has yet to release |
 //!
-//! `HASH` stands for a client id.
+//! `HASH` is the hash of a client id.
 
 use data_encoding::BASE64;
 use serde::{Deserialize, Serialize};
@@ -40,7 +40,7 @@ pub struct SessionRecord {
     pub clean: bool,
     /// The QoS of each pattern.
     pub subs: BTreeMap<String, u8>,
-    /// The configurations of its consumers, by [`consumer_key`].
+    /// The configurations of the session's consumers, keyed by [`consumer_key`].
     pub cons: BTreeMap<String, Value>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub pubrel: Option<Value>,
@@ -80,7 +80,7 @@ impl Part {
         }
     }
 
-    /// The empty stream.
+    /// Returns the metadata of this stream, with no messages or consumers.
     pub fn stream(self, created: Time) -> PortableStream {
         let has_consumers = matches!(self, Part::Releases | Part::Queued);
         let config = json!({
@@ -98,7 +98,7 @@ impl Part {
     }
 }
 
-/// The key of the consumer for `part` of a subscription: `a.>` has a second one for `a`.
+/// The key of the consumer for `part` of a subscription. `a.>` has a second consumer for `a`.
 pub fn consumer_key(pattern: &str, part: &[u8]) -> String {
     match pattern.strip_suffix(".>") {
         Some(above) if above.as_bytes() == part => format!("{above} fwc"),
@@ -111,9 +111,9 @@ pub fn header<'a>(message: &NewMessage<'a>, name: &str) -> Option<&'a [u8]> {
     all.find_map(|(own, value)| (own == name.as_bytes()).then_some(value))
 }
 
-/// The QoS and the payload of a retained message. An empty one is deleted.
+/// Parses the QoS and payload of a retained message. An empty payload marks a deletion.
 pub fn read_retained<'a>(message: &NewMessage<'a>) -> Option<(u8, Cow<'a, [u8]>)> {
-    /// Early versions of 2.10 have no headers.
+    /// The encoding of early 2.10 versions, which use no headers.
     #[derive(Default, Deserialize)]
     #[serde(default)]
     struct AsJson {
@@ -138,7 +138,7 @@ pub fn retained_headers(topic: &[u8], qos: u8) -> Vec<u8> {
     [b"NATS/1.0\r\nNmqtt-RTopic:", topic, flags.as_bytes()].concat()
 }
 
-/// The subject of a held message, and whether it is to be retained.
+/// Returns the subject and the retain flag of an unreleased QoS 2 message.
 pub fn read_held<'a>(message: &NewMessage<'a>) -> Option<(&'a [u8], bool)> {
     let flags = header(message, "Nmqtt-Pub")?.get(1);
     let flags = flags.and_then(|digit| char::from(*digit).to_digit(16));

@@ -1,11 +1,13 @@
-//! The MQTT streams of nats-server, as the log of a session store. *In `trunkline store import`.*
+//! Converts nats-server's MQTT streams to the log of a session store. *In `trunkline store
+//! import`.*
 //!
-//! There each subscription has a consumer, which may have gaps. Here it gets all messages from one
-//! sequence on. So it begins behind the last message that it has been sent, and those before that
-//! which it still needs are in flight.
+//! In nats-server, each subscription has a consumer, whose acks may have gaps. In Trunkline, a
+//! subscription receives all messages from one sequence on. It therefore starts after the last
+//! message sent to it, and earlier messages that it still needs become in-flight messages.
 //!
-//! nats-server holds a message of QoS 2 back until its release, and the session store does not. So
-//! held messages are published now, and their identifiers stay in use.
+//! nats-server holds a QoS 2 message back until its `PUBREL`, whereas the session store does not.
+//! Held messages are therefore published during the import, and their packet identifiers stay in
+//! use.
 
 use crate::nats_mqtt::format::{self as theirs, Part, SessionRecord, header};
 use serde_json::json;
@@ -27,28 +29,30 @@ use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::topic;
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
-/// The most messages in flight that a session brings along. The session store needs free
+/// Maximum number of in-flight messages imported per session. The session store needs free packet
 /// identifiers too.
 const IN_FLIGHT_MAX: usize = KEPT_ID_MAX as usize / 2;
 
-/// Takes the streams of one account in the order of [`Part::ALL`], a missing one as an empty one.
+/// Imports one account's streams, in the order of [`Part::ALL`]. A missing stream is treated as
+/// empty.
 #[derive(Debug, Default)]
 pub(super) struct Import {
-    /// The persistent sessions, by the hashes of their ids.
+    /// The persistent sessions, keyed by the hash of their client id.
     clients: BTreeMap<String, Client>,
     readers: Vec<Reader>,
-    /// The patterns of the readers, by their places.
+    /// The readers' patterns, mapped to indexes in `readers`.
     patterns: Patterns,
-    /// The held messages that `$MQTT_msgs` has already.
+    /// The held messages that are already in `$MQTT_msgs`.
     released: BTreeSet<Sequence>,
-    /// The messages for the new log since the last [`Import::take`].
+    /// Messages for the new log, buffered until [`Import::take`] emits them.
     made: Vec<Made>,
     last: Sequence,
     last_time: u64,
     /// The sum of the last sequences of the streams.
     progress: Sequence,
     counts: Counts,
-    /// Lines for the operator: what is changed or of no use, and what cannot move.
+    /// Report lines: `notes` for changed or unneeded data, and `losses` for data that cannot be
+    /// imported.
     pub(super) notes: Vec<String>,
     pub(super) losses: Vec<String>,
 }
@@ -57,20 +61,20 @@ pub(super) struct Import {
 struct Client {
     record: SessionRecord,
     subject: String,
-    /// The places of its readers.
+    /// Indexes into `Import::readers`.
     readers: Vec<usize>,
     releases: Vec<u16>,
     accepted: BTreeSet<u16>,
 }
 
-/// A subscription of QoS 1 or 2.
+/// A QoS 1 or 2 subscription.
 #[derive(Debug)]
 struct Reader {
     pattern: String,
     qos: u8,
     /// The consumer for each of [`topic::patterns`]. `None` if the store lacks it.
     consumers: Vec<Option<PortableConsumer>>,
-    /// The new sequences of the messages that it needs, each with the QoS of its delivery.
+    /// The new sequences of the messages that the subscription needs, each with its delivery QoS.
     needed: Vec<(Sequence, u8)>,
     bytes: u64,
     since: Sequence,
@@ -111,13 +115,13 @@ pub(super) fn new_stream(created: Time) -> PortableStream {
 }
 
 impl Import {
-    /// Begins a stream, before its messages.
+    /// Starts a stream. Must be called before its messages.
     pub(super) fn begin(&mut self, part: Part, stream: &PortableStream) {
         let mut consumers = stream.consumers.clone();
         match part {
             Part::Queued => self.add_readers(&mut consumers),
             Part::Releases => consumers.retain(|name, _| !name.starts_with("$MQTT_PUBREL_")),
-            // By these, each server follows the stream.
+            // Each nats-server uses such a consumer to follow the retained messages.
             Part::Retained => consumers.retain(|name, _| !name.starts_with(part.name())),
             _ => {}
         }
@@ -129,15 +133,15 @@ impl Import {
         }
     }
 
-    /// Ends a stream after its messages, given its last sequence.
+    /// Ends a stream after its messages. `last` is its last sequence.
     pub(super) fn end(&mut self, last: Sequence) {
         self.progress = self.progress.saturating_add(last);
     }
 
-    /// Takes a message of `stream`. `each` gets the messages of the new log that it leads to.
+    /// Handles a message of `stream`, and passes the resulting messages of the new log to `each`.
     ///
     /// # Errors
-    /// Those of `each`.
+    /// Any error from `each`.
     pub(super) fn take<E>(
         &mut self,
         (part, stream): (Part, &PortableStream),
@@ -287,7 +291,7 @@ impl Import {
         if !self.released.contains(&sequence) {
             self.counts.held += 1;
             if is_retained {
-                // An empty one hides the message before it.
+                // An empty payload hides the previous retained message.
                 self.make(
                     [RETAINED, subject],
                     (2, true),
@@ -300,7 +304,7 @@ impl Import {
         Some(())
     }
 
-    /// Makes the readers, and takes their consumers out of `consumers`.
+    /// Creates the readers, and removes their consumers from `consumers`.
     fn add_readers(&mut self, consumers: &mut BTreeMap<String, PortableConsumer>) {
         for client in self.clients.values_mut() {
             let record = &client.record;
@@ -332,7 +336,7 @@ impl Import {
         }
     }
 
-    /// Puts a message into the new log if a reader needs it. Returns whether one does.
+    /// Appends a message to the new log if any reader needs it. Returns whether it was appended.
     fn queue(
         &mut self,
         subject: &[u8],
@@ -365,7 +369,7 @@ impl Import {
         true
     }
 
-    /// Returns at least the bytes that the message takes in the log.
+    /// Buffers a message for the new log. Returns an upper bound on its size in the log.
     fn make(
         &mut self,
         subject: [&[u8]; 2],
@@ -393,9 +397,10 @@ impl Import {
         bytes as u64
     }
 
-    /// Gives the new stream its sessions and its end. `now` is the time of day in nanoseconds.
+    /// Sets the new stream's sessions and last sequence. `now` is the wall-clock time in
+    /// nanoseconds.
     pub(super) fn finish(&mut self, stream: &mut PortableStream, now: u64) {
-        // Of the copies in a cluster, the one with the highest last sequence is adopted.
+        // A cluster adopts the replica with the highest last sequence.
         stream.last = self.last.max(self.progress);
         stream.last_time = self.last_time;
         let clients = std::mem::take(&mut self.clients);
@@ -437,7 +442,7 @@ impl Import {
                 *highest = (*highest).max(*qos);
             }
         }
-        // Another subscription may bring it into the queue.
+        // Another subscription may still have the message in its queue.
         in_flight.retain(|sequence, _| !readers.iter().any(|it| it.has_waiting(*sequence)));
         let is_set_back = in_flight.len() + client.releases.len() > IN_FLIGHT_MAX;
         if is_set_back {
@@ -450,7 +455,7 @@ impl Import {
         let mut session = vec![Note::Held {
             id: client.record.id.as_bytes(),
             token: 0,
-            // Its next connection brings those of the configuration.
+            // The client's next connection applies the configured settings.
             terms: SessionSettings {
                 expiry_seconds: NEVER,
                 queue_bytes_max: Mqtt::default().max_session_bytes + backlog,
@@ -481,7 +486,8 @@ impl Import {
             is_released: true,
             ..Sent::default()
         });
-        // nats-server does not store the identifiers, and takes new ones after a restart too.
+        // nats-server does not persist packet identifiers, and also assigns new ones after a
+        // restart.
         let ids = (1..=KEPT_ID_MAX).filter(|id| !client.releases.contains(id));
         let others = ids.zip(in_flight).map(|(id, (sequence, qos))| Sent {
             id,
@@ -506,7 +512,7 @@ impl Reader {
     }
 }
 
-/// What has become of a message that the filter of a consumer matches.
+/// The delivery state of a message that matches the consumer's filter.
 fn fate(consumer: Option<&PortableConsumer>, sequence: Sequence, message: &NewMessage<'_>) -> Fate {
     let Some(consumer) = consumer else {
         return Fate::Waiting;
@@ -519,7 +525,8 @@ fn fate(consumer: Option<&PortableConsumer>, sequence: Sequence, message: &NewMe
     }
 }
 
-/// Whether a client could subscribe to this pattern, and so end the subscription.
+/// Whether `pattern` corresponds to a valid topic filter, so that a client could unsubscribe from
+/// it.
 fn is_filter(pattern: &str) -> bool {
     let mut text = Vec::new();
     let is_topic = topic::to_topic(pattern.as_bytes(), &mut text);

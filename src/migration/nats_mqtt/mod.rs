@@ -1,11 +1,11 @@
-//! The MQTT clients of an account have five streams in nats-server, and here one for each session
-//! store. A transfer reads the one kind as if it were the other.
+//! Converts MQTT state. nats-server keeps it in five streams per account, and Trunkline in one
+//! stream per session store. These readers present one layout as the other.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | [`format`](mod@format) | the five streams of nats-server, and their messages |
-//! | `import` | makes the log of a session store from them |
-//! | `export` | makes them from the logs of all session stores |
+//! | [`format`](mod@format) | nats-server's five streams, and their messages |
+//! | `import` | builds a session store's log from those streams |
+//! | `export` | builds those streams from the logs of all session stores |
 
 mod export;
 pub mod format;
@@ -24,22 +24,22 @@ use trunkline_mqtt::layout::{each, index_of, stream_of};
 use trunkline_mqtt::stored::layout_of;
 use trunkline_os::clock::unix_seconds;
 
-/// The streams of nats-server as that of the session store.
+/// Reads nats-server's MQTT streams as the single stream of a session store.
 #[derive(Debug)]
 pub(crate) struct Joined<'a> {
     parts: BTreeMap<Part, NatsReader<'a>>,
     stream: PortableStream,
 }
 
-/// The streams of the session stores as one of nats-server's.
+/// Reads the session stores' streams as one of nats-server's MQTT streams.
 #[derive(Debug)]
 pub(crate) struct Split<'a> {
-    /// Each with its index, the first store first.
+    /// Each store with its index, starting with the first store.
     session_stores: Vec<(u8, OwnReader<'a>)>,
     export: Export,
 }
 
-/// Puts one entry in the place of the MQTT streams of each account.
+/// Replaces the entries of each account's MQTT streams with a single entry.
 pub(crate) fn join(entries: Vec<Entry>) -> Vec<Entry> {
     let mut others = Vec::new();
     let mut parts = BTreeMap::<String, Vec<Entry>>::new();
@@ -205,7 +205,7 @@ impl Reader for Split<'_> {
     }
 }
 
-/// Lets what `work` finds name its stream.
+/// Runs `work`, and prefixes its findings and errors with the stream's name.
 fn of_part<T>(
     part: Part,
     findings: &mut Findings,

@@ -1,15 +1,15 @@
-//! The store of nats-server. A restore reads some of its files too, so the formats of blocks,
+//! nats-server's store format. A restore also reads some of these files, so the formats of blocks,
 //! indexes, configurations and consumers are in [`trunkline_jetstream::backup::nats_files`].
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
 //! | `reader`, `writer` | read and write the directory of one stream |
-//! | [`survey`] | finds the messages that are alive in the blocks, if the index is behind |
-//! | [`sources`] | `sources.db`: how far the sources are |
+//! | [`survey`] | scans the blocks for live messages, if the index is stale |
+//! | [`sources`] | `sources.db`: the positions of sources |
 //! | [`sealing`] | `*.key`: encryption |
 //!
-//! Invariant: the files may be damaged or may lie. No count or length from a file is used before
-//! it has been compared with what is left.
+//! Invariant: the files are untrusted and may be corrupt. Every count or length from a file is
+//! checked against the remaining bytes before use.
 
 pub(crate) mod reader;
 pub mod sealing;

@@ -1,9 +1,8 @@
-//! Reads one stream of nats-server, in `ACCOUNT/streams/STREAM`, and decides as that server does
-//! which messages are alive: by the index if it is current, and otherwise by a survey of the
-//! blocks.
+//! Reads one nats-server stream from `ACCOUNT/streams/STREAM`. Determines the live messages as
+//! nats-server does: from the index if it is current, and otherwise by scanning the blocks.
 //!
-//! Invariant: a file that cannot be read is an error. Only bytes that were read and are wrong, or a
-//! file that is not there, are damage, which the operator may accept.
+//! Invariant: an I/O error is always fatal. Only corrupt bytes or a missing file count as damage,
+//! which the operator may accept.
 
 use crate::nats_server::sealing::{Owner, Seed};
 use crate::nats_server::sources;
@@ -23,10 +22,11 @@ use trunkline_log::{MESSAGE_BYTES_MAX, NewMessage, Sequence, Storage};
 use trunkline_os::clock::unix_seconds;
 use trunkline_os::regular_file;
 
-/// The plain text of a `meta.inf`, and the seed of its directory.
+/// The plaintext of a `meta.inf`, and the seed of its directory.
 type Meta = (Vec<u8>, Option<Seed>);
 
-/// Longer files are not nats-server's. An index grows with the subjects of its stream.
+/// Size limits, beyond which a file cannot be nats-server's. State files get a higher limit,
+/// because an index grows with its stream's subjects.
 const META_BYTES_MAX: usize = 8 << 20;
 const STATE_BYTES_MAX: usize = 1 << 30;
 
@@ -35,9 +35,9 @@ pub(crate) struct NatsReader<'a> {
     files: Files<'a>,
     seed: Option<Seed>,
     stream: PortableStream,
-    /// The sequence of the last message that was passed on.
+    /// The sequence of the last message emitted.
     passed: Sequence,
-    /// From this message on, headers tell the positions of sources.
+    /// From this sequence on, message headers update the positions of sources.
     sources_from: Sequence,
 }
 
@@ -45,15 +45,15 @@ pub(crate) struct NatsReader<'a> {
 struct Files<'a> {
     entry: &'a Entry,
     keys: &'a StoreKeys,
-    /// The directory of the blocks, and their numbers.
+    /// The directory that holds the blocks.
     messages: PathBuf,
     blocks: BTreeSet<u32>,
 }
 
-/// What a file has, or what is wrong with it.
+/// A file's contents, or a description of its damage.
 type Intact<T> = Result<T, String>;
 
-/// The streams of the store in `root`, and what else is there.
+/// Lists the streams of the store in `root`, and the paths that are not streams.
 pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
     let mut entries = Vec::new();
     let mut others = Vec::new();
@@ -62,7 +62,7 @@ pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
             continue;
         }
         let is_account = |name| path.join(name).try_exists().map_err(failure(&path));
-        // The second one has the Raft logs of a cluster.
+        // `_js_` holds the Raft logs of a cluster.
         if path.is_file() || !(is_account("streams")? || is_account("_js_")?) {
             others.push(path);
             continue;
@@ -72,7 +72,7 @@ pub(crate) fn list(root: &Path) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
             if path.is_file() {
                 others.push(path);
             } else if !name.starts_with('.') {
-                // Those with a dot are deleted.
+                // A leading dot marks a deleted stream.
                 entries.push(Entry {
                     account,
                     name,
@@ -161,7 +161,7 @@ impl<'a> NatsReader<'a> {
             let ends_at = indexed.last_time / 1_000_000_000 + max_age;
             let is_expired = max_age > 0 && ends_at < unix_seconds().unsigned_abs();
             if is_expired && !self.files.blocks.contains(number) {
-                // Expiry removes a block without a write that would outdate the index.
+                // Expiry removes a block without any write that would make the index stale.
                 continue;
             }
             let mut passed = Vec::new();
@@ -195,7 +195,7 @@ impl<'a> NatsReader<'a> {
         each: &mut EachMessage<'_>,
     ) -> Result<(), Failure> {
         let blocks = self.files.blocks.clone();
-        // New files have only messages that are alive.
+        // Freshly written files contain only live messages.
         let mut survey = (!findings.are_files_new).then(|| Survey::new(&self.stream.config));
         if let Some(survey) = &mut survey {
             for number in blocks.iter().rev() {
@@ -254,7 +254,8 @@ impl<'a> NatsReader<'a> {
         Ok(())
     }
 
-    /// Returns `false` for a message that is not behind the one before: nats-server ignores it.
+    /// Emits a message. Returns `false` if its sequence is out of order, which nats-server also
+    /// ignores.
     fn pass_on(
         &mut self,
         sequence: Sequence,
@@ -312,7 +313,7 @@ impl<'a> Files<'a> {
             let numbers = names.iter().filter_map(|(name, _)| name.strip_suffix(end));
             numbers.filter_map(|number| number.parse().ok()).collect()
         };
-        // A purge that was interrupted counts as soon as it has written its block.
+        // An interrupted purge takes effect as soon as it has written its block.
         let mut messages = entry.path.join("__new_msgs__");
         let of_purge = names_in(&messages)?;
         let mut blocks = numbers(&of_purge, ".blk");
@@ -336,7 +337,8 @@ impl<'a> Files<'a> {
         })
     }
 
-    /// The plain `meta.inf` of a directory, and its seed. `name` is that of its checksum.
+    /// Reads and decrypts a directory's `meta.inf`, and returns it with its seed. `name` keys the
+    /// checksum.
     fn read_meta(
         &self,
         directory: &Path,
@@ -384,7 +386,7 @@ impl<'a> Files<'a> {
         }))
     }
 
-    /// The plain bytes of a block.
+    /// Reads, decrypts and decompresses a block.
     fn read_block(&self, number: u32) -> Result<Intact<Vec<u8>>, String> {
         let path = self.messages.join(format!("{number}.blk"));
         let Some(mut bytes) = read_file(&path, block::BYTES_MAX)? else {
@@ -406,7 +408,7 @@ impl<'a> Files<'a> {
     }
 }
 
-/// The sequences that are alive in a block and not among `found`, which ascends.
+/// Formats the live sequences of `block` that are missing from the sorted list `found`.
 fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
     const RANGES_MAX: usize = 20;
     let starts = std::iter::once(block.first).chain(found.iter().map(|it| it + 1));
@@ -423,7 +425,7 @@ fn lacking(block: &IndexedBlock, found: &[Sequence]) -> String {
     shown.join(", ")
 }
 
-/// What is in a directory, in order. Nothing, if there is no such directory.
+/// Lists a directory in sorted order. A missing directory is treated as empty.
 pub(crate) fn names_in(directory: &Path) -> Result<Vec<(String, PathBuf)>, String> {
     let listed = match fs::read_dir(directory) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),

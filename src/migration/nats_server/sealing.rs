@@ -1,9 +1,10 @@
 //! The encryption of nats-server's files.
 //!
-//! Each stream, consumer and block has a *seed* in a key file. *Sealed* bytes are a nonce, the
-//! ciphertext and a tag, of XChaCha20-Poly1305 or of AES-256-GCM with a nonce of 16 bytes. A key
-//! file is sealed with the HMAC-SHA-256 of its account and its context under the configured key. A
-//! block has no tag: the plain stream cipher covers it, with the nonce of its key file.
+//! Each stream, consumer and block has a *seed*, stored in a key file. *Sealed* data consists of a
+//! nonce, the ciphertext and a tag, using XChaCha20-Poly1305 or AES-256-GCM with a 16-byte nonce. A
+//! key file is sealed with the HMAC-SHA-256 of its account and context under the configured key.
+//! Blocks have no tag: they are encrypted with the bare stream cipher and the nonce of their key
+//! file.
 
 use aes_gcm::AesGcm;
 use aes_gcm::aead::consts::U16;
@@ -19,14 +20,14 @@ use trunkline_configuration::config::{StoreCipher, StoreKeys};
 const SEED_BYTES: usize = 32;
 const TAG_BYTES: usize = 16;
 
-/// Random bytes, for one use. AES takes the first 16.
+/// Random, single-use bytes. AES uses the first 16.
 pub type Nonce = [u8; 24];
 
 /// The key of one stream, consumer or block.
 pub struct Seed {
     cipher: StoreCipher,
     key: [u8; SEED_BYTES],
-    /// That of its key file.
+    /// The nonce of the key file.
     nonce: Nonce,
 }
 
@@ -39,7 +40,7 @@ pub enum Owner<'a> {
 }
 
 impl Seed {
-    /// Opens a key file. `None` if none of the keys fits, or if it is damaged.
+    /// Decrypts a key file. Returns `None` if no configured key fits, or if the file is corrupt.
     pub fn read(file: &[u8], keys: &StoreKeys, account: &str, owner: Owner<'_>) -> Option<Seed> {
         let mut ciphers = [StoreCipher::ChaCha, StoreCipher::Aes].into_iter();
         let cipher =
@@ -52,7 +53,7 @@ impl Seed {
         Some(Seed { cipher, key, nonce })
     }
 
-    /// A seed of random bytes, and its key file. `None` if no key is configured.
+    /// Creates a seed from random bytes, and its key file. Returns `None` if no key is configured.
     pub fn create(
         keys: &StoreKeys,
         account: &str,
@@ -64,7 +65,7 @@ impl Seed {
         Some((Seed { cipher, key, nonce }, file))
     }
 
-    /// What seals a key file.
+    /// Derives the key that seals a key file.
     fn derived(cipher: StoreCipher, key: &str, account: &str, owner: Owner<'_>) -> Seed {
         let context = match owner {
             Owner::Stream(stream) => format!("{account}{stream}"),
@@ -80,7 +81,7 @@ impl Seed {
         }
     }
 
-    /// `None` if a byte is not what was sealed.
+    /// Decrypts `sealed`. Returns `None` if authentication fails.
     pub fn open(&self, sealed: &[u8]) -> Option<Vec<u8>> {
         let key = &self.key.into();
         let (nonce, rest) = sealed.split_at_checked(nonce_bytes(self.cipher))?;
@@ -107,7 +108,7 @@ impl Seed {
         [&nonce[..nonce_bytes(self.cipher)], &sealed].concat()
     }
 
-    /// Encrypts a whole block, or decrypts it.
+    /// Encrypts or decrypts a whole block in place.
     pub fn apply_to_block(&self, block: &mut [u8]) {
         let key = &self.key.into();
         match self.cipher {

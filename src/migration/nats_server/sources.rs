@@ -1,8 +1,9 @@
-//! How far the sources of a stream of nats-server are: `sources.db`, which is never encrypted, and
-//! the headers of the messages that were stored after it. Before 2.15 there are only the headers.
+//! The source positions of a nats-server stream. They come from `sources.db`, which is never
+//! encrypted, and from the headers of messages stored after it was written. Before 2.15, only the
+//! headers exist.
 //!
 //! ```text
-//! 1 | count u64 | the first sequence that it does not know u64 | each: key, position, identity
+//! 1 | count u64 | first sequence not covered u64 | each: key, position, identity
 //! ```
 
 use trunkline_jetstream::backup::nats_files::take_array;
@@ -12,11 +13,11 @@ use trunkline_protocols::protocol::headers;
 
 const VERSION: u8 = 1;
 
-/// Any publisher can set the header, so it adds no further keys from this many on.
+/// Limits the number of keys taken from headers, because any publisher can set the header.
 const KEYS_MAX: usize = 1 << 16;
 
-/// The positions, and the first message whose header may change them. `None` if the file is
-/// damaged, or has another version.
+/// Parses `sources.db` into the positions and the first sequence whose header may change them.
+/// Returns `None` if the file is corrupt or has another version.
 pub fn read(mut file: &[u8]) -> Option<(SourcePositions, Sequence)> {
     let [VERSION] = take_array(&mut file)? else {
         return None;
@@ -28,13 +29,13 @@ pub fn read(mut file: &[u8]) -> Option<(SourcePositions, Sequence)> {
     (positions.0.len() as u64 == count).then_some((positions, next))
 }
 
-/// `last` is the last sequence of the stream.
+/// Serializes `sources.db`. `last` is the stream's last sequence.
 pub fn write(positions: &SourcePositions, last: Sequence) -> Vec<u8> {
     let numbers = [positions.0.len() as u64, last + 1].map(u64::to_le_bytes);
     [&[VERSION], numbers.as_flattened(), &positions.to_run()].concat()
 }
 
-/// Takes in the headers of the next message.
+/// Updates `positions` from the next message's headers.
 pub fn follow(positions: &mut SourcePositions, block: &[u8]) -> Option<()> {
     let (_, value) = headers::iter(block).find(|(name, _)| *name == b"Nats-Stream-Source")?;
     let mut words = value.split(|byte| *byte == b' ');

@@ -1,9 +1,9 @@
-//! Which messages are alive in blocks without a current index, as after a crash: those that have no
-//! tombstone, that no rollup has replaced, and that the limits of the stream allow. Messages that
-//! are too old are left to the server.
+//! Determines the live messages in blocks without a current index, as after a crash. A message is
+//! live if it has no tombstone, no rollup has replaced it, and it is within the stream's limits.
+//! Expiry by age is left to the server.
 //!
-//! The survey goes from the newest record to the oldest, so it meets each tombstone before its
-//! message, and each limit ends with the messages that it keeps.
+//! The scan runs from the newest record to the oldest, so it sees each tombstone before its
+//! message, and counts the messages that a limit keeps before those that it drops.
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_jetstream::backup::nats_files::block::{Content, Record};
@@ -14,16 +14,16 @@ use trunkline_protocols::protocol::headers;
 
 #[derive(Debug)]
 pub struct Survey {
-    /// No message before this one is alive.
+    /// All messages before this sequence are dead.
     first: Sequence,
     removed: SequenceSet,
     per_subject: Option<u64>,
-    /// The messages that each subject has so far, if there is a limit.
+    /// Messages seen so far per subject, if there is a per-subject limit.
     subjects: BTreeMap<Box<[u8]>, u64>,
-    /// The subjects that have had a rollup so far, if the stream allows those. What a limit had
-    /// removed before it has no tombstone.
+    /// The subjects for which a rollup was seen, if the stream allows rollups. Messages that a
+    /// limit removed before the rollup have no tombstone.
     rolled_up: Option<BTreeSet<Box<[u8]>>>,
-    /// What the limits leave for older messages.
+    /// The capacity that the limits leave for older messages.
     messages_left: u64,
     bytes_left: u64,
 }
@@ -45,7 +45,7 @@ impl Survey {
         }
     }
 
-    /// Takes in the block before those that it has had.
+    /// Scans a block. Blocks must be added from newest to oldest.
     pub fn add_block<'a>(&mut self, records: impl Iterator<Item = Record<'a>>) {
         let records: Vec<Record<'a>> = records.collect();
         for record in records.iter().rev() {
@@ -74,8 +74,8 @@ impl Survey {
         }
     }
 
-    /// Notes what a message replaces, even one that is gone. Returns whether a later rollup of its
-    /// subject has replaced it.
+    /// Records a message's rollup header, even if the message is dead. Returns whether a later
+    /// rollup of its subject has replaced the message.
     fn follow_rollups(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
         let Some(rolled_up) = &mut self.rolled_up else {
             return false;
@@ -94,7 +94,7 @@ impl Survey {
         is_replaced
     }
 
-    /// Counts one more message of a subject. Returns whether its limit allows that.
+    /// Counts another message on `subject`. Returns whether it is within the per-subject limit.
     fn has_room_in(&mut self, subject: &[u8]) -> bool {
         let Some(max) = self.per_subject else {
             return true;

@@ -1,4 +1,5 @@
-//! The formats that only a migration needs. Files of the real nats-server are in `tests/migration`.
+//! Tests the formats that only a migration needs. `tests/migration` has files from a real
+//! nats-server.
 
 use super::sealing::{Owner, Seed};
 use super::sources;

@@ -1,8 +1,8 @@
-//! Writes one stream as nats-server has it: its configuration, plain blocks of the messages that
-//! are alive, its consumers and its sources. nats-server makes the index itself.
+//! Writes one stream in nats-server's format: its configuration, uncompressed blocks of live
+//! messages, its consumers and its sources. nats-server rebuilds the index itself.
 //!
-//! With a key, the files are encrypted. nats-server would do that too, but it would then give the
-//! stream a new time of creation.
+//! If a key is configured, the files are encrypted. nats-server would encrypt them too, but would
+//! then reset the stream's creation time.
 
 use crate::nats_server::sealing::{Owner, Seed};
 use crate::nats_server::sources;
@@ -17,10 +17,10 @@ use trunkline_jetstream::backup::nats_files::{Checksum, block, meta, progress};
 use trunkline_jetstream::portable::PortableStream;
 use trunkline_log::{NewMessage, Sequence, Storage};
 
-/// nats-server reads a block whole, and closes its own at 2 to 8 MiB.
+/// Target block size. nats-server loads a block in full, and closes its own at 2 to 8 MiB.
 const BLOCK_BYTES: u64 = 2 << 20;
 
-/// It keeps an entry for each sequence between the first and the last one of a block.
+/// Maximum sequence span of a block. nats-server keeps an entry for every sequence in that span.
 const BLOCK_SEQUENCES: u64 = 1 << 18;
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(crate) struct NatsWriter<'a> {
     account: &'a str,
     name: String,
     path: PathBuf,
-    /// The block that is not written yet.
+    /// The open block, which is not written yet.
     block: Vec<u8>,
     number: u32,
     checksum: Checksum,
@@ -63,7 +63,7 @@ impl<'a> NatsWriter<'a> {
         })
     }
 
-    /// Lets the open block be one for a record with this sequence and length.
+    /// Starts a new block if the open one cannot hold a record with this sequence and length.
     fn make_room(&mut self, sequence: Sequence, bytes: u64) -> Result<(), Failure> {
         let is_full = self.block.len() as u64 + bytes > BLOCK_BYTES;
         if is_full || sequence - self.first_in_block >= BLOCK_SEQUENCES {
@@ -99,7 +99,7 @@ impl<'a> NatsWriter<'a> {
         written.transpose()
     }
 
-    /// Writes the three files of a configuration. `name` is that of its checksum.
+    /// Writes `meta.key`, `meta.inf` and `meta.sum`. `name` keys the checksum.
     fn write_meta(
         &self,
         directory: &Path,
@@ -153,7 +153,7 @@ impl Writer for NatsWriter<'_> {
     }
 }
 
-/// nats-server uses names as they are.
+/// Joins `name` to `directory`. nats-server does not escape names, so unsafe ones are rejected.
 fn inside(directory: &Path, name: &str) -> Result<PathBuf, String> {
     if ["", ".", ".."].contains(&name) || name.contains(['/', '\0']) {
         Err(format!("nats-server can have no directory {name:?}"))

@@ -1,5 +1,5 @@
-//! `subs.dat`: a log of the subscriptions of one channel. Each member of a group has its own
-//! records. A compaction writes the present state with the same kinds of record.
+//! `subs.dat`: the log of one channel's subscriptions. Each member of a queue group has its own
+//! records. Compaction rewrites the current state using the same record types.
 
 use super::records::{Crc, Flaw, Framing, Record, Records};
 use super::slice::Rest;
@@ -22,7 +22,7 @@ const DELETED: u8 = 3;
 const ACKNOWLEDGED: u8 = 4;
 const SENT: u8 = 5;
 
-/// The durable subscriptions by their ids, each with the messages that it has not acknowledged.
+/// The durable subscriptions by id, each with its unacknowledged messages.
 #[derive(Debug, Default)]
 pub struct Durables(BTreeMap<u64, (Subscription, BTreeSet<Sequence>)>);
 
@@ -48,7 +48,7 @@ pub(super) struct Subscription {
     pub(super) is_durable: bool,
 }
 
-/// The body of the other kinds.
+/// The body of `DELETED`, `ACKNOWLEDGED` and `SENT` records.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub(super) struct Event {
     #[prost(uint64, tag = "1")]
@@ -58,7 +58,7 @@ pub(super) struct Event {
 }
 
 impl Durables {
-    /// Reads a file up to its end or its first flaw.
+    /// Reads a file up to its end or its first invalid record.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -111,11 +111,12 @@ impl Durables {
         Ok(())
     }
 
-    /// The consumers of a channel whose first message is `first`. A group gets the pending messages
-    /// of all its members, and the ack wait of the newest one. Pending messages are due at once.
+    /// Converts the subscriptions to consumers of a channel whose first message is `first`. A group
+    /// gets the pending messages of all its members, and the ack wait of the newest one. Pending
+    /// messages are due for redelivery immediately.
     ///
     /// # Errors
-    /// Why JetStream refuses one of them.
+    /// The reason why JetStream rejects one of the consumers.
     pub fn consumers(
         &self,
         stream: &StreamConfig,
@@ -143,7 +144,8 @@ impl Durables {
     }
 }
 
-/// The server does not count deliveries, so the consumer's sequences are those of the stream.
+/// Merges a member's state into `progress`. The old server does not count deliveries, so consumer
+/// sequences equal stream sequences.
 fn add_member<'a>(
     progress: &mut PortableProgress,
     last_sent: Sequence,

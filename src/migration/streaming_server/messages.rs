@@ -1,5 +1,5 @@
-//! The messages in the files of one channel of nats-streaming-server, in order. It tells what a
-//! crash has left, which gets a note, from damage, which the operator must accept.
+//! Reads the messages of one nats-streaming-server channel, in order. Distinguishes the remains of
+//! a crash, which are only noted, from corruption, which the operator must accept.
 
 use crate::nats_server::reader::{names_in, open_file};
 use crate::streaming_server::records::{Crc, Flaw};
@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use trunkline_log::Sequence;
 use trunkline_stan::protocol::Delivery;
 
-/// Gets a message, the bytes that the old server counts for it, and the number of its slice.
+/// A callback that receives a message, its size as the old server counts it, and its slice number.
 type EachStored<'a> = dyn FnMut(&mut Findings, Delivery, u64, u64) -> Result<(), Failure> + 'a;
 
 #[derive(Debug)]
@@ -21,18 +21,18 @@ pub(crate) struct Slices<'a> {
     numbers: BTreeSet<u64>,
 }
 
-/// How far the slices are read.
+/// The state of a scan over the slices.
 #[derive(Debug, Default)]
 struct Walk {
     last: Sequence,
-    /// The first and the last of the messages in a row that have this flaw.
+    /// The current run of consecutive messages with the same flaw: first, last and flaw.
     lost: Option<(Sequence, Sequence, Flaw)>,
-    /// The count of sequences that no file has, and the first one.
+    /// The number of sequences missing from all files, and the first of them.
     gaps: Option<(u64, Sequence)>,
 }
 
 impl<'a> Slices<'a> {
-    /// Archived slices end in `.bak`, and do not count.
+    /// Lists a channel's slices. Archived slices end in `.bak` and are ignored.
     pub(crate) fn find(
         directory: &'a Path,
         crc: &'a Crc,
@@ -52,7 +52,7 @@ impl<'a> Slices<'a> {
             }
         }
         for number in indexes.difference(&numbers) {
-            // The server removes the messages of its oldest slice before their index.
+            // The server deletes the data file of its oldest slice before the index file.
             if numbers.first().is_none_or(|first| number > first) {
                 findings.lose(format_args!("msgs.{number}.dat is missing"))?;
             }
@@ -64,7 +64,7 @@ impl<'a> Slices<'a> {
         })
     }
 
-    /// Returns the last sequence that was used.
+    /// Passes all messages to `each`. Returns the last sequence used.
     pub(crate) fn read(
         &self,
         findings: &mut Findings,
@@ -90,7 +90,7 @@ impl<'a> Slices<'a> {
         let next = self.first_behind(number)?;
         let name = format!("msgs.{number}.dat");
         let (mut slice, path) = self.open(number)?;
-        // After a crash, the server may have given a sequence to a message in the next slice.
+        // After a crash, the server may have reused a sequence for a message in the next slice.
         let is_reused = |sequence| next.is_some_and(|next| sequence >= next);
         let rest = loop {
             match slice.read_next().map_err(failure(&path))? {
@@ -119,7 +119,7 @@ impl<'a> Slices<'a> {
         })
     }
 
-    /// The first sequence of the slices that follow.
+    /// Returns the first sequence in the slices after `number`.
     fn first_behind(&self, number: u64) -> Result<Option<Sequence>, String> {
         for number in self.numbers.range(number..).skip(1) {
             let (mut slice, path) = self.open(*number)?;
@@ -181,8 +181,8 @@ impl Walk {
     }
 }
 
-/// Reports the end of a file that cannot be read. `may_be_torn`: nothing shows that it has had more
-/// than an unfinished write.
+/// Reports the unreadable tail of a file. `may_be_torn` means that nothing suggests more than a
+/// torn write.
 pub(crate) fn report_rest(
     file: &str,
     rest: Rest,

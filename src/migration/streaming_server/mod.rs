@@ -1,15 +1,16 @@
-//! The file store of nats-streaming-server: `server.dat`, `clients.dat`, and a directory with the
-//! name of each channel. A file may be larger than memory, so each is read a record at a time.
+//! The file store of nats-streaming-server: `server.dat`, `clients.dat`, and one directory per
+//! channel, named after it. A file may be larger than memory, so files are read one record at a
+//! time.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
 //! | [`records`] | the framing of all `.dat` files |
-//! | [`slice`](mod@slice) | `msgs.N.dat` and `msgs.N.idx`: some messages of a channel |
-//! | [`durables`] | `subs.dat`: subscriptions, and what they have got and acknowledged |
+//! | [`slice`](mod@slice) | `msgs.N.dat` and `msgs.N.idx`: a range of a channel's messages |
+//! | [`durables`] | `subs.dat`: subscriptions, with their deliveries and acks |
 //! | [`sealing`] | encrypted payloads |
 //! | `store` | the directory as the source of an import |
 //! | `reader`, `messages` | read one channel as a stream, and its messages from all slices |
-//! | [`old_channels`] | finds files that are not converted |
+//! | [`old_channels`] | detects files that have not been converted |
 
 pub mod durables;
 mod messages;
@@ -24,7 +25,7 @@ use prost::Message;
 use records::{Crc, Flaw, Framing, Records};
 use std::io::{self, Read, Seek};
 
-/// The one record of `server.dat`.
+/// The only record in `server.dat`.
 #[derive(Clone, PartialEq, Eq, Message)]
 pub struct ServerInfo {
     #[prost(string, tag = "1")]

@@ -1,7 +1,8 @@
-//! Finds the files of nats-streaming-server, so that no start leaves their channels behind.
+//! Detects unconverted nats-streaming-server files, so that a server never starts without their
+//! channels.
 //!
-//! The old files stay as they are after an import. They count as converted once the store has a
-//! stream of NATS Streaming.
+//! An import leaves the old files unchanged. They count as converted once the store has any NATS
+//! Streaming stream.
 
 use std::path::{Path, PathBuf};
 use trunkline_configuration::config::Options;
@@ -12,7 +13,7 @@ use trunkline_stan::mapping::{CLIENTS_STREAM, stream_name};
 /// Each channel has this file.
 pub(crate) const SUBSCRIPTIONS_FILE: &str = "subs.dat";
 
-/// The `dir` of streaming, if it has channels of nats-streaming-server and the store has none.
+/// Returns the streaming `dir` if it has nats-streaming-server channels and the store has none.
 pub fn unconverted(options: &Options) -> Option<&Path> {
     let streaming = options.streaming.as_deref().filter(|it| !it.is_in_memory)?;
     let old = streaming.directory.as_deref()?;
@@ -29,7 +30,7 @@ pub fn unconverted(options: &Options) -> Option<&Path> {
 /// Checks that a server with these options may start.
 ///
 /// # Errors
-/// If it would start without the old channels, with a text for the operator.
+/// A message for the operator, if the server would start without the old channels.
 pub fn check(options: &Options) -> Result<(), String> {
     match unconverted(options).zip(options.jetstream.as_ref()) {
         Some((old, jetstream)) => Err(refusal(old, jetstream.directory())),
@@ -37,7 +38,7 @@ pub fn check(options: &Options) -> Result<(), String> {
     }
 }
 
-/// The names of our streams in all accounts, as their directories show them.
+/// The names of the Trunkline streams in all accounts, derived from their directory names.
 fn streams_in(parent: &Path) -> impl Iterator<Item = String> {
     let accounts = paths_in(&parent.join("jetstream"));
     let streams = accounts.flat_map(|account| paths_in(&account.join("streams")));

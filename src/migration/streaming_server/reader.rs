@@ -1,9 +1,9 @@
-//! Reads one channel of nats-streaming-server as a stream with consumers.
+//! Reads one nats-streaming-server channel as a stream with consumers.
 //!
-//! The files still have messages that limits have removed, until all of a slice is removed. So the
-//! limits are applied again if they are known, and the report counts what stays behind.
+//! Messages removed by limits stay in the files until their whole slice is deleted. The limits are
+//! therefore reapplied if they are known, and the report counts the dropped messages.
 //!
-//! Invariant: the limits of the new stream hold all messages that move.
+//! Invariant: the new stream's limits are large enough for all imported messages.
 
 use crate::nats_server::reader::open_file;
 use crate::streaming_server::durables::Durables;
@@ -28,14 +28,14 @@ pub(crate) struct ChannelReader<'a> {
     store: &'a StreamingStore,
     directory: &'a Path,
     slices: Slices<'a>,
-    /// `None` if they are not known.
+    /// `None` if the channel's limits are unknown.
     limits: Option<ChannelLimits>,
     /// `None` if the operator says that no payload is encrypted.
     keys: Option<Vec<ChannelKey>>,
     stream: PortableStream,
 }
 
-/// Messages, as the old server counts them.
+/// A message count and byte size, as the old server accounts them.
 #[derive(Clone, Copy, Debug, Default)]
 struct Amount {
     messages: u64,
@@ -82,16 +82,16 @@ impl<'a> ChannelReader<'a> {
         Ok(durables)
     }
 
-    /// Counts the messages in the files, if a limit needs that.
+    /// Counts the messages in the files, if a count or size limit requires it.
     fn count(&self, findings: &mut Findings) -> Result<Amount, Failure> {
         let Some(limits) = self.limits.filter(|it| it.max_msgs > 0 || it.max_bytes > 0) else {
             return Ok(Amount::default());
         };
-        // The second one begins with the last message of the first slice.
+        // `newer` counts from the last message of the first slice.
         let mut all = Amount::default();
         let mut newer = Amount::default();
         let mut first_slice = None;
-        // The next reading reports the damage.
+        // Discard findings here, because the second pass reports the damage.
         let unheard = &mut Findings::new(true);
         self.slices.read(unheard, &mut |_, _, bytes, slice| {
             if *first_slice.get_or_insert(slice) == slice {
@@ -102,7 +102,7 @@ impl<'a> ChannelReader<'a> {
             Ok(())
         })?;
         if newer.exceeds(&limits) {
-            // With these limits, the server would have removed that slice.
+            // With these limits, the server would have deleted the first slice.
             findings.lose(format_args!(
                 "its {} messages of {} bytes show that the old server had higher limits than \
                  max_msgs {} and max_bytes {}, which remove the oldest. Name its limits, as with \
@@ -113,7 +113,7 @@ impl<'a> ChannelReader<'a> {
         Ok(all)
     }
 
-    /// Whether the limits remove the oldest of these messages, which has this time.
+    /// Whether the limits remove the oldest of the `left` messages, whose timestamp is `time`.
     fn is_removed(&self, left: Amount, time: u64) -> bool {
         self.limits.is_some_and(|limits| {
             let age = (self.stream.created.nanos().unsigned_abs()).saturating_sub(time);
@@ -142,7 +142,8 @@ impl<'a> ChannelReader<'a> {
         Ok(())
     }
 
-    /// A start leaves such a limit alone, as it does with one that a user has edited.
+    /// Raises the limits to fit all imported messages. Startup preserves a raised limit, as it does
+    /// one that a user has edited.
     fn raise_limits(&mut self, moved: Tally, findings: &mut Findings) {
         let config = &mut self.stream.config;
         for (name, limit, needed) in [
@@ -227,13 +228,13 @@ impl Amount {
         self.bytes += bytes;
     }
 
-    /// In a dry run, the files may have changed since they were counted.
+    /// Saturates, because in a dry run the files may have changed since they were counted.
     fn remove(&mut self, bytes: u64) {
         self.messages = self.messages.saturating_sub(1);
         self.bytes = self.bytes.saturating_sub(bytes);
     }
 
-    /// The last message stays, however large it is.
+    /// Whether this amount exceeds the limits. The last message is kept regardless of its size.
     fn exceeds(self, limits: &ChannelLimits) -> bool {
         let is_over = |limit, amount| (1..amount).contains(&limit);
         self.messages > 1

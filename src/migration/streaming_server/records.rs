@@ -1,10 +1,10 @@
-//! The framing of the `.dat` files. Numbers are little endian, and bodies are protobuf.
+//! The framing of the `.dat` files. Integers are little-endian, and bodies are protobuf.
 //!
 //! ```text
 //! u32 version (1) | each: u32 size, u32 CRC-32 of the body, body
 //! ```
 //!
-//! The server writes a checksum even if it is told not to check any.
+//! The server writes checksums even when configured not to verify them.
 
 use prost::Message;
 use std::fmt;
@@ -15,18 +15,18 @@ pub use trunkline_disk::streaming_files::VERSION;
 
 pub(super) const HEAD_BYTES: u64 = 8;
 
-/// A payload, and the other fields of its message.
+/// The largest payload, plus headroom for the message's other fields.
 const BODY_BYTES_MAX: u64 = MESSAGE_BYTES_MAX as u64 + (64 << 10);
 pub(super) const BUFFER_BYTES: usize = 256 << 10;
 
-/// One file.
+/// Reads the records of one file.
 #[derive(Debug)]
 pub struct Records<'a, R> {
     file: BufReader<R>,
     framing: Framing,
     crc: &'a Crc,
     length: u64,
-    /// Where the file is read, and where the next record begins.
+    /// The current file offset. `next` is the offset of the next record.
     position: u64,
     next: u64,
     body: Vec<u8>,
@@ -35,7 +35,7 @@ pub struct Records<'a, R> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Framing {
     Plain,
-    /// The top byte of the size is the kind of the record.
+    /// The top byte of the size field is the record type.
     WithKinds,
 }
 
@@ -45,20 +45,20 @@ pub struct Record<'a> {
     pub body: &'a [u8],
 }
 
-/// Why there is no record.
+/// Why a record cannot be read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Flaw {
-    /// The file ends within it, or has only zeros from here on. A crash can leave both.
+    /// The file ends inside the record, or has only zeros from here on. A crash can cause either.
     Unfinished,
     Version,
     Size,
     Checksum,
     Content,
-    /// The sequence of a message is not behind that of the one before.
+    /// A message's sequence is not greater than that of the previous message.
     Order,
 }
 
-/// CRC-32 with the polynomial that the server was given.
+/// CRC-32 with the server's configured polynomial.
 #[derive(Clone, Debug)]
 pub struct Crc {
     polynomial: u32,
@@ -82,7 +82,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         })
     }
 
-    /// Where the next record begins. A flaw does not move it.
+    /// The offset of the next record. A flaw does not advance it.
     pub fn offset(&self) -> u64 {
         self.next
     }
@@ -91,7 +91,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         self.length.saturating_sub(self.next)
     }
 
-    /// `None` at the end of the file.
+    /// Reads the next record, or `None` at the end of the file.
     ///
     /// # Errors
     /// If the file cannot be read.
@@ -105,7 +105,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         Ok(self.read_record(None)?.map(Some))
     }
 
-    /// Reads the record that an index names. The next one begins behind it, even if it has a flaw.
+    /// Reads the record at an index entry. Advances past the record even if it has a flaw.
     pub(super) fn read_at(
         &mut self,
         offset: u64,
@@ -166,7 +166,8 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         let read = body.read_to_end(&mut self.body)? as u64;
         self.position += read;
         if read < size.into() {
-            // If a shorter body has this checksum, the record is whole and its size lies.
+            // If a prefix of the body matches the checksum, the record is complete and its size is
+            // corrupt.
             return Ok(Err(if self.crc.fits_a_prefix(&self.body, sum) {
                 Flaw::Size
             } else {
@@ -181,7 +182,7 @@ impl<'a, R: Read + Seek> Records<'a, R> {
         Ok(Ok(Record { kind, body }))
     }
 
-    /// Reads the first bytes at `next`, which the file has.
+    /// Reads `BYTES` bytes at `next`. The caller has checked that the file is long enough.
     fn read_array<const BYTES: usize>(&mut self) -> io::Result<[u8; BYTES]> {
         if self.position != self.next {
             let distance = self.next.wrapping_sub(self.position).cast_signed();
@@ -226,8 +227,8 @@ impl fmt::Display for Flaw {
 }
 
 impl Crc {
-    /// The polynomials that Go has names for, with the lowest bit first: IEEE, which is the
-    /// default, Castagnoli and Koopman.
+    /// The polynomials that Go predefines, in reversed bit order: IEEE (the default), Castagnoli
+    /// and Koopman.
     pub const KNOWN: [u32; 3] = [0xedb8_8320, 0x82f6_3b78, 0xeb31_d82e];
 
     pub fn new(polynomial: u32) -> Crc {

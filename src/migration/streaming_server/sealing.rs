@@ -1,11 +1,11 @@
-//! The encryption of payloads. Nothing else is encrypted, and no file says whether they are.
+//! Payload encryption. Nothing else is encrypted, and no file records whether payloads are.
 //!
 //! ```text
 //! 1 (AES-256-GCM) or 2 (ChaCha20-Poly1305) | nonce: 4 random bytes, u64 counter | ciphertext | tag
 //! ```
 //!
-//! The counter is big endian. It begins with the channel's next sequence at each start. A store may
-//! have both ciphers, and plain payloads from the time before its key.
+//! The counter is big-endian, and is reset to the channel's next sequence at each start. A store
+//! may mix both ciphers, and plaintext payloads from before the key was set.
 
 use aws_lc_rs::aead::{
     AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey,
@@ -14,7 +14,8 @@ use sha2::{Digest, Sha256};
 use trunkline_log::Sequence;
 
 const TAG_BYTES: usize = 16;
-/// A write that fails uses a nonce, and no sequence.
+/// How far the counter may be ahead of the sequence. A failed write consumes a nonce but no
+/// sequence.
 const COUNTER_LEAD_MAX: u64 = 1 << 16;
 
 /// The key of one channel, for each cipher.
@@ -24,14 +25,14 @@ pub struct ChannelKey([LessSafeKey; 2]);
 impl ChannelKey {
     pub fn new(key: &str, channel: &str) -> ChannelKey {
         let secret = [&Sha256::digest(key)[..], b".", channel.as_bytes()].concat();
-        // The server hashes as many zeros before it.
+        // The server prepends an equal number of zeros before hashing.
         let key = Sha256::digest([vec![0; secret.len()], secret].concat());
         ChannelKey([&AES_256_GCM, &CHACHA20_POLY1305].map(|cipher| {
             LessSafeKey::new(UnboundKey::new(cipher, &key).expect("SHA-256 has 32 bytes"))
         }))
     }
 
-    /// `None` unless this key has sealed the payload.
+    /// Decrypts a payload. Returns `None` unless it was encrypted with this key.
     pub fn open(&self, payload: &[u8]) -> Option<Vec<u8>> {
         let (cipher, nonce, sealed) = parts(payload)?;
         let nonce = Nonce::assume_unique_for_key(nonce);
@@ -43,14 +44,14 @@ impl ChannelKey {
     }
 }
 
-/// Whether a payload has the form of an encrypted one, with a counter that fits its sequence.
+/// Whether a payload looks encrypted, with a counter that is plausible for its sequence.
 pub fn seems_sealed(payload: &[u8], sequence: Sequence) -> bool {
     parts(payload).is_some_and(|(_, [_, _, _, _, counter @ ..], _)| {
         (1..=sequence.saturating_add(COUNTER_LEAD_MAX)).contains(&u64::from_be_bytes(counter))
     })
 }
 
-/// The position of the cipher in a [`ChannelKey`], the nonce, and the rest.
+/// Splits a payload into the cipher's index in a [`ChannelKey`], the nonce, and the rest.
 fn parts(payload: &[u8]) -> Option<(usize, [u8; NONCE_LEN], &[u8])> {
     let (code @ (1 | 2), rest) = payload.split_first()? else {
         return None;

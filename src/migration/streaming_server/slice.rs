@@ -1,12 +1,13 @@
-//! A *slice* of a channel: `msgs.N.dat`, whose records are deliveries, and its index `msgs.N.idx`.
+//! A *slice* of a channel: the data file `msgs.N.dat`, whose records are messages, and its index
+//! `msgs.N.idx`:
 //!
 //! ```text
 //! u32 version (1) | each: u64 sequence, u64 offset, u64 time, u32 size, u32 CRC-32 of these
 //! ```
 //!
-//! The index decides. A publish is acknowledged once both files have it. After a crash, the server
-//! may leave records that the index lacks, and append others with the same sequences behind them.
-//! Where the index ends or is damaged, the records are read one after the other.
+//! The index is authoritative, because a publish is acknowledged only once both files have it.
+//! After a crash, the server may leave unindexed records, and append others with the same sequences
+//! after them. Once the index ends or is corrupt, records are read sequentially.
 
 use super::records::{BUFFER_BYTES, Crc, Flaw, Framing, HEAD_BYTES, Record, Records, VERSION};
 use std::io::{self, BufReader, ErrorKind, Read, Seek};
@@ -20,18 +21,18 @@ const ENTRY_BYTES: usize = 32;
 pub struct Slice<'a, R> {
     records: Records<'a, R>,
     crc: &'a Crc,
-    /// `None` once it has no more entries to use.
+    /// `None` once the index has no more usable entries.
     index: Option<BufReader<R>>,
     is_index_whole: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Item {
-    /// With the bytes that the server counts for `max_bytes`.
+    /// A message, and the size that the server counts against `max_bytes`.
     Message(Delivery, u64),
-    /// A message that the index names.
+    /// An indexed message that cannot be read.
     Lost(Sequence, Flaw),
-    /// With what keeps the rest of the file from being read.
+    /// The end of the slice, with the unreadable tail of the file if there is one.
     End(Option<Rest>),
 }
 
@@ -58,18 +59,18 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
         })
     }
 
-    /// At the end: whether the index was there, and without damage. Then no publisher has got an
-    /// ack for the [`Rest`].
+    /// Whether the index existed and was intact. Final once the slice has been read to its end. If
+    /// so, no publisher received an ack for the [`Rest`].
     pub fn is_index_whole(&self) -> bool {
         self.is_index_whole
     }
 
-    /// Whether the last item is from behind the end of an index that is whole.
+    /// Whether the last item came from beyond the end of an intact index.
     pub fn is_behind_index(&self) -> bool {
         self.index.is_none() && self.is_index_whole
     }
 
-    /// The next item, up to an [`Item::End`].
+    /// Reads the next item. The last one is an [`Item::End`].
     ///
     /// # Errors
     /// If a file cannot be read.
@@ -107,7 +108,8 @@ impl<'a, R: Read + Seek> Slice<'a, R> {
         Ok(entry)
     }
 
-    /// Entries must not overlap, so no byte is read twice.
+    /// Parses and validates an index entry. Entries must not overlap, so that no byte is read
+    /// twice.
     fn entry_of(&self, bytes: &[u8]) -> Option<(Sequence, u64, u32)> {
         let (mut rest, sum) = bytes.split_last_chunk()?;
         let is_intact = self.crc.of(rest) == u32::from_le_bytes(*sum);
@@ -135,7 +137,7 @@ fn is_sequence(number: u64) -> bool {
     (1..CHOSEN_SEQUENCE_MAX).contains(&number)
 }
 
-/// `None` if the file ends earlier.
+/// Reads exactly `BYTES` bytes, or returns `None` if the file ends first.
 fn read_array<const BYTES: usize>(file: &mut impl Read) -> io::Result<Option<[u8; BYTES]>> {
     let mut bytes = [0; BYTES];
     match file.read_exact(&mut bytes) {

@@ -1,5 +1,5 @@
-//! The directory of nats-streaming-server as the source of an import: what it has, and how its
-//! files are to be read.
+//! A nats-streaming-server directory as the source of an import: its channels, and the settings
+//! needed to read its files.
 
 use crate::nats_server::reader::{names_in, open_file};
 use crate::streaming_server::ServerInfo;
@@ -17,12 +17,12 @@ pub(crate) struct StreamingStore {
     pub(crate) root: PathBuf,
     pub(crate) crc: Crc,
     pub(crate) options: Streaming,
-    /// The operator has named the options, so their limits count as those of the old server.
+    /// The operator supplied the options, so their limits are taken to be the old server's.
     pub(crate) are_limits_known: bool,
 }
 
 impl StreamingStore {
-    /// `say` gets what the operator should know of the whole store.
+    /// Opens the store. `say` receives notes for the operator that concern the whole store.
     pub(crate) fn open(
         root: &Path,
         transfer: &Transfer,
@@ -52,7 +52,7 @@ impl StreamingStore {
         let store = StreamingStore {
             root: root.to_owned(),
             crc,
-            // The new store is that of a single server.
+            // The new store is for a standalone server.
             options: Streaming {
                 is_in_memory: false,
                 replicas: 1,
@@ -91,7 +91,7 @@ impl StreamingStore {
         Ok(())
     }
 
-    /// The channels, and the other directories.
+    /// Lists the channels, and the directories that are not channels.
     pub(crate) fn list(&self) -> Result<(Vec<Entry>, Vec<PathBuf>), String> {
         let mut entries = Vec::new();
         let mut others = Vec::new();
@@ -99,7 +99,7 @@ impl StreamingStore {
             if !path.is_dir() || name == "lost+found" {
                 continue;
             }
-            // The old server takes any directory for a channel, and gives it a `subs.dat`.
+            // The old server treats every directory as a channel, and creates a `subs.dat` in it.
             let is_store = name == STORE
                 && (directory::is_store(&path)
                     || directory::is_of_nats_server(&path).map_err(failure(&path))?);
@@ -120,7 +120,7 @@ impl StreamingStore {
     }
 }
 
-/// The checksum of `server.dat` shows which polynomial the store has.
+/// Reads `server.dat`, and infers the store's CRC polynomial from its checksum.
 fn read_info(path: &Path, named: Option<u32>) -> Result<(Crc, Result<ServerInfo, String>), String> {
     let likely = Crc::new(named.unwrap_or(Crc::KNOWN[0]));
     let Some(file) = open_file(path)? else {

@@ -1,4 +1,4 @@
-//! Torn, damaged and forged files of nats-streaming-server. Real ones are in
+//! Tests with torn, corrupt and forged nats-streaming-server files. Real files are in
 //! `tests/store/streaming.tar.gz`.
 
 use super::durables::{Durables, Event, Subscription};
@@ -46,7 +46,7 @@ impl Files {
         self.1.extend(entry);
     }
 
-    /// A word for each item.
+    /// Reads the slice, and describes each item with one word.
     fn read(&self) -> String {
         let crc = crc();
         let mut words = Vec::new();
