@@ -1,7 +1,7 @@
-//! The content of the pages, for the services of the system account.
+//! Provides the monitoring pages to the services of the system account.
 //!
-//! Invariant: the same code makes the pages and these answers. The answers are JSON without white
-//! space.
+//! Invariant: the HTTP pages and these responses come from the same code. The responses are compact
+//! JSON.
 
 use super::context::MonitorContext;
 use super::go_json::{compact, pretty};
@@ -22,7 +22,7 @@ use trunkline_shards::session::session_move::{Immovable, Mover};
 use trunkline_shards::shard::command::{Command, Outcome};
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges, WantedSubscriptions};
 
-/// A page that has an answer in the system account.
+/// A monitoring page that is also available in the system account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Page {
     Accountz,
@@ -59,20 +59,21 @@ impl Page {
 }
 
 impl MonitorContext {
-    /// The state of the server when this context was made.
+    /// The server's state when this context was created.
     pub fn server_state(&self) -> &ServerState {
         &self.server_state
     }
 
-    /// The time since the start, on the shards' clock.
+    /// The time since startup, on the shards' clock.
     pub fn clock(&self) -> Now {
         self.server_state.clock.now()
     }
 
-    /// The content of a page for these arguments. `None` if they ask for another server.
+    /// Renders a page for the given arguments. Returns `None` if another server should respond
+    /// instead.
     ///
     /// # Errors
-    /// Why there is no page. The text is nats-server's.
+    /// nats-server's error message.
     pub async fn answer_for(
         self: &Rc<MonitorContext>,
         page: Page,
@@ -80,7 +81,8 @@ impl MonitorContext {
     ) -> Result<Option<Vec<u8>>, String> {
         let query = Query::of(arguments);
         match page {
-            // Here nats-server answers with an empty list. Its page answers with an error.
+            // nats-server responds to this request with an empty map, although its HTTP page
+            // returns an error.
             Page::Raftz if !self.server_state.options.is_replicated() => Ok(Some(b"{}".to_vec())),
             Page::Connz
                 if query.text("acc").is_empty() && pages::subject_filter(&query).is_some() =>
@@ -96,10 +98,10 @@ impl MonitorContext {
         }
     }
 
-    /// All details of an account.
+    /// The full details of an account.
     ///
     /// # Errors
-    /// When there is no account of that name. The text is nats-server's.
+    /// nats-server's message, if there is no such account.
     pub async fn account_in_full(&self, name: &str) -> Result<Vec<u8>, String> {
         let detail = accounts::detail(self, name).await.map_err(text_of)?;
         Ok(serde_json::to_vec(&detail).unwrap_or_default())
@@ -108,7 +110,7 @@ impl MonitorContext {
     /// The streams of an account.
     ///
     /// # Errors
-    /// When there is no account of that name, or it has no JetStream. The text is nats-server's.
+    /// nats-server's message, if there is no such account or it has no JetStream.
     pub async fn streams_of(
         &self,
         account: &str,
@@ -121,10 +123,10 @@ impl MonitorContext {
         Ok(compact(&page.map_err(text_of)?))
     }
 
-    /// The statistics of all accounts, or of those with these names.
+    /// The statistics of the named accounts, or of all accounts.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn account_statistics(
         &self,
         names: &[String],
@@ -136,10 +138,10 @@ impl MonitorContext {
         Ok(is_worth_it.then(|| serde_json::to_vec(&page).unwrap_or_default()))
     }
 
-    /// The statistics of those of these accounts that exist.
+    /// The statistics of each account in `wanted` that exists.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn figures_of(
         &self,
         wanted: &[AccountId],
@@ -147,10 +149,10 @@ impl MonitorContext {
         accounts::figures(self, wanted).await.map_err(text_of)
     }
 
-    /// The statistics that the server publishes at intervals.
+    /// The statistics that the server publishes periodically.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn statistics(&self) -> Result<Vec<u8>, String> {
         let page = pages::statistics(self).await.map_err(text_of)?;
         Ok(serde_json::to_vec(&page).unwrap_or_default())
@@ -159,7 +161,7 @@ impl MonitorContext {
     /// The number of matching subscriptions.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn subscribers(&self, wanted: WantedSubscriptions) -> Result<usize, String> {
         let wanted = Arc::new(wanted);
         let scan = self.surveyor.scan().await.map_err(text_of)?;
@@ -184,10 +186,10 @@ impl MonitorContext {
         Ok(count)
     }
 
-    /// Runs a command on the shard that has the client.
+    /// Runs a command on the shard that owns the client.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn run_for(
         &self,
         client: ClientNumber,
@@ -203,19 +205,19 @@ impl MonitorContext {
         Ok(Outcome::NoSuchClient)
     }
 
-    /// Does the next step of deleting all streams of an account.
+    /// Performs the next step of deleting all streams of an account.
     ///
     /// # Errors
-    /// When its shard does not answer.
+    /// If the account's shard does not respond.
     pub async fn purge_some(&self, account: Arc<str>) -> Result<Purging, String> {
         self.surveyor.purge_some(account).await.map_err(text_of)
     }
 
-    /// Closes the newest clients and leaf nodes of an account that is above its limits, `max` of
-    /// each at most. Returns how many were chosen.
+    /// Closes the newest clients and leaf nodes of an account that exceeds its limits, at most
+    /// `max` of each. Returns the number selected.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn close_surplus(&self, account: AccountId, max: u32) -> Result<usize, String> {
         let of = self.server_state.accounts.get(account);
         let surplus = of.map_or([0; 2], |of| [of.surplus(), of.leaf_surplus()]);
@@ -231,8 +233,8 @@ impl MonitorContext {
                 .await?)
     }
 
-    /// Has the newest `count` of the connections that the shards `list` closed. Returns how many
-    /// were chosen.
+    /// Runs `list` on every shard, and closes the newest `count` of the connections that it
+    /// returns. Returns the number selected.
     async fn close_newest(
         &self,
         list: Command,
@@ -255,23 +257,24 @@ impl MonitorContext {
         Ok(newest.len())
     }
 
-    /// Waits until the other servers have all subscriptions that this one has now.
+    /// Waits until the other servers have received all of this server's current subscriptions.
     ///
     /// # Errors
-    /// When a shard does not answer.
+    /// If a shard does not respond.
     pub async fn flush_links(&self) -> Result<(), String> {
         self.surveyor.flush_links().await.map_err(text_of)
     }
 
-    /// For a search for a client, which may move to a shard that has answered already.
+    /// Visits every shard twice, because a client that is being searched for may migrate to a shard
+    /// that was already checked.
     fn shards_twice(&self) -> impl Iterator<Item = ShardId> + use<> {
         self.surveyor.shards().chain(self.surveyor.shards())
     }
 
-    /// Moves a client or a link to another shard.
+    /// Migrates a client or a link to another shard.
     ///
     /// # Errors
-    /// When it does not move, or a shard does not answer.
+    /// If the connection cannot be moved, or a shard does not respond.
     pub async fn move_connection(&self, mover: Mover, to: ShardId) -> Result<(), String> {
         for shard in self.shards_twice() {
             match self.surveyor.relocate(shard, mover, to).await {
@@ -283,12 +286,12 @@ impl MonitorContext {
         Err(Immovable::NoSuchClient.to_string())
     }
 
-    /// Which of these subjects have subscribers in the system account.
+    /// For each subject, whether it has subscribers in the system account.
     ///
     /// # Errors
-    /// When the shard does not answer.
+    /// If the shard does not respond.
     pub async fn wanted(&self, subjects: Vec<Box<[u8]>>) -> Result<Vec<bool>, String> {
-        // Every shard knows all subscriptions.
+        // Any shard will do, because each knows all subscriptions.
         let outcome = self.surveyor.run(ShardId(0), Command::Wanted(subjects));
         match outcome.await.map_err(text_of)? {
             Outcome::Wanted(wanted) => Ok(wanted),

@@ -1,4 +1,4 @@
-//! What the threads of the archive tell the monitor. *Control path.*
+//! The status that the archive's threads report to the monitor. *Control path.*
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -6,25 +6,26 @@ use trunkline_base::clock::Now;
 
 #[derive(Clone, Debug, Default)]
 pub struct ArchiveStatus {
-    /// When the oldest change was found that is not in the bucket.
+    /// When the oldest change that is not yet in the bucket was detected.
     pub behind_since: Option<Now>,
-    /// The first streams that are behind for a reason of their own: account, name and reason.
+    /// The first few streams that lag because of an error of their own, as account, name and
+    /// reason.
     pub failed_streams: Vec<[String; 3]>,
-    /// Why the bucket does not take uploads.
+    /// The reason why uploads to the bucket are failing.
     pub unreachable: Option<String>,
-    /// Why the last collection of old objects has failed.
+    /// The reason why the last garbage collection of old objects failed.
     pub uncollected: Option<String>,
-    /// An object that is missing or damaged, as a sentence.
+    /// A description of a missing or corrupt object.
     pub damaged: Option<String>,
     pub is_forked: bool,
-    /// By the kind of request and the HTTP status. The status 0 means that no answer came.
+    /// Keyed by request type and HTTP status. Status 0 means that there was no response.
     pub requests: BTreeMap<(&'static str, u16), BucketRequests>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
 pub struct BucketRequests {
     pub count: u64,
-    /// Those of the bodies, in both directions.
+    /// Total body bytes, in both directions.
     pub bytes: u64,
     pub time: Duration,
 }

@@ -1,4 +1,4 @@
-//! What the pages may ask. *Control path.*
+//! The context through which pages query the server. *Control path.*
 
 use super::events::History;
 use super::reply::Refusal;
@@ -22,8 +22,8 @@ use trunkline_routing::links::Family;
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::WantedEdges;
 
-/// Everything that a page may ask. When the server reads its configuration again, a page that is
-/// being made keeps the state that it began with.
+/// Everything that a page needs to query the server. A page that is being rendered during a reload
+/// keeps the state that it started with.
 #[derive(Clone, Debug)]
 pub struct MonitorContext {
     pub server_state: Arc<ServerState>,
@@ -31,7 +31,8 @@ pub struct MonitorContext {
     pub surveyor: Rc<Surveyor>,
     requests: RequestCounts,
     pub(super) base_path: String,
-    /// It changes only with a step, so that one moment is always shown as the same date.
+    /// The wall clock offset. It changes only when the clock is stepped, so that a given instant is
+    /// always shown as the same date.
     wall: Rc<Cell<WallClock>>,
     load: Rc<Cell<Load>>,
     watchers: Rc<Cell<usize>>,
@@ -40,7 +41,7 @@ pub struct MonitorContext {
     pub history: Rc<History>,
 }
 
-/// The processor time of the process when a page last showed it.
+/// The process's CPU usage, as last sampled for a page.
 #[derive(Clone, Copy, Debug, Default)]
 struct Load {
     at: Now,
@@ -48,10 +49,11 @@ struct Load {
     percent: f64,
 }
 
-/// Browsers that may watch the dashboard. For each, the monitor asks every shard once a second.
+/// Maximum number of browsers that watch the dashboard. Each makes the monitor poll every shard
+/// once per second.
 pub const WATCHERS_MAX: usize = 32;
 
-/// A browser that watches the dashboard.
+/// A guard that counts one browser watching the dashboard.
 #[derive(Debug)]
 pub struct Watcher(Rc<Cell<usize>>);
 
@@ -61,7 +63,7 @@ impl Drop for Watcher {
     }
 }
 
-/// The shortest time over which the load is measured.
+/// The minimum interval over which CPU usage is measured.
 const LOAD_OVER: Duration = Duration::from_secs(1);
 
 impl MonitorContext {
@@ -82,7 +84,7 @@ impl MonitorContext {
         }
     }
 
-    /// The same with the newest state of the server.
+    /// Returns this context updated to the server's latest state.
     pub fn current(self: &Rc<MonitorContext>) -> Rc<MonitorContext> {
         let newest = Arc::clone(&self.newest.borrow());
         if Arc::ptr_eq(&newest, &self.server_state) {
@@ -94,7 +96,7 @@ impl MonitorContext {
         })
     }
 
-    /// Waits until [`MonitorContext::current`] is another context.
+    /// Waits until [`MonitorContext::current`] would return a newer context.
     pub async fn outdated(&self) {
         let mut newest = self.newest.clone();
         let is_newer = |state: &Arc<ServerState>| !Arc::ptr_eq(state, &self.server_state);
@@ -112,7 +114,7 @@ impl MonitorContext {
         self.wall.get()
     }
 
-    /// The time of day now.
+    /// The current wall-clock time.
     pub fn now(&self) -> SystemTime {
         self.time_of_day(self.server_state.clock.now())
     }
@@ -125,7 +127,7 @@ impl MonitorContext {
         self.since_epoch().as_secs()
     }
 
-    /// Whether a user has dismissed the loss that a trouble tells of.
+    /// Whether a user has dismissed the loss that this alert reports.
     pub(super) fn is_dismissed(&self, trouble: &Trouble) -> bool {
         self.trends
             .silences
@@ -133,7 +135,7 @@ impl MonitorContext {
             .is_dismissed(trouble, self.unix_seconds())
     }
 
-    /// The routes to other servers. Outside a cluster no shard is asked.
+    /// The routes to other servers. No shard is queried if the server is not clustered.
     pub async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
         match self.server_state.route_address {
             Some(_) => self.surveyor.links().await,
@@ -141,7 +143,7 @@ impl MonitorContext {
         }
     }
 
-    /// The links of all leaf nodes, the oldest first. Without any, no shard is asked.
+    /// All leaf node links, oldest first. No shard is queried if leaf nodes are not configured.
     pub async fn leafs(&self) -> Result<Vec<RouteRecord>, Refusal> {
         if self.server_state.options.leafnodes.is_none() {
             return Ok(Vec::new());
@@ -151,7 +153,7 @@ impl MonitorContext {
         Ok(edges.into_iter().map(|edge| edge.link).collect())
     }
 
-    /// The same for gateways. They are few, so this does not wait for other pages.
+    /// All gateway links. There are few, so this does not wait for other pages' scans.
     pub async fn gateways(&self) -> Result<Vec<RouteRecord>, Refusal> {
         if self.server_state.options.gateway.is_none() {
             return Ok(Vec::new());
@@ -174,17 +176,17 @@ impl MonitorContext {
             .sum()
     }
 
-    /// Notes how many servers without a route to this one share its system account.
+    /// Records the number of servers that share the system account but have no route to this one.
     pub fn set_distant_servers(&self, count: usize) {
         self.distant_servers.set(count);
     }
 
-    /// This server, and all others that it knows of.
+    /// The number of known servers, including this one.
     pub(super) fn active_servers(&self) -> usize {
         1 + self.server_state.mesh.server_ids.len() + self.distant_servers.get()
     }
 
-    /// The catalog, if JetStream is in a cluster. Otherwise no shard is asked.
+    /// The meta group's report, if JetStream is clustered. Otherwise no shard is queried.
     pub async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
         if self.server_state.options.is_replicated() {
             Ok(Some(self.surveyor.catalog().await?.unwrap_or_default()))
@@ -197,8 +199,8 @@ impl MonitorContext {
         SystemTime::UNIX_EPOCH + self.wall().at(at)
     }
 
-    /// Per cent of one core that the process has used lately. nats-server measures it every second.
-    /// The monitor measures it when a page shows it.
+    /// The process's recent CPU usage, as a percentage of one core. nats-server samples it every
+    /// second, whereas the monitor samples it on demand.
     pub fn load_percent(&self) -> f64 {
         let now = self.server_state.clock.now();
         let last = self.load.get();
@@ -216,8 +218,8 @@ impl MonitorContext {
         self.load.get().percent
     }
 
-    /// The accounts with their numbers. `$SYS` always has a number, but is an account
-    /// only if it is the system account.
+    /// The accounts with their IDs. `$SYS` always has an ID, but is listed only if it is the system
+    /// account.
     pub fn accounts(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         let options = &self.server_state.options;
         let has_its_own = options.system_account == AccountId::SYSTEM && !options.no_system_account;
@@ -240,12 +242,11 @@ impl MonitorContext {
         self.server_state.options.jetstream.is_some() && account.jetstream.is_some()
     }
 
-    /// The name of an account.
     pub fn account_name(&self, account: AccountId) -> &str {
         self.server_state.accounts.name(account)
     }
 
-    /// The account for people: the name in its token, or its only name.
+    /// The account's display name: the name in its JWT, if any.
     pub(super) fn account_tag(&self, account: AccountId) -> &str {
         let account = self.server_state.accounts.get(account);
         account.map_or("$G", |account| account.tag())
@@ -260,7 +261,7 @@ impl MonitorContext {
         self.account_name(options.system_account)
     }
 
-    /// Lets a browser watch the dashboard. `None` if there are too many.
+    /// Registers a browser that watches the dashboard. Returns `None` if there are too many.
     pub fn watcher(&self) -> Option<Watcher> {
         let others = self.watchers.get();
         (others < WATCHERS_MAX).then(|| {
@@ -269,12 +270,12 @@ impl MonitorContext {
         })
     }
 
-    /// The link to the first page.
+    /// The path of the index page.
     pub fn index_path(&self) -> String {
         self.base_path.clone()
     }
 
-    /// The link to a page, from the address of the host.
+    /// The absolute path of a page, including the base path.
     pub fn link(&self, path: &str) -> String {
         match self.base_path.as_str() {
             "/" => path.to_owned(),
@@ -282,7 +283,7 @@ impl MonitorContext {
         }
     }
 
-    /// How many requests there were for each page.
+    /// The number of requests for each page.
     pub(super) fn requests(&self) -> BTreeMap<&'static str, u64> {
         self.requests.borrow().clone()
     }

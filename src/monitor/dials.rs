@@ -1,32 +1,32 @@
-//! The remotes and gateways that this server dials, and why one is down.
+//! The status of the leaf node remotes and gateways that this server dials.
 
 use crate::context::MonitorContext;
 use crate::go_json::Time;
 use serde::Serialize;
 use trunkline_routing::links::DialStatus;
 
-/// A remote of a leaf node, which has an account, or a gateway, which has a name.
+/// A leaf node remote, which has an `account`, or a gateway, which has a `name`.
 #[derive(Debug, Serialize)]
 pub struct Dialled<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) name: &'a str,
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) account: &'a str,
-    /// As `host:port`, without logins.
+    /// As `host:port`, without credentials.
     pub(super) urls: &'a [String],
     #[serde(skip)]
     pub is_up: bool,
-    /// Why the last dial has failed, or the last link has ended.
+    /// Why the last dial failed, or the last link closed.
     #[serde(skip_serializing_if = "str::is_empty")]
     pub(super) error: &'a str,
-    /// Dials that have failed in a row.
+    /// The number of consecutive failed dials.
     attempts: u32,
-    /// Missing during a dial.
+    /// Absent while a dial is in progress.
     #[serde(skip_serializing_if = "Option::is_none")]
     next_try: Option<Time>,
 }
 
-/// The remotes that are not disabled, in the order of the configuration.
+/// The enabled remotes, in configuration order.
 pub fn remotes(context: &MonitorContext) -> Vec<Dialled<'_>> {
     let all = context.server_state.mesh.leaf_remotes.iter();
     let remotes = all.filter(|one| !one.is_disabled).map(|one| Dialled {

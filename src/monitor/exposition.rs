@@ -1,7 +1,8 @@
-//! Chooses the format of the metrics: OpenMetrics, or Prometheus' older text format for scrapers
-//! that prefer it. It compresses them with gzip for scrapers that accept that.
+//! Content negotiation for metrics: OpenMetrics, or Prometheus' older text format for scrapers that
+//! prefer it, with gzip for scrapers that accept it.
 //!
-//! Without these headers, the answer is plain OpenMetrics. Invalid headers are ignored.
+//! Without `Accept` and `Accept-Encoding`, the response is uncompressed OpenMetrics. Invalid
+//! headers are ignored.
 
 use super::reply::{Pieces, Reply};
 use flate2::Compression;
@@ -14,7 +15,7 @@ use trunkline_base::encoding::Encoding;
 pub(super) const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 const PROMETHEUS_TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-/// Converts metrics into the requested format. Other pages stay as they are.
+/// Converts metrics to the requested format. Other pages are returned unchanged.
 pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     if reply.content_type != OPEN_METRICS {
         return reply;
@@ -51,7 +52,7 @@ pub(super) fn negotiate(mut reply: Reply, headers: &HeaderMap) -> Reply {
     reply
 }
 
-/// The pieces of one gzip file.
+/// Compresses a sequence of chunks into a single gzip stream.
 fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item = Vec<u8>> {
     let mut encoder = Some(GzEncoder::new(Vec::new(), Compression::fast()));
     std::iter::from_fn(move || {
@@ -67,7 +68,7 @@ fn compressed(mut pieces: impl Iterator<Item = Vec<u8>>) -> impl Iterator<Item =
 fn wants_older_text(headers: &HeaderMap) -> bool {
     let quality = |names: &[&str]| quality(headers, ACCEPT, names);
     let open_metrics = quality(&["application/openmetrics-text"]);
-    // Browsers show the older format, and only offer to save OpenMetrics.
+    // Browsers display the older format, but only offer to download OpenMetrics.
     let text = quality(&["text/plain", "text/*", "text/html"]);
     let any = quality(&["*/*"]).unwrap_or(0.0);
     text.unwrap_or(any) > open_metrics.unwrap_or(any)
@@ -77,8 +78,7 @@ fn takes_gzip(headers: &HeaderMap) -> bool {
     quality(headers, ACCEPT_ENCODING, &["gzip"]).is_some_and(|quality| quality > 0.0)
 }
 
-/// The highest quality that the header gives to one of these values, from 0 to 1. `None` if it
-/// lists none of them.
+/// The highest q-value that `header` assigns to any of `names`, or `None` if it lists none of them.
 fn quality(headers: &HeaderMap, header: HeaderName, names: &[&str]) -> Option<f64> {
     let lists = headers.get_all(header);
     let wishes = lists.iter().filter_map(|list| list.to_str().ok());
@@ -95,8 +95,8 @@ fn quality(headers: &HeaderMap, header: HeaderName, names: &[&str]) -> Option<f6
         .reduce(f64::max)
 }
 
-/// Converts OpenMetrics to Prometheus' text format 0.0.4. There a counter has the name of its
-/// samples, and there is no end marker.
+/// Converts OpenMetrics to Prometheus' text format 0.0.4, in which a counter family's name includes
+/// `_total` and there is no end marker.
 fn older_text(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
     let mut lines = open_metrics.lines().peekable();
@@ -104,7 +104,7 @@ fn older_text(open_metrics: &str) -> String {
         if line == "# EOF" {
             break;
         }
-        // The name of a family depends on its type, which follows its help text.
+        // A family's name depends on its type, which is declared on the line after its help text.
         let declared = if line.starts_with("# HELP ") {
             lines.peek().copied().unwrap_or(line)
         } else {

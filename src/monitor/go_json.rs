@@ -1,4 +1,4 @@
-//! Writes values as Go's encoders do, so that tools for nats-server can read them.
+//! Formats values as Go's encoders do, so that nats-server's tools can read them.
 
 use jiff::Timestamp;
 use serde::{Serialize, Serializer};
@@ -6,13 +6,13 @@ use std::time::{Duration, SystemTime};
 use trunkline_base::go_text::escape_html;
 use trunkline_configuration::config::duration::GoDuration;
 
-/// JSON with an indentation of two.
+/// Serializes to JSON, indented by two spaces.
 pub fn pretty(value: &impl Serialize) -> Vec<u8> {
     // Plain data can always be serialized.
     escape_html(serde_json::to_vec_pretty(value).unwrap_or_default())
 }
 
-/// Removes the white space between the parts of a JSON text.
+/// Removes insignificant whitespace from JSON.
 pub(super) fn compact(indented: &[u8]) -> Vec<u8> {
     let mut plain = Vec::with_capacity(indented.len());
     let mut in_text = false;
@@ -31,7 +31,7 @@ pub(super) fn compact(indented: &[u8]) -> Vec<u8> {
     plain
 }
 
-/// A time in RFC 3339, with as many digits of the second as it needs.
+/// A time in RFC 3339 format, with as many fractional digits as needed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Time(pub SystemTime);
 
@@ -42,7 +42,7 @@ impl Serialize for Time {
     }
 }
 
-/// A `float64` in Go, which writes it without a point if it is whole.
+/// A Go `float64`, which is written without a decimal point if it is an integer.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct Float(pub(super) f64);
 
@@ -62,7 +62,7 @@ pub(super) fn nanos(span: Duration) -> u64 {
     u64::try_from(span.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// A round-trip time. Below a millisecond it is rounded to microseconds.
+/// Formats a round-trip time. Below a millisecond, it is truncated to microseconds.
 pub(super) fn rtt(span: Duration) -> String {
     let is_short = span > Duration::from_micros(1) && span < Duration::from_millis(1);
     let shown = if is_short {
@@ -73,7 +73,7 @@ pub(super) fn rtt(span: Duration) -> String {
     GoDuration(shown).to_string()
 }
 
-/// An uptime in days, hours, minutes and seconds (nats-server `myUptime`).
+/// Formats an uptime like nats-server's `myUptime`.
 pub fn uptime(span: Duration) -> String {
     let seconds = span.as_secs();
     let minutes = seconds / 60;

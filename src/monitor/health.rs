@@ -1,4 +1,4 @@
-//! The rules by which `/healthz` judges JetStream. Pure, so that the simulator applies them too.
+//! The JetStream health rules of `/healthz`. Pure, so that the simulator can apply them too.
 
 use hyper::StatusCode;
 use serde::Serialize;
@@ -7,12 +7,12 @@ use trunkline_base::go_text::go_quote;
 use trunkline_jetstream::cluster::report::CatalogReport;
 use trunkline_jetstream::host::Unhealthy;
 
-/// What a check covers. An empty name stands for all.
+/// What a health check covers. An empty name matches all.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Scope<'a> {
     pub account: &'a str,
     pub stream: &'a str,
-    /// In a cluster, the check ends after the catalog.
+    /// In a cluster, check only the meta group.
     pub is_meta_only: bool,
 }
 
@@ -21,15 +21,15 @@ pub struct Scope<'a> {
 pub struct AccountHealth<'a> {
     pub name: &'a str,
     pub is_restoring: bool,
-    /// Stream names with reasons. The empty name stands for all streams.
+    /// Stream names with reasons. An empty name stands for all streams.
     pub unhealthy: &'a [(String, Unhealthy)],
 }
 
-/// Why a check has failed.
+/// A failed health check.
 #[derive(Debug)]
 pub struct Failure {
     pub(crate) code: StatusCode,
-    /// The status of the answer, unless it has details.
+    /// The response's `status` field, unless details were requested.
     pub(crate) status: &'static str,
     pub fault: Fault,
 }
@@ -47,7 +47,7 @@ impl Failure {
         }
     }
 
-    /// `names` are those of an account, a stream and a consumer, as far as it concerns them.
+    /// `names` holds the account, stream and consumer, as far as they apply.
     pub(crate) fn of_jetstream(
         code: StatusCode,
         kind: &'static str,
@@ -84,10 +84,10 @@ pub struct Fault {
     pub error: String,
 }
 
-/// Judges a clustered server by its catalog. `Continue` leaves the verdict to [`check_streams`].
+/// Checks a clustered server's meta group. `Continue` leaves the verdict to [`check_streams`].
 pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Option<Failure>> {
     let code = StatusCode::SERVICE_UNAVAILABLE;
-    // This comes first, because it is the cause of whatever else is wrong then.
+    // Check for a stalled disk first, because it would be the cause of any other failure.
     if let Some(time) = report.disk_stuck_for.filter(|_| !scope.is_meta_only) {
         let text = format!(
             "JetStream's disk has finished no write for {}s",
@@ -95,7 +95,8 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
         );
         return ControlFlow::Break(Some(Failure::of_jetstream(code, "JETSTREAM", text, &[])));
     }
-    // Kubernetes replaces the pod that the founders wait for only when they are healthy.
+    // A server that is standing by counts as healthy: Kubernetes replaces the pod that the founding
+    // servers are waiting for only once they are healthy.
     if report.is_standing_by && scope.account.is_empty() {
         return ControlFlow::Break(None);
     }
@@ -119,7 +120,7 @@ pub fn check_catalog(report: &CatalogReport, scope: Scope<'_>) -> ControlFlow<Op
     )))
 }
 
-/// Finds an account that is still being read, or else a stream that is not healthy.
+/// Finds an account that is still being restored, or else an unhealthy stream.
 pub fn check_streams(accounts: &[AccountHealth<'_>], scope: Scope<'_>) -> Option<Failure> {
     if let Some(account) = accounts.iter().find(|it| it.is_restoring) {
         let text = format!(
@@ -152,7 +153,7 @@ impl Scope<'_> {
     }
 }
 
-/// Why the catalog on this server is not current, if so.
+/// The failure, if this server's replica of the meta group is not current.
 fn catalog(report: &CatalogReport) -> Option<Failure> {
     let text = match &report.group {
         _ if report.cluster.leader.is_empty() => {
@@ -171,7 +172,8 @@ fn catalog(report: &CatalogReport) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "JETSTREAM", text, &[]))
 }
 
-/// A stream is offline, damaged or not current. Without a name, all streams of the account are.
+/// The failure for a stream that is offline, damaged or not current. An empty `stream` means all
+/// streams of the account.
 fn unhealthy(account: &str, stream: &str, why: &Unhealthy) -> Failure {
     let [of_account, of_stream] = [account, stream].map(go_quote);
     let (kind, subject) = match stream {

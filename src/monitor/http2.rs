@@ -1,7 +1,7 @@
-//! HTTP/2, for clients that ask for it in their TLS handshake.
+//! Serves HTTP/2 to clients that negotiate it in their TLS handshake.
 //!
-//! Limits: the number of simultaneous requests on a connection, the length of a head, and the time
-//! without progress. A connection is closed when it is idle for too long, or when the client stops
+//! It limits the number of concurrent requests per connection, the size of the headers, and the
+//! time without progress. A connection is closed if it is idle for too long, or if the client stops
 //! reading.
 
 use super::reply::Sending;
@@ -23,10 +23,10 @@ use trunkline_net::connection_permits::{ConnectionPermit, HEAD_BYTES_MAX, STUCK_
 use trunkline_net::tasks::OnThisThread;
 
 const REQUESTS_MAX: u32 = 8;
-/// Bytes of a page that hyper buffers in addition to the page itself.
+/// Maximum bytes that hyper buffers per response, in addition to the page itself.
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
 
-/// Answers requests until the client or a limit ends the connection.
+/// Serves requests until the client closes the connection or a limit is hit.
 pub(super) async fn talk(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
     site: Rc<Site>,
@@ -66,11 +66,12 @@ pub(super) async fn talk(
     }
 }
 
-/// Notices progress on a connection.
+/// Tracks progress on a connection.
 #[derive(Clone, Debug, Default)]
 struct Activity {
     moves: Rc<Cell<u64>>,
-    /// Pages that are being made: the client waits for the server, not the server for the client.
+    /// The number of pages being rendered. Meanwhile the client is waiting for the server, so it is
+    /// not idle.
     making: Rc<Cell<usize>>,
 }
 
@@ -93,7 +94,7 @@ impl Activity {
     }
 }
 
-/// Marks a page as being made, until it is dropped.
+/// A guard that marks a page as being rendered.
 struct Making(Activity);
 
 impl Drop for Making {
@@ -103,7 +104,7 @@ impl Drop for Making {
     }
 }
 
-/// A body that reports when a part of it is taken.
+/// A response body that records activity whenever it yields a frame.
 struct Watched {
     body: Sending,
     activity: Activity,

@@ -1,44 +1,43 @@
-//! HTTP monitoring: nats-server's pages, with the same names, types and error texts. The content
-//! comes from the shards. *Control path.*
+//! HTTP monitoring: nats-server's endpoints, with the same names, types and error messages. The
+//! data comes from the shards. *Control path.*
 //!
-//! The monitor has a thread of its own with a lower priority than the shards. hyper speaks HTTP
-//! there, on a tokio executor with one thread. hyper needs sockets and timers from the same
-//! runtime. glommio has both, but another pinned executor would take a core from the shards.
+//! The monitor has its own thread, with a lower priority than the shards. It runs hyper on a
+//! single-threaded tokio executor, because hyper needs sockets and timers from the same runtime.
+//! glommio has both, but another pinned executor would take a core from the shards.
 //!
 //! Invariants
-//! - No message passes through here, and none waits for a page. A shard answers queries between the
-//!   steps of a turn, in bounded pieces (`shard::survey`). Only one page at a time may need many of
-//!   them.
-//! - Connections, bytes of pages that are being sent, and the time without progress are limited. A
-//!   wrong request is answered with 400, and a shard that does not answer leads to 503. No request
-//!   causes a panic.
-//! - A page shows the same as nats-server's, or omits the field. Pages of missing features are
+//! - No message passes through the monitor or waits for a page. A shard answers queries between the
+//!   steps of a turn, in bounded chunks (`shard::survey`). Only one page at a time may run a scan
+//!   that needs many chunks.
+//! - Connections, response bytes in flight, and time without progress are all limited. An invalid
+//!   request gets a 400, and an unresponsive shard results in a 503. No request causes a panic.
+//! - A field either matches nats-server's or is omitted. Pages for unsupported features are
 //!   well-formed and empty.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `server` | the thread, connections, their limits |
-//! | `http2` | HTTP/2, and its limits |
-//! | `targets` | accepts request targets that hyper refuses |
-//! | `path` | which path is which page |
-//! | `requests` | from a request to its answer |
-//! | `relay` | pages for the console's port, which another thread has |
-//! | `site` | which pages there are during the start |
-//! | `context`, `server_state`, `archive_status` | what a page may ask |
-//! | `query` | arguments, and nats-server's texts for wrong ones |
-//! | `reply` | sends pages |
-//! | `exposition` | metrics in the format that a scraper prefers |
+//! | `server` | the thread, its connections and their limits |
+//! | `http2` | HTTP/2 and its limits |
+//! | `targets` | accepts request targets that hyper rejects |
+//! | `path` | maps paths to pages |
+//! | `requests` | handles a request |
+//! | `relay` | renders pages for the console's port, which is on another thread |
+//! | `site` | the pages available during startup |
+//! | `context`, `server_state`, `archive_status` | the state that pages can query |
+//! | `query` | query parameters, with nats-server's errors for invalid ones |
+//! | `reply` | sends responses |
+//! | `exposition` | content negotiation for metrics |
 //! | `surveyor` | queries the shards |
-//! | `answers` | the content of the pages, for the services of the system account |
-//! | `totals`, `dials`, `slow_consumers` | figures that several pages show |
+//! | `answers` | provides the pages to the services of the system account |
+//! | `totals`, `dials`, `slow_consumers` | statistics shared by several pages |
 //! | `health` | the rules of `/healthz` |
-//! | `troubles` | what is wrong with the server, and the history that this needs |
+//! | `troubles` | alerts, and the history from which they are derived |
 //! | `events` | the history of streams |
-//! | `go_json` | times, numbers and durations as Go writes them |
-//! | `own_fields` | the fields that `strict_compatibility` leaves out |
+//! | `go_json` | times, numbers and durations in Go's formats |
+//! | `own_fields` | the fields that `strict_compatibility` omits |
 //! | `pages` | one file per page |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 mod answers;
@@ -89,7 +88,7 @@ pub use pages::accounts::AccountStat;
 pub use relay::{PageRequests, RelayedPages};
 pub use server_state::{CertificateEnds, ServerState};
 
-/// The monitoring port, open but not served yet.
+/// The monitoring port, bound but not yet served.
 #[derive(Debug)]
 pub struct Port {
     socket: OwnedFd,
@@ -97,11 +96,11 @@ pub struct Port {
     pub address: SocketAddr,
 }
 
-/// Another task on the monitor's thread. It uses the same data as the pages.
+/// An additional task that runs on the monitor's thread, with access to the same data as the pages.
 pub type CompanionTask =
     Box<dyn FnOnce(Rc<MonitorContext>) -> Pin<Box<dyn Future<Output = ()>>> + Send>;
 
-/// The monitor while the server starts. It stops when this is dropped.
+/// A handle to the monitor during server startup. Dropping it stops the monitor.
 pub struct Starting {
     until: oneshot::Sender<()>,
     started: oneshot::Sender<server::Started>,
@@ -114,7 +113,7 @@ impl std::fmt::Debug for Starting {
     }
 }
 
-/// The running monitor. It stops when this is dropped.
+/// A handle to the running monitor. Dropping it stops the monitor.
 #[derive(Debug)]
 pub struct Running {
     _until: oneshot::Sender<()>,
@@ -123,11 +122,11 @@ pub struct Running {
 }
 
 impl Port {
-    /// Opens the configured port, if there is one. HTTPS uses the certificate of `tls` and asks
-    /// clients for none.
+    /// Binds the configured port, if there is one. HTTPS uses the certificate of `tls`, and does
+    /// not request client certificates.
     ///
     /// # Errors
-    /// nats-server's text of why it cannot be opened.
+    /// nats-server's message, if the port cannot be opened.
     pub fn open(options: &Options, tls: Option<&Acceptor>) -> Result<Option<Port>, String> {
         Port::check(options)?;
         let failed = |why: &str| Err(format!("Can't start monitoring: {why}"));
@@ -153,10 +152,10 @@ impl Port {
         }
     }
 
-    /// Whether the options ask for what can be: for one port, and with HTTPS for a certificate.
+    /// Validates the monitoring options: only one port may be set, and HTTPS needs a certificate.
     ///
     /// # Errors
-    /// nats-server's text of why it cannot be opened.
+    /// nats-server's message, if the options are invalid.
     pub fn check(options: &Options) -> Result<(), String> {
         let failed = |why: &str| Err(format!("Can't start monitoring: {why}"));
         match (options.monitor_port, options.monitor_https_port) {
@@ -179,11 +178,11 @@ impl Port {
     }
 }
 
-/// Starts the thread. It answers on the port at once, if there is one. `added` are the pages that
-/// it serves beside its own.
+/// Starts the monitor's thread, which immediately serves `port` if there is one. `added` holds
+/// extra routes to serve.
 ///
 /// # Errors
-/// When the thread cannot be made.
+/// If the thread cannot be spawned.
 pub fn start(
     port: Option<Port>,
     options: &Options,
@@ -209,7 +208,7 @@ pub fn start(
 }
 
 impl Starting {
-    /// The shards run: the thread serves all pages, and runs the companion beside them.
+    /// Call once the shards are running. The thread then serves all pages, and runs `companion`.
     pub fn run(
         self,
         server_state: ServerState,
@@ -218,7 +217,7 @@ impl Starting {
         history: Option<events::HistorySource>,
     ) -> Running {
         let (server_state, current) = watch::channel(Arc::new(server_state));
-        // A thread that has ended has logged why.
+        // If the thread has exited, it has already logged the reason.
         let _ = self.started.send(server::Started {
             server_state: current,
             companion,
@@ -234,11 +233,10 @@ impl Starting {
 }
 
 impl Running {
-    /// Goes on with what a new configuration has made of the server. Requests that are being
-    /// answered keep the old.
+    /// Switches to the state after a reload. Requests in progress keep the old state.
     ///
     /// # Errors
-    /// When HTTPS cannot have the new certificate; it keeps the old one.
+    /// If the new certificate cannot be used for HTTPS, in which case the old one stays in use.
     pub fn reload(
         &self,
         options: Arc<Options>,
@@ -271,7 +269,7 @@ impl Running {
         Ok(())
     }
 
-    /// Accounts have changed, in operator mode.
+    /// Updates the accounts after they have changed in operator mode.
     pub fn tell_accounts(&self, accounts: Arc<Accounts>, info: ServerInfo) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
@@ -281,7 +279,7 @@ impl Running {
         });
     }
 
-    /// A reload has ended.
+    /// Records the outcome of a reload.
     pub fn tell_reload(&self, is_refused: bool) {
         self.server_state.send_modify(|server_state| {
             let server_state = Arc::make_mut(server_state);
@@ -289,13 +287,13 @@ impl Running {
         });
     }
 
-    /// Shows how complete the mesh of the cluster is.
+    /// Updates the status of the cluster's mesh.
     pub fn tell_mesh(&self, mesh: MeshStatus) {
         self.server_state
             .send_modify(|server_state| Arc::make_mut(server_state).mesh = mesh);
     }
 
-    /// The shards are no longer pinned, for this reason, or are again.
+    /// Records why the shards are no longer pinned, or with `None` that they are pinned again.
     pub fn tell_unpinned(&self, unpinned: Option<String>) {
         self.server_state.send_modify(|server_state| {
             *server_state = Arc::new(ServerState {
@@ -306,14 +304,14 @@ impl Running {
     }
 }
 
-/// TLS as it is for clients, but for the monitor.
+/// Derives the monitor's TLS configuration from that of the client port.
 fn https(tls: &Acceptor) -> Result<Arc<ServerConfig>, String> {
     let mut config = tls.without_client_certificates()?;
     config.alpn_protocols = vec![HTTP2.to_vec(), HTTP1.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// A port as it is written: one that the kernel chooses is -1.
+/// A port as it is written in the configuration, where -1 lets the kernel choose.
 fn asked_for(port: u16) -> i32 {
     match port {
         0 => -1,

@@ -1,14 +1,15 @@
-//! The fields that Trunkline adds to nats-server's pages. With `strict_compatibility`, a page has
-//! them only if its request has the argument `trunkline`. *Control path.*
+//! The fields that Trunkline adds to nats-server's pages. With `strict_compatibility`, they are
+//! included only if the request has the `trunkline` parameter. *Control path.*
 //!
-//! Invariant: a new field of that kind is listed here, unless it needs an argument of its own.
+//! Invariant: every new field of this kind is listed here, unless it is already gated by its own
+//! parameter.
 
 use super::context::MonitorContext;
 use super::query::Query;
 use super::reply::Refusal;
 
-/// Each page with the places of its fields. Arrays do not count as a step, `*` stands for any key,
-/// and `**` for any steps. A last step that ends in a dot is the beginning of keys.
+/// Each page with the JSON paths of its added fields. Arrays are not path segments, `*` matches any
+/// key, and `**` any number of segments. A final segment that ends in a dot is a key prefix.
 const OWN_FIELDS: &[(&str, &[&[&str]])] = &[
     ("/connz", &[&["connections", "dropped_msgs"]]),
     (
@@ -72,7 +73,8 @@ const OWN_FIELDS: &[(&str, &[&[&str]])] = &[
     ),
 ];
 
-/// The page at `path` as the client that has sent `query` gets it. `page` is indented JSON.
+/// Removes Trunkline's fields from `page`, which is indented JSON, if the options and `query` call
+/// for that.
 pub(super) fn for_client(
     context: &MonitorContext,
     path: &str,
@@ -89,10 +91,11 @@ pub(super) fn for_client(
     }
 }
 
-/// Goes by the lines and their indentation, because a page may be too large to hold as a tree.
+/// Removes the fields at `places`. It works on lines and their indentation, because a page may be
+/// too large to parse into a tree.
 fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(page.len());
-    // The keys that lead to the present line, and the indentation of each.
+    // The path of keys to the current line, and the indentation of each.
     let mut keys: Vec<&[u8]> = Vec::new();
     let mut indents: Vec<usize> = Vec::new();
     let mut removed_at = None;
@@ -123,7 +126,7 @@ fn without(places: &[&[&str]], page: &[u8]) -> Vec<u8> {
     kept
 }
 
-/// The key with which a line begins. A text in an array has no colon behind it.
+/// The key at the start of a line. A string in an array is not a key, because no colon follows it.
 fn key_of(line: &[u8]) -> Option<&[u8]> {
     let rest = line.strip_prefix(b"\"")?;
     let mut is_escaped = false;

@@ -1,23 +1,22 @@
-//! Finds the page for a path, by the rules of Go's `net/http`.
+//! Resolves a path to a page, following the rules of Go's `net/http`.
 //!
-//! - A path with empty, `.` or `..` parts is redirected to its clean form. Escapes are characters
-//!   of a name, never slashes or dots.
-//! - A redirect always leads to a path on this server, and contains only characters without a
-//!   special meaning.
+//! - A path with empty, `.` or `..` segments is redirected to its clean form. Percent-encoded
+//!   characters are always part of a name, and never act as slashes or dots.
+//! - A redirect always targets a path on this server, and contains no special characters.
 
-/// The answer for a path.
+/// The result of resolving a path.
 #[derive(Debug, PartialEq, Eq)]
 pub enum PathMatch {
     Page(&'static str),
     /// A redirect to the clean form of the path.
     Redirect(String),
     NotFound,
-    /// Not a path, or with a broken escape.
+    /// Not an absolute path, or it has an invalid percent escape.
     Invalid,
 }
 
-/// Finds the answer for `path`. The pages are below `base` (see [`base_path`]). `page` finds a page
-/// by its path from there.
+/// Resolves `path`. The pages are under `base` (see [`base_path`]), and `page` looks one up by its
+/// path relative to that.
 pub fn resolve(path: &str, base: &str, page: impl Fn(&str) -> Option<&'static str>) -> PathMatch {
     let Some(name) = unescaped(path).filter(|_| path.starts_with('/')) else {
         return PathMatch::Invalid;
@@ -38,7 +37,7 @@ pub fn resolve(path: &str, base: &str, page: impl Fn(&str) -> Option<&'static st
         .map_or(PathMatch::NotFound, PathMatch::Page)
 }
 
-/// The configured path with a slash at its beginning and none at its end.
+/// Normalizes the configured base path to have a leading slash and no trailing one.
 pub fn base_path(configured: &str) -> String {
     let clean = clean_path(&format!("/{configured}"));
     match clean.strip_suffix('/') {
@@ -47,7 +46,7 @@ pub fn base_path(configured: &str) -> String {
     }
 }
 
-/// Removes empty, `.` and `..` parts. A slash at the end stays.
+/// Removes empty, `.` and `..` segments. A trailing slash is kept.
 fn clean_path(path: &str) -> String {
     let mut parts = Vec::new();
     for part in path.split('/') {
@@ -65,7 +64,7 @@ fn clean_path(path: &str) -> String {
     format!("/{}{end}", parts.join("/"))
 }
 
-/// Decodes the escapes, as Go's `net/url` does. `None` if one is broken.
+/// Decodes percent escapes, as Go's `net/url` does. Returns `None` if one is invalid.
 pub(super) fn unescaped(text: &str) -> Option<String> {
     if !text.contains('%') {
         return Some(text.to_owned());
@@ -85,7 +84,8 @@ pub(super) fn unescaped(text: &str) -> Option<String> {
     Some(String::from_utf8_lossy(&plain).into_owned())
 }
 
-/// Escapes characters that do not belong in a path. Browsers read a backslash as a slash.
+/// Percent-encodes the characters that do not belong in a path. That includes the backslash, which
+/// browsers treat as a slash.
 fn escaped(path: &str) -> String {
     let mut shown = String::with_capacity(path.len());
     for byte in path.bytes() {
@@ -137,8 +137,7 @@ mod tests {
         }
     }
 
-    /// nats-server answers in the same way: `tests/operations/monitor/rude_clients.rs` compares
-    /// both.
+    /// nats-server behaves the same, which `tests/operations/monitor/rude_clients.rs` verifies.
     #[test]
     fn escapes_are_characters_of_names() {
         let redirect = |path: &str| PathMatch::Redirect(path.to_owned());

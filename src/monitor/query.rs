@@ -1,4 +1,4 @@
-//! The arguments of a request. Parsing and error texts are those of Go and nats-server.
+//! Query parameters. Parsing and error messages match Go's and nats-server's.
 
 use super::path::unescaped;
 use super::reply::Refusal;
@@ -6,13 +6,13 @@ use std::collections::BTreeMap;
 use std::num::IntErrorKind;
 use trunkline_base::go_text::go_quote;
 
-/// Names and values, in the order of the request.
+/// The decoded parameters, in request order.
 #[derive(Debug, Default)]
 pub struct Query(Vec<(String, String)>);
 
 impl Query {
-    /// Parses the part after the question mark. Like Go's `net/url`, it omits pairs with a
-    /// semicolon or a broken escape.
+    /// Parses a query string. Like Go's `net/url`, it drops pairs that contain a semicolon or an
+    /// invalid escape.
     pub fn parse(text: &str) -> Query {
         let pairs = text
             .split('&')
@@ -24,7 +24,7 @@ impl Query {
         Query(decoded.collect())
     }
 
-    /// Makes a query from decoded arguments.
+    /// Builds a query from already decoded parameters.
     pub fn of(arguments: &BTreeMap<&'static str, Vec<String>>) -> Query {
         let pairs = arguments.iter().flat_map(|(name, values)| {
             let pair = move |value: &String| ((*name).to_owned(), value.clone());
@@ -33,14 +33,14 @@ impl Query {
         Query(pairs.collect())
     }
 
-    /// As it would stand behind a question mark.
+    /// Encodes the parameters as a query string.
     pub fn encoded(&self) -> String {
         form_urlencoded::Serializer::new(String::new())
             .extend_pairs(&self.0)
             .finish()
     }
 
-    /// The first value of that name; empty if there is none.
+    /// The first value of the parameter, or an empty string if it is absent.
     pub fn text(&self, name: &str) -> &str {
         let found = self.0.iter().find(|(known, _)| known == name);
         found.map_or("", |(_, value)| value)
@@ -57,7 +57,7 @@ impl Query {
         }
     }
 
-    /// An integer; zero if there is none.
+    /// An integer parameter. Zero if it is absent.
     pub fn integer(&self, name: &str) -> Result<i64, Refusal> {
         let value = self.text(name);
         match value.parse::<i64>() {
@@ -71,7 +71,7 @@ impl Query {
         }
     }
 
-    /// A positive integer; zero if there is none.
+    /// An unsigned integer parameter. Zero if it is absent.
     pub fn unsigned(&self, name: &str) -> Result<u64, Refusal> {
         let value = self.text(name);
         let parsed = value.parse::<u64>();
@@ -102,7 +102,7 @@ impl Query {
         })
     }
 
-    /// The requested part of a list.
+    /// The `offset` and `limit` parameters.
     pub fn page(&self) -> Result<Page, Refusal> {
         let offset = usize::try_from(self.integer("offset")?).unwrap_or(0);
         let limit = usize::try_from(self.integer("limit")?).unwrap_or(0);
@@ -125,7 +125,7 @@ pub struct Page {
 }
 
 impl Page {
-    /// Returns this part of `list`.
+    /// Returns this page of `list`.
     pub(super) fn cut<T>(self, mut list: Vec<T>) -> Vec<T> {
         list.truncate(self.offset.saturating_add(self.limit));
         list.drain(..self.offset.min(list.len()));
@@ -133,7 +133,7 @@ impl Page {
     }
 }
 
-/// nats-server's default.
+/// nats-server's default page size.
 pub(super) const LIMIT_DEFAULT: usize = 1024;
 
 fn go_reason(kind: &IntErrorKind) -> &'static str {
@@ -143,7 +143,7 @@ fn go_reason(kind: &IntErrorKind) -> &'static str {
     }
 }
 
-/// Decodes a name or a value; `None` if it has a broken escape.
+/// Decodes a name or a value. Returns `None` if it has an invalid escape.
 fn decode(text: &str) -> Option<String> {
     unescaped(&text.replace('+', " "))
 }

@@ -1,7 +1,7 @@
-//! Pages for a port of another thread: the console's. *Control path.*
+//! Renders pages for the console's port, which another thread serves. *Control path.*
 //!
-//! The other thread speaks HTTP. It sends the path and the arguments of a request here, because
-//! the history and the surveys of the shards belong to the monitor's thread.
+//! That thread handles HTTP, and forwards each request's path and query here, because the history
+//! and the shard queries belong to the monitor's thread.
 
 use super::context::MonitorContext;
 use super::pages::{self, Route};
@@ -14,12 +14,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-/// Pages that are made at a time. Further requests wait on their connections.
+/// Maximum number of pages rendered concurrently. Further requests wait on their connections.
 const MAKING_MAX: usize = 64;
 
 type PageRequest = (Uri, Visitor, oneshot::Sender<Reply>);
 
-/// Says of a path and its arguments whether a server with users shows it only to them.
+/// Decides whether a path and query require a login, on a server that has users.
 pub type NeedsLogin = fn(&str, &Query) -> bool;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -28,11 +28,11 @@ pub enum Visitor {
     LoggedIn,
 }
 
-/// The end of the thread that has the port.
+/// The sending end, held by the thread that serves the port.
 #[derive(Debug)]
 pub struct RelayedPages(mpsc::Sender<PageRequest>);
 
-/// The end of the monitor's thread.
+/// The receiving end, held by the monitor's thread.
 #[derive(Debug)]
 pub struct PageRequests {
     requests: mpsc::Receiver<PageRequest>,
@@ -40,7 +40,7 @@ pub struct PageRequests {
     needs_login: NeedsLogin,
 }
 
-/// Both ends for a port that has only these pages. The first is the one to which `/` leads.
+/// Creates the channel for a port that serves only `routes`. `/` redirects to the first route.
 pub fn channel(routes: Vec<Route>, needs_login: NeedsLogin) -> (RelayedPages, PageRequests) {
     let (sender, requests) = mpsc::channel(1);
     (
@@ -54,10 +54,10 @@ pub fn channel(routes: Vec<Route>, needs_login: NeedsLogin) -> (RelayedPages, Pa
 }
 
 impl RelayedPages {
-    /// The page at `uri`, or why there is none.
+    /// Requests the page at `uri`. Errors are returned as error responses.
     pub async fn page(&self, uri: Uri, visitor: Visitor) -> Reply {
         let (sender, reply) = oneshot::channel();
-        // A request that is not taken drops its sender.
+        // If the send fails, the reply sender is dropped, which is handled below.
         let _ = self.0.send((uri, visitor, sender)).await;
         let stopped = |_| Refusal::Unavailable("the server is stopping".to_owned()).into();
         reply.await.unwrap_or_else(stopped)
@@ -65,7 +65,7 @@ impl RelayedPages {
 }
 
 impl PageRequests {
-    /// Answers requests until the other end is dropped.
+    /// Serves requests until the other end is dropped.
     pub(super) async fn serve(mut self, context: Rc<MonitorContext>) {
         let routes: Rc<[Route]> = self.routes.into();
         let places = Arc::new(Semaphore::new(MAKING_MAX));

@@ -1,4 +1,4 @@
-//! Sends pages, and limits how many bytes of pages are being sent at a time.
+//! Sends responses, and limits the number of response bytes in flight.
 
 use bytes::Bytes;
 use hyper::header::{
@@ -11,19 +11,21 @@ use std::rc::Rc;
 use tokio::sync::mpsc::{Receiver, channel};
 use trunkline_net::http_body::HttpBody;
 
-/// Bytes of all pages that are being sent. A page of 50,000 connections has some 30 MB.
+/// Maximum total size of the responses in flight. A page of 50,000 connections is about 30 MB.
 const BYTES_MAX: usize = 256 << 20;
-/// Pages up to this size are always sent. All connections together cannot hold much of them.
+/// Responses up to this size are exempt from the byte limit. Even on all connections together, they
+/// add up to little.
 const SMALL_BYTES_MAX: usize = 64 * 1024;
-/// A page up to this size fits the socket's buffers, so its connection is free at once, even if the
-/// client reads slowly.
+/// A response up to this size fits in the socket's buffers, so it frees its connection immediately
+/// even if the client reads slowly.
 const QUICK_BYTES_MAX: usize = 8 * 1024;
-/// Larger pages that may be sent at a time. The monitor has 256 connections: the rest stays free
-/// for health checks, even if many clients read large pages slowly.
+/// Maximum number of larger responses in flight. The monitor has 256 connections, so the rest stay
+/// free for health checks even if many clients read large pages slowly.
 const SLOW_PAGES_MAX: usize = 192;
 
 pub const JSON: &str = "application/json";
-/// The type that Go gives to `/debug/vars`. Scripts of other sites may not read that page.
+/// The content type that Go uses for `/debug/vars`. That page gets no CORS header, so other sites
+/// cannot read it.
 pub(super) const EXPVAR_JSON: &str = "application/json; charset=utf-8";
 pub const TEXT: &str = "text/plain; charset=utf-8";
 pub const HTML: &str = "text/html; charset=utf-8";
@@ -33,28 +35,29 @@ pub const EVENTS: &str = "text/event-stream";
 
 pub(super) const NOT_LEADER: &str = "filtered response: not leader";
 
-/// Our own pages load nothing from other sites. The policy also stops whatever a client's name
-/// might inject. The console's login goes to a WebSocket, whose address the operator may change.
+/// The content security policy. Our pages load nothing from other sites, and it also blocks
+/// anything injected through a client's name. Any WebSocket is allowed, because the operator can
+/// change the address of the console's login.
 const OWN_ONLY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src data:; \
                         connect-src 'self' ws: wss:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
-/// An answer that is ready to be sent.
+/// A response that is ready to be sent.
 #[derive(Debug)]
 pub struct Reply {
     pub status: StatusCode,
     pub(super) content_type: &'static str,
     pub(super) body: Vec<u8>,
     pub(super) is_gzip: bool,
-    /// Data that follows later, for streams.
+    /// The rest of the body, for a streaming response.
     pub more: Option<Receiver<Bytes>>,
     pub(super) pieces: Option<Pieces>,
-    /// The new address, for a redirect.
+    /// The target of a redirect.
     pub(super) location: Option<String>,
 }
 
-/// A large page, which is written while it is sent.
+/// A large body that is generated chunk by chunk while it is sent.
 pub(super) struct Pieces {
-    /// The memory of what it is made from.
+    /// The memory held by the data from which the body is generated.
     pub(super) held_bytes: usize,
     pub(super) rest: Box<dyn Iterator<Item = Vec<u8>> + Send>,
 }
@@ -66,7 +69,7 @@ impl std::fmt::Debug for Pieces {
 }
 
 impl Pieces {
-    /// Writes each piece when the client has taken the one before.
+    /// Spawns a task that generates the chunks as fast as the client consumes them.
     fn start(self) -> Receiver<Bytes> {
         let (sender, receiver) = channel(1);
         tokio::task::spawn_local(async move {
@@ -80,15 +83,15 @@ impl Pieces {
     }
 }
 
-/// Why there is no page.
+/// The reason why a page cannot be served.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The request is wrong.
+    /// The request is invalid.
     Bad(String),
     NotFound(&'static str),
-    /// The request is for the leader of the catalog only.
+    /// The request is only for the meta leader.
     NotLeader,
-    /// The server cannot answer now.
+    /// The server is temporarily unable to respond.
     Unavailable(String),
 }
 
@@ -120,7 +123,7 @@ impl Reply {
         }
     }
 
-    /// The memory that it takes until it is sent.
+    /// The memory that the response holds until it has been sent.
     fn bytes(&self) -> usize {
         self.body.len() + self.pieces.as_ref().map_or(0, |it| it.held_bytes)
     }
@@ -141,16 +144,16 @@ impl From<Refusal> for Reply {
     }
 }
 
-/// Counts the pages that are being sent, and their bytes.
+/// Tracks the number and the size of the responses in flight.
 #[derive(Clone, Debug, Default)]
 pub struct Outgoing(Rc<Owed>);
 
 #[derive(Debug, Default)]
 struct Owed {
     bytes: Cell<usize>,
-    /// In place of [`BYTES_MAX`], for a server with little memory.
+    /// Overrides [`BYTES_MAX`] on a server with little memory.
     bytes_max: Cell<Option<usize>>,
-    /// Pages of more than [`QUICK_BYTES_MAX`].
+    /// The number of responses larger than [`QUICK_BYTES_MAX`].
     slow_pages: Cell<usize>,
 }
 
@@ -160,8 +163,8 @@ impl Outgoing {
         self.0.bytes_max.set(bytes.filter(|it| *it < BYTES_MAX));
     }
 
-    /// Sends a reply, or refuses because too many pages are being sent. A small reply is always
-    /// sent: slow readers of large pages must not make a health check fail.
+    /// Sends a reply, or a 503 if too many responses are in flight. A small reply is always sent,
+    /// so that slow readers of large pages cannot make a health check fail.
     pub fn send(&self, reply: Reply) -> Response<Sending> {
         let owed = self.0.bytes.get();
         let size = reply.bytes();
@@ -186,7 +189,7 @@ impl Outgoing {
         *response.status_mut() = reply.status;
         let headers = response.headers_mut();
         headers.insert(CONTENT_TYPE, HeaderValue::from_static(reply.content_type));
-        // Pages contain names that clients choose. Browsers must not guess another type from them.
+        // Pages contain client-chosen names, so browsers must not sniff the content type.
         headers.insert(X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         if reply.content_type == JSON {
             let any_site = HeaderValue::from_static("*");
@@ -194,7 +197,7 @@ impl Outgoing {
         } else if reply.content_type == EVENTS {
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         } else if matches!(reply.content_type, HTML | CSS | JAVASCRIPT) {
-            // After an upgrade, a page needs its new files.
+            // Revalidate, so that the page gets its new files after an upgrade.
             headers.insert(CACHE_CONTROL, HeaderValue::from_static("no-cache"));
         }
         if reply.content_type == HTML {
@@ -221,7 +224,7 @@ impl Owed {
         }
     }
 
-    /// Removes a size that [`Owed::add`] has added.
+    /// Undoes [`Owed::add`].
     fn remove(&self, size: usize) {
         self.bytes.set(self.bytes.get().saturating_sub(size));
         if size > QUICK_BYTES_MAX {
@@ -231,10 +234,10 @@ impl Owed {
     }
 }
 
-/// The body of a page.
+/// The body of a response.
 pub(crate) type Sending = HttpBody<Counted>;
 
-/// A page counts among the [`Outgoing`] ones until this value is dropped.
+/// A guard that counts a response in [`Outgoing`] until it is dropped.
 #[derive(Debug)]
 pub struct Counted {
     bytes: usize,

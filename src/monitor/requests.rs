@@ -1,4 +1,4 @@
-//! From an HTTP request to its answer. *Control path.*
+//! Handles an HTTP request. *Control path.*
 
 use super::exposition::negotiate;
 use super::pages;
@@ -11,11 +11,11 @@ use hyper::header::{CONNECTION, HOST, HeaderValue};
 use hyper::{Method, Request, Response, StatusCode, Version};
 
 impl Site {
-    /// Answers a request. As in nats-server, the method does not matter.
+    /// Responds to a request. As in nats-server, the method is ignored.
     pub(super) async fn answer(&self, request: &Request<Incoming>) -> Response<Sending> {
         let uri = request.uri();
         if request.method() == Method::OPTIONS && uri.path() == "*" {
-            // This asks whether the server is there. Go's server answers it in the same way.
+            // `OPTIONS *` is a liveness probe. Go's server responds in the same way.
             return self.outgoing.send(Reply::page(TEXT, ""));
         }
         let path_match = if names_its_host(request) {
@@ -41,7 +41,7 @@ impl Site {
         let is_refused = reply.status == StatusCode::SERVICE_UNAVAILABLE;
         let mut response = self.outgoing.send(reply);
         if is_refused && request.version() < Version::HTTP_2 {
-            // The server may have room for another client.
+            // Close the connection, to free it for another client.
             let close = HeaderValue::from_static("close");
             response.headers_mut().insert(CONNECTION, close);
         }
@@ -49,8 +49,8 @@ impl Site {
     }
 }
 
-/// Whether a request names its host as HTTP/1.1 requires: once. With two names, two readers could
-/// understand the request in two ways.
+/// Whether an HTTP/1.1 request has exactly one `Host` header, as required. With two, different
+/// parsers could interpret the request differently.
 fn names_its_host<T>(request: &Request<T>) -> bool {
     request.version() != Version::HTTP_11 || request.headers().get_all(HOST).iter().count() == 1
 }

@@ -1,9 +1,9 @@
-//! The monitor's thread. It accepts connections and runs hyper on them, with HTTP/1.1 or HTTP/2
+//! The monitor's thread. It accepts connections and serves them with hyper, over HTTP/1.1 or HTTP/2
 //! (`http2`).
 //!
-//! Limits: the number of connections, where idle ones make room for new ones
-//! (`connection_permits`); the time and the length of a request's head; and how long a client may
-//! stop reading.
+//! It limits the number of connections, evicting idle ones to admit new ones
+//! (`connection_permits`); the size of a request's headers and the time to send them; and how long
+//! a client may stop reading.
 
 use super::context::MonitorContext;
 use super::http2;
@@ -43,15 +43,15 @@ use trunkline_protocols::wire::handshake::{PLAIN_REFUSAL, PLAIN_REQUESTS};
 use trunkline_protocols::wire::websocket::upgrade::HEADERS_MAX;
 
 const CONNECTIONS_MAX: usize = 256;
-/// Time for a request's head, including the wait for the next request on a connection (nats-server:
-/// 5 s, and any time for the next request).
+/// The timeout for a request's headers, including the wait for the next request on a connection.
+/// nats-server allows 5 s, and waits indefinitely for the next request.
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
 /// How long to wait before accepting again when the process is out of descriptors.
 const BACK_OFF: Duration = Duration::from_millis(250);
-/// The type of the first TLS record on a connection.
+/// The content type of a TLS handshake record, which is the first byte of a TLS connection.
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What the thread gets when the shards run.
+/// The state that the thread receives once the shards are running.
 pub(super) struct Started {
     pub(super) server_state: watch::Receiver<Arc<ServerState>>,
     pub(super) companion: Option<CompanionTask>,
@@ -76,7 +76,7 @@ pub(super) fn spawn(
         let site = Rc::new(Site::new(&base_path, &added, logger.clone()));
         tokio::task::spawn_local(open_when_started(Rc::clone(&site), port.is_some(), started));
         let Some((socket, tls)) = port else {
-            // Returns when the monitor stops.
+            // Without a port, just wait until the monitor is stopped.
             let _ = stop.await;
             return;
         };
@@ -88,7 +88,7 @@ pub(super) fn spawn(
 }
 
 async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Receiver<Started>) {
-    // A start that fails sends nothing.
+    // Nothing is sent if startup fails.
     let Ok(started) = started.await else {
         return;
     };
@@ -97,7 +97,7 @@ async fn open_when_started(site: Rc<Site>, has_port: bool, started: oneshot::Rec
         super::events::start(&context, source);
     }
     site.open(Rc::clone(&context));
-    // The console of another server may show this one.
+    // In a cluster, another server's console may display this server.
     if has_port || started.relayed.is_some() || context.server_state.options.cluster.is_some() {
         tokio::task::spawn_local(super::troubles::record(Rc::clone(&context)));
     }
@@ -119,13 +119,13 @@ async fn serve(
     let connection_permits = ConnectionPermits::new(CONNECTIONS_MAX);
     loop {
         let next = async {
-            // Accept first, then ask an idle connection to close. No connection has to close for
-            // one that never comes.
+            // Accept before taking a permit, so that an idle connection is evicted only when a new
+            // one has actually arrived.
             let accepted = listener.accept().await;
             Some((connection_permits.take().await, accepted))
         };
         let stopped = async {
-            // Also ready when the sender is dropped.
+            // This also completes when the sender is dropped.
             let _ = (&mut stop).await;
             None
         };
@@ -150,8 +150,8 @@ async fn serve(
     }
 }
 
-/// Sets up a connection: a limit on the time without progress, TLS if configured, then requests.
-/// Errors concern only this client.
+/// Serves a connection: sets the write timeout, performs the TLS handshake if configured, then
+/// handles requests. Errors affect only this client.
 async fn welcome(
     stream: TcpStream,
     tls: Option<TlsAcceptor>,
@@ -190,7 +190,8 @@ async fn begins_tls(stream: &TcpStream) -> io::Result<bool> {
     Ok(stream.peek(&mut first).await? == 1 && first[0] == TLS_HANDSHAKE)
 }
 
-/// Tells a client with plain HTTP that this port speaks TLS. Anything else gets no answer.
+/// Responds to a plain HTTP request on the TLS port with an error. Any other input gets no
+/// response.
 async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
     let mut beginning = [0; 5];
     stream.read_exact(&mut beginning).await?;
@@ -199,13 +200,14 @@ async fn refuse_plain(mut stream: TcpStream) -> io::Result<()> {
     }
     stream.write_all(PLAIN_REFUSAL).await?;
     stream.shutdown().await?;
-    // Closing a socket with unread bytes causes a reset, which may overtake the answer.
+    // Drain the input: closing a socket with unread bytes sends a reset, which may overtake the
+    // response.
     let mut rest = stream.take(HEAD_BYTES_MAX as u64);
     tokio::io::copy(&mut rest, &mut tokio::io::sink()).await?;
     Ok(())
 }
 
-/// Answers requests until the client or a limit ends the connection.
+/// Serves HTTP/1.1 requests until the client closes the connection or a limit is hit.
 async fn talk(
     stream: impl AsyncRead + AsyncWrite + Unpin + 'static,
     site: Rc<Site>,
@@ -220,7 +222,8 @@ async fn talk(
             let mut response = site.answer(&request).await;
             response.body_mut().asked_by(asking);
             if !request.body().is_end_stream() {
-                // What follows a body may have been changed by `Escaped`.
+                // Close after a request with a body, because `Escaped` may have corrupted the
+                // framing.
                 let close = HeaderValue::from_static("close");
                 response.headers_mut().insert(CONNECTION, close);
             }
@@ -232,10 +235,10 @@ async fn talk(
         .header_read_timeout(HEAD_WITHIN)
         .max_buf_size(HEAD_BYTES_MAX)
         .max_headers(HEADERS_MAX)
-        // A client may close its sending direction after its last request. The answer then ends the
-        // connection.
+        // A client may shut down its write side after its last request. The connection then closes
+        // after the response.
         .half_close(true)
-        // Like Go, for tools that compare header names with their case.
+        // Match Go, for tools that compare header names case-sensitively.
         .title_case_headers(true)
         .serve_connection(TokioIo::new(stream), answer)
         .await;

@@ -1,4 +1,4 @@
-//! What the monitor knows of the server without asking the shards. *Control path.*
+//! The server state that the monitor has without querying the shards. *Control path.*
 
 use crate::archive_status::ArchiveStatus;
 use std::net::SocketAddr;
@@ -17,40 +17,40 @@ use trunkline_routing::account::Accounts;
 use trunkline_routing::links::MeshStatus;
 use trunkline_runtime::doorbell::Doorbells;
 
-/// The state of the server that the shards do not know.
+/// Server-wide state that is not kept by the shards.
 #[derive(Clone, Debug)]
 pub struct ServerState {
     pub options: Arc<Options>,
     pub info: ServerInfo,
     pub accounts: Arc<Accounts>,
-    /// The threads of the shards, in their order.
+    /// The shards' threads, indexed by shard.
     pub threads: Vec<ThreadId>,
-    /// The driver that the shards run on.
+    /// The I/O driver that the shards use.
     pub io: Io,
-    /// Why no shard is pinned to a core; `None` if they are.
+    /// The reason why the shards are not pinned to cores, or `None` if they are.
     pub unpinned: Option<String>,
     /// When the current options were read.
     pub configured_at: Now,
-    /// When the last reload was refused, unless one has succeeded since.
+    /// When the last reload was rejected, unless one has succeeded since.
     pub reload_refused_at: Option<Now>,
     /// When the configured accounts last changed.
     pub accounts_at: Now,
     pub bells: Doorbells,
     pub clock: Clock,
     pub logger: Logger,
-    /// With JetStream.
+    /// `None` without JetStream.
     pub store: Option<Arc<StoreFigures>>,
     pub archive: Option<watch::Receiver<ArchiveStatus>>,
     pub capacity: Arc<Capacity>,
-    /// TLS for clients' connections.
+    /// The TLS acceptor of the client port.
     pub tls: Option<Arc<Acceptor>>,
     pub certificate_ends: CertificateEnds,
     /// The URL of the console's own port, if there is one.
     pub console_url: Option<String>,
-    /// In a cluster.
+    /// The address of the route port. `None` outside a cluster.
     pub route_address: Option<SocketAddr>,
     pub mesh: MeshStatus,
 }
 
-/// The listeners with TLS, each with the end of its certificate in seconds since the Unix epoch.
+/// Each TLS listener's name, with the expiry time of its certificate in Unix seconds.
 pub type CertificateEnds = Vec<(&'static str, i64)>;

@@ -1,7 +1,8 @@
-//! What the monitoring port serves: from the first moment of a start on, and later. *Control path.*
+//! What the monitoring port serves during and after startup. *Control path.*
 //!
-//! Until the shards run, `/healthz` says at once that clients cannot connect. Other pages need the
-//! shards. They wait for a start that is quick, and are refused during a long one.
+//! Until the shards are running, `/healthz` immediately reports that clients cannot connect. Other
+//! pages need the shards, so they wait briefly for startup to finish, and are rejected if it takes
+//! longer.
 
 use super::context::MonitorContext;
 use super::pages::{self, Route};
@@ -16,16 +17,17 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 use trunkline_os::logger::Logger;
 
-/// How long a page waits for the end of the start. Prometheus gives up after 10 s.
+/// How long a request waits for startup to finish. Prometheus gives up after 10 s.
 const START_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// Requests that may wait so. The other connections stay free for health checks.
+/// Maximum number of requests that wait for startup. The other connections stay free for health
+/// checks.
 const WAITING_MAX: usize = 64;
 
-/// How many requests there were for each page.
+/// The number of requests for each page.
 pub(super) type RequestCounts = Rc<RefCell<BTreeMap<&'static str, u64>>>;
 
-/// The pages of the port.
+/// The routes and shared state of the monitoring port.
 #[derive(Debug)]
 pub(super) struct Site {
     pub(super) base_path: String,
@@ -51,14 +53,14 @@ impl Site {
         }
     }
 
-    /// The shards run, and the pages may ask them.
+    /// Makes all pages available, once the shards are running.
     pub(super) fn open(&self, context: Rc<MonitorContext>) {
         let options = &context.server_state.options;
         self.outgoing.keep_within(options.backlogs_max());
         self.context.send_replace(Some(context));
     }
 
-    /// Makes the page at a path that [`pages::find`] has found.
+    /// Renders the page at a path returned by [`pages::find`].
     pub(super) async fn page(&self, path: &'static str, query: &Query) -> Result<Reply, Refusal> {
         self.count_request(path);
         let context = self.context.borrow().clone();
@@ -79,9 +81,9 @@ impl Site {
         started.ok()?.ok()?.clone()
     }
 
-    /// Counts a request for a page, as `/varz` shows it.
+    /// Counts a request for `http_req_stats` in `/varz`.
     fn count_request(&self, path: &'static str) {
-        // The requests of the dashboard itself would hide those of other clients.
+        // Skip the dashboard's own requests, which would drown out those of other clients.
         // nats-streaming-server does not count its pages either.
         if path.starts_with("/dashboard/") || path.starts_with("/streaming") {
             return;

@@ -1,4 +1,4 @@
-//! The slow consumers that the shards have closed lately, for the metrics and the console.
+//! The slow consumers that the shards have recently closed, for the metrics and the console.
 
 use super::context::MonitorContext;
 use super::reply::Refusal;
@@ -6,7 +6,7 @@ use std::cmp::Reverse;
 use trunkline_base::cold::SortCold;
 use trunkline_shards::session::slow_consumer::SlowConsumer;
 
-/// At most `count` slow consumers of all shards, the latest first.
+/// The `count` most recent slow consumers across all shards, newest first.
 pub async fn newest_slow_consumers(
     context: &MonitorContext,
     count: usize,

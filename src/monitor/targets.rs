@@ -1,12 +1,12 @@
-//! Accepts request targets as people write them: `curl
+//! Accepts request targets as people type them: `curl
 //! 'localhost:8222/connz?filter_subject=orders.>'`.
 //!
-//! nats-server accepts the `>`. hyper follows RFC 9112 and refuses it, so [`Escaped`] escapes such
-//! characters before hyper reads them.
+//! nats-server accepts the `>`. hyper follows RFC 9112 and rejects it, so [`Escaped`]
+//! percent-encodes such characters before hyper sees them.
 //!
-//! [`Escaped`] does not know where a request ends. A line of a body can look like a request line,
-//! and then it is escaped and becomes longer than the head of the request has announced. No second
-//! request may come out of that: the server closes the connection after a request with a body.
+//! [`Escaped`] does not know where a request ends. A line in a body can look like a request line,
+//! and escaping it makes the body longer than its headers announced. To prevent request smuggling,
+//! the server closes the connection after any request with a body.
 
 use bytes::BytesMut;
 use std::io;
@@ -14,16 +14,16 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, ReadBuf};
 
-/// The bytes of a client, with its request targets escaped.
+/// A reader that percent-encodes the request targets in a client's input.
 #[derive(Debug)]
 pub struct Escaped<R> {
     reader: R,
     part: LinePart,
-    /// Escaped, and not yet read by hyper.
+    /// Escaped bytes that hyper has not read yet.
     waiting: BytesMut,
 }
 
-/// Where in a line the next byte is.
+/// The part of the line that the next byte belongs to.
 #[derive(Clone, Copy, Debug)]
 enum LinePart {
     /// A method, or the name of a header field.
@@ -82,7 +82,8 @@ impl<R: AsyncRead + Unpin> AsyncRead for Escaped<R> {
 }
 
 const CHUNK_BYTES: usize = 4096;
-/// hyper refuses a target with one of the first three, and ignores what follows a `#`.
+/// The characters to escape. hyper rejects a target that contains one of the first three, and
+/// ignores everything after a `#`.
 const REFUSED: &[u8] = b"<>\"#";
 
 #[cfg(test)]
@@ -97,7 +98,7 @@ mod tests {
         }
     }
 
-    /// The result must not depend on how the bytes are cut.
+    /// Escapes `text`, and checks that the result does not depend on how the input is split.
     fn escaped(text: &str) -> String {
         let mut whole = Escaped::new(());
         whole.escape(text.as_bytes());

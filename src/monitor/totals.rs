@@ -12,12 +12,12 @@ use trunkline_shards::shard::survey::Counts;
 pub struct Totals {
     pub connections: u64,
     pub connected: u64,
-    /// Of clients and other servers.
+    /// Subscriptions of both clients and other servers.
     pub subscriptions: u64,
-    /// Of clients.
+    /// This and `sent` count only client traffic.
     pub(super) received: Traffic,
     pub(super) sent: Traffic,
-    /// Of clients and other servers.
+    /// This and `all_sent` also include traffic with other servers.
     pub all_received: Traffic,
     pub all_sent: Traffic,
     pub slow: ByKind,
@@ -49,7 +49,7 @@ impl ByKind {
     }
 }
 
-/// The counters of the index of subscriptions.
+/// The counters of the subscription index.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct IndexTotals {
     cached: u64,
@@ -98,13 +98,13 @@ impl Totals {
         index.inserts += usage.inserts;
         index.removes += usage.removes;
         index.misses += usage.misses;
-        // The number of look-ups is estimated: one for each published message, and one for each run
-        // of messages from a lane. Runs that are published may need fewer.
+        // Estimate one lookup per published message, and one per run of messages from a lane.
+        // Published runs may actually need fewer.
         index.looked_up += snapshot.routed.published.messages + tally.runs_from_lanes;
     }
 }
 
-/// The index as nats-server describes its own.
+/// The index's statistics in the form of nats-server's sublist stats.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct SublistStats {
     num_subscriptions: u64,
@@ -118,7 +118,8 @@ pub(super) struct SublistStats {
 }
 
 impl SublistStats {
-    /// For one account only the number of subscriptions is known: the index is shared by all.
+    /// The stats for one account. Only its subscription count is known, because all accounts share
+    /// the index.
     pub(super) fn of_account(subscriptions: usize) -> SublistStats {
         SublistStats {
             num_subscriptions: subscriptions as u64,

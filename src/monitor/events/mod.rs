@@ -69,7 +69,7 @@ pub struct History {
     /// New and extended events for the other servers, by account and id.
     unsent: RefCell<BTreeMap<(String, String), Arc<Event>>>,
     has_unsent: Notify,
-    /// By account and id: the events with lost work, and how much of it has not been logged.
+    /// The events with lost work, by account and ID, and the amount that has not been logged yet.
     unlogged: RefCell<BTreeMap<String, BTreeMap<String, u64>>>,
     has_unlogged: Notify,
     is_unsaved: Cell<bool>,

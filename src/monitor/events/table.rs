@@ -17,11 +17,11 @@ use trunkline_jetstream::history::{Action, Event};
 use trunkline_jetstream::json::Time;
 
 const STREAM_EVENTS_MAX: usize = 100;
-/// Several thousand typical events.
+/// Maximum size of one class in one account. It holds several thousand typical events.
 const CLASS_BYTES_MAX: usize = 4 << 20;
 const TOTAL_BYTES_MAX: usize = 16 << 20;
 const RETENTION: Duration = Duration::from_secs(30 * 86_400);
-/// A repetition extends an event if it follows within this time.
+/// A repeated event is merged into the earlier one if it follows within this time.
 const SERIES_GAP: Duration = Duration::from_secs(60);
 /// A [`Digest`] has one checksum for each period of this length.
 const DIGEST_PERIOD: Duration = Duration::from_secs(6 * 3600);
@@ -82,7 +82,7 @@ pub struct EventTable {
     expired_before: Option<Time>,
 }
 
-/// The approximate memory of an event.
+/// The approximate size of an event in memory.
 fn size(event: &Event) -> usize {
     let changes = event.changes.iter();
     let changes = changes.map(|it| 100 + it.field.len() + format!("{}{}", it.old, it.new).len());
@@ -265,7 +265,7 @@ impl EventTable {
         partitions.flat_map(|it| it.streams.values().flatten())
     }
 
-    /// The events of a stream, or of the whole account if `stream` is empty. The newest is first.
+    /// The events of a stream, or of the whole account if `stream` is empty, newest first.
     pub fn newest_first(&self, account: &str, stream: &str) -> Vec<&Arc<Event>> {
         let events = self.of_account(account);
         let mut events = Vec::from_iter(events.filter(|it| ["", &it.stream].contains(&stream)));

@@ -15,7 +15,8 @@ use trunkline_routing::links::{Family, LinkKind};
 use trunkline_shards::session::route::RouteRecord;
 use trunkline_shards::shard::survey::{EdgeDetail, EdgeRecord, WantedEdges};
 
-/// The only mode here. nats-server shows a threshold for the change to it even then.
+/// The only interest mode that Trunkline has. nats-server reports the threshold for switching to it
+/// even when it is already in use.
 const INTEREST_MODE: &str = "Interest-Only";
 const INTEREST_ONLY_THRESHOLD: u32 = 1000;
 
@@ -90,10 +91,10 @@ struct Gatewayz<'a> {
     host: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     port: Option<u16>,
-    /// As in nats-server, `None` if the one that is asked for has no link.
+    /// As in nats-server, `None` if the requested gateway has no link.
     outbound_gateways: Option<BTreeMap<&'a str, GatewayEntry<'a>>>,
     inbound_gateways: BTreeMap<&'a str, Vec<GatewayEntry<'a>>>,
-    /// Not in nats-server.
+    /// A Trunkline extension.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     gateways_down: Vec<Dialled<'a>>,
 }
@@ -125,7 +126,7 @@ struct Connection<'a> {
     subscriptions: usize,
     /// The id of the other server.
     name: &'a str,
-    /// Not in nats-server: as on `/routez`.
+    /// This and the following fields are Trunkline extensions, as on `/routez`.
     shard: u8,
     dropped_msgs: u64,
     remote_version: String,

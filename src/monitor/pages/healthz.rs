@@ -1,7 +1,9 @@
-//! `/healthz`: whether clients can connect. On request also whether the mesh of the cluster is
-//! complete, and whether there is a certain stream or consumer. With JetStream also whether streams
-//! are online and can write, and in a cluster whether the disk makes progress and the catalog and
-//! the replicas are current.
+//! `/healthz`: checks that clients can connect.
+//!
+//! On request, it also checks that the cluster's mesh is complete, and that a given stream or
+//! consumer exists. With JetStream, it checks that streams are online and writable. In a cluster,
+//! it also checks that the disk is making progress, and that the meta group and the replicas are
+//! current.
 
 use crate::context::MonitorContext;
 use crate::health::{AccountHealth, Failure, Fault, Scope, check_catalog, check_streams};
@@ -19,8 +21,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     examine(context, query).await.map(reply)
 }
 
-/// The page before the shards run. As in nats-server, every valid check fails until clients can
-/// connect, also one that leaves the streams out.
+/// The response before the shards are running. As in nats-server, every valid check fails until
+/// clients can connect, even one that excludes the streams.
 pub(crate) fn at_start(logger: &Logger, query: &Query) -> Result<Reply, Refusal> {
     let check = Check::read(query)?;
     let failure = missing_name(query).unwrap_or_else(|| not_ready("server"));
@@ -35,17 +37,18 @@ fn reply((status, health): (StatusCode, Health)) -> Reply {
     }
 }
 
-/// The same with the HTTP status inside, for services, whose answers have none.
+/// The health response with the HTTP status embedded, for `$SYS` requests, whose responses have no
+/// status of their own.
 pub(super) async fn with_code(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
     let (status, mut health) = examine(context, query).await?;
     health.status_code = Some(status.as_u16());
     Ok(serde_json::to_vec(&health).unwrap_or_default())
 }
 
-/// What a request wants checked.
+/// The checks that a request asks for.
 struct Check {
     with_jetstream: bool,
-    /// In a cluster, the check ends after the catalog.
+    /// In a cluster, check only the meta group.
     is_meta_only: bool,
     with_mesh: bool,
     with_details: bool,
@@ -64,7 +67,8 @@ impl Check {
     }
 }
 
-/// A request names a stream without its account, or a consumer without its stream.
+/// The failure for a request that names a stream without its account, or a consumer without its
+/// stream.
 fn missing_name(query: &Query) -> Option<Failure> {
     let is_set = |name: &str| !query.text(name).is_empty();
     let (what, of) = [("account", "stream"), ("stream", "consumer")]
@@ -91,12 +95,13 @@ async fn examine(context: &MonitorContext, query: &Query) -> Result<(StatusCode,
     Ok(verdict(logger, failure, check.with_details))
 }
 
-/// Whether the page finds no fault with the streams. This logs nothing.
+/// Whether the JetStream checks pass. Unlike the page, this logs nothing.
 pub(super) async fn streams_are_healthy(context: &MonitorContext) -> Result<bool, Refusal> {
     Ok(jetstream(context, [""; 3], false).await?.is_none())
 }
 
-/// Why clients cannot connect, if so: the server is about to stop, or a shard does not answer.
+/// The failure, if clients cannot connect because the server is in lame duck mode or a shard is not
+/// responding.
 async fn readiness(context: &MonitorContext) -> Option<Failure> {
     let failed = |what: &str| Some(not_ready(what));
     match context.surveyor.counts().await {
@@ -112,8 +117,8 @@ fn not_ready(what: &str) -> Failure {
     Failure::new(StatusCode::INTERNAL_SERVER_ERROR, "CONNECTION", text)
 }
 
-/// What the mesh of the cluster lacks, if anything. It is checked only on request: a server that
-/// has lost another one still serves its clients, and must not be restarted for it.
+/// The failure, if the cluster's mesh is incomplete. This is checked only on request, because a
+/// server that has lost a peer still serves its clients and must not be restarted for that.
 fn mesh(context: &MonitorContext) -> Option<Failure> {
     let status = &context.server_state.mesh;
     let text = match (status.unreachable.as_slice(), status.links_missing) {
@@ -128,7 +133,7 @@ fn mesh(context: &MonitorContext) -> Option<Failure> {
     ))
 }
 
-/// Checks the catalog, if there is a cluster, and then the streams.
+/// Checks the meta group, if the server is clustered, and then the streams.
 async fn jetstream(
     context: &MonitorContext,
     names: [&str; 3],
@@ -161,8 +166,8 @@ fn disk(context: &MonitorContext) -> Option<Failure> {
     Some(Failure::of_jetstream(code, "STREAM", text, &names))
 }
 
-/// Whether there are all streams, or the account, stream or consumer that the client names. Without
-/// JetStream there is nothing to check.
+/// Checks that the streams are healthy, and that the named account, stream or consumer exists.
+/// Always passes without JetStream.
 async fn streams(
     context: &MonitorContext,
     scope: Scope<'_>,

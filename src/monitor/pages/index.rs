@@ -5,13 +5,13 @@ use crate::reply::{HTML, Reply};
 use std::fmt::Write;
 use trunkline_protocols::protocol::info::ServerInfo;
 
-/// The icon of the browser tab: two tracks of a trunk line. It is a data address, so the browser
-/// loads nothing.
+/// The favicon: two tracks of a trunk line. It is a data URL, so the browser makes no extra
+/// request.
 pub const ICON: &str = "data:image/svg+xml,%3Csvg xmlns='http://www.w3.org/2000/svg' viewBox='0 0 16 16'%3E\
     %3Crect width='16' height='16' rx='4' fill='%230b62c4'/%3E\
     %3Cpath d='M5 3v10M11 3v10M3 6h10M3 10h10' stroke='%23fff' stroke-width='1.6' stroke-linecap='round'/%3E%3C/svg%3E";
 
-/// The style sheet of this page. The console uses it too, and serves it.
+/// This page's style sheet, which the console also uses and serves.
 pub const STYLE: &str = include_str!("index.css");
 
 /// Titles and paths of the pages, in nats-server's order.
@@ -65,7 +65,7 @@ pub(super) fn page(context: &MonitorContext) -> Reply {
     Reply::page(HTML, page)
 }
 
-/// The server's name. Without one, the beginning of its id, which has 56 letters.
+/// The server's name. An unnamed server is shown by the start of its 56-character ID.
 pub fn heading(info: &ServerInfo) -> String {
     match info.server_id.get(..ID_LETTERS) {
         Some(beginning) if info.server_name == info.server_id => format!("Server {beginning}…"),

@@ -33,7 +33,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
-/// What `$SYS.REQ.ACCOUNT.*.JSZ` shows of an account.
+/// The response to `$SYS.REQ.ACCOUNT.*.JSZ`.
 pub(crate) async fn of_account<'a>(
     context: &'a MonitorContext,
     name: &str,
@@ -54,25 +54,26 @@ pub(crate) async fn of_account<'a>(
     AccountDetail::new(context, &scan, id, streams, &wanted).await
 }
 
-/// The arguments of a request.
+/// The parsed query parameters of `/jsz`.
 #[derive(Debug, Default)]
 pub(super) struct Wanted {
     account: String,
     accounts: bool,
     streams: bool,
     consumers: bool,
-    /// Also those that feed mirrors and sources.
+    /// Whether to include the consumers that feed mirrors and sources.
     direct_consumers: bool,
     config: bool,
-    /// Only the leader of the catalog answers.
+    /// Whether only the meta leader should respond.
     leader_only: bool,
-    /// The names of Raft groups, and the numbers of leaders.
+    /// Whether to include Raft group names and leader counts.
     raft: bool,
-    /// Only the streams that this server leads.
+    /// Whether to list only the streams that this server leads.
     stream_leader_only: bool,
-    /// Only Trunkline has it: what is wrong with each stream and its consumers.
+    /// A Trunkline extension: include the alerts of each stream and its consumers.
     troubles: bool,
-    /// Only Trunkline has it: what has become of the messages of each stream and consumer.
+    /// A Trunkline extension: include the ledgers, which account for the messages of each stream
+    /// and consumer.
     ledger: bool,
     page: Option<Page>,
 }
@@ -103,7 +104,7 @@ impl Wanted {
         })
     }
 
-    /// All there is.
+    /// Requests the full details of all accounts, streams and consumers.
     pub(super) fn everything() -> Wanted {
         Wanted {
             accounts: true,
@@ -117,7 +118,7 @@ impl Wanted {
     }
 }
 
-/// What all streams together hold.
+/// Totals over a set of streams.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
 pub(super) struct Stats {
     memory: u64,
@@ -153,12 +154,13 @@ impl Stats {
     }
 }
 
-/// What nats-server would count as Raft groups: the catalog, and replicated streams and consumers.
+/// The number of Raft groups as nats-server would count them: the meta group, plus replicated
+/// streams and consumers.
 fn ha_assets(totals: &StreamTotals) -> u64 {
     1 + totals.replicated + totals.replicated_consumers
 }
 
-/// The servers of a stream. Without a cluster, this server leads it.
+/// A stream's cluster info. Without a cluster, this server is reported as the leader.
 fn cluster_of(context: &MonitorContext, stream: &StreamInfo) -> Cluster {
     let state = &context.server_state;
     let known = stream
@@ -189,7 +191,7 @@ impl From<StreamTotals> for Stats {
     }
 }
 
-/// The settings of the server.
+/// The server's JetStream settings.
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Config {
     max_memory: u64,
@@ -227,7 +229,7 @@ struct Limits {
     default_max_consumers: i64,
 }
 
-/// The part of `/varz` and of the statistics. Empty without JetStream.
+/// The JetStream section of `/varz` and of the server statistics. Empty without JetStream.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct InVarz {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -260,7 +262,7 @@ impl InVarz {
         })
     }
 
-    /// As other servers see it: the directory concerns only this one.
+    /// The version sent to other servers, without the local store directory.
     pub(super) fn for_others(mut self, server: &str) -> Option<InVarz> {
         self.config.as_mut()?.store_dir.clear();
         if let Some(meta) = &mut self.meta {
@@ -273,7 +275,7 @@ impl InVarz {
 fn config(options: &Options) -> Option<Config> {
     let jetstream = options.jetstream.as_ref()?;
     let (sync_interval, sync_always) = match jetstream.sync_interval {
-        // nats-server shows its default beside it.
+        // With `sync_always`, nats-server still reports its default interval.
         SyncInterval::Always => (
             SYNC_INTERVAL,
             jetstream.durability != Some(Durability::Written),
@@ -395,7 +397,7 @@ impl<'a> Jsz<'a> {
         Ok(page)
     }
 
-    /// Takes the streams out of the page, each with its account's name and its consumers.
+    /// Moves the streams out of the page, each with its account name and its consumers.
     pub(super) fn take_streams(&mut self) -> Vec<(&'a str, StreamDetail, Vec<ConsumerInfo>)> {
         let mut all = Vec::new();
         for account in std::mem::take(&mut self.account_details) {
@@ -409,7 +411,7 @@ impl<'a> Jsz<'a> {
     }
 }
 
-/// The accounts whose details are wanted, by name.
+/// The accounts whose details were requested, sorted by name.
 fn selected(
     context: &MonitorContext,
     accounts: &BTreeMap<AccountId, StreamsOfAccount>,
@@ -430,7 +432,6 @@ fn selected(
     }
 }
 
-/// One account.
 #[derive(Debug, Serialize)]
 pub(crate) struct AccountDetail<'a> {
     name: &'a str,
@@ -451,8 +452,8 @@ impl<'a> AccountDetail<'a> {
     ) -> Result<AccountDetail<'a>, Refusal> {
         let limits = context.server_state.accounts.get(id);
         let limits = limits.and_then(|account| account.jetstream);
-        // nats-server shows limits in these places. Without a limit it shows the largest number,
-        // and with tiers 0.
+        // nats-server reports the account's limits in the `reserved_*` fields: the maximum integer
+        // if there is no limit, and 0 with tiers.
         let shown = |limit: Option<i64>| {
             if limits.is_some_and(|it| it.is_tier) {
                 0
@@ -531,14 +532,14 @@ pub(super) struct StreamDetail {
     stream_raft_group: String,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     consumer_raft_groups: Vec<ConsumerGroup>,
-    /// By the name of the consumer. That of the stream itself has an empty name.
+    /// Keyed by consumer name. The stream's own alert has an empty key.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     troubles: BTreeMap<String, Trouble>,
     #[serde(skip_serializing_if = "Option::is_none")]
     losses: Option<LossesDetail>,
     #[serde(skip_serializing_if = "Option::is_none")]
     ledger: Option<Box<StreamLedger>>,
-    /// By the name of the consumer.
+    /// Keyed by consumer name.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     consumer_ledgers: BTreeMap<String, Box<ConsumerLedger>>,
 }
@@ -546,7 +547,7 @@ pub(super) struct StreamDetail {
 /// The list of a stream's losses.
 #[derive(Debug, Serialize)]
 struct LossesDetail {
-    /// Of all losses, also of those for which the list has no room any more.
+    /// The total number of lost sequences, including losses that no longer fit in the list.
     sequences: u64,
     list: Vec<LossDetail>,
 }
@@ -554,7 +555,7 @@ struct LossesDetail {
 #[derive(Debug, Serialize)]
 struct LossDetail {
     cause: &'static str,
-    /// The range is an upper bound, and may have held no message at all.
+    /// Whether the range is only an upper bound, and may have held no messages at all.
     #[serde(skip_serializing_if = "json::is_default")]
     possible: bool,
     first_seq: u64,
@@ -578,8 +579,9 @@ impl LossesDetail {
     }
 }
 
-/// Empty outside a cluster. A stream with one replica has no group, but nats-server shows a name,
-/// and `nats server stream-check` tells streams apart by it.
+/// The name of a stream's Raft group, or empty outside a cluster. A stream with one replica has no
+/// group, but nats-server reports a name, and `nats server stream-check` uses it to distinguish
+/// streams.
 fn group_name(account: &str, config: &StreamConfig, cluster: &Cluster) -> String {
     if cluster.name.is_empty() || !cluster.raft_group.is_empty() {
         return cluster.raft_group.clone();
@@ -600,7 +602,8 @@ struct ConsumerGroup {
     raft_group: String,
 }
 
-/// The gravest trouble of each consumer by its name, and that of their stream without a name.
+/// The most severe alert of each consumer, keyed by name, and that of the stream under an empty
+/// key.
 fn gravest_troubles(
     context: &MonitorContext,
     account: &str,

@@ -47,7 +47,7 @@ struct Leafz<'a> {
     now: Time,
     leafnodes: usize,
     leafs: Vec<LeafEntry<'a>>,
-    /// Not in nats-server.
+    /// A Trunkline extension.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remotes_down: Vec<Dialled<'a>>,
 }
@@ -74,7 +74,7 @@ struct LeafEntry<'a> {
     compression: &'static str,
     #[serde(skip_serializing_if = "Not::not")]
     websocket: bool,
-    /// Not in nats-server: as on `/routez`.
+    /// This and the following fields are Trunkline extensions, as on `/routez`.
     shard: u8,
     pending_size: usize,
     dropped_msgs: u64,

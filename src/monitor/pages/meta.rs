@@ -1,12 +1,12 @@
-//! The catalog of a cluster, which nats-server calls the meta group: `meta_cluster` in `/jsz`, and
-//! `meta` in `/varz` and in the statistics. Names, order and omissions are nats-server's.
+//! The meta group (our *catalog*) as shown by `meta_cluster` in `/jsz`, and by `meta` in `/varz`
+//! and the server statistics. Field names, order and omissions match nats-server's.
 
 use serde::Serialize;
 use trunkline_jetstream::api::PeerInfo;
 use trunkline_jetstream::cluster::report::{CatalogReport, GroupReport};
 use trunkline_jetstream::json::{Time, is_default};
 
-/// The name of the catalog's Raft group.
+/// The name of the meta group.
 const GROUP: &str = "_meta_";
 
 #[derive(Debug, Serialize)]
@@ -25,12 +25,12 @@ pub(super) struct Meta {
     rescue: bool,
     pending: usize,
     pending_requests: usize,
-    /// Requests for information have no queue of their own.
+    /// Always 0, because info requests have no separate queue.
     pending_infos: usize,
     snapshot: Snapshot,
 }
 
-/// The entries that the log holds in memory. The catalog takes no snapshots, so their time is zero.
+/// The log entries held in memory. The meta group takes no snapshots, so `last_time` is zero.
 #[derive(Debug, Serialize)]
 struct Snapshot {
     pending_entries: u64,
@@ -66,7 +66,7 @@ impl Meta {
         self.leader == server
     }
 
-    /// In the statistics, only the leader names the cluster and lists the servers.
+    /// In the server statistics, only the leader reports the cluster's name and lists its servers.
     pub(super) fn shorten_unless_led_by(&mut self, server: &str) {
         if !self.is_led_by(server) {
             GROUP.clone_into(&mut self.name);

@@ -1,21 +1,21 @@
-//! The monitoring pages, one file each. *Control path.*
+//! The monitoring pages, one per file. *Control path.*
 //!
-//! A new page is a file here and a row of `PAGES`.
+//! To add a page, add a file here and a row to `PAGES`.
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
 //! | `index` | `/`, with links to the other pages |
-//! | `varz`, `healthz` | the state of the server, and whether it is healthy |
+//! | `varz`, `healthz` | the server's state and health |
 //! | `connz`, `subsz` | connections and subscriptions |
 //! | `accounts` | `/accountz` and `/accstatz` |
-//! | `routez`, `leafz`, `gatewayz` | the links of routes, leaf nodes and gateways |
+//! | `routez`, `leafz`, `gatewayz` | routes, leaf nodes and gateways |
 //! | `jsz`, `raftz` | streams and consumers; Raft groups |
-//! | `meta` | the catalog of a cluster, as a part of `/jsz`, `/varz` and the statistics |
-//! | `streaming` | the pages of NATS Streaming, under `/streaming` |
+//! | `meta` | the meta group's section of `/jsz`, `/varz` and the statistics |
+//! | `streaming` | the NATS Streaming pages, under `/streaming` |
 //! | `metrics` | `/metrics`, for Prometheus |
-//! | `lanes` | `/ipqueuesz`, with the lanes between the shards |
+//! | `lanes` | `/ipqueuesz`, which shows the lanes between shards |
 //! | `process` | `/stacksz` and `/debug/vars` |
-//! | `statistics` | the statistics in the system account, which have no HTTP page |
+//! | `statistics` | the statistics published in the system account, which have no HTTP page |
 
 pub mod accounts;
 pub mod connz;
@@ -51,13 +51,13 @@ pub(super) const HEALTH: &str = "/healthz";
 
 pub(crate) type Making<'a> = Pin<Box<dyn Future<Output = Result<Reply, Refusal>> + 'a>>;
 
-/// Makes a page from the arguments of a request.
+/// A handler that renders a page from a request's query parameters.
 pub(crate) type Page = for<'a> fn(&'a Rc<MonitorContext>, &'a Query) -> Making<'a>;
 
-/// A page and its path.
+/// A path and its handler.
 pub type Route = (&'static str, Page);
 
-/// The monitor's own pages. The console adds its pages at the start.
+/// The monitor's own pages. The console adds more at startup.
 pub(super) const PAGES: &[Route] = &[
     ("/", |context, _| done(Ok(index::page(context)))),
     ("/accountz", |context, query| {
@@ -116,13 +116,13 @@ pub(super) const PAGES: &[Route] = &[
     ("/varz", |context, _| Box::pin(varz::page(context))),
 ];
 
-/// The path of one of these pages, if it is one.
+/// Returns `path` as a static string, if it is one of the routes.
 pub(super) fn find(routes: &[Route], path: &str) -> Option<&'static str> {
     let mut paths = routes.iter().map(|(known, _)| *known);
     paths.find(|known| *known == path)
 }
 
-/// Makes the page at a path that [`find`] has found.
+/// Renders the page at a path returned by [`find`].
 pub(super) async fn page(
     routes: &[Route],
     path: &str,
@@ -136,12 +136,12 @@ pub(super) async fn page(
     Ok(reply)
 }
 
-/// A page that needs no answer of a shard.
+/// Wraps a page that was rendered without querying the shards in a ready future.
 pub fn done<'a>(page: Result<Reply, Refusal>) -> Making<'a> {
     Box::pin(ready(page))
 }
 
-/// What `/healthz` shows, with the status of its answer among it.
+/// The body of `/healthz`, with the HTTP status embedded.
 pub(super) async fn health(context: &MonitorContext, query: &Query) -> Result<Vec<u8>, Refusal> {
     healthz::with_code(context, query).await
 }

@@ -1,6 +1,6 @@
-//! `/stacksz` and `/debug/vars`: the inside of the process. nats-server shows figures of Go's
-//! runtime. Here are figures that answer the same questions: what the threads do, where the memory
-//! goes, and what the shards do.
+//! `/stacksz` and `/debug/vars`: process internals. nats-server shows Go runtime statistics here.
+//! Trunkline's answer the same questions: what the threads and shards are doing, and where the
+//! memory goes.
 
 use crate::context::MonitorContext;
 use crate::go_json::pretty;
@@ -9,14 +9,14 @@ use serde::Serialize;
 use trunkline_os::machine::usage;
 
 pub(super) fn threads() -> Reply {
-    // It is text, but nats-server sends it as JSON.
+    // This is plain text, but nats-server labels it as JSON.
     Reply::page(JSON, usage::threads())
 }
 
 pub(super) async fn vars(context: &MonitorContext) -> Result<Reply, Refusal> {
     let shards = context.surveyor.counts().await?;
     let page = Vars {
-        // Without arguments, which may contain passwords.
+        // Omit the arguments, which may contain passwords.
         cmdline: [usage::program()],
         memstats: Memory {
             resident: usage::resident_bytes(),
@@ -58,7 +58,7 @@ struct Vars {
     shards: Vec<Shard>,
 }
 
-/// In bytes.
+/// Memory usage in bytes.
 #[derive(Debug, Serialize)]
 struct Memory {
     resident: u64,

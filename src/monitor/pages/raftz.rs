@@ -1,8 +1,8 @@
-//! `/raftz`: the Raft groups of one account on this server. Names, order and omissions are
+//! `/raftz`: the Raft groups of one account on this server. Field names, order and omissions match
 //! nats-server's (`monitor.go`).
 //!
-//! The catalog's group belongs to the system account, which is the default. Consumers are part of
-//! the group of their stream.
+//! The meta group belongs to the system account, which is the default. Consumers are part of their
+//! stream's group.
 
 use super::meta::{entries, quorum};
 use crate::context::MonitorContext;
@@ -52,7 +52,7 @@ struct Group {
     applied: u64,
     #[serde(skip_serializing_if = "is_default")]
     catching_up: bool,
-    /// Only Trunkline has it.
+    /// A Trunkline extension: whether the group is quiescent.
     #[serde(skip_serializing_if = "is_default")]
     resting: bool,
     #[serde(skip_serializing_if = "is_default")]
@@ -67,7 +67,7 @@ struct Group {
     pindex: u64,
     system_account: bool,
     traffic_account: String,
-    /// A group has no queues: its shard handles each frame at once.
+    /// Always 0. A group has no queues, because its shard handles each frame immediately.
     ipq_proposal_len: usize,
     ipq_entry_len: usize,
     ipq_resp_len: usize,

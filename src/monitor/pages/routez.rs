@@ -47,7 +47,7 @@ pub(super) struct Routez<'a> {
     routes: Vec<RouteEntry<'a>>,
 }
 
-/// One link.
+/// One route connection.
 #[derive(Debug, Serialize)]
 struct RouteEntry<'a> {
     rid: u64,
@@ -79,8 +79,8 @@ struct RouteEntry<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
     account: Option<&'a str>,
     compression: &'static str,
-    /// Not in nats-server: the shard of the link, the messages for which it had no room, and what
-    /// the other server runs.
+    /// Trunkline extensions: the link's shard, the messages dropped because it was full, and the
+    /// remote server's version.
     shard: u8,
     dropped_msgs: u64,
     remote_version: String,
@@ -109,7 +109,8 @@ impl<'a> RouteEntry<'a> {
         let facts = &record.facts;
         let now = context.server_state.clock.now();
         let ShardId(shard) = facts.link.shard;
-        // As in nats-server, a configured route counts as dialled if the other side was first.
+        // As in nats-server, a configured route counts as solicited even if the other side dialled
+        // first.
         let configured = &context.server_state.mesh.configured_ids;
         let is_configured = facts.is_configured || configured.contains(&facts.server_id);
         RouteEntry {

@@ -1,5 +1,5 @@
-//! The statistics that the server publishes in the system account, at intervals and on `STATSZ`.
-//! They have no HTTP page. Names, order and omissions are nats-server's (`events.go`).
+//! The server statistics published in the system account, periodically and in response to `STATSZ`.
+//! They have no HTTP page. Field names, order and omissions match nats-server's (`events.go`).
 
 use super::accounts::MsgBytes;
 use super::gatewayz::{cluster_of, is_outbound};
@@ -71,7 +71,7 @@ impl From<RouteRecord> for RouteStatistics {
     }
 }
 
-/// The link to another cluster, and the links that its servers have to this one.
+/// The outbound link to another cluster, and the inbound links from its servers.
 #[derive(Debug, Serialize)]
 struct GatewayStatistics {
     gwid: u64,
@@ -140,9 +140,9 @@ pub(crate) async fn statistics(context: &MonitorContext) -> Result<Statistics, R
     })
 }
 
-/// The number of accounts with clients or leaf nodes. `connections` is the number of all clients.
-/// The system account always counts, because the server itself is in it. `$G` also has the clients
-/// that have not logged in yet.
+/// The number of accounts with clients or leaf nodes. `connections` is the total number of clients.
+/// The system account always counts, because the server itself is in it. Clients that have not
+/// logged in yet count towards `$G`.
 fn active_accounts(context: &MonitorContext, connections: u64) -> usize {
     let accounts = &context.server_state.accounts;
     let system = context.server_state.options.system_account;

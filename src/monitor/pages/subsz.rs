@@ -1,5 +1,5 @@
-//! `/subsz` and `/subscriptionsz`: figures about the index of subscriptions, and a list of
-//! subscriptions on request.
+//! `/subsz` and `/subscriptionsz`: statistics of the subscription index, and optionally a list of
+//! subscriptions.
 
 use crate::context::MonitorContext;
 use crate::go_json::{Time, pretty, text};
@@ -68,7 +68,8 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     Ok(Reply::page(JSON, pretty(&subsz)))
 }
 
-/// Subscriptions that one page lists at most, even if `limit` is higher: some 150 MB of JSON.
+/// Maximum number of subscriptions on one page, regardless of `limit`. That is about 150 MB of
+/// JSON.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;
 
 #[derive(Debug, Serialize)]
@@ -85,7 +86,7 @@ pub(super) struct Subsz<'a> {
 }
 
 impl<'a> Subsz<'a> {
-    /// The page without a list.
+    /// The page without the list of subscriptions.
     pub(super) fn new(context: &'a MonitorContext, stats: SublistStats) -> Subsz<'a> {
         Subsz {
             server_id: &context.server_state.info.server_id,
@@ -117,7 +118,7 @@ pub struct SubscriptionDetail<'a> {
 }
 
 impl<'a> SubscriptionDetail<'a> {
-    /// For the list of one connection, which names the account already.
+    /// An entry without the account, for a connection's list, which already names it.
     pub(super) fn bare(record: &SubscriptionRecord) -> SubscriptionDetail<'a> {
         SubscriptionDetail {
             account: "",
@@ -131,7 +132,7 @@ impl<'a> SubscriptionDetail<'a> {
         }
     }
 
-    /// For a subscription of another server. As in nats-server, its `sid` is its key.
+    /// An entry for a subscription of another server. As in nats-server, its `sid` is its key.
     pub(super) fn of_link(
         context: &'a MonitorContext,
         link: ClientNumber,
@@ -154,7 +155,7 @@ impl<'a> SubscriptionDetail<'a> {
         }
     }
 
-    /// For a subscription of another cluster, which has no `sid` in nats-server.
+    /// An entry for a subscription of another cluster, which has no `sid` in nats-server.
     pub(super) fn of_gateway(
         link: ClientNumber,
         one: &RemoteSubscription,
@@ -171,7 +172,7 @@ impl<'a> SubscriptionDetail<'a> {
         }
     }
 
-    /// For a closed connection. As in nats-server, the limit of the subscription is not kept.
+    /// An entry for a closed connection. As in nats-server, the subscription's `max` is not kept.
     pub(super) fn of_closed(
         context: &'a MonitorContext,
         record: &SubscriptionRecord,
@@ -183,8 +184,8 @@ impl<'a> SubscriptionDetail<'a> {
         }
     }
 
-    /// For the list of all subscriptions. nats-server has a second entry, with its own count, for
-    /// the copy of a subscription that a stream import makes. Here one entry stands for both.
+    /// An entry for the list of all subscriptions. nats-server has a second entry, with its own
+    /// count, for the shadow subscription that a stream import creates. Here one entry covers both.
     pub fn with_account(
         context: &'a MonitorContext,
         record: &SubscriptionRecord,

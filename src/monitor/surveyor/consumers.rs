@@ -1,4 +1,4 @@
-//! The work and the clients of consumers, and their dead letters.
+//! Queries for the in-flight messages, clients and dead letters of consumers.
 
 use super::Scan;
 use crate::reply::Refusal;
@@ -12,7 +12,7 @@ use trunkline_jetstream::host::{InFlight, StoredSubject};
 use trunkline_shards::shard::survey::{Inboxes, SurveyPage, SurveyQuery};
 
 impl Scan<'_> {
-    /// Nothing is in flight for a consumer whose stream is not loaded.
+    /// The in-flight messages of a consumer. Empty if its stream is not loaded.
     pub async fn in_flight(
         &self,
         shard: ShardId,
@@ -30,7 +30,7 @@ impl Scan<'_> {
         })
     }
 
-    /// The streams and names of the consumers here that deliver to a client with these inboxes.
+    /// The local consumers that deliver to a client with these inboxes, as `[stream, consumer]`.
     pub async fn consumers_of_client(
         &self,
         account: AccountId,
@@ -57,7 +57,8 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// What these streams of one shard have of these subjects, in the same order.
+    /// For each `[stream, subject]` pair on one shard, what the stream stores for that subject, in
+    /// the same order.
     pub(crate) async fn stored_subjects(
         &self,
         shard: ShardId,
@@ -75,7 +76,8 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// `None` outside a cluster. `requests` are those that this server has counted.
+    /// An account's cluster-wide usage, or `None` outside a cluster. `requests` holds this server's
+    /// own API counts.
     pub(crate) async fn usage_in_cluster(
         &self,
         account: &str,
@@ -89,7 +91,8 @@ impl Scan<'_> {
         })
     }
 
-    /// The accounts and subjects for the dead letters of a whole cluster. Shard 0 has its catalog.
+    /// The `(account, subject)` pairs of all dead letter subjects in the cluster, from the meta
+    /// group on shard 0.
     pub(crate) async fn letter_subjects(&self) -> Result<BTreeSet<(String, String)>, Refusal> {
         let mut all = BTreeSet::new();
         let mut next = Some(Box::default());

@@ -1,4 +1,4 @@
-//! The links to other servers, from all shards.
+//! Queries all shards for the links to other servers.
 
 use super::{Scan, Surveyor};
 use crate::reply::Refusal;
@@ -18,7 +18,7 @@ use trunkline_shards::shard::survey::{
 const FLUSH_CHECKED_EVERY: Duration = Duration::from_millis(1);
 
 impl Surveyor {
-    /// All routes, the oldest first.
+    /// All routes, oldest first.
     pub(crate) async fn links(&self) -> Result<Vec<RouteRecord>, Refusal> {
         let mut all = Vec::new();
         let mut left = Vec::new();
@@ -33,12 +33,13 @@ impl Surveyor {
         Ok(all)
     }
 
-    /// Waits until the other servers have all subscriptions that this one has now. A link that ends
-    /// is not waited for: the next one begins with all subscriptions.
+    /// Waits until the other servers have received all of this server's current subscriptions. A
+    /// link that closes is not waited for, because its replacement starts by sending all
+    /// subscriptions.
     pub(crate) async fn flush_links(&self) -> Result<(), Refusal> {
         let mut ends = self.begin_flushes().await?;
         let is_missed = |one: &RouteRecord| !ends.contains_key(&one.facts.link.number);
-        // A link may have been between two shards.
+        // Start again if a link was missed because it was migrating between shards.
         if self.links().await?.iter().any(is_missed) {
             ends = self.begin_flushes().await?;
         }
@@ -49,7 +50,7 @@ impl Surveyor {
         Ok(())
     }
 
-    /// Returns the routes, each with the end of its flush.
+    /// Starts a flush on every route. Returns the position at which each route's flush is complete.
     async fn begin_flushes(&self) -> Result<BTreeMap<ClientNumber, u64>, Refusal> {
         let mut ends = BTreeMap::new();
         for shard in self.shards() {
@@ -62,7 +63,8 @@ impl Surveyor {
 }
 
 impl Surveyor {
-    /// Leaf nodes or gateways, the oldest first. `check` sees each page, and may refuse it.
+    /// The leaf node or gateway links, oldest first. `check` is called on each record, and can
+    /// abort the query.
     pub(crate) async fn edges(
         &self,
         wanted: WantedEdges,
@@ -94,7 +96,7 @@ impl Surveyor {
 }
 
 impl Scan<'_> {
-    /// Leaf nodes or gateways, the oldest first.
+    /// The leaf node or gateway links, oldest first.
     pub(crate) async fn edges(&self, wanted: WantedEdges) -> Result<Vec<EdgeRecord>, Refusal> {
         let check = |edge: &EdgeRecord| {
             let bytes = edge.subscriptions().map(RemoteSubscription::json_bytes);
@@ -103,7 +105,7 @@ impl Scan<'_> {
         self.surveyor.edges(wanted, check).await
     }
 
-    /// The subscriptions behind a link, in any order. None if it has ended.
+    /// The remote subscriptions of a link, in no particular order. Empty if the link has closed.
     pub(crate) async fn remote_subscriptions(
         &self,
         link: Link,
@@ -125,7 +127,7 @@ impl Scan<'_> {
     }
 }
 
-/// Adds the record of a page. It may go on with the last link of the page before.
+/// Appends a record, merging it into the previous one if a link spans two pages.
 fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
     match all.last_mut() {
         Some(last) if last.link.facts.link == edge.link.facts.link => last.extend(edge),
@@ -133,7 +135,8 @@ fn add(edge: EdgeRecord, all: &mut Vec<EdgeRecord>) {
     }
 }
 
-/// Sorts records by their numbers. Of a link that has moved, the first record stays.
+/// Sorts records by link number and removes duplicates. For a link that has migrated, the first
+/// record is kept.
 fn keep_one_of_each<T>(all: &mut Vec<T>, record: impl Fn(&T) -> &RouteRecord) {
     all.sort_cold_by_key(|one| record(one).facts.link.number);
     all.dedup_by_key(|one| record(one).facts.link.number);

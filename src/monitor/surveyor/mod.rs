@@ -1,9 +1,9 @@
-//! Queries the shards and combines their answers.
+//! Queries the shards and combines their responses.
 //!
 //! Invariants
-//! - At most one query per shard is open for all pages that need many queries. Such pages queue
-//!   here, not at the shards.
-//! - A page that is given up leaves nothing behind: shards keep no cursor, and a late answer is
+//! - Pages that need many queries (*scans*) run one at a time, with at most one query in flight per
+//!   shard. They queue here rather than at the shards.
+//! - A cancelled page leaves nothing behind: shards keep no cursors, and late responses are
 //!   dropped.
 
 mod consumers;
@@ -45,9 +45,9 @@ use trunkline_shards::shard::survey::{
     WantedSubscriptions,
 };
 
-/// How long a shard may take for an answer. One that takes longer is stuck.
+/// How long a shard may take to respond before it is considered stuck.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
-/// How long to wait before trying a full mailbox again.
+/// The delay before retrying a full mailbox.
 const MAILBOX_WAIT: Duration = Duration::from_millis(1);
 
 /// Sends queries to the shards.
@@ -80,7 +80,7 @@ impl Surveyor {
         (0..count).map(ShardId)
     }
 
-    /// The counters of all shards. Asks all of them at the same time.
+    /// The counters of all shards, which are queried concurrently.
     pub async fn counts(&self) -> Result<Vec<ShardCounts>, Refusal> {
         let mut asked = Vec::new();
         for shard in self.shards() {
@@ -100,7 +100,7 @@ impl Surveyor {
         Ok(all)
     }
 
-    /// Waits for the right to send many queries.
+    /// Acquires the exclusive permit to run a scan.
     pub async fn scan(&self) -> Result<Scan<'_>, Refusal> {
         match self.scans.acquire().await {
             Ok(permit) => Ok(Scan {
@@ -126,7 +126,8 @@ impl Surveyor {
         receive(shard, receiver).await
     }
 
-    /// Has a shard move one of its connections to another one. Returns once that has left.
+    /// Makes `shard` migrate one of its connections to the shard `to`. Returns once the connection
+    /// has left.
     pub(super) async fn relocate(
         &self,
         shard: ShardId,
@@ -142,7 +143,7 @@ impl Surveyor {
         receive(shard, receiver).await
     }
 
-    /// Sends a directive to a shard. Its mailbox may be full for a while.
+    /// Sends a directive to a shard, retrying while its mailbox is full.
     pub(super) async fn send_directive(
         &self,
         shard: ShardId,
@@ -177,7 +178,7 @@ impl Surveyor {
         let survey_request = SurveyRequest {
             survey_query,
             reply: Box::new(move |piece, pulse| {
-                // The page may have been given up.
+                // The page may have been cancelled.
                 let _ = sender.send((piece, pulse.clone()));
             }),
         };
@@ -198,19 +199,19 @@ fn silent(shard: ShardId) -> Refusal {
     Refusal::Unavailable(format!("shard {shard} does not answer"))
 }
 
-/// The right to send many queries. Only one exists at a time.
+/// The permit to send many queries. Only one exists at a time.
 #[derive(Debug)]
 pub struct Scan<'a> {
     surveyor: &'a Surveyor,
-    /// What the texts of the subscriptions that it has fetched may take as JSON.
+    /// The estimated JSON size of the subscriptions fetched so far.
     listed_bytes: Cell<usize>,
     _permit: SemaphorePermit<'a>,
 }
 
-/// The limit of that. A million subscriptions of the usual length fit.
+/// Maximum JSON size of the subscriptions that one scan fetches. A million of typical length fit.
 const LISTED_BYTES_MAX: usize = 64 << 20;
 
-/// The matching open connections of all shards, and how many open ones the account has.
+/// The matching open connections on all shards, and the account's total number of open connections.
 #[derive(Debug, Default)]
 pub(super) struct OpenConnections {
     pub(super) ranked: Vec<(ShardId, Ranked)>,
@@ -229,7 +230,7 @@ pub struct InAccount {
     pub subscriptions: usize,
     /// Sums over its closed connections.
     pub ended: Ended,
-    /// To and from other servers, by the `Family` of the links.
+    /// Traffic to and from other servers, indexed by link `Family`.
     pub(super) routed: [LinkTraffic; 3],
 }
 
@@ -268,14 +269,14 @@ impl InAccount {
         }
     }
 
-    /// All messages that its clients have published.
+    /// The total traffic published by the account's clients, open and closed.
     pub fn received(&self) -> Traffic {
         let mut received = self.sums.received;
         received.add(self.ended.received);
         received
     }
 
-    /// All messages that were delivered to its clients.
+    /// The total traffic delivered to the account's clients, open and closed.
     pub fn sent(&self) -> Traffic {
         let mut sent = self.sums.sent;
         sent.add(self.ended.sent);
@@ -283,18 +284,20 @@ impl InAccount {
     }
 }
 
-/// Finds connections that closed during a scan. A scan takes several turns of a shard, so such a
-/// connection may be missing both in the sums over closed connections and in those over open ones.
+/// Detects connections that closed during a scan. A scan spans several turns of a shard, so such a
+/// connection may be missing from both the closed and the open totals.
 #[derive(Debug, Default)]
 struct EndedDuringScan {
-    /// For each answer about accounts: it includes closed connections with numbers below this one.
+    /// For each page of accounts, the close sequence number below which it includes closed
+    /// connections.
     counted: Vec<u64>,
-    /// For each answer about slots: connections with numbers below this one had closed already.
+    /// For each page of slots, the close sequence number below which connections had already
+    /// closed.
     scanned: Vec<u64>,
 }
 
 impl EndedDuringScan {
-    /// The number of the first closed connection that may be missing, if any.
+    /// The close sequence number of the first connection that may be missing, if any.
     fn begin(&self) -> Option<u64> {
         let begin = *self.counted.first()?;
         self.scanned
@@ -313,9 +316,9 @@ impl EndedDuringScan {
 }
 
 impl Scan<'_> {
-    /// The statistics of each account that has any. Each connection counts once, even if it closes
-    /// during the scan. So the sums of an account never go down, and never exceed those of the
-    /// server.
+    /// The statistics of every account that has any. Each connection is counted exactly once, even
+    /// if it closes during the scan, so an account's totals never decrease and never exceed the
+    /// server's.
     pub async fn accounts(&self) -> Result<PerAccount, Refusal> {
         let mut accounts = PerAccount::default();
         for shard in self.surveyor.shards() {
@@ -414,8 +417,8 @@ impl Scan<'_> {
         Ok(open)
     }
 
-    /// All details of these connections of one shard, in any order. Those that have closed are
-    /// missing.
+    /// The full records of the given connections of one shard, in no particular order. Connections
+    /// that have closed are omitted.
     pub(super) async fn records(
         &self,
         shard: ShardId,
@@ -443,7 +446,7 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// The recent failures of all shards. Several shards may have a row with the same key.
+    /// The recent failures on all shards. The same key may occur once per shard.
     pub(super) async fn failures(&self, now: Now) -> Result<Vec<(RowKey, Recent)>, Refusal> {
         let mut all = Vec::new();
         for shard in self.surveyor.shards() {
@@ -462,7 +465,7 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// The closed connections that the shards remember, in any order.
+    /// The closed connections that the shards retain, in no particular order.
     pub(super) async fn closed(&self) -> Result<Vec<Arc<ClosedConnection>>, Refusal> {
         let mut all = Vec::new();
         for shard in self.surveyor.shards() {
@@ -483,8 +486,8 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// The matching subscriptions of one shard: it skips the first `skip` and returns up to `take`.
-    /// The second value is the number of all matching ones.
+    /// Up to `take` matching subscriptions of one shard, after skipping `skip`. Also returns the
+    /// total number of matches.
     pub(super) async fn subscriptions(
         &self,
         shard: ShardId,
@@ -518,7 +521,8 @@ impl Scan<'_> {
         Ok((all, matching))
     }
 
-    /// Counts the bytes of subscriptions that it has fetched. Too many are refused with `advice`.
+    /// Adds to the size of the fetched subscriptions. Beyond the limit, fails with an error that
+    /// includes `advice`.
     fn count_listed(&self, bytes: usize, advice: &str) -> Result<(), Refusal> {
         self.listed_bytes.set(self.listed_bytes.get() + bytes);
         if self.listed_bytes.get() > LISTED_BYTES_MAX {

@@ -1,4 +1,4 @@
-//! The catalog of a cluster, and the replicas on this server.
+//! Queries for the meta group and the replicas on this server.
 
 use super::{Scan, Surveyor};
 use crate::reply::Refusal;
@@ -8,7 +8,7 @@ use trunkline_jetstream::cluster::report::{CatalogReport, ReplicaReport};
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery};
 
 impl Surveyor {
-    /// The catalog as this server sees it. Shard 0 has it.
+    /// This server's view of the meta group, which runs on shard 0.
     pub(crate) async fn catalog(&self) -> Result<Option<CatalogReport>, Refusal> {
         match self.ask(ShardId(0), SurveyQuery::Catalog).await? {
             SurveyPage::Catalog(report) => Ok(report.map(|report| *report)),
@@ -18,8 +18,8 @@ impl Surveyor {
 }
 
 impl Scan<'_> {
-    /// All streams that are placed on this server, by account and name. In a cluster, streams stay
-    /// on their shards, so one pass meets each of them once.
+    /// All streams placed on this server, sorted by account and name. In a cluster, streams do not
+    /// migrate between shards, so a single pass sees each exactly once.
     pub async fn replicas(&self) -> Result<Vec<(AccountId, ReplicaReport)>, Refusal> {
         let mut all = Vec::new();
         for shard in self.surveyor.shards() {

@@ -1,4 +1,4 @@
-//! The clients of NATS Streaming. One shard serves them all.
+//! Queries for NATS Streaming clients, which are all served by one shard.
 
 use super::Scan;
 use crate::reply::Refusal;
@@ -8,7 +8,7 @@ use trunkline_base::limits::SURVEYED_RECORDS;
 use trunkline_shards::shard::survey::{SurveyPage, SurveyQuery};
 use trunkline_stan::report::{ClientReport, Counts};
 
-/// Where the clients are served.
+/// The location and counters of the NATS Streaming adapter.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Adapter {
     shard: ShardId,
@@ -17,7 +17,7 @@ pub(crate) struct Adapter {
 }
 
 impl Scan<'_> {
-    /// `None` if this server does not serve the clients now.
+    /// Finds the adapter. Returns `None` if it is not currently running on this server.
     pub(crate) async fn adapter(&self, account: AccountId) -> Result<Option<Adapter>, Refusal> {
         for shard in self.surveyor.shards() {
             let query = SurveyQuery::StreamingCounts { account };
@@ -34,7 +34,8 @@ impl Scan<'_> {
         Ok(None)
     }
 
-    /// Shows `visit` the clients whose ids come after `after`, in order, until it has had enough.
+    /// Calls `visit` for each client whose ID sorts after `after`, in order, until it returns
+    /// `Break`.
     pub(crate) async fn visit_clients(
         &self,
         adapter: &Adapter,

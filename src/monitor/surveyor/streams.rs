@@ -1,4 +1,4 @@
-//! Streams and consumers of all accounts.
+//! Queries for the streams and consumers of all accounts.
 
 use super::{Scan, Surveyor, receive};
 use crate::reply::Refusal;
@@ -14,26 +14,26 @@ use trunkline_runtime::directive::Directive;
 use trunkline_shards::shard::front_shard_of;
 use trunkline_shards::shard::survey::{StreamCursor, SurveyPage, SurveyQuery, UnservedStreams};
 
-/// The streams of one account, by name.
+/// The streams of one account, sorted by name.
 #[derive(Debug, Default)]
 pub struct StreamsOfAccount {
-    /// Where each one lives.
+    /// The shard of each stream.
     pub shards: BTreeMap<String, ShardId>,
-    /// A reload has removed the account, or has taken JetStream from it.
+    /// Whether a reload has removed the account or disabled its JetStream.
     pub(crate) is_unserved: bool,
-    /// Requests to the JetStream API since the start.
+    /// JetStream API request counts since startup.
     pub(crate) requests: ApiCounts,
-    /// Whether the account still reads what was there before a restart.
+    /// Whether the account is still recovering its streams after a restart.
     pub(crate) is_restoring: bool,
-    /// The first unhealthy streams, each with the reason. The empty name stands for all.
+    /// The first few unhealthy streams, each with the reason. An empty name stands for all streams.
     pub(crate) unhealthy: Vec<(String, Unhealthy)>,
     pub streams: Vec<StreamInfo>,
 }
 
 impl Surveyor {
-    /// Has the shards do the next step of deleting all streams of an account.
+    /// Makes the shards perform the next step of deleting all streams of an account.
     pub(crate) async fn purge_some(&self, account: Arc<str>) -> Result<Purging, Refusal> {
-        // The front comes first: when it is done, all hosts have begun their deletions.
+        // Start with the front: once it is done, every host has started its deletions.
         let front = front_shard_of(&account, self.shards().count());
         let others = self.shards().filter(|shard| *shard != front);
         let mut all = Purging::Done;
@@ -47,17 +47,18 @@ impl Surveyor {
     }
 }
 
-/// Streams that move can be missed or met twice, so a scan is repeated. The last attempt counts.
+/// Maximum number of attempts at a scan. It is retried if streams migrate meanwhile, because they
+/// could be missed or counted twice. The last attempt is used regardless.
 const ATTEMPTS: usize = 8;
 
 impl Scan<'_> {
-    /// Sums over all streams. They cost little, however many streams there are.
+    /// Totals over all streams. This is cheap, however many streams there are.
     pub async fn stream_totals(&self) -> Result<StreamTotals, Refusal> {
         let shards = self.stream_totals_by_shard().await?;
         Ok(shards.iter().sum())
     }
 
-    /// The sums over the streams of each shard.
+    /// The stream totals of each shard.
     pub(crate) async fn stream_totals_by_shard(&self) -> Result<Vec<StreamTotals>, Refusal> {
         for _ in 1..ATTEMPTS {
             let shards = self.totals_once().await?;
@@ -88,7 +89,7 @@ impl Scan<'_> {
         Ok(shards)
     }
 
-    /// All streams, by account. Accounts with JetStream are there also without streams.
+    /// All streams, by account. Accounts with JetStream are included even if they have no streams.
     pub async fn streams(&self) -> Result<BTreeMap<AccountId, StreamsOfAccount>, Refusal> {
         let mut before = self.stream_totals().await?;
         for _ in 1..ATTEMPTS {
@@ -115,7 +116,7 @@ impl Scan<'_> {
                 };
                 for found in accounts {
                     let of_account = all.entry(found.account).or_default();
-                    // An account may go on over several pages.
+                    // An account may span several pages, so count its totals only once per shard.
                     if counted.replace(found.account) != Some(found.account) {
                         of_account.requests.level = found.requests.level;
                         of_account.requests.total += found.requests.total;
@@ -138,7 +139,7 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// The streams whose accounts have had no JetStream since the start, by account.
+    /// The streams of accounts that have had no JetStream since startup, by account.
     pub(crate) async fn unserved_streams(&self) -> Result<Vec<UnservedStreams>, Refusal> {
         let mut all = Vec::new();
         for shard in self.surveyor.shards() {
@@ -164,7 +165,7 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// One stream, and its shard.
+    /// Finds a stream, and returns it with its shard.
     pub async fn stream(
         &self,
         account: AccountId,
@@ -182,7 +183,7 @@ impl Scan<'_> {
         Ok(None)
     }
 
-    /// The consumers of all streams of an account, by stream and name.
+    /// The consumers of all streams of an account, keyed by stream and sorted by name.
     pub(crate) async fn all_consumers(
         &self,
         account: AccountId,
@@ -208,7 +209,7 @@ impl Scan<'_> {
                 {
                     for info in consumers {
                         let known = all.entry(info.stream.clone()).or_default();
-                        // A stream that moves may be met twice.
+                        // A migrating stream may be seen twice.
                         if known.last().is_none_or(|last| last.name < info.name) {
                             known.push(info);
                         }
@@ -225,7 +226,8 @@ impl Scan<'_> {
         Ok(all)
     }
 
-    /// All consumers of a stream, by name. It was on `shard`, and may have moved since.
+    /// All consumers of a stream, sorted by name. `shard` is tried first, but the stream may have
+    /// migrated since.
     pub async fn consumers(
         &self,
         shard: ShardId,

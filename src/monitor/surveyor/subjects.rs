@@ -1,4 +1,4 @@
-//! One level of the tree of subjects, combined from all shards.
+//! Queries one level of the subject tree, merged across all shards.
 
 use super::Scan;
 use crate::reply::Refusal;
@@ -9,17 +9,17 @@ use trunkline_base::limits::SURVEYED_SUBSCRIBERS;
 use trunkline_shards::session::record::SubscriptionRecord;
 use trunkline_shards::shard::survey::{Below, Branch, SurveyPage, SurveyQuery};
 
-/// Tokens that are listed at one level. A level may have a million, but readers look at the first
-/// ones.
+/// Maximum number of tokens listed for one level. A level may have a million, but users look only
+/// at the first ones.
 const TOKENS_MAX: usize = 10_000;
 
-/// The next tokens of all subjects with the same beginning.
+/// The tokens that follow a given subject prefix.
 #[derive(Debug, Default)]
 pub struct Level {
     branches: HashMap<Box<[u8]>, Branch>,
-    /// Subscriptions whose tokens are not listed.
+    /// The number of subscriptions whose tokens are not listed.
     pub left_out: usize,
-    /// Some of the subscriptions to the beginning itself, and their number.
+    /// A sample of the subscriptions to the prefix itself. `ending_here` is their total number.
     pub here: Vec<SubscriptionRecord>,
     pub ending_here: usize,
 }
@@ -36,7 +36,7 @@ impl Level {
         }
     }
 
-    /// The branches in the order of their subscriptions, most first.
+    /// Drains the branches, sorted by descending number of subscriptions.
     pub fn heaviest_first(&mut self) -> Vec<Branch> {
         let mut branches: Vec<Branch> = self.branches.drain().map(|(_, branch)| branch).collect();
         branches.sort_cold_by(|one, other| {

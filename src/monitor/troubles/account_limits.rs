@@ -1,7 +1,7 @@
-//! The limits of accounts, each with its use, and the troubles of those that are nearly reached.
+//! The usage of each account limit, and alerts for limits that are nearly reached.
 //!
-//! Connections and leaf nodes are counted on all servers. Of streams, a server in a cluster sees
-//! only those that it counts, so the console adds up these figures.
+//! Connections and leaf nodes are counted across all servers. For streams, a clustered server sees
+//! only those in its own census, so the console sums these numbers.
 
 use super::census::Census;
 use super::rules::{Trouble, near, percent};
@@ -34,7 +34,7 @@ impl Limit {
         Limit::Memory,
     ];
 
-    /// Its key in the configuration file.
+    /// The limit's key in the configuration file.
     pub fn key(self) -> &'static str {
         match self {
             Limit::Connections => "max_connections",
@@ -48,7 +48,7 @@ impl Limit {
         }
     }
 
-    /// The limit of an account, if it has one.
+    /// The value of this limit for `account`, if it is set.
     pub fn of(self, account: &Account) -> Option<u64> {
         let own = &account.limits;
         let jetstream = account.jetstream.as_ref();
@@ -66,16 +66,16 @@ impl Limit {
     }
 }
 
-/// What the streams of an account use.
+/// The resources used by an account's streams.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Stored {
     pub streams: u64,
-    /// Of the stream with the most, because the limit applies to each stream.
+    /// The consumer count of the stream with the most, because the limit applies per stream.
     pub consumers: u64,
-    /// Each replica counts.
+    /// This and `memory_bytes` count every replica.
     pub file_bytes: u64,
     pub memory_bytes: u64,
-    /// Each stream counts once.
+    /// Counts each stream once, regardless of replicas.
     pub bytes: u64,
 }
 
@@ -96,13 +96,13 @@ pub fn stored(census: &Census) -> BTreeMap<&str, Stored> {
     all
 }
 
-/// The clients and the leaf nodes of an account on all servers.
+/// The numbers of an account's clients and leaf nodes, across all servers.
 fn peers(context: &MonitorContext, id: AccountId) -> [u64; 2] {
     let account = context.server_state.accounts.get(id);
     account.map_or([0; 2], |it| it.peers_everywhere().map(u64::from))
 }
 
-/// Each limit of each account that has a use, with the part that is used.
+/// The percentage used of each measurable limit of each account.
 pub(crate) fn percents<'a>(
     context: &'a MonitorContext,
     census: &Census,
@@ -127,8 +127,9 @@ pub(crate) fn percents<'a>(
     all
 }
 
-/// An account may well have exactly as many streams, consumers or leaf nodes as it was given. There
-/// the trouble is the refusal of one more.
+/// Alerts for connection and storage limits that are nearly reached. It is normal for an account to
+/// use exactly its quota of streams, consumers or leaf nodes, so those raise an alert only when one
+/// more is rejected.
 pub(super) fn troubles(context: &MonitorContext, census: &Census) -> Vec<Trouble> {
     let troubles = percents(context, census).into_iter();
     let troubles = troubles.filter_map(|(account, limit, used)| {

@@ -1,10 +1,10 @@
-//! When the archive is in trouble. None of these fails `/healthz`.
+//! Alerts for the archive. None of them fails `/healthz`.
 
 use super::rules::Trouble;
 use crate::context::MonitorContext;
 use std::time::Duration;
 
-/// A change may wait for so long and two intervals.
+/// The archive may lag by this much, plus two intervals, before an alert is raised.
 const LAG_MAX: Duration = Duration::from_secs(60);
 
 pub(super) fn of_archive(context: &MonitorContext) -> Vec<Trouble> {

@@ -1,4 +1,4 @@
-//! When the backlog of a consumer grows steadily, and when it will reach a limit of its stream.
+//! Detects a steadily growing consumer backlog, and estimates when it will hit a stream limit.
 //! Pure.
 
 use super::rules::Trouble;
@@ -7,24 +7,26 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 
-/// A backlog must have grown from point to point so often, and by so many messages in all.
+/// For an alert, the backlog must have grown over `RISES_MIN` consecutive samples, and by
+/// `GROWTH_MIN` messages in total.
 const RISES_MIN: usize = 3;
 const GROWTH_MIN: u32 = 100;
-/// Bursts are ordinary. So it must also have grown for this long, unless its limit is near.
+/// Bursts are normal, so the backlog must also have been growing for this long, unless it will hit
+/// a size limit within `NEAR`.
 const PATIENCE_SECONDS: u32 = 300;
 const NEAR: Duration = Duration::from_secs(3600);
 
-/// How much the backlog of a consumer may still grow.
+/// How much further a consumer's backlog can grow before it hits a stream limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Room {
-    /// The messages until the nearest limit of a size, with its key.
+    /// The number of messages until the nearest size limit, with that limit's key.
     messages: Option<(u64, &'static str)>,
-    /// The time until its oldest message reaches `max_age`.
+    /// The time until the oldest message in the backlog reaches `max_age`.
     time: Option<Duration>,
 }
 
 impl Room {
-    /// `None` for a consumer that may fall behind without harm.
+    /// Returns `None` for an ephemeral consumer, which may fall behind without harm.
     pub(super) fn of(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Room> {
         let config = &stream.config;
         let state = &stream.state;
@@ -41,7 +43,8 @@ impl Room {
     }
 }
 
-/// `trend` has seconds since the Unix epoch, each with the backlog at that time.
+/// Returns an alert if the backlog is growing steadily. `trend` holds `[Unix seconds, backlog]`
+/// samples.
 pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble> {
     let pairs = trend.iter().rev().zip(trend.iter().rev().skip(1));
     let rises = pairs.take_while(|(later, earlier)| later[0] > earlier[0] && later[1] > earlier[1]);
@@ -57,7 +60,7 @@ pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble>
         let seconds = left.saturating_mul(seconds.into()) / u64::from(growth);
         (Duration::from_secs(seconds), key)
     });
-    // A consumer that works at all makes its oldest message newer, so this is the earliest time.
+    // This is a lower bound, because any progress by the consumer makes its oldest message newer.
     let by_age = room.time.map(|left| (left, "max_age"));
     let end = by_size.into_iter().chain(by_age).min();
     if seconds < PATIENCE_SECONDS && by_size.is_none_or(|(left, _)| left > NEAR) {
@@ -78,7 +81,7 @@ pub(super) fn growing(trend: &VecDeque<[u32; 2]>, room: Room) -> Option<Trouble>
 mod tests {
     use super::*;
 
-    /// The text for backlogs that are 30 s apart.
+    /// The alert text for backlog samples taken 30 s apart.
     fn text(backlogs: impl IntoIterator<Item = u32>, left: Option<u64>) -> Option<String> {
         let trend = (0..).zip(backlogs).map(|(step, lag)| [step * 30, lag]);
         let messages = left.map(|left| (left, "max_msgs"));

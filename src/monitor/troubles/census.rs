@@ -1,7 +1,8 @@
-//! The streams and consumers of this server, as they were when they were last counted.
+//! The *census*: a cached snapshot of this server's streams and consumers, with their alerts.
 //!
-//! A count costs by their number, so the time between two counts grows with it. In a cluster, a
-//! stream is counted by its leader, or without one by the first of its servers that is up.
+//! The cost of a census is proportional to their number, so the interval between two grows with it.
+//! In a cluster, a stream is counted by its leader or, if it has none, by the first of its servers
+//! that is up.
 
 use super::backlog::{self, Room};
 use super::event_rules;
@@ -27,23 +28,23 @@ use trunkline_jetstream::consumer::config::dead_letter_subject;
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::Attempt;
 
-/// The time between two counts for a console: this, and so much for each stream and consumer.
+/// How long a census is reused for a console: `KEPT`, plus `KEPT_FOR_EACH` per stream and consumer.
 const KEPT: Duration = Duration::from_secs(1);
 const KEPT_FOR_EACH: Duration = Duration::from_millis(4);
-/// Without a console, counts are only for the trends.
+/// The base interval when no console is open, and the census only feeds the trends.
 const BACKGROUND_EVERY: Duration = Duration::from_secs(30);
-/// A trend has so many points, which are at least so far apart.
+/// The number of samples in a trend, and the minimum interval between them.
 const TREND_POINTS: usize = 60;
 const TREND_STEP: Duration = Duration::from_secs(9);
-/// Subjects of a stream that a list shows, and in whose text it searches.
+/// Maximum number of a stream's subjects that a list shows and includes in text searches.
 const SUBJECTS_SHOWN: usize = 8;
 
-/// How old a count may be.
+/// How stale a census may be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Urgency {
     Background,
     Usual,
-    /// An operator has just changed something.
+    /// The operator has just changed something.
     Fresh,
 }
 
@@ -53,19 +54,19 @@ pub struct Census {
     pub streams: Vec<Row<Stream>>,
     pub consumers: Vec<Row<Consumer>>,
     pub letters: Vec<Letters>,
-    /// Those that no row has: of streams that are offline, of dead letters, and of ledgers.
+    /// The alerts that are not attached to a row: for offline streams, dead letters and ledgers.
     pub(super) troubles: Vec<Trouble>,
-    /// The keys of the consumers whose ledgers have lost work.
+    /// The row keys of the consumers whose ledgers record lost work.
     losing: BTreeSet<String>,
-    /// When the trends got their last point.
+    /// When the last sample was added to the trends.
     trend_at: Option<Now>,
 }
 
 #[derive(Debug)]
 pub struct Row<T> {
-    /// Its names, its own first.
+    /// The row's own name, followed by those of its parents. See `row_key`.
     pub key: String,
-    /// The text for searches, in lower case.
+    /// The lowercase text that searches match against.
     pub text: String,
     pub shown: T,
 }
@@ -76,25 +77,25 @@ pub struct Stream {
     pub name: String,
     created: Time,
     subjects: Vec<String>,
-    /// Those that are not shown.
+    /// The subjects that are not shown.
     #[serde(skip)]
     further_subjects: Vec<String>,
-    /// The names of its [`local_origins`].
+    /// The names of the stream's [`local_origins`].
     #[serde(skip)]
     pub origins: Vec<String>,
     storage: Storage,
     retention: Retention,
     pub messages: u64,
     pub bytes: u64,
-    /// Its subjects with messages: the keys of a bucket.
+    /// The number of subjects with messages. For a bucket, these are its keys.
     keys: u64,
     pub(super) last_seq: u64,
-    /// The part of its nearest limit that is used, in percent.
+    /// The percentage used of the stream's nearest limit.
     pub full: Option<u64>,
-    /// New messages in a second, since the count before.
+    /// New messages per second since the previous census.
     pub rate: Option<u64>,
     pub consumers: usize,
-    /// Of its slowest consumer.
+    /// The lag of the slowest consumer.
     pub lag: u64,
     pub(super) replicas: i64,
     leader: String,
@@ -102,7 +103,7 @@ pub struct Stream {
     shares: StreamShares,
     #[serde(skip)]
     first_unclaimed: Option<u64>,
-    /// Its own, or else the worst of its consumers.
+    /// The stream's own alert, or else the most severe of its consumers'.
     pub trouble: Option<Trouble>,
 }
 
@@ -117,7 +118,7 @@ pub struct Consumer {
     pub redelivered: u64,
     pub waiting: u64,
     pub dead_letter_subject: Option<String>,
-    /// Its lag at some times: seconds since the Unix epoch, and messages.
+    /// Samples of the consumer's lag, as `[Unix seconds, messages]`.
     trend: VecDeque<[u32; 2]>,
     #[serde(skip)]
     room: Option<Room>,
@@ -143,7 +144,7 @@ pub fn is_store(stream: &str) -> bool {
     stream.starts_with("KV_") || stream.starts_with("OBJ_")
 }
 
-/// The origins of a mirror or a stream with sources that are in its own account and domain.
+/// The mirror origin or sources of a stream that are in its own account and domain.
 pub fn local_origins(info: &StreamInfo) -> impl Iterator<Item = &SourceInfo> {
     let all = info.mirror.as_deref().into_iter().chain(&info.sources);
     all.filter(|one| one.external.is_none())
@@ -241,7 +242,7 @@ impl Consumer {
     }
 }
 
-/// The last count, or a new one if that is too old.
+/// Returns the cached census, or takes a new one if it is too old for `urgency`.
 pub async fn take(context: &MonitorContext, urgency: Urgency) -> Result<Rc<Census>, Refusal> {
     let mut last = context.trends.census.lock().await;
     let is_due = last
@@ -377,7 +378,7 @@ async fn count(context: &MonitorContext) -> Result<Census, Refusal> {
     Ok(census)
 }
 
-/// The troubles of the work that a stream and its consumers have lost.
+/// The alerts for work that a stream and its consumers have lost.
 fn lost_work(account: &str, info: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
     let stream = &info.config.name;
     let of_stream = ledger_rules::of_stream(info, consumers).into_iter();
@@ -417,7 +418,7 @@ impl Census {
         }
     }
 
-    /// A consumer without a waiting pull may well have clients, whose pulls it refuses.
+    /// Replaces a consumer's "no client" alert if it does have clients, but rejects their pulls.
     fn explain_lack_of_pulls(&mut self, refused: &BTreeMap<[&str; 3], &str>) {
         for one in self.consumers.iter_mut().map(|row| &mut row.shown) {
             if one
@@ -436,8 +437,8 @@ impl Census {
         }
     }
 
-    /// A row shows its lost work, unless it has a trouble that is at least as grave. One that gives
-    /// way stays in the list.
+    /// Attaches lost-work alerts to their rows, unless a row has an alert that is at least as
+    /// severe. A displaced alert stays in the list.
     fn show_losses_in_rows(&mut self, context: &MonitorContext) {
         let mut losses: HashMap<String, Trouble> = HashMap::new();
         let is_shown = |one: &&Trouble| one.lost.is_some() && !context.is_dismissed(one);
@@ -470,8 +471,8 @@ impl Census {
         }
     }
 
-    /// Whether failures are a trouble only if a ledger says so. That knows which losses are meant,
-    /// ordered, dismissed, or made good by a late ack.
+    /// Whether an alert derived from failures should be left to the ledger, which knows which
+    /// losses were intended, requested, dismissed, or undone by a late ack.
     pub(super) fn is_judged_by_ledger(&self, of_failures: &Trouble) -> bool {
         let Trouble {
             account,
@@ -485,14 +486,15 @@ impl Census {
                 && self.losing.contains(&row_key(account, stream, consumer))
     }
 
-    /// Whether nearly all attempts of a kind fail in the stream that a failure has hit.
+    /// Whether nearly all attempts of this kind fail in the stream that `whom` names.
     pub(super) fn is_failing(&self, whom: &Whom, attempt: Attempt) -> bool {
         let mut streams = self.streams.iter().map(|row| &row.shown);
         let stream = streams.find(|one| one.name == whom.stream && one.account == whom.account);
         stream.is_some_and(|one| one.shares.is_failing(attempt))
     }
 
-    /// A consumer that is stuck or has lost work needs no further trouble for its redeliveries.
+    /// Adds the alerts based on failure ratios. A consumer that is stuck or has lost work gets no
+    /// additional alert for its redeliveries.
     fn judge_shares(&mut self) {
         for Row { shown, .. } in &mut self.streams {
             let found = shown.shares.nothing_kept();
@@ -515,8 +517,8 @@ impl Census {
         }
     }
 
-    /// A row without a trouble shows that of its failures. A stream without one shows the worst of
-    /// its consumers, or else that of its dead letters.
+    /// Gives each row that has no alert the one for its failures. A stream that still has none gets
+    /// the most severe of its consumers' alerts, or else that of its dead letters.
     fn show_in_rows(&mut self, mut failures: Vec<Trouble>) {
         failures.retain(|one| !self.is_judged_by_ledger(one));
         failures.sort_cold_by_key(|one| Reverse(one.level));
@@ -536,7 +538,7 @@ impl Census {
             .filter(|one| one.kind == "letters_waiting");
         let mut others: Vec<&Trouble> = of_consumers.chain(of_letters).collect();
         others.sort_cold_by_key(|one| one.level);
-        // Of equal keys the last one stays.
+        // Reverse the order, because the last entry for a key wins.
         let others = others.into_iter().rev();
         let others: HashMap<_, _> = others
             .map(|one| ([&*one.account, &*one.stream], one))
@@ -554,7 +556,7 @@ impl Census {
         }
     }
 
-    /// Takes over the trends of the count before, and finds the rates since then.
+    /// Carries the trends over from the previous census, and computes the rates since then.
     fn follow(&mut self, before: &Census, context: &MonitorContext) {
         let now = context.clock();
         let millis = before.at.map_or(0, |at| now.since(at).as_millis());
@@ -562,7 +564,8 @@ impl Census {
         for Row { key, shown, .. } in &mut self.streams {
             let last = known.get(&**key);
             shown.shares.follow(last.map(|it| &it.shares), now);
-            // A stream and its consumers are not counted at one moment, so it must be so twice.
+            // A stream and its consumers are not sampled atomically, so require the same result
+            // twice in a row.
             if let Some(sequence) = shown.first_unclaimed
                 && last.is_some_and(|last| last.first_unclaimed == Some(sequence))
                 && shown.trouble.is_none()

@@ -64,7 +64,8 @@ fn kind(event: &Event) -> Option<&'static str> {
     match event.action {
         _ if event.intended || event.lost_work() == 0 => None,
         Action::Discarded => None,
-        // The ledger of an interest stream reports the messages that went with the consumer.
+        // The ledger of an interest stream already reports the messages that were discarded with
+        // the consumer.
         Action::ConsumerExpired if event.discarded > 0 => None,
         Action::ConsumerExpired if event.consumer.starts_with(PAGER_PREFIX) => None,
         Action::ConsumerExpired => Some("consumer_expired"),

@@ -1,6 +1,6 @@
-//! The failures that the shards have counted lately, and the troubles that those make which go on.
+//! The failures that the shards have recently counted, and the alerts raised for persistent ones.
 //!
-//! `troubles` judges a failure by its outcome and its count, so a new reason needs no rule.
+//! `troubles` classifies a failure by its outcome and count, so a new reason needs no new rule.
 
 use super::history::RECENT_MINUTES;
 use super::rules::{Level, Trouble};
@@ -16,18 +16,19 @@ use trunkline_base::failures::{Outcome, Reason, Recent, RowKey, Whom};
 use trunkline_jetstream::failures::{attempt_of, is_about_existence, is_unavailability};
 use trunkline_jetstream::ledger::Attempt;
 
-/// A failure goes on if it has happened so often, or in so many different half minutes. One
-/// mistake at a command line, with the retries of its library, stays below both.
+/// A failure is persistent once it has occurred `COUNT_TO_GO_ON` times, or in `STEPS_TO_GO_ON`
+/// different half minutes. A single mistake on a command line, including the client library's
+/// retries, stays below both.
 const COUNT_TO_GO_ON: u64 = 10;
 const STEPS_TO_GO_ON: usize = 3;
-/// A refusal is over after this time without one, because its client was told. Lost work stays a
-/// trouble for the whole window, but is critical only for this time.
+/// A rejection's alert clears after this long without another, because the client was informed.
+/// Lost work remains an alert for the whole window, but is critical only for this long.
 const OVER_AFTER: Duration = Duration::from_secs(60);
 
-/// A client whose pull is refused sends the next one within this time.
+/// A client whose pull is rejected sends the next one within this time.
 const PULLS_WITHIN: Duration = Duration::from_secs(35);
 
-/// The recent failures of this server, with one row for each reason and party.
+/// This server's recent failures, with one row per reason and affected party.
 pub async fn recent(context: &MonitorContext) -> Result<Vec<Recent>, Refusal> {
     let now = context.clock();
     let mut rows = context.surveyor.scan().await?.failures(now).await?;
@@ -42,7 +43,7 @@ pub async fn recent(context: &MonitorContext) -> Result<Vec<Recent>, Refusal> {
     Ok(merged.into_values().collect())
 }
 
-/// Adds a row to a sum, which keeps the later example.
+/// Merges `row` into `sum`, keeping the more recent example.
 fn add(sum: &mut Recent, mut row: Recent) {
     if row.last_at > sum.last_at {
         std::mem::swap(sum, &mut row);
@@ -52,7 +53,8 @@ fn add(sum: &mut Recent, mut row: Recent) {
     sum.busy_steps = sum.busy_steps.max(row.busy_steps);
 }
 
-/// A client subscribes once, and most libraries hide the refusal. So it stays without its messages.
+/// Whether a single failure has a lasting effect. A client subscribes only once, and most libraries
+/// hide the rejection, so it goes on missing its messages.
 fn is_lasting(outcome: Outcome) -> bool {
     outcome == Outcome::RefusedSubscription
 }
@@ -63,14 +65,15 @@ fn goes_on(row: &Recent) -> bool {
         || row.busy_steps >= STEPS_TO_GO_ON
 }
 
-/// Failures in a second, since the first of them.
+/// Failures per second since the first one.
 fn rate(row: &Recent, now: Now) -> f64 {
     let count = u32::try_from(row.failure.count).unwrap_or(u32::MAX);
     f64::from(count) / now.since(row.first_at).as_secs_f64().max(1.0)
 }
 
-/// Among many clients, each loses its connection now and then. So only a client that does so again
-/// and again is a trouble. Other failures count together for a stream, a consumer or an account.
+/// Whether persistence is judged per client. In a large fleet every client loses its connection
+/// occasionally, so only repeated losses by one client raise an alert. Other failures are summed
+/// per stream, consumer or account.
 fn is_judged_by_client(outcome: Outcome) -> bool {
     matches!(
         outcome,
@@ -78,8 +81,9 @@ fn is_judged_by_client(outcome: Outcome) -> bool {
     )
 }
 
-/// The troubles of the server called `own`. They name no client and no subject, because they are
-/// shown without a login. `is_failing` says whether nearly all attempts of a kind fail in a stream.
+/// The failure alerts of the server named `own`. They name no client or subject, because they are
+/// visible without a login. `is_failing` reports whether nearly all attempts of a kind fail in a
+/// stream.
 pub(super) fn troubles(
     rows: &[Recent],
     is_failing: impl Fn(&Whom, Attempt) -> bool,
@@ -110,8 +114,8 @@ pub(super) fn troubles(
     lasting.filter_map(|sum| trouble(sum, own, now)).collect()
 }
 
-/// Whether clients keep asking for one stream that is absent, or is not as they want it. A fleet
-/// that starts does so too, but only for a moment.
+/// Whether clients keep requesting a stream that is missing, or that differs from what they expect.
+/// A fleet that is starting up does that too, but only briefly.
 fn is_asked_in_vain(sum: &Recent) -> bool {
     let failure = &sum.failure;
     is_about_existence(failure.reason)
@@ -120,9 +124,9 @@ fn is_asked_in_vain(sum: &Recent) -> bool {
         && sum.busy_steps >= STEPS_TO_GO_ON
 }
 
-/// Most new connections are refused or go stale, although each client may have tried only once. For
-/// a reason that is expected, it must be nearly all. `attempts_since` counts the connections that
-/// have begun since a time.
+/// Alerts for when most new connections are rejected or go stale, even if each client has tried
+/// only once. For an expected reason, it must be nearly all. `attempts_since` returns the number of
+/// connections opened since a given time.
 pub(super) fn of_logins(
     rows: &[Recent],
     attempts_since: impl Fn(Now) -> u64,
@@ -204,7 +208,8 @@ fn trouble(sum: &Recent, own: &str, now: Now) -> Option<Trouble> {
     Some(trouble.of(&whom.account, &whom.stream, &whom.consumer))
 }
 
-/// Why the pulls of each consumer are refused at present, by its name, its stream and its account.
+/// The reason why each consumer's pulls are currently rejected, keyed by `[consumer, stream,
+/// account]`.
 pub(super) fn refused_pulls(rows: &[Recent], now: Now) -> BTreeMap<[&str; 3], &str> {
     let of_pulls = rows.iter().filter(|row| {
         let failure = &row.failure;
@@ -227,12 +232,12 @@ fn name_of(reason: Reason) -> String {
     format!("{}.{}", reason.outcome.name(), reason.name).to_ascii_lowercase()
 }
 
-/// A row as the console lists it after a login.
+/// A failure row as the console lists it after a login.
 #[derive(Debug, Serialize)]
 pub struct Listed<'a> {
-    /// Tells the rows of a table apart, while their examples change.
+    /// A stable identity for the row, which does not change with its example.
     key: String,
-    /// As in the trouble that it makes.
+    /// The same name as in the corresponding alert.
     pub failure: String,
     outcome: &'static str,
     pub expected: bool,
@@ -292,7 +297,7 @@ impl<'a> Listed<'a> {
         }
     }
 
-    /// The text that a search looks through. No other row of the cluster has it.
+    /// The text that searches match against. It is unique across the cluster.
     pub fn words(&self) -> String {
         let Listed {
             failure,
@@ -319,7 +324,7 @@ mod tests {
         Now::from_duration(Duration::from_secs(seconds))
     }
 
-    /// The troubles at the second `now`, after failures of these clients at these seconds.
+    /// The alerts at second `now`, after failures given as `(client, second, count)`.
     fn after(reason: Reason, cases: &[(&str, u64, u64)], now: u64) -> Vec<(Level, String)> {
         let mut table = FailureTable::default();
         for (client, second, count) in cases {

@@ -1,5 +1,4 @@
-//! How long the writes of the store have taken lately, with their flushes, and whether its disk
-//! stalls.
+//! Tracks the recent latency of store writes, including fsync, and detects a stalling disk.
 
 use super::history::{RECENT_MINUTES, RECENT_SAMPLES};
 use super::rules::Trouble;
@@ -9,16 +8,16 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_disk::figures::{FLUSH_STALL, Figures};
 
-/// A disk is a trouble if so many recent samples have seen a stall. One hiccup is none.
+/// The number of recent samples with a stall that raises an alert. A single hiccup does not.
 const STALLS_MIN: usize = 2;
 
 #[derive(Debug, Default)]
 pub struct Flushes {
-    /// The oldest first.
+    /// Oldest first.
     samples: VecDeque<Sample>,
-    /// The writes and their time since the start, at the last sample.
+    /// The cumulative number and duration of writes, as of the last sample.
     counted: (u64, Duration),
-    /// The first of the last samples in a row at which a write waited and none had ended since.
+    /// The start of the current run of samples during which a write was pending and none completed.
     waiting_since: Option<Now>,
 }
 
@@ -26,11 +25,11 @@ pub struct Flushes {
 struct Sample {
     writes: u64,
     sum: Duration,
-    /// It may be a write that has not ended.
+    /// The longest write, which may be one that is still in progress.
     longest: Duration,
 }
 
-/// The writes of the last minutes.
+/// Write latencies over the last few minutes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub struct FlushTimes {
     pub mean_seconds: f64,
@@ -38,7 +37,7 @@ pub struct FlushTimes {
 }
 
 impl Flushes {
-    /// `longest` is the longest write that has ended since the last call.
+    /// Records a sample. `longest` is the longest write that has completed since the previous call.
     pub(super) fn add(&mut self, figures: &Figures, longest: Duration, now: Now) {
         let times = &figures.commit_batches;
         let counted = (times.counts().iter().sum::<u64>(), times.sum());
@@ -88,7 +87,7 @@ impl Flushes {
 mod tests {
     use super::*;
 
-    /// Each sample has the milliseconds of its one write, or 0 while a write waits in vain.
+    /// Each sample is the duration of its one write in milliseconds, or 0 while a write is stuck.
     fn after(samples: &[u64]) -> Flushes {
         let mut flushes = Flushes::default();
         let mut figures = Figures::default();

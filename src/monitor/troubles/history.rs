@@ -1,5 +1,5 @@
-//! The counters of the last hour, what follows from their changes, and the servers that have left
-//! the cluster lately.
+//! The last hour of counter samples, the values derived from their changes, and the servers that
+//! have recently left the cluster.
 
 use super::flushes::Flushes;
 use crate::context::MonitorContext;
@@ -18,31 +18,36 @@ use trunkline_routing::services::ServiceCounters;
 
 pub(super) const STEP_SECONDS: u64 = 5;
 const SAMPLES_MAX: usize = 720;
-/// Slow consumers are a trouble for so long, which is so many samples.
+/// The window in which slow consumers raise an alert, in minutes and in samples.
 pub(super) const RECENT_MINUTES: usize = 5;
 pub(super) const RECENT_SAMPLES: usize = 60;
-/// A server without JetStream may have left for good, so it is missed only for this long.
+/// How long a departed server is reported as missing. It is limited because a server without
+/// JetStream may have left permanently.
 const MISSED_FOR: Duration = Duration::from_secs(3600);
 
 #[derive(Debug, Default)]
 pub struct History {
     samples: VecDeque<Sample>,
-    /// How many connections had begun at the times of the recent samples.
+    /// The cumulative number of connections at each recent sample.
     connected: VecDeque<(Now, u64)>,
     pub flushes: Flushes,
-    /// The drops that routers count without their subjects, because they happen amid a delivery.
+    /// Drops that routers count without their subjects, because they happen in the middle of a
+    /// delivery.
     pub(crate) drops: FailureTable,
-    /// The ids and the names of the other servers, and the names of those that have left.
+    /// The IDs of the other servers. `names` holds their names, and `departed` the names of those
+    /// that have left.
     ids: BTreeSet<String>,
     names: BTreeSet<String>,
     departed: VecDeque<(Now, String)>,
-    /// The servers of the catalog that are down, each with the first time that they were.
+    /// The meta group's servers that are down, each with the time at which it was first seen down.
     down: BTreeMap<String, Now>,
 }
 
-/// Counters are those since the start. The first array has milliseconds since the Unix epoch,
-/// messages in and out, bytes in and out, microseconds of the processor, connections, and bytes of
-/// memory. The second has the slow consumers that were closed, and the messages dropped for them.
+/// One sample of the server's counters, which are cumulative since startup.
+///
+/// The first array holds the time in Unix milliseconds, messages in and out, bytes in and out, CPU
+/// time in microseconds, connections, and memory in bytes. The second holds the number of slow
+/// consumers closed, and of messages dropped for slow consumers.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct Sample([u64; 8], [u64; 2]);
 
@@ -66,7 +71,7 @@ pub(super) async fn record(context: &MonitorContext) -> Result<(), Refusal> {
     note_servers(context).await
 }
 
-/// Notes the servers that have come or left.
+/// Records the servers that have joined or left.
 pub async fn note_servers(context: &MonitorContext) -> Result<(), Refusal> {
     let history = &context.trends.history;
     let ids = &context.server_state.mesh.server_ids;
@@ -112,24 +117,24 @@ fn slow(shards: &[ShardCounts]) -> [u64; 2] {
     [Totals::of(shards).slow.clients, dropped.sum()]
 }
 
-/// The counters of a shard that are failures, each with its name and its text.
+/// The shard counters that represent failures, each with its reason name and description.
 fn drops_of(
     counters: &Counters,
     services: ServiceCounters,
 ) -> [(u64, &'static str, &'static str); 6] {
-    // No `..`, so that a new counter must be judged here.
+    // Destructure without `..`, so that every new counter has to be classified here.
     let Counters {
         dropped_link_full,
         dropped_unfit,
-        // The link counts these, with their subjects.
+        // The link already counts these, with their subjects.
         dropped_link_payload: _,
-        // Messages without a subscriber are ordinary, also if it has only just left.
+        // Messages without a subscriber are normal, even if it has only just unsubscribed.
         dropped_no_interest: _,
         dropped_interest_gone: _,
         dropped_group_gone: _,
         refused_closing: _,
         refused_by_group: _,
-        // This is the trouble `slow_drops`.
+        // Reported by the `slow_drops` alert.
         dropped_slow: _,
         published: _,
         delivered: _,
@@ -186,7 +191,7 @@ impl History {
         self.connected.push_back((now, count));
     }
 
-    /// How many connections had begun shortly before a time of the last minutes.
+    /// The cumulative number of connections at the last sample before `time`, which must be recent.
     pub(super) fn connected_at(&self, time: Now) -> u64 {
         let before = self.connected.iter().rfind(|(at, _)| *at <= time);
         before.map_or(0, |(_, count)| *count)
@@ -223,7 +228,7 @@ impl History {
         self.samples.push_back(sample);
     }
 
-    /// The samples of the last seconds, the oldest first.
+    /// The samples of the last `seconds` seconds, oldest first.
     pub fn of_last(&self, seconds: u64) -> impl Iterator<Item = Sample> {
         let count = usize::try_from(seconds.div_ceil(STEP_SECONDS)).unwrap_or(usize::MAX);
         self.samples
@@ -232,7 +237,8 @@ impl History {
             .copied()
     }
 
-    /// The slow consumers that were closed lately, and the messages that were dropped for them.
+    /// The numbers of slow consumers closed, and of messages dropped for them, in the recent
+    /// window.
     pub(super) fn slow_lately(&self, shards: &[ShardCounts]) -> [u64; 2] {
         let then = self
             .samples
@@ -246,8 +252,8 @@ impl History {
         ]
     }
 
-    /// These are the other servers now. One with a new name stands in for one that has left: a
-    /// server without `server_name` has another name after each start.
+    /// Updates the set of other servers. A server with a new name is assumed to replace a departed
+    /// one, because a server without `server_name` gets a new name on every start.
     fn meet(&mut self, names: BTreeSet<String>, now: Now) {
         self.departed.retain(|(at, _)| now.since(*at) < MISSED_FOR);
         self.departed.extend(
@@ -262,7 +268,7 @@ impl History {
         self.names = names;
     }
 
-    /// Returns the servers that are down, each with the time since when.
+    /// Records and returns the servers that are down, each with the time since when.
     pub(super) fn note_down(&mut self, catalog: &CatalogReport, now: Now) -> Vec<(String, Now)> {
         let since = |name: &String| self.down.get(name).copied().unwrap_or(now);
         let down = catalog.servers.iter().filter(|server| !server.is_up);
@@ -273,7 +279,7 @@ impl History {
         down
     }
 
-    /// The servers that are missed, each with the time when it left.
+    /// The servers still reported as missing, each with the time at which it left.
     pub(super) fn departed(&self, now: Now) -> Vec<(String, Now)> {
         let missed = self
             .departed

@@ -1,4 +1,4 @@
-//! The troubles of the work that a stream or a consumer has lost, by its ledger. Pure.
+//! Alerts for the work that a stream or consumer has lost, according to its ledger. Pure.
 
 use super::rules::{Trouble, some};
 use crate::go_json::uptime;
@@ -9,10 +9,10 @@ use trunkline_jetstream::config::Retention;
 use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use trunkline_jetstream::ledger::{Cause, LOSS_RECENT_FOR, LostTo, LostWork};
 
-/// Lost work is critical for so long, and then a warning for the rest of the day.
+/// How long lost work is critical. It is then a warning until a day has passed.
 const CRITICAL_FOR: Duration = Duration::from_secs(3600);
 
-/// What a consumer has lost within the last day, with one trouble for each kind.
+/// The alerts for a consumer's losses in the last day, one per kind.
 pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Trouble> {
     let lost = info.ledger.iter().flat_map(|it| recent(stream, &it.lost));
     let mut troubles = Vec::new();
@@ -46,7 +46,8 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Vec<Troub
     troubles
 }
 
-/// What a stream has skipped of its origins, and the jobs that none of its consumers has counted.
+/// The alerts for origin messages that a stream has skipped, and for lost jobs that none of its
+/// consumers has counted.
 pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<Trouble> {
     let lost = stream.ledger.iter().flat_map(|it| recent(stream, &it.lost));
     let mut troubles = Vec::new();
@@ -65,7 +66,7 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
 
         let ledgers = consumers.iter().filter_map(|one| one.ledger.as_ref());
         let of_consumers = ledgers.flat_map(|ledger| recent(stream, &ledger.lost));
-        // Only in a work queue do both count a job.
+        // Only in a work queue is a job counted by both the stream and a consumer.
         let is_queue = stream.config.retention == Retention::WorkQueue;
         let counted = of_consumers.filter(|other| is_queue && other.cause == lost.cause);
         let recent = (lost.recent).saturating_sub(counted.map(|other| other.recent).sum());
@@ -75,7 +76,7 @@ pub(crate) fn of_stream(stream: &StreamInfo, consumers: &[ConsumerInfo]) -> Vec<
     troubles
 }
 
-/// The losses of the last day, unless the stream declares that they are meant.
+/// The losses of the last day, or none if the stream's metadata declares losses as intended.
 fn recent<'a>(
     stream: &StreamInfo,
     lost: &'a LostWork,
@@ -107,7 +108,7 @@ fn trouble(kind: &'static str, text: String, stream: &StreamInfo, lost: &LostTo)
     }
 }
 
-/// One trouble for the messages that these limits of the stream have removed.
+/// A single alert for the messages that the given stream limits have removed.
 fn removed(kind: &'static str, stream: &StreamInfo, all: &[LostTo]) -> Option<Trouble> {
     let sum = LostTo {
         recent: all.iter().map(|lost| lost.recent).sum(),
@@ -123,7 +124,7 @@ fn removed(kind: &'static str, stream: &StreamInfo, all: &[LostTo]) -> Option<Tr
     Some(trouble(kind, text, stream, &sum))
 }
 
-/// A limit with its present value, if it still has one.
+/// Describes a limit, with its current value if it is still set.
 fn limit(stream: &StreamInfo, cause: Cause) -> String {
     let config = &stream.config;
     let count = |value: i64| (value > 0).then(|| value.to_string());

@@ -1,7 +1,7 @@
-//! The dead letters in the streams that this server counts.
+//! Counts the dead letters in the streams of this server's census.
 //!
-//! A letter is any message on a subject that a consumer has for its dead letters. The letters of
-//! consumers with the same subject are not told apart.
+//! A dead letter is any message on a subject that some consumer uses as its dead letter subject.
+//! Consumers that share a subject are not distinguished.
 
 use crate::reply::Refusal;
 use crate::surveyor::{Scan, StreamsOfAccount};
@@ -14,7 +14,7 @@ use trunkline_jetstream::api::{ConsumerInfo, StreamInfo};
 use trunkline_jetstream::host::StoredSubject;
 use trunkline_jetstream::patterns::Patterns;
 
-/// The letters of one subject.
+/// The dead letters on one subject.
 #[derive(Clone, Debug, Serialize)]
 pub struct Letters {
     pub account: String,
@@ -22,11 +22,11 @@ pub struct Letters {
     pub subject: String,
     #[serde(flatten)]
     pub stored: StoredSubject,
-    /// A durable consumer of their stream has acknowledged all of them.
+    /// Whether a durable consumer of their stream has acknowledged all of them.
     pub(super) is_handled: bool,
 }
 
-/// The letters on `subjects` in those of an account's streams that are `counted`, by stream.
+/// The dead letters on `subjects` in an account's `counted` streams, keyed by stream.
 pub(super) async fn count(
     scan: &Scan<'_>,
     (id, account): (AccountId, &str),
@@ -55,7 +55,7 @@ pub(super) async fn count(
     Ok(all)
 }
 
-/// The streams that may have messages of the subjects, each with its subject, by shard.
+/// The `[stream, subject]` pairs that may hold dead letters, grouped by shard.
 fn places(
     subjects: &BTreeSet<&str>,
     found: &StreamsOfAccount,
@@ -90,7 +90,7 @@ fn has_handled(reader: &ConsumerInfo, subject: &str, last_seq: u64) -> bool {
     let mut filters = reader.config.filters();
     reader.config.is_durable()
         && reader.last_acked() >= last_seq
-        // One that has begun behind the letters has not seen them.
+        // A consumer that started after the dead letters has never seen them.
         && reader.has_delivered()
         && (filters.clone().next().is_none() || filters.any(takes))
 }

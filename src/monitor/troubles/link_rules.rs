@@ -1,7 +1,7 @@
-//! What is wrong with the cluster of this server, and with its links.
+//! Alerts for this server's cluster and links.
 //!
-//! A missing server causes many troubles. Each of them names it in `cause`, so that the console can
-//! show them as one.
+//! A missing server causes many alerts. Each names it in `cause`, so that the console can group
+//! them.
 
 use super::census::Stream;
 use super::history::note_servers;
@@ -17,8 +17,8 @@ use trunkline_base::clock::Now;
 use trunkline_jetstream::cluster::report::{CatalogReport, StrandedReport};
 use trunkline_routing::links::RouteFault;
 
-/// Another server with this one's name counts for so long after its last handshake. It is longer
-/// than the longest pause between two dials.
+/// How long another server with this server's name is reported after its last handshake. It exceeds
+/// the maximum delay between dials.
 const NAMESAKE_FOR: Duration = Duration::from_secs(40);
 
 pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, Refusal> {
@@ -37,7 +37,8 @@ pub(super) async fn of_links(context: &MonitorContext) -> Result<Vec<Trouble>, R
     all.extend(of_missing(context, missing, stranded).await?);
     if let Some(catalog) = &catalog {
         all.extend(of_catalog(catalog, own));
-        // A server that is shut out for its name cannot tell whether the others have a leader.
+        // A server that is locked out because of its name cannot know whether the others have a
+        // leader.
         all.extend(leaderless(catalog).filter(|_| !has_namesake));
     }
     let state = &context.server_state;
@@ -88,7 +89,7 @@ fn of_route(fault: &RouteFault) -> Trouble {
     trouble.about(format!("The route to {}", fault.address))
 }
 
-/// The names that several servers have.
+/// Alerts for names that are used by more than one server.
 fn of_names(context: &MonitorContext) -> Vec<Trouble> {
     let state = &context.server_state;
     let mut names: BTreeMap<&str, BTreeSet<String>> = BTreeMap::new();
@@ -117,7 +118,8 @@ fn of_names(context: &MonitorContext) -> Vec<Trouble> {
     troubles.collect()
 }
 
-/// `missing` has the names of servers, each with the time when it was first missed.
+/// Alerts for missing servers. `missing` holds their names, each with the time at which it was
+/// first found missing.
 async fn of_missing(
     context: &MonitorContext,
     missing: Vec<(String, Now)>,
@@ -176,7 +178,7 @@ pub fn of_stranded(stream: &StrandedReport) -> Trouble {
     trouble.of(&stream.account, &stream.stream, "")
 }
 
-/// The trouble of a stream whose only copy is on the disk of server `own`, which stands still.
+/// The alert for a stream whose only replica is on the stalled disk of the server `own`.
 pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Trouble> {
     (stream.replicas == 1 && !stream.is_in_memory()).then(|| {
         let text = format!(
@@ -187,7 +189,7 @@ pub fn of_stalled(stream: &Stream, own: &str, stuck_for: Duration) -> Option<Tro
     })
 }
 
-/// `own` is the name of this server.
+/// Alerts derived from the meta group's report. `own` is the name of this server.
 pub fn of_catalog(catalog: &CatalogReport, own: &str) -> Vec<Trouble> {
     let mut all: Vec<Trouble> = catalog.stranded.iter().map(of_stranded).collect();
     for left in &catalog.left_out {

@@ -1,22 +1,22 @@
-//! Finds what is wrong with this server, for `/jsz`, the metrics and the console. *Control path.*
+//! Alerts (*troubles*) about this server, for `/jsz`, the metrics and the console. *Control path.*
 //!
-//! Invariant: however many pages ask, streams and consumers are counted only as often as their
-//! number allows.
+//! Invariant: however many pages request them, streams and consumers are scanned only as often as
+//! their number allows.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `rules`, `link_rules` | when the server, its cluster or a link is in trouble |
-//! | `stream_rules`, `archive_rules` | the same for a stream, a consumer or the archive |
+//! | `rules`, `link_rules` | alerts for the server, its cluster and its links |
+//! | `stream_rules`, `archive_rules` | alerts for streams, consumers and the archive |
 //! | `ledger_rules` | work that a stream or a consumer has lost |
-//! | `event_rules` | work that a request or an expired consumer has discarded |
-//! | `shares` | work of which most, or nearly all, fails |
-//! | `failures` | work that is refused, dropped or given up, whatever the reason |
-//! | `restarts`, `silences` | troubles that are planned, and those that users know of |
-//! | `account_limits` | how much of each limit an account uses |
-//! | `backlog`, `flushes` | a backlog that grows, and a disk that stalls |
-//! | `census` | streams and consumers, with the trends of their lags |
-//! | `letters` | the dead letters in these streams |
-//! | `history` | the counters of the last hour, and the servers that have left |
+//! | `event_rules` | work discarded by a request or an expired consumer |
+//! | `shares` | failure ratios: work of which most, or nearly all, fails |
+//! | `failures` | work that is rejected, dropped or given up, for any reason |
+//! | `restarts`, `silences` | suppresses alerts that are planned or acknowledged |
+//! | `account_limits` | each account's usage of its limits |
+//! | `backlog`, `flushes` | a growing backlog, and a stalling disk |
+//! | `census` | a snapshot of streams and consumers, with their lag trends |
+//! | `letters` | the dead letters in those streams |
+//! | `history` | the last hour of counters, and the servers that have left |
 
 pub mod account_limits;
 mod archive_rules;
@@ -49,7 +49,7 @@ use trunkline_log::{FileError, StreamDirectory};
 /// start time when a console opens.
 const STEPS_PER_EVALUATION: u64 = 6;
 
-/// The figures that are kept between requests.
+/// The state that is kept between requests.
 #[derive(Debug, Default)]
 pub struct Trends {
     census: Mutex<Rc<census::Census>>,
@@ -60,11 +60,12 @@ pub struct Trends {
     first_seen: RefCell<HashMap<String, Now>>,
 }
 
-/// Keeps the history and the trends, so that a page has them when it opens.
+/// The background task that records the history and trends, so that a page has them as soon as it
+/// opens.
 pub(super) async fn record(context: Rc<MonitorContext>) {
     let step = Duration::from_secs(history::STEP_SECONDS);
     for round in 0_u64.. {
-        // A shard that does not answer leaves a gap.
+        // Ignore errors: an unresponsive shard just leaves a gap.
         let context = context.current();
         let _ = history::record(&context).await;
         if let Ok(census) = census::take(&context, census::Urgency::Background).await
@@ -77,7 +78,7 @@ pub(super) async fn record(context: Rc<MonitorContext>) {
     }
 }
 
-/// Why a stream cannot write or read its files, if there is such a stream.
+/// A stream that cannot write or read its files, if there is one, and the reason.
 pub(super) fn disk_fault(context: &MonitorContext) -> Option<(Arc<StreamDirectory>, &'static str)> {
     let store = context.server_state.store.as_ref()?;
     Some(match store.faults.any() {

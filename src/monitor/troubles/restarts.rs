@@ -1,9 +1,19 @@
-//! Makes one notice of the troubles that follow from a planned restart. Pure.
+//! Groups the alerts caused by a planned restart under a single notice. Pure.
 //!
-//! A restart is planned if its server has said that it stops. Its troubles stay in the list, as
-//! notices with the cause `restart`.
+//! A restart is planned if the server announced its shutdown. Its alerts stay in the list,
+//! downgraded to notices with the cause `restart`.
 //!
-//! Invariant: each excuse ends by itself, and none covers lost work or another missing server.
+//! ```text
+//!  announces its stop           runs with a new ID          SETTLED_WITHIN
+//! ───────────────────▶ stopped ────────────────────▶ back ────────────────▶ over
+//!                         │                            │
+//!                         │ BACK_WITHIN                │ leaves unannounced
+//!                         ▼                            ▼
+//!                      missing                      crashed
+//! ```
+//!
+//! Invariant: suppression always expires on its own, and never covers lost work or another missing
+//! server.
 
 use super::rules::{Level, Trouble, some};
 use std::collections::BTreeMap;
@@ -11,33 +21,34 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_routing::links::Departure;
 
-/// The kind of the notice, and the cause of the troubles that it stands for.
+/// The kind of the notice, and the `cause` of the alerts that it covers.
 pub(super) const RESTART: &str = "restart";
 
-/// A server that stays away for longer is missing.
+/// A stopped server that stays away for longer than this is reported as missing.
 const BACK_WITHIN: Duration = Duration::from_secs(300);
-/// After its return, its replicas catch up, and the last refusals stop being troubles.
+/// The time after a server's return for its replicas to catch up, and for the last rejection alerts
+/// to clear.
 const SETTLED_WITHIN: Duration = Duration::from_secs(90);
-/// Links and elections take at most so long after a stop or a start.
+/// Maximum time for links and elections to recover after a stop or a start.
 const ELECTED_WITHIN: Duration = Duration::from_secs(10);
-/// Clients are refused for at most so long while a server restarts. Anything more is an outage.
+/// Maximum time for which a restart explains rejected clients. Anything longer is an outage.
 const REFUSING_FOR: Duration = Duration::from_secs(30);
 const REMEMBERED_MAX: usize = 256;
 
-/// The servers that have stopped on purpose lately, by their names.
+/// The servers that have recently announced a shutdown, by name.
 #[derive(Debug, Default)]
 pub struct Restarts {
     servers: BTreeMap<String, Restart>,
-    /// When the first of several restarts in a row has begun.
+    /// When the first of a series of overlapping restarts began.
     began_at: Now,
 }
 
 #[derive(Debug)]
 struct Restart {
-    /// Of the process that has stopped.
+    /// The ID of the process that stopped.
     server_id: String,
     stopped_at: Now,
-    /// Of a server that stops again before it has settled, the first stop counts.
+    /// The time of the first stop, if the server stopped again before it had settled.
     first_stopped_at: Now,
     back_at: Option<Now>,
 }
@@ -54,7 +65,7 @@ impl Restart {
         }
     }
 
-    /// Whether it explains that a client was refused at this time.
+    /// Whether this restart explains a client being rejected at `at`.
     fn explains_refusal(&self, at: Now) -> bool {
         let is_after_return = self
             .back_at
@@ -70,8 +81,8 @@ impl Restarts {
             self.began_at = now;
         }
         if self.servers.len() < REMEMBERED_MAX {
-            // Lame duck mode and the stop that ends it come from the same process. That stop
-            // begins the time anew, unless an earlier process has stopped before.
+            // Lame duck mode and the shutdown that follows are announced by the same process. The
+            // shutdown restarts the timer, unless an earlier process had already stopped.
             let earlier = self
                 .servers
                 .get(name)
@@ -86,7 +97,7 @@ impl Restarts {
         }
     }
 
-    /// A server has sent its statistics.
+    /// Records that a server has sent its statistics. With a new ID, that means it is back.
     pub fn note_running(&mut self, name: &str, server_id: &str, now: Now) {
         if let Some(restart) = self.servers.get_mut(name)
             && restart.server_id != server_id
@@ -95,7 +106,7 @@ impl Restarts {
         }
     }
 
-    /// Another server says that this one has stopped on purpose before its start.
+    /// Records that, according to another server, this server's previous shutdown was planned.
     pub fn note_own_return(&mut self, own: &str, now: Now) {
         self.servers
             .entry(own.to_owned())
@@ -107,14 +118,15 @@ impl Restarts {
             });
     }
 
-    /// The servers that have come back just now.
+    /// The servers that have just come back.
     pub fn returned(&self, now: Now) -> Vec<String> {
         let is_back = |one: &Restart| one.back_at.is_some_and(|at| now.since(at) < ELECTED_WITHIN);
         let returned = self.servers.iter().filter(|(_, one)| is_back(one));
         returned.map(|(name, _)| name.clone()).collect()
     }
 
-    /// A server that leaves again after its return, and without a word, has crashed.
+    /// Forgets the restart of a server that left again unannounced after its return, because it has
+    /// crashed.
     pub(super) fn note_departures(&mut self, departures: &[Departure]) {
         self.servers.retain(|name, restart| {
             let has_crashed = |one: &Departure| one.name == *name && one.id != restart.server_id;
@@ -122,8 +134,9 @@ impl Restarts {
         });
     }
 
-    /// `joining` is the name of this server, unless it has seen another one leave. The streams were
-    /// `counted_at` a time before `now`.
+    /// Downgrades the alerts that planned restarts explain, and adds the notice. `joining` is this
+    /// server's name, unless it has seen another server leave. `counted_at` is the time of the
+    /// census, which precedes `now`.
     pub(super) fn excuse(
         &self,
         troubles: &mut Vec<Trouble>,
@@ -190,7 +203,7 @@ mod tests {
         Now::from_duration(Duration::from_secs(seconds))
     }
 
-    /// The texts of the troubles that are more than a notice, while servers b and c are missing.
+    /// The texts of the alerts above notice level, while servers b and c are missing.
     fn unexcused(restarts: &Restarts, second: u64) -> String {
         let missing = |name: &str| Trouble {
             server: name.to_owned(),

@@ -1,5 +1,5 @@
-//! What is wrong with this server. The console, the metric `trunkline_trouble` and `trunkline top`
-//! all use these rules. docs/reference/troubles.md lists them.
+//! The alert type, and the rules for server-level alerts. The console, the `trunkline_trouble`
+//! metric and `trunkline top` all use these rules. docs/reference/troubles.md lists them.
 
 use super::archive_rules::of_archive;
 use super::census::Census;
@@ -23,20 +23,21 @@ use trunkline_configuration::config::Options;
 use trunkline_configuration::model::ConnectionType;
 use trunkline_jetstream::capacity::without_reserve;
 
-/// A limit is near from here on.
+/// The usage at which a limit counts as nearly reached.
 pub(super) const NEAR_PERCENT: u64 = 90;
-/// Days before the end of a certificate or a token: a warning, and then a critical trouble.
+/// Days before a certificate or JWT expires at which a warning is raised. `END_CLOSE_DAYS` is the
+/// threshold for a critical alert.
 const END_NEAR_DAYS: i64 = 30;
 const END_CLOSE_DAYS: i64 = 7;
 const DAY_SECONDS: i64 = 86_400;
 
-/// The worse one comes first.
+/// The severity of an alert. More severe levels sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Level {
     Critical,
     Warning,
-    /// A trouble that is planned, or that a user has silenced.
+    /// An alert that is planned, or that a user has silenced.
     Notice,
 }
 
@@ -44,54 +45,54 @@ pub enum Level {
 pub struct Trouble {
     pub level: Level,
     pub kind: &'static str,
-    /// What it is about, if that is no stream or consumer.
+    /// The alert's subject, if that is not a stream or consumer.
     pub(crate) about: String,
     pub(crate) account: String,
     pub stream: String,
     pub(crate) consumer: String,
-    /// The rest of a sentence about that.
+    /// The rest of the sentence that starts with the subject.
     pub text: String,
     /// When the alert became active, as far as this server knows. Only [`find`] sets it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) started_at: Option<Time>,
-    /// The name of the missing server that it follows from, or `restart`.
+    /// The name of the missing server that caused this alert, or `restart`.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub cause: String,
-    /// The name of the server that is missing, has a namesake, or has slow clients.
+    /// The name of the server that is missing, has a duplicate name, or has slow clients.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) server: String,
-    /// Since when that server is missing, and why.
+    /// Since when that server has been missing. `reason` says why.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) since: Option<Time>,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) reason: String,
-    /// The last slow client that was closed.
+    /// The most recent slow client that was closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cid: Option<u64>,
-    /// The message that a consumer's ack floor waits for.
+    /// The message that is holding back a consumer's ack floor.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) sequence: Option<u64>,
-    /// The consumer that loses messages to a limit of the stream.
+    /// The consumer that is losing messages to a stream limit.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) overtaken: String,
-    /// The outcome and the reason of the failures that it sums up.
+    /// The outcome and reason of the failures that this alert summarizes.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(crate) failure: String,
-    /// The reason under which the metrics count those failures, if it is another one.
+    /// The broader reason under which the metrics count those failures, if it differs.
     #[serde(skip)]
     pub(crate) wider_reason: Option<&'static str>,
-    /// The last message of a replica that is behind.
+    /// The last sequence of a lagging replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reached: Option<u64>,
-    /// The messages that a ledger has counted as lost.
+    /// The number of messages that a ledger has counted as lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) lost: Option<u64>,
-    /// Changes with each further loss. Only a trouble that has it can be dismissed.
+    /// A marker that changes with each further loss. Only an alert that has one can be dismissed.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub(super) last_loss: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) silenced_until: Option<Time>,
-    /// The first and the last of its refusals, if a restart can cause them.
+    /// The times of the first and last rejection, if a restart could have caused them.
     #[serde(skip)]
     pub(super) unavailable: Option<[Now; 2]>,
 }
@@ -157,7 +158,7 @@ impl Trouble {
         }
     }
 
-    /// Equal for one trouble, whichever server tells of it.
+    /// The alert's identity, which is the same whichever server reports it.
     pub fn key(&self) -> String {
         key_of([
             &self.account,
@@ -169,12 +170,12 @@ impl Trouble {
         ])
     }
 
-    /// Equal for a ledger's trouble and for that of the same failures.
+    /// A key shared by a ledger's alert and the failure alert for the same loss.
     fn failure_key(&self) -> [String; 4] {
         [&self.failure, &self.account, &self.stream, &self.consumer].map(String::clone)
     }
 
-    /// Equal for the troubles that the console shows as one row.
+    /// A key shared by the alerts that the console groups into one row.
     pub fn group(&self) -> (Level, &str, &str) {
         (self.level, self.kind, &self.failure)
     }
@@ -185,17 +186,17 @@ pub(super) fn key_of([account, stream, consumer, about, kind, failure]: [&str; 6
     key.trim_end().to_owned()
 }
 
-/// A number with its noun.
+/// Formats a count with its noun, pluralized as needed.
 pub(super) fn some(count: u64, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// The part of a limit that is used. `None` without a limit.
+/// The percentage of `limit` that is used. `None` without a limit.
 pub(super) fn percent(used: u64, limit: impl TryInto<u64>) -> Option<u64> {
     used.saturating_mul(100).checked_div(limit.try_into().ok()?)
 }
 
-/// All troubles, the worst first, and each once.
+/// Evaluates all rules. Returns the alerts without duplicates, most severe first.
 pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Trouble>, Refusal> {
     let shards = context.surveyor.counts().await?;
     let mut all = of_server(context, &shards).await?;
@@ -212,7 +213,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
     let history = &context.trends.history;
     let attempts = Totals::of(&shards).connected;
     let attempts_since = |first| attempts.saturating_sub(history.borrow().connected_at(first));
-    // These have the refusals of all clients, and so replace those of single ones.
+    // These cover the rejections of all clients, and so replace the per-client alerts.
     of_failures.extend(failures::of_logins(&failed, attempts_since, own, now));
     all.extend(prefer_ledgers(census, of_failures));
     let of_streams = census
@@ -227,7 +228,7 @@ pub async fn find(context: &MonitorContext, census: &Census) -> Result<Vec<Troub
         of_streams
             .filter(|one| one.consumer.is_empty())
             .chain(of_consumers)
-            // Those of failures have just been found anew.
+            // Skip cached failure alerts, which were just recomputed.
             .filter(|one| one.failure.is_empty())
             .cloned(),
     );
@@ -258,8 +259,8 @@ fn set_start_times(context: &MonitorContext, all: &mut [Trouble]) {
     }
 }
 
-/// Only a missing server that is shown stands for the troubles that follow from it. One that is
-/// silenced stands for no critical trouble.
+/// Clears each `cause` that has no visible alert to be grouped under. A silenced missing server
+/// does not absorb critical alerts.
 fn keep_shown_causes(all: &mut [Trouble]) {
     let mut is_silenced: BTreeMap<String, bool> = all
         .iter()
@@ -285,8 +286,8 @@ fn excuse_restarts(context: &MonitorContext, census: &Census, all: &mut Vec<Trou
     restarts.excuse(all, joining, census.at.unwrap_or(now), now);
 }
 
-/// Both lists together. Where they tell of the same loss, the ledger has the whole count, and the
-/// failure has a message as an example.
+/// Merges the census's alerts with the failure alerts. If both report the same loss, the ledger's
+/// alert is kept for its complete count, and takes the failure's example message.
 fn prefer_ledgers(census: &Census, of_failures: Vec<Trouble>) -> Vec<Trouble> {
     let mut of_failures: BTreeMap<_, _> = of_failures
         .into_iter()
@@ -409,7 +410,7 @@ pub(super) fn near(kind: &'static str, used: Option<u64>) -> Option<Trouble> {
     })
 }
 
-/// Where the certificate of a listener is, as the end of a sentence.
+/// Names the certificate files of a listener, as the end of a sentence.
 fn certificate_files(options: &Options, listener: &str) -> String {
     let tls = match listener {
         "clients" => options.tls_of(ConnectionType::Standard),
@@ -431,7 +432,7 @@ fn certificate_files(options: &Options, listener: &str) -> String {
     }
 }
 
-/// Certificates of listeners, and the tokens of operators and of loaded accounts.
+/// Expiry alerts for listener certificates, and for the JWTs of operators and loaded accounts.
 fn of_ends(context: &MonitorContext) -> Vec<Trouble> {
     let state = &context.server_state;
     let now = i64::try_from(context.unix_seconds()).unwrap_or(i64::MAX);

@@ -1,4 +1,4 @@
-//! Compares what has failed with what has succeeded, by the growth of a ledger. Pure.
+//! Computes failure ratios (*shares*) from the recent growth of a ledger's counters. Pure.
 
 use super::rules::Trouble;
 use std::time::Duration;
@@ -9,13 +9,14 @@ use trunkline_jetstream::config::extensions::{MEANT_LOSSES_KEY, is_on};
 use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::{Attempt, ByCause, Cause};
 
-/// A share is that of the last one to two steps of this length.
+/// A ratio covers the last one to two steps of this length.
 const STEP: Duration = Duration::from_secs(150);
 
-/// A share says nothing about fewer cases.
+/// Minimum number of failures for a ratio to be significant.
 const COUNT_MIN: u64 = 10;
 const NEARLY_ALL_PERCENT: u64 = 95;
-/// Well above a half, which is the share of one planned retry for each message.
+/// The threshold for "most". It is well above 50%, which one planned retry per message would
+/// produce.
 const MOST_PERCENT: u64 = 60;
 
 pub(super) fn is_nearly_all(part: u64, whole: u64) -> bool {
@@ -26,13 +27,13 @@ pub(super) fn is_most(part: u64, whole: u64) -> bool {
     part >= COUNT_MIN && part * 100 >= whole * MOST_PERCENT
 }
 
-/// Some counts of a ledger, with what they were a few minutes ago.
+/// Some of a ledger's counters, with their values from a few minutes ago.
 #[derive(Clone, Copy, Debug)]
 struct Window<const N: usize> {
-    /// When the ledger has begun.
+    /// When the ledger was started.
     since: Time,
     counts: [u64; N],
-    /// At the start of the last step, and of this one.
+    /// The counters at the start of the previous step and of the current one.
     earlier: [[u64; N]; 2],
     step_began: Option<Now>,
 }
@@ -53,7 +54,7 @@ impl<const N: usize> Window<N> {
         }
     }
 
-    /// Takes over the earlier counts from the census before.
+    /// Carries the earlier counters over from the previous census.
     fn follow(&mut self, before: Option<&Self>, now: Now) {
         if let Some(before) = before.filter(|before| before.since == self.since) {
             self.earlier = before.earlier;
@@ -72,7 +73,7 @@ impl<const N: usize> Window<N> {
 
 #[derive(Debug, Default)]
 pub(super) struct StreamShares {
-    /// All publishes that were acknowledged, the unwanted ones, and the duplicates.
+    /// All acknowledged publishes, those that no consumer wanted, and duplicates.
     published: Window<3>,
     succeeded: Window<2>,
     failed: Window<2>,
@@ -110,7 +111,7 @@ impl StreamShares {
         is_nearly_all(failures, failures + successes)
     }
 
-    /// The stream acknowledges nearly all its publishes without keeping them.
+    /// The alert for a stream that acknowledges nearly all publishes without keeping them.
     pub(super) fn nothing_kept(&self) -> Option<Trouble> {
         let [published, unwanted, duplicates] = self.published.growth();
         let unkept = unwanted + duplicates;
@@ -128,8 +129,7 @@ impl StreamShares {
     }
 }
 
-/// The deliveries of a consumer, its redeliveries, its terminated messages, and its
-/// [`overtaken`] ones.
+/// A consumer's deliveries, redeliveries, terminated messages and [`overtaken`] messages.
 #[derive(Debug, Default)]
 pub(super) struct ConsumerShares(Window<4>);
 
@@ -179,8 +179,9 @@ impl ConsumerShares {
     }
 }
 
-/// The unfinished messages of a durable consumer that are no lost work by their cause, because they
-/// may have been outdated. In a bucket, and with one message for each subject, they surely were.
+/// The number of a durable consumer's unfinished messages that were removed for a cause that does
+/// not count as lost work, because they may have been obsolete. In a bucket, or with one message
+/// per subject, they certainly were, so the result is 0.
 fn overtaken(stream: &StreamInfo, info: &ConsumerInfo, removed: &ByCause) -> u64 {
     let config = &stream.config;
     let is_meant = is_on(&config.metadata, MEANT_LOSSES_KEY)

@@ -1,11 +1,11 @@
-//! The troubles that users have silenced for a time, and the losses that they have dismissed. Pure.
+//! Alerts that users have temporarily silenced, and losses that they have dismissed. Pure.
 //!
-//! Each server of a cluster has all silences, and the later order about a trouble wins. So the
-//! servers can exchange them in any order (docs/decisions/0058).
+//! Every server in a cluster holds all silences, and the last write for an alert wins. Servers can
+//! therefore exchange them in any order (docs/decisions/0058).
 //!
 //! Invariants
-//! - A dismissal covers no further loss, and a silence no graver level.
-//! - A silence that is lost shows a trouble again, and never hides one.
+//! - A dismissal does not cover further losses, and a silence does not cover a more severe level.
+//! - Losing a silence can only make an alert visible again, never hide one.
 
 use super::rules::{Level, Trouble, key_of};
 use crate::go_json::Time;
@@ -17,15 +17,16 @@ use trunkline_jetstream::ledger::LOSS_RECENT_FOR;
 use trunkline_protocols::events::server_hash;
 
 const SECONDS_MAX: u64 = 30 * 86_400;
-/// The silences of one account, and of all. Each takes about 200 bytes.
+/// Maximum numbers of silences per account and in total. Each takes about 200 bytes.
 const OF_ACCOUNT_MAX: usize = 5000;
 const ALL_MAX: usize = 55_000;
 
-/// A user's request. Its other fields are those of the trouble.
+/// A user's request to silence or dismiss an alert. The fields other than `seconds` identify the
+/// alert.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct SilenceOrder {
-    /// How long to silence the trouble. 0 ends a silence. Without it, the loss is dismissed.
+    /// How long to silence the alert. 0 ends a silence, and `None` dismisses the loss.
     seconds: Option<u64>,
     pub account: String,
     pub stream: String,
@@ -38,7 +39,7 @@ pub struct SilenceOrder {
 }
 
 impl SilenceOrder {
-    /// The [`Trouble::key`] of its trouble.
+    /// The [`Trouble::key`] of the targeted alert.
     pub fn key(&self) -> String {
         key_of([
             &self.account,
@@ -51,16 +52,18 @@ impl SilenceOrder {
     }
 }
 
-/// Names are kept as hashes, so that all silences have one size. The later of two is the greater.
+/// A silence or dismissal. Names are hashed, so that all silences have the same size. Of two for
+/// the same alert, the later one compares greater.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Silence {
     account: String,
     trouble: String,
-    /// The time of the order, or more if an earlier one was later by its clock.
+    /// The time of the request, raised if necessary to exceed the version that it replaces.
     version: u64,
-    /// In seconds since the Unix epoch.
+    /// The expiry time, in Unix seconds.
     until: u64,
-    /// Until then, another server may still have an earlier order that this one has replaced.
+    /// How long to keep this entry, because another server may still hold an earlier one that it
+    /// replaced.
     kept_until: u64,
     covers: Covers,
 }
@@ -68,21 +71,21 @@ pub struct Silence {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Covers {
-    /// The trouble while it is no graver than this.
+    /// Covers the alert while it is no more severe than this.
     Level(Level),
-    /// The trouble while its `last_loss` has this hash.
+    /// Covers the alert while its `last_loss` has this hash.
     Loss(String),
 }
 
-/// By the hashes of their accounts, and of their troubles' keys. Times are seconds since the epoch.
+/// All silences, keyed by the hashes of the account and of the alert's key. Times are Unix seconds.
 #[derive(Debug, Default)]
 pub struct Silences(BTreeMap<String, BTreeMap<String, Silence>>);
 
 impl Silences {
-    /// Carries out an order, and returns it for the other servers.
+    /// Applies a request, and returns the resulting silence for the other servers.
     ///
     /// # Errors
-    /// Why the order is refused.
+    /// The reason for rejecting the request.
     pub fn order(&mut self, order: &SilenceOrder, now: u64) -> Result<Silence, &'static str> {
         let (seconds, covers) = match order.seconds {
             _ if order.kind.is_empty() => return Err("the kind of the trouble is missing"),
@@ -106,7 +109,7 @@ impl Silences {
             account: server_hash(&order.account),
             trouble: server_hash(&order.key()),
             version: before.map_or(now, |it| now.max(it.version.saturating_add(1))),
-            // An ended silence is over by any server's clock.
+            // Use 0, so that an ended silence has expired by every server's clock.
             until: if seconds == 0 { 0 } else { now + seconds },
             kept_until: before.map_or(0, |it| it.kept_until).max(now + seconds),
             covers,
@@ -118,7 +121,8 @@ impl Silences {
         }
     }
 
-    /// Takes over a silence, unless it has a later one or no room. Returns whether it has.
+    /// Stores a silence, unless a later one exists or the limit is reached. Returns whether it was
+    /// stored.
     pub fn merge(&mut self, silence: Silence) -> bool {
         let own = self.0.get(&silence.account);
         let is_taken = match own.and_then(|own| own.get(&silence.trouble)) {
@@ -173,12 +177,12 @@ impl Silences {
             .filter(|it| matches!(it.covers, Covers::Level(gravest) if trouble.level >= gravest))
     }
 
-    /// Whether a trouble is dismissed or silenced.
+    /// Whether an alert is dismissed or silenced.
     pub(crate) fn cover(&self, trouble: &Trouble, now: u64) -> bool {
         self.is_dismissed(trouble, now) || self.silence_of(trouble, now).is_some()
     }
 
-    /// Removes the dismissed troubles, and makes notices of the silenced ones.
+    /// Removes dismissed alerts, and downgrades silenced ones to notices.
     pub(super) fn apply(&self, troubles: &mut Vec<Trouble>, now: u64) {
         troubles.retain(|one| !self.is_dismissed(one, now));
         for one in troubles {

@@ -1,4 +1,4 @@
-//! What is wrong with a stream or a consumer. Pure.
+//! Alerts for streams and consumers. Pure.
 
 use super::letters::Letters;
 use super::rules::{Level, NEAR_PERCENT, Trouble, percent, some};
@@ -19,26 +19,30 @@ use trunkline_jetstream::json::Time;
 use trunkline_jetstream::ledger::{Cause, LostTo};
 use trunkline_log::{Loss, LossCause};
 
-/// From here on, the next message hardly fits.
+/// The usage at which a stream counts as full, since the next message will hardly fit.
 const FULL_PERCENT: u64 = 99;
-/// So many deliveries without an ack are no retries any more, unless the user plans for them.
+/// The number of unacknowledged deliveries at which redelivery becomes critical, unless the user
+/// has planned for it.
 const DELIVERIES_CRITICAL: u32 = 5;
-/// An application may publish its first jobs so long before it creates their consumer.
+/// The grace period in which an application may publish its first jobs before it creates their
+/// consumer.
 const UNCLAIMED_FOR: Duration = Duration::from_secs(60);
 
-/// A replica that lacks so many entries is behind. A busy one has some dozens on their way.
+/// The lag in entries at which a replica counts as behind. A busy replica normally has a few dozen
+/// in flight.
 const LAG_MIN: u64 = 200;
-/// The filters of a consumer are not checked if that takes more comparisons with subjects.
+/// Maximum number of filter-to-subject comparisons for one consumer. If more are needed, its
+/// filters are not checked.
 const COMPARISONS_MAX: usize = 10_000;
 
-/// The part of its nearest limit that a stream uses, in percent.
+/// The percentage used of a stream's nearest limit.
 pub(super) fn fullness(info: &StreamInfo) -> Option<u64> {
     let config = &info.config;
     let state = &info.state;
     percent(state.messages, config.max_msgs).max(percent(state.bytes, config.max_bytes))
 }
 
-/// `replica` is the stream as the server called `own` has it.
+/// The alert for an unhealthy stream. `replica` is its state on the server named `own`.
 pub(super) fn unhealthy(why: &Unhealthy, own: &str, replica: Option<&StreamInfo>) -> Trouble {
     match why {
         Unhealthy::NotCurrent(_) => Trouble {
@@ -50,13 +54,13 @@ pub(super) fn unhealthy(why: &Unhealthy, own: &str, replica: Option<&StreamInfo>
     }
 }
 
-/// The troubles of a stream, the worst first. One of them is why it is `unhealthy`, if it is.
+/// The alerts of a stream, most severe first. They include `unhealthy`, if it is given.
 pub fn of_stream(
     info: &StreamInfo,
     unhealthy: Option<Trouble>,
     consumers: &[ConsumerInfo],
 ) -> Vec<Trouble> {
-    // The figures of a stream that does not run say nothing.
+    // The statistics of a stream that is not running are meaningless.
     let offline = unhealthy.clone().filter(|one| one.level == Level::Critical);
     if let Some(trouble) = leaderless(info).or(offline) {
         return [trouble].into_iter().chain(lost(info)).collect();
@@ -106,7 +110,8 @@ fn leaderless(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// The trouble of the first of `count` streams whose account has no JetStream.
+/// The alert for `count` streams whose account has no JetStream. It is attached to the first of
+/// them.
 pub(super) fn unserved(count: u64, server: &str) -> Trouble {
     let others = match count {
         1 => String::new(),
@@ -123,7 +128,7 @@ fn lost(info: &StreamInfo) -> Option<Trouble> {
     let lost = info.state.lost.as_ref()?;
     let all = info.state.losses.all();
     let wall = info.time.nanos().try_into().unwrap_or(0);
-    // Damaged files stay a trouble until they are repaired or gone.
+    // Damaged files remain an alert until they are repaired or removed.
     let is_shown =
         |it: &&Loss| it.is_recent(wall) || lost.bytes > 0 && it.cause == LossCause::Damage;
     let newest = all.iter().rfind(is_shown)?;
@@ -185,7 +190,8 @@ fn degraded(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// The leader sends nothing more to a replica that takes nothing, which so cannot know of its lag.
+/// The leader's alert for its most lagging replica. The leader stops sending to a replica that
+/// accepts nothing, so that replica cannot know its own lag.
 fn trailing(info: &StreamInfo) -> Option<Trouble> {
     let peers = info.cluster.iter().flat_map(|cluster| &cluster.replicas);
     let behind = peers.filter(|peer| !peer.offline && peer.lag >= LAG_MIN);
@@ -200,7 +206,8 @@ fn trailing(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// A log that drops its oldest messages is meant to be at its limit.
+/// The alert for a stream that is full or nearly so. A limits-based stream that discards old
+/// messages is meant to be at its limit.
 fn full(info: &StreamInfo) -> Option<Trouble> {
     let effect = match (info.config.discard, info.config.retention) {
         _ if info.config.sealed => return None,
@@ -218,7 +225,7 @@ fn full(info: &StreamInfo) -> Option<Trouble> {
     })
 }
 
-/// The oldest message that a consumer needs is near `max_age`.
+/// The alert for when the oldest message that a consumer needs is close to `max_age`.
 fn overtaking_by_age(info: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
     let max_age = Some(info.config.max_age.duration()).filter(|age| !age.is_zero())?;
     if consumer.backlog_age? < max_age - max_age / 10 {
@@ -240,7 +247,7 @@ fn age(then: Time, now: Time) -> Duration {
     Duration::from_nanos(u64::try_from(now.nanos().saturating_sub(then.nanos())).unwrap_or(0))
 }
 
-/// A stream has dead letters that no consumer has processed.
+/// The alert for dead letters that no consumer has processed.
 pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Trouble> {
     let open = letters.iter().filter(|one| !one.is_handled);
     let oldest = open.clone().map(|one| one.stored.oldest).min()?;
@@ -255,7 +262,7 @@ pub(super) fn of_letters(info: &StreamInfo, letters: &[Letters]) -> Option<Troub
     Some(Trouble::warning("letters_waiting", text))
 }
 
-/// A log at its limit, with a consumer that still needs the oldest tenth of it.
+/// The alert for a stream near its size limit, with a consumer that still needs its oldest tenth.
 fn overtaking_by_size(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<Trouble> {
     let config = &info.config;
     let state = &info.state;
@@ -288,7 +295,7 @@ fn messages(count: u64) -> String {
     some(count, "message")
 }
 
-/// Whether the stream stores other subjects than those of its configuration.
+/// Whether the stream can store subjects other than its configured ones.
 fn has_foreign_subjects(config: &StreamConfig) -> bool {
     config.mirror.is_some() || !config.sources.is_empty() || config.subject_transform.is_some()
 }
@@ -298,10 +305,11 @@ fn can_match(pattern: &str, config: &StreamConfig) -> bool {
     config.subjects.iter().any(meets)
 }
 
-/// A filter that no subject of the stream can match. nats-server accepts it, so only this tells.
+/// The alert for a filter that cannot match any subject of the stream. nats-server accepts such a
+/// filter, so this is the only sign of it.
 fn unmatched_filter(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
     let config = &stream.config;
-    // A stream whose subjects have changed may still have messages for it.
+    // A stream whose subjects have changed may still hold matching messages.
     let has_others = has_foreign_subjects(config) || consumer.num_pending > 0;
     let filters = consumer.config.filters();
     if has_others || filters.clone().count() * config.subjects.len() > COMPARISONS_MAX {
@@ -315,13 +323,13 @@ fn unmatched_filter(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trou
     Some(Trouble::warning("filter_unmatched", text))
 }
 
-/// A pattern of `trunkline.order_by` that gives no message a key.
+/// The alert for a `trunkline.order_by` pattern that can match no message.
 fn unmatched_order(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
     let pattern = &consumer.order_by.as_ref()?.pattern;
     let meets = |filter: &str| intersection(pattern.as_bytes(), filter.as_bytes()).is_some();
     let mut filters = consumer.config.filters().peekable();
     let lack = if !pattern.contains('*') {
-        // The whole subject is the key.
+        // Without a wildcard, the whole subject is the key.
         return None;
     } else if filters.peek().is_some() && !filters.any(meets) {
         "none of its filters"
@@ -334,7 +342,8 @@ fn unmatched_order(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Troub
     Some(of_metadata(text))
 }
 
-/// A consumer passes over new messages, because it waits for a later sequence.
+/// The alert for a consumer that skips new messages, because its start sequence is still ahead of
+/// the stream.
 fn starts_ahead(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble> {
     let start = consumer.config.opt_start_seq;
     let last = stream.state.last_seq;
@@ -345,14 +354,15 @@ fn starts_ahead(stream: &StreamInfo, consumer: &ConsumerInfo) -> Option<Trouble>
     })
 }
 
-/// The first job of a work queue, if that has waited for a while and no consumer will get it.
+/// The sequence of a work queue's first job, if it has waited for a while and no consumer will
+/// receive it.
 pub(super) fn first_unclaimed(info: &StreamInfo, consumers: &[ConsumerInfo]) -> Option<u64> {
     let state = &info.state;
     let is_past = |one: &ConsumerInfo| {
         one.num_pending + one.num_ack_pending as u64 == 0
             || one.ack_floor.stream_seq >= state.first_seq
     };
-    // Jobs that were given up have a trouble of their own.
+    // Jobs that were given up have their own alert.
     let may_be_first = |lost: &LostTo| {
         lost.cause == Cause::MaxDeliver && Time::since_epoch(lost.last_at) >= state.first_time
     };
@@ -391,7 +401,7 @@ pub(crate) fn of_consumer(stream: &StreamInfo, info: &ConsumerInfo) -> Option<Tr
             Trouble::warning("paused", format!("is paused, with {} left", messages(left)))
         }
         Stall::Forbidden(why) => Trouble::warning("paused", format!("is stopped: {why}")),
-        // Libraries leave such consumers behind, and the server deletes them.
+        // Client libraries routinely abandon ephemeral consumers, and the server deletes them.
         Stall::NoClient if !info.config.is_durable() => return None,
         Stall::NoClient => {
             let lack = match (info.config.is_push(), &*info.config.deliver_group) {

@@ -17,7 +17,8 @@ use trunkline_configuration::model::{
 };
 use trunkline_os::clock::unix_seconds;
 
-/// The year 9000, in seconds since the Unix epoch. Later times have no date in JSON.
+/// The year 9000 in Unix seconds. Times are clamped to it, because later ones cannot be formatted
+/// as JSON dates.
 const SECONDS_MAX: i64 = 221_845_392_000;
 
 #[derive(Debug, Serialize)]
@@ -120,7 +121,7 @@ impl<'a> AccountDetail<'a> {
     }
 }
 
-/// The configured exports, and those that the system account always has.
+/// The configured exports, plus the system account's built-in ones.
 fn exports<'a>(
     context: &'a MonitorContext,
     id: AccountId,
@@ -143,7 +144,7 @@ fn exports<'a>(
     exports
 }
 
-/// The configured imports, and those that all accounts have.
+/// The configured imports, plus the built-in ones that every account has.
 fn imports<'a>(
     context: &'a MonitorContext,
     id: AccountId,

@@ -1,5 +1,5 @@
-//! The mappings of an account, as `/accountz` shows them. Like nats-server, it sorts the
-//! destinations by weight and shows running totals: the thresholds for its random numbers.
+//! An account's mappings as shown by `/accountz`. As in nats-server, destinations are sorted by
+//! weight and show cumulative weights, which are the thresholds for its random choice.
 
 use serde::Serialize;
 use trunkline_base::cold::SortCold;

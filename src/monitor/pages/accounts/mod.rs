@@ -53,7 +53,7 @@ pub(super) async fn accstatz(context: &MonitorContext, query: &Query) -> Result<
     Ok(Reply::page(JSON, pretty(&page)))
 }
 
-/// The statistics of all accounts, or of those with these names.
+/// The statistics of the named accounts, or of all accounts if `names` is empty.
 pub(crate) async fn statistics<'a>(
     context: &'a MonitorContext,
     names: &[String],
@@ -68,7 +68,7 @@ pub(crate) async fn statistics<'a>(
     Ok(page)
 }
 
-/// The statistics of these accounts.
+/// The statistics of the accounts in `wanted`.
 pub(crate) async fn figures<'a>(
     context: &'a MonitorContext,
     wanted: &[AccountId],
@@ -151,12 +151,12 @@ impl<'a> Accstatz<'a> {
 }
 
 impl<'a> AccountStat<'a> {
-    /// The number of its clients on all shards.
+    /// The number of the account's clients, across all shards.
     pub fn connections(&self) -> u64 {
         self.conns
     }
 
-    /// Replaces the number of clients by that of a past moment.
+    /// Overrides the number of clients with a count taken earlier.
     pub fn count(&mut self, connections: u64) {
         self.conns = connections;
         self.total_conns = connections + self.leafnodes;
@@ -192,7 +192,7 @@ impl<'a> AccountStat<'a> {
 }
 
 impl AccountStat<'_> {
-    /// The number of its messages, for sorting.
+    /// The total number of messages sent and received, for sorting.
     pub fn weight(&self) -> u64 {
         self.sent.all.msgs + self.received.all.msgs
     }

@@ -1,7 +1,7 @@
-//! One connection as `/connz` shows it.
+//! One connection as shown by `/connz`.
 //!
-//! The fields for proxies are missing, as nats-server omits them for connections without one. The
-//! text of a token is missing too.
+//! The proxy fields are absent, as they are in nats-server for connections without a proxy. The
+//! text of a token is omitted too.
 
 use crate::context::MonitorContext;
 use crate::go_json::{Time, rtt, text, uptime};
@@ -13,7 +13,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_protocols::wire::tls::peer::{PeerCertificate, hex};
 use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, SubscriptionRecord};
 
-/// Which details are shown.
+/// Which optional details to include.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Shown {
     pub(super) auth: bool,
@@ -44,7 +44,7 @@ pub(super) struct ConnectionEntry<'a> {
     out_bytes: u64,
     #[serde(skip_serializing_if = "is_zero")]
     stalls: u64,
-    /// Only Trunkline has it.
+    /// A Trunkline extension.
     #[serde(skip_serializing_if = "is_zero")]
     dropped_msgs: u64,
     subscriptions: usize,
@@ -113,12 +113,12 @@ impl<'a> ConnectionEntry<'a> {
         // nats-server shows this even without `auth`.
         entry.issuer_key = issuer_key(context, &closed.record);
         if let Some((user, _)) = &closed.record.token_user {
-            // Here it is the name of the user, also without `auth`.
+            // For a closed connection, `name_tag` is the user's name, even without `auth`.
             entry.name_tag.clone_from(&user.name);
             entry.tags.clone_from(&user.tags);
         }
         if closed.record.account == AccountId::GLOBAL {
-            // nats-server does not keep its name.
+            // nats-server does not keep the name of `$G` for closed connections.
             entry.name_tag = "".into();
         }
         let subscriptions = &closed.subscriptions;
@@ -218,7 +218,7 @@ impl PeerCert {
     }
 }
 
-/// The key that has signed the user's token. For an nkey without a token it is the account.
+/// The key that signed the user's JWT. For an nkey user without a JWT, it is the account.
 fn issuer_key(context: &MonitorContext, record: &ConnectionRecord) -> Box<str> {
     match &record.token_user {
         Some((user, _)) => user.issuer().into(),

@@ -1,9 +1,9 @@
-//! `/connz`: the list of connections. Names, order, omissions and error texts are nats-server's
-//! (`monitor.go`).
+//! `/connz`: the list of connections. Field names, order, omissions and error messages match
+//! nats-server's (`monitor.go`).
 //!
-//! First the shards list the matching connections with their sort keys, a few bytes each. Then the
-//! page asks for the details of those that it shows, and finally for their subscriptions. So a page
-//! costs the shards little, however many connections there are.
+//! First, the shards list the matching connections with their sort keys, at a few bytes each. Then
+//! details are fetched only for the connections on the requested page, and finally their
+//! subscriptions. A page is thus cheap for the shards, however many connections there are.
 
 mod entry;
 
@@ -23,7 +23,7 @@ use trunkline_shards::session::record::{ClosedConnection, ConnectionRecord, Subs
 use trunkline_shards::shard::survey::{EdgeDetail, Inboxes, WantedEdges};
 use trunkline_shards::shard::survey::{Rank, Ranked, WantedConnections, WantedSubscriptions};
 
-/// Subscriptions that one page lists at most: some 100 MB of JSON with their details.
+/// Maximum number of subscriptions on one page. With details, that is about 100 MB of JSON.
 const SUBSCRIPTIONS_MAX: usize = 1_000_000;
 
 pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
@@ -32,7 +32,7 @@ pub(super) async fn page(context: &MonitorContext, query: &Query) -> Result<Repl
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
-/// The list for the dashboard, which adds the argument `search`.
+/// `/connz` for the dashboard, with an additional `search` parameter.
 pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Refusal> {
     let mut wanted = Wanted::read(query)?;
     wanted.mentioning = Some(query.text("search").trim().to_ascii_lowercase().into());
@@ -40,9 +40,9 @@ pub async fn search(context: &MonitorContext, query: &Query) -> Result<Reply, Re
     Ok(Reply::page(JSON, pretty(&list)))
 }
 
-/// For the console: the number of the connections that a search finds, and the first of them in an
-/// order or its reverse. Each has its place in that order. With `inboxes`, only the clients that
-/// have subscribed to one of them count.
+/// For the console: returns the number of matching connections, and the first `count` of them in
+/// the given order, each with its sort key. With `inboxes`, only clients subscribed to one of those
+/// match.
 pub async fn first(
     context: &MonitorContext,
     query: &Query,
@@ -101,7 +101,7 @@ struct Connz<'a> {
     connections: Option<Vec<ConnectionEntry<'a>>>,
 }
 
-/// The arguments of the page.
+/// The parsed query parameters of `/connz`.
 #[derive(Debug)]
 struct Wanted {
     sort: Sort,
@@ -131,7 +131,7 @@ enum StateFilter {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Sort {
     By(Rank, Direction),
-    /// For closed connections: the one that closed last is first.
+    /// For closed connections: most recently closed first.
     Stop,
     /// For closed connections: by the text of the reason.
     Reason,
@@ -174,8 +174,8 @@ impl Wanted {
         if number > 0 {
             page.limit = 1;
         }
-        // Without an account, nats-server's page ignores this filter. A request in `$SYS` is
-        // refused.
+        // Without an account, nats-server's HTTP page ignores this filter, whereas a `$SYS` request
+        // is rejected.
         let meeting = subject_filter(query).filter(|_| some("acc").is_some());
         let meeting = meeting.map(|filter| filter.as_bytes().into());
         Ok(Wanted {
@@ -210,7 +210,7 @@ impl Wanted {
             Some(name) => match context.account_named(name) {
                 Some((id, _)) => Some(id),
                 None => {
-                    // nats-server stops here and leaves these two fields empty.
+                    // nats-server returns early here, leaving these two fields empty.
                     list.server_id = "";
                     list.connections = None;
                     return Ok(list);
@@ -260,7 +260,8 @@ impl Wanted {
         }
         if self.state != StateFilter::Open {
             let mut closed = scan.closed().await?;
-            // Each shard keeps as many as the whole server should show.
+            // Each shard keeps up to `max_closed_clients`, but that limit applies to the whole
+            // server.
             closed.sort_unstable_by_key(|closed| closed.stopped_at);
             let kept = closed
                 .len()
@@ -318,8 +319,7 @@ impl Wanted {
     }
 
     fn sorted(&self, mut candidates: Vec<Candidate>) -> Vec<Candidate> {
-        // Connections with equal keys are sorted by number. Otherwise two pages could overlap, or
-        // miss a connection.
+        // Break ties by connection number. Otherwise two pages could overlap or skip a connection.
         match self.sort {
             Sort::By(_, Direction::Up) => {
                 candidates.sort_unstable_by_key(|one| (one.figure, one.number.0));
@@ -358,7 +358,7 @@ impl Wanted {
             .into_iter()
             .filter_map(|candidate| match candidate.connection {
                 OpenOrClosed::Open(..) => {
-                    // It may have closed meanwhile.
+                    // The connection may have closed in the meantime.
                     let record = open.records.remove(&candidate.number.0)?;
                     let subscriptions = open.subscriptions.remove(&candidate.number.0);
                     let subscriptions = subscriptions.unwrap_or_default();
@@ -399,7 +399,7 @@ async fn with_overlapping_subscriptions(
     Ok(numbers)
 }
 
-/// The clients with one of these subscriptions.
+/// The clients that have a subscription matching `wanted`.
 async fn subscribers(
     context: &MonitorContext,
     scan: &Scan<'_>,
@@ -414,7 +414,8 @@ async fn subscribers(
     Ok(numbers)
 }
 
-/// As in nats-server, the `sid` of such a subscription is its subject and its queue group.
+/// The subscriptions of leaf nodes. As in nats-server, their `sid` is the subject followed by the
+/// queue group.
 async fn subscriptions_of_leafs(
     scan: &Scan<'_>,
     account: Option<AccountId>,
@@ -538,7 +539,7 @@ impl Sort {
     fn read(text: &str, state: StateFilter) -> Result<Sort, Refusal> {
         let down = |rank| Ok(Sort::By(rank, Direction::Down));
         match text {
-            // Numbers follow the order of the starts.
+            // Connection numbers are assigned in start order.
             "" | "cid" | "start" => Ok(Sort::By(Rank::Number, Direction::Up)),
             "subs" => down(Rank::Subscriptions),
             "pending" => down(Rank::Pending),
@@ -547,9 +548,9 @@ impl Sort {
             "bytes_to" => down(Rank::BytesTo),
             "bytes_from" => down(Rank::BytesFrom),
             "last" => down(Rank::ActiveAt),
-            // The connection that has been idle for longest is first.
+            // Longest idle first.
             "idle" => Ok(Sort::By(Rank::ActiveAt, Direction::Up)),
-            // The uptime, calculated from the start. The shortest is first, as in nats-server.
+            // The uptime is computed from the start time. Shortest first, as in nats-server.
             "uptime" => Ok(Sort::By(Rank::StartedAt, Direction::Up)),
             "rtt" => down(Rank::RoundTrip),
             "stop" | "reason" if state != StateFilter::Closed => Err(Refusal::Bad(format!(

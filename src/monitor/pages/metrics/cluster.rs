@@ -1,4 +1,4 @@
-//! The metrics of the cluster, and of each link. `docs/reference/metrics.md` says what each is for.
+//! The metrics of the cluster and of each route. See `docs/reference/metrics.md`.
 
 use super::family::{Families, Value, figure};
 use crate::server_state::ServerState;
@@ -36,7 +36,7 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
     for link in links {
         let received = link.received;
         let sent = link.sent;
-        // The number of a link changes with every reconnect. Its slot does not.
+        // Label by slot, because a link's number changes on every reconnect.
         let slot = match &link.facts.share.slot {
             RouteSlot::Pooled(index) => format!("pool:{index}"),
             RouteSlot::Pinned(account) => format!("account:{account}"),

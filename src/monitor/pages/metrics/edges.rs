@@ -1,4 +1,4 @@
-//! The metrics of leaf nodes and gateways. Those of links have the names and labels of
+//! The metrics of leaf nodes and gateways. The per-link metrics use the names and labels of
 //! prometheus-nats-exporter (`leafz.go`, `gatewayz.go`).
 
 use super::family::{Families, Labels, Value, figure};
@@ -11,9 +11,9 @@ use std::time::SystemTime;
 use trunkline_base::cold::SortCold;
 use trunkline_shards::session::route::RouteRecord;
 
-/// Leaf nodes, and links of gateways, that have metrics.
+/// Maximum number of leaf nodes, and of gateway links, that get their own series.
 const LINKS_MAX: usize = 1000;
-/// Other servers choose their names.
+/// Maximum length of a remote name in a label, since other servers choose those names.
 const NAME_CHARACTERS_MAX: usize = 128;
 
 pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Result<(), Refusal> {
@@ -37,7 +37,8 @@ fn add_leafs(families: &mut Families, server_id: &str, links: &[RouteRecord]) {
         labels,
         total,
     );
-    // Two remotes may lead from one account to one server. Their labels are equal, so they add up.
+    // Two remotes may connect the same account to the same server. Their labels are equal, so sum
+    // them.
     let mut by_labels: BTreeMap<_, Vec<&RouteRecord>> = BTreeMap::new();
     for link in links {
         let facts = &link.facts;

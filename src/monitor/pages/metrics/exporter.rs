@@ -1,5 +1,5 @@
-//! The metrics of prometheus-nats-exporter (`collector/*.go`), with its names, labels and meaning.
-//! All of them are gauges, as there.
+//! The metrics of prometheus-nats-exporter (`collector/*.go`), with the same names, labels and
+//! meanings. As in the exporter, all are gauges.
 
 use super::family::{Families, Labels, Value, figure};
 use jiff::Timestamp;
@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use trunkline_shards::shard::survey::Sums;
 
 const SYSTEM: &str = "gnatsd";
-/// Strings that become labels. Others are omitted.
+/// The string fields that are exported. Other strings are omitted.
 const LABELS: &[&str] = &[
     "server_id",
     "server_name",
@@ -21,7 +21,7 @@ const LABELS: &[&str] = &[
     "config_load_time",
 ];
 
-/// Makes metrics from pages.
+/// Derives metrics from monitoring pages.
 #[derive(Debug)]
 pub(super) struct Exporter<'a> {
     families: &'a mut Families,
@@ -36,7 +36,7 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds every number of a page. Its name is the path to it.
+    /// Adds every number in a page, named after its JSON path.
     pub(super) fn add_page(&mut self, endpoint: &str, page: &impl Serialize) {
         let json = serde_json::to_value(page).unwrap_or_default();
         self.add_values(&format!("{SYSTEM}_{endpoint}"), &json);
@@ -56,7 +56,7 @@ impl<'a> Exporter<'a> {
                 }
                 Json::String(text) if LABELS.contains(&key.as_str()) => {
                     if let Ok(stamp) = text.parse::<Timestamp>() {
-                        // In milliseconds.
+                        // Timestamps are exported in milliseconds.
                         #[allow(
                             clippy::cast_precision_loss,
                             reason = "Prometheus keeps nothing else"
@@ -75,7 +75,7 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds sums over all connections. The exporter only adds up the 1,024 on the first page.
+    /// Adds totals over all connections. The exporter sums only the 1,024 on the first page.
     pub(super) fn add_connections(&mut self, sums: &Sums) {
         for (key, value) in [
             ("num_connections", sums.connections),
@@ -94,8 +94,8 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds the numbers of `/accstatz` and `/accountz`, by account. Limits of accounts come from
-    /// JWTs, which do not exist here yet.
+    /// Adds the per-account metrics of `/accstatz` and `/accountz`. The account limits from JWTs
+    /// are not exported.
     pub(super) fn add_accounts(
         &mut self,
         page: &impl Serialize,
@@ -146,7 +146,7 @@ impl<'a> Exporter<'a> {
         }
     }
 
-    /// Adds the health. As in the exporter, 0 means healthy.
+    /// Adds the health metrics. As in the exporter, 0 means healthy.
     pub(super) fn add_health(&mut self, is_ready: bool, streams_are_healthy: bool) {
         for (endpoint, is_healthy) in [
             ("healthz", is_ready && streams_are_healthy),
@@ -175,7 +175,7 @@ impl<'a> Exporter<'a> {
     }
 }
 
-/// Makes a name from a path. Slashes become underscores, and several of them become one.
+/// Appends `key` to a metric name, replacing slashes with underscores and collapsing runs of them.
 fn joined(name: &str, key: &str) -> String {
     let key = key.replace('/', "_");
     let parts = key.split('_').filter(|part| !part.is_empty());

@@ -1,5 +1,4 @@
-//! Metrics before they are written as text: families of samples, in the order in which they were
-//! added.
+//! Collects metrics before they are encoded: families of samples, in insertion order.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::text::encode_registry;
@@ -11,14 +10,15 @@ use std::sync::Arc;
 
 pub(super) type Labels = Vec<(&'static str, String)>;
 
-/// The labels of a sample. It shares the first ones with others, such as those of its stream.
+/// The labels of a sample. A prefix of them, such as a stream's labels, can be shared with other
+/// samples.
 #[derive(Clone, Debug)]
 pub(super) struct SharedLabels(Arc<(Option<SharedLabels>, Labels)>);
 
-/// Samples that are written at a time, which makes up to half a megabyte.
+/// Number of samples encoded per chunk, which yields up to half a megabyte.
 const PIECE_SAMPLES: usize = 1000;
 
-/// About the memory of a sample, with its part of the labels.
+/// The approximate memory of a sample, including its share of the labels.
 const SAMPLE_BYTES: usize = 128;
 
 /// One metric with all its samples.
@@ -39,8 +39,8 @@ pub(super) enum Value {
     Gauge(f64),
     Histogram {
         sum: f64,
-        /// The upper end of each class, and its count without the classes below. The last class has
-        /// no end.
+        /// The upper bound and the non-cumulative count of each bucket. The last bucket is
+        /// unbounded.
         classes: Vec<(f64, u64)>,
     },
 }
@@ -59,7 +59,7 @@ impl Families {
         value: Value,
     ) {
         let labels = labels.into();
-        // Usually it is one of the last.
+        // Search from the back, because the family is usually a recent one.
         match self.0.iter_mut().rev().find(|family| family.name == name) {
             Some(family) => family.samples.push((labels, value)),
             None => self.0.push(Family {
@@ -75,7 +75,7 @@ impl Families {
         samples * SAMPLE_BYTES
     }
 
-    /// The page, in pieces of whole lines. A sample is freed when its piece is written.
+    /// Encodes the page in chunks of whole lines. Samples are freed as their chunk is encoded.
     pub(super) fn into_text(self) -> impl Iterator<Item = String> {
         let pieces = self.0.into_iter().flat_map(|mut family| {
             let mut samples = std::mem::take(&mut family.samples).into_iter();
@@ -162,13 +162,13 @@ impl Value {
     }
 }
 
-/// Combines counts with the upper ends in `steps`. The last class has no end.
+/// Pairs bucket counts with the upper bounds in `steps`. The last bucket is unbounded.
 pub(super) fn classes(steps: impl Iterator<Item = f64>, counts: &[u64]) -> Vec<(f64, u64)> {
     let ends = steps.chain(std::iter::once(f64::INFINITY));
     ends.zip(counts.iter().copied()).collect()
 }
 
-/// Prometheus stores every number as a float.
+/// Converts a count to a float, the only number type that Prometheus stores.
 #[allow(clippy::cast_precision_loss, reason = "Prometheus keeps nothing else")]
 pub(super) fn figure(value: u64) -> f64 {
     value as f64

@@ -10,8 +10,9 @@ use std::cmp::Reverse;
 use trunkline_base::cold::SortCold;
 use trunkline_protocols::protocol::info::ServerInfo;
 
-/// Streams that have metrics, and consumers of all of them together. Clients can make any number.
-/// With so many, the page has some 100 MB. The largest streams come first.
+/// Maximum numbers of streams, and of consumers in total, that get their own series. Clients can
+/// create any number, and at these limits the page is about 100 MB. The largest streams take
+/// priority.
 pub(super) const STREAMS_MAX: usize = 25_000;
 const CONSUMERS_MAX: usize = 25_000;
 
@@ -89,11 +90,11 @@ const OF_CONSUMER: &[(&str, &str, &str)] = &[
     ),
 ];
 
-/// Adds what `/jsz` shows. Only one stream or consumer at a time is held as JSON.
+/// Adds the contents of `/jsz`. Only one stream or consumer at a time is converted to JSON.
 pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>) {
     let mut streams = page.take_streams();
     let page = json_of(&page);
-    // Without a cluster, no leader is named, and this server leads.
+    // Without a cluster, no leader is reported, and this server counts as the leader.
     let leads = |json: &Json, group: &str| {
         json.get(group)
             .is_none_or(|group| group["leader"] == info.server_name)

@@ -1,10 +1,10 @@
-//! The metrics of the ledgers of streams and consumers, from their JSON on `/jsz`. A count of zero
-//! has no series.
+//! The metrics of stream and consumer ledgers, derived from their JSON on `/jsz`. Zero counts
+//! produce no series.
 
 use super::family::{Families, SharedLabels, Value};
 use serde_json::Value as Json;
 
-/// The name of a counter, its help, and its field. A field with an object has a count for each
+/// A counter's name, help text and JSON field. If the field is an object, it has one count per
 /// cause.
 type Counter = (&'static str, &'static str, &'static str);
 

@@ -1,14 +1,15 @@
-//! `/metrics`: metrics for Prometheus, in OpenMetrics. `docs/reference/metrics.md` lists them.
+//! `/metrics`: Prometheus metrics in the OpenMetrics format. `docs/reference/metrics.md` lists
+//! them.
 //!
-//! There are two families. `gnatsd_*`, `jetstream_*` and `nss_*` are the metrics of
-//! prometheus-nats-exporter, made from our pages by its rules: its dashboards and alerts work
-//! without it. `trunkline_*` are our own, by shard.
+//! There are two groups. `gnatsd_*`, `jetstream_*` and `nss_*` are the metrics of
+//! prometheus-nats-exporter, derived from our pages by its rules, so its dashboards and alerts work
+//! without it. `trunkline_*` are our own, per shard.
 //!
-//! Invariant: the configuration limits the values of labels, and clients do not: a server, a shard,
-//! a lane, a link, an account, a reason. The exceptions have limits of their own: the last
-//! [`SLOW_CONSUMERS_MAX`] slow consumers, the streams and their consumers ([`jetstream`],
-//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways
-//! ([`edges`]). Single connections are on `/connz`.
+//! Invariant: label cardinality is bounded by the configuration, not by clients. A label identifies
+//! a server, a shard, a lane, a link, an account or a reason. The exceptions have their own limits:
+//! the last [`SLOW_CONSUMERS_MAX`] slow consumers, streams and their consumers ([`jetstream`],
+//! [`replicas`], [`streaming`], [`troubles`]), and the first leaf nodes and gateways ([`edges`]).
+//! Individual connections are only on `/connz`.
 
 mod archive;
 mod cluster;
@@ -36,10 +37,10 @@ use crate::totals::Totals;
 use exporter::Exporter;
 use family::Families;
 
-/// Slow consumers that are listed.
+/// Maximum number of recent slow consumers that get their own series.
 const SLOW_CONSUMERS_MAX: usize = 16;
 
-/// With more bytes of samples, the page is written while it is sent.
+/// Above this size of samples, the page is encoded incrementally while it is sent.
 const WHOLE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
@@ -71,7 +72,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     edges::add(&mut families, context).await?;
     replicas::add(&mut families, context).await?;
     troubles::add(&mut families, context, &shards).await?;
-    // After the troubles, which wait for the shards: a page that has one also has its lag.
+    // Read the archive's status after the alerts, which wait for the shards, so that a page with an
+    // archive alert also shows the lag.
     archive::add(&mut families, context);
     own::add(
         &mut families,

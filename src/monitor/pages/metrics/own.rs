@@ -1,4 +1,4 @@
-//! The broker's own metrics, by shard. `docs/reference/metrics.md` says what each is for.
+//! Trunkline's own per-shard metrics. See `docs/reference/metrics.md`.
 
 use super::family::{Families, Labels, Value, classes, figure};
 use crate::surveyor::ShardCounts;
@@ -31,7 +31,7 @@ pub(super) fn add(families: &mut Families, server_id: &str, shards: &[ShardCount
     );
 }
 
-/// Adds which driver the shards run on.
+/// Adds the I/O driver that the shards use.
 pub(super) fn add_driver(families: &mut Families, running: Io) {
     for io in [Io::IoUring, Io::Epoll] {
         families.add(
@@ -53,7 +53,7 @@ pub(super) fn add_memory_limit(families: &mut Families, budget: MemoryBudget) {
     );
 }
 
-/// Adds how the scheduler treats the shards' threads.
+/// Adds the pinning and scheduler wait time of the shards' threads.
 pub(super) fn add_threads(families: &mut Families, threads: &[ThreadId]) {
     for (shard, thread) in threads.iter().enumerate() {
         let of_shard = || vec![("shard", shard.to_string())];
@@ -84,7 +84,7 @@ pub(super) fn add_log(families: &mut Families, server_id: &str, lost_lines: u64)
     );
 }
 
-/// Adds the metrics of the files of streams.
+/// Adds the metrics of the file store.
 pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figures) {
     let labels = || vec![("server_id", server_id.to_owned())];
     let steps = Histogram::steps().map(|step| step.as_secs_f64());
@@ -154,7 +154,8 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     }
 }
 
-/// Adds the metrics of the memory that streams take: their cache, their indexes, and themselves.
+/// Adds the memory used by streams: their cache, their indexes, and the streams and consumers
+/// themselves.
 pub(super) fn add_memory(
     families: &mut Families,
     server_id: &str,
@@ -208,7 +209,7 @@ pub(super) fn add_memory(
     }
 }
 
-/// Adds how the streams are spread over the shards.
+/// Adds the distribution of streams over the shards.
 pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
     for (shard, totals) in by_shard.iter().enumerate() {
         let of_shard = || vec![("shard", shard.to_string())];
@@ -227,7 +228,7 @@ pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
     }
 }
 
-/// Adds the streams that are offline, and what streams have refused at each limit.
+/// Adds the number of offline streams, and the rejections at each limit.
 pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &StreamTotals) {
     let server = || ("server_id", server_id.to_owned());
     families.add(
@@ -274,7 +275,7 @@ pub(super) fn add_slow_consumer(families: &mut Families, account: &str, slow: &S
     );
 }
 
-/// The two reasons why a consumer is closed as slow.
+/// The `reason` labels for closing a slow consumer.
 const PENDING_BYTES: &str = "pending_bytes";
 const WRITE_DEADLINE: &str = "write_deadline";
 

@@ -1,4 +1,4 @@
-//! The metrics of replica links, by shard. `docs/reference/metrics.md` says what each is for.
+//! The per-shard metrics of replica links. See `docs/reference/metrics.md`.
 
 use super::family::{Families, Labels, Value, figure};
 use trunkline_shards::session::replica_link::ReplicaLinkCounts;

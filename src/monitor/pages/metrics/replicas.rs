@@ -1,5 +1,5 @@
-//! The metrics of JetStream in a cluster: the catalog, and the replicas on this server.
-//! `docs/reference/metrics.md` says what each is for.
+//! The metrics of clustered JetStream: the meta group, and the replicas on this server. See
+//! `docs/reference/metrics.md`.
 
 use super::family::{Families, Value, figure};
 use super::jetstream::STREAMS_MAX;
@@ -88,7 +88,7 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         let name = format!("trunkline_replica_memory_{name}");
         families.add(&name, help, labels, Value::Gauge(figure(bytes)));
     }
-    // Only the leader knows how far the followers are.
+    // Only the leader knows the followers' progress.
     let led = replicas.iter().filter(|(_, one)| one.is_leader);
     for (account, replica) in led.take(STREAMS_MAX) {
         for peer in &replica.cluster.replicas {

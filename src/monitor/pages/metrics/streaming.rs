@@ -8,7 +8,7 @@ use crate::pages::streaming::census::{Census, Channel};
 use crate::reply::Refusal;
 use std::collections::BTreeSet;
 
-/// Channels that have metrics, and subscriptions of all of them together.
+/// Maximum numbers of channels, and of subscriptions in total, that get their own series.
 const CHANNELS_MAX: usize = 1000;
 const SUBSCRIPTIONS_MAX: usize = 1000;
 
@@ -86,7 +86,7 @@ fn add_channel(families: &mut Families, mut labels: Labels, channel: &Channel) {
             ("is_offline", one.is_offline.to_string()),
             ("durable_name", durable.to_owned()),
         ]);
-        // A client may use an inbox twice, but a page may not have a series twice.
+        // A client may reuse an inbox, but a page must not contain duplicate series.
         if !known.insert(labels.clone()) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! The metrics that say what is wrong, what has failed, and which limits hold clients back.
+//! The metrics of alerts, failures, and the limits that throttle clients.
 
 use super::family::{Families, Value};
 use super::jetstream::{STREAMS_MAX, add_omitted};
@@ -53,7 +53,8 @@ pub(super) async fn add(
     for (reason, count) in shards.iter().flat_map(|shard| &shard.counts.failures) {
         *totals.entry(*reason).or_default() += count;
     }
-    // Errors of the API have names in upper case, and a status may have the same in lower case.
+    // Merge by lowercase name: API errors have uppercase names, and a status may have the same name
+    // in lowercase.
     let mut named: BTreeMap<_, u64> = BTreeMap::new();
     for (reason, count) in totals {
         let name = reason.name.to_ascii_lowercase();

@@ -1,6 +1,6 @@
-//! Puts channels, clients and subscriptions together from streams, consumers and the adapter.
+//! Assembles channels, clients and subscriptions from streams, consumers and the adapter.
 //!
-//! Only the server on which the adapter runs knows which durables are in use. So the others of a
+//! Only the server that runs the adapter knows which durables are in use, so the other servers in a
 //! cluster show no subscriptions at all.
 
 use crate::context::MonitorContext;
@@ -17,14 +17,14 @@ use trunkline_jetstream::api::ConsumerInfo;
 use trunkline_stan::mapping::{CLIENT_KEY, DURABLE_KEY, GROUP_KEY, channel_of, stream_name};
 use trunkline_stan::report::{ClientReport, Counts, SubscriptionReport};
 
-/// The subscriptions of one page. Each takes some 500 bytes.
+/// Maximum number of subscriptions on one page. Each takes about 500 bytes.
 const LISTED_MAX: usize = 200_000;
 
 #[derive(Debug)]
 pub(in crate::pages) struct Census<'a> {
     pub(super) options: &'a Streaming,
     scan: Scan<'a>,
-    /// `None` until the account's token has come.
+    /// `None` until the account's JWT has been loaded.
     account: Option<AccountId>,
     adapter: Option<Adapter>,
 }
@@ -65,7 +65,7 @@ pub(in crate::pages) struct Subscription {
     pub client_id: String,
     pub inbox: String,
     ack_inbox: String,
-    /// Empty in a group, whose name has it.
+    /// Empty for a queue subscription, where the durable name is part of `queue_name`.
     #[serde(skip_serializing_if = "String::is_empty")]
     durable_name: String,
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -90,7 +90,7 @@ struct Members {
 }
 
 impl<'a> Census<'a> {
-    /// Other pages that need many queries wait until it is dropped.
+    /// Starts a scan. Other pages that need one wait until the result is dropped.
     pub(in crate::pages) async fn begin(
         context: &'a MonitorContext,
         options: &'a Streaming,
@@ -109,7 +109,7 @@ impl<'a> Census<'a> {
         })
     }
 
-    /// Whether this server serves the clients.
+    /// Whether the adapter runs on this server.
     pub(in crate::pages) fn is_active(&self) -> bool {
         self.adapter.is_some()
     }
@@ -118,7 +118,7 @@ impl<'a> Census<'a> {
         self.adapter.map(|it| it.counts).unwrap_or_default()
     }
 
-    /// All channels by name, without their subscriptions.
+    /// All channels, sorted by name, without their subscriptions.
     pub(in crate::pages) async fn channels(&self) -> Result<Vec<Channel>, Refusal> {
         let mut accounts = self.scan.streams().await?;
         let Some((account, found)) = self.account.and_then(|id| accounts.remove_entry(&id)) else {
@@ -142,7 +142,7 @@ impl<'a> Census<'a> {
             })
         });
         let mut channels: Vec<Channel> = channels.collect();
-        // A copy of a channel's stream has the same metadata.
+        // A copy of a channel's stream has the same metadata, so prefer the original.
         let is_copy = |channel: &Channel| channel.stream.name != stream_name(&channel.name);
         channels.sort_cold_by(|one, other| {
             let by_name = one.name.cmp(&other.name);
@@ -179,7 +179,7 @@ impl<'a> Census<'a> {
         check_listed(channels.iter().map(|it| it.subscriptions.len()).sum())
     }
 
-    /// Gives the channels their subscriptions, `max` in all. Offline durables come last.
+    /// Fills in the channels' subscriptions, up to `max` in total. Offline durables come last.
     pub(in crate::pages) async fn list_subscriptions(
         &self,
         channels: &mut [Channel],
@@ -258,7 +258,7 @@ impl<'a> Census<'a> {
         Ok(clients)
     }
 
-    /// Gives the subscriptions that have got nothing yet the positions of their consumers.
+    /// For subscriptions that have had no delivery yet, takes `last_sent` from their consumers.
     async fn catch_up(&self, clients: &mut [Client]) -> Result<(), Refusal> {
         let mut waiting: BTreeMap<&str, Vec<&mut Subscription>> = BTreeMap::new();
         for (channel, own) in clients.iter_mut().flat_map(|it| &mut it.subscriptions) {
@@ -278,8 +278,8 @@ impl<'a> Census<'a> {
         Ok(())
     }
 
-    /// The members of each of these sorted channels, of which `max` in all are listed. Empty
-    /// without the adapter.
+    /// The members of each channel in the sorted `channels`, listing up to `max` in total. Empty if
+    /// the adapter does not run here.
     async fn members(&self, channels: &[Channel], max: usize) -> Result<Vec<Members>, Refusal> {
         let Some(adapter) = &self.adapter else {
             return Ok(Vec::new());
@@ -314,7 +314,7 @@ impl<'a> Census<'a> {
         Ok(offline_among(&consumers, &members.consumers).count())
     }
 
-    /// By name.
+    /// The channel's consumers, sorted by name.
     async fn consumers(&self, channel: &Channel) -> Result<Vec<ConsumerInfo>, Refusal> {
         let it = &channel.stream;
         match it.consumers {
@@ -342,7 +342,7 @@ fn check_listed(subscriptions: usize) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// A text that sorts before `id`, with no client id between the two.
+/// A string that sorts just before `id`, with no possible client ID in between.
 fn just_before(id: &str) -> String {
     let mut text = id.to_owned();
     let last = text.pop().map(u32::from);
@@ -418,7 +418,7 @@ impl Subscription {
         }
     }
 
-    /// One that has got nothing yet stands where its consumer does.
+    /// If the subscription has had no delivery yet, takes `last_sent` from its consumer.
     fn catch_up(&mut self, consumers: &[ConsumerInfo]) {
         let found = consumers.binary_search_by(|it| it.name.cmp(&self.consumer));
         if let (0, Ok(at)) = (self.last_sent, found) {

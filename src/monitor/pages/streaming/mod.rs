@@ -1,6 +1,6 @@
-//! The pages under `/streaming`. Names, order and omissions are nats-streaming-server's.
+//! The pages under `/streaming`. Field names, order and omissions match nats-streaming-server's.
 //!
-//! Without streaming they do not exist, as in nats-server.
+//! If streaming is disabled they return 404, as in nats-server.
 
 pub(super) mod census;
 
@@ -18,7 +18,7 @@ use trunkline_configuration::config::streaming::{ChannelLimits, Streaming};
 use trunkline_jetstream::json::is_default;
 use trunkline_os::machine::usage;
 
-/// The release of nats-streaming-server whose behaviour the server has.
+/// The nats-streaming-server release whose behaviour Trunkline matches.
 const VERSION: &str = "0.25.6";
 
 fn options(context: &MonitorContext) -> Result<&Streaming, Refusal> {
@@ -30,7 +30,8 @@ pub(super) fn root(context: &MonitorContext) -> Result<Reply, Refusal> {
     options(context).map(|_| index::page(context))
 }
 
-/// 200 is for the active server of a fault tolerance group, and there are no such groups.
+/// Always returns 204. A 200 would denote the active server of a fault tolerance group, and
+/// Trunkline has no such groups.
 pub(super) fn is_ft_active(context: &MonitorContext) -> Result<Reply, Refusal> {
     options(context).map(|_| plain(StatusCode::NO_CONTENT, String::new()))
 }
@@ -118,7 +119,7 @@ fn wants_subscriptions(query: &Query) -> bool {
     query.integer("subs") == Ok(1)
 }
 
-/// Unlike nats-server, nats-streaming-server takes a wrong number for none.
+/// Parses the paging parameters. Unlike nats-server, nats-streaming-server ignores invalid numbers.
 fn wanted_page(query: &Query) -> Page {
     let number = |name| usize::try_from(query.integer(name).ok()?).ok();
     let limit = number("limit").filter(|limit| *limit > 0);
@@ -279,7 +280,7 @@ impl From<&ChannelLimits> for Limits {
     }
 }
 
-/// What stands before the entries of a list.
+/// The paging fields that precede the entries of a list.
 #[derive(Debug, Serialize)]
 struct List<'a> {
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! The blocks `leaf` and `gateway` of `/varz`. All their fields are missing if they are not used.
+//! The `leaf` and `gateway` sections of `/varz`. Each is empty if the feature is not configured.
 
 use super::{is_false, tls_timeout};
 use crate::context::MonitorContext;
@@ -8,7 +8,7 @@ use serde::Serialize;
 use trunkline_configuration::config::leafnodes::LeafRemote;
 use trunkline_configuration::config::listening_host;
 
-/// What both blocks say of their ports.
+/// The listener fields common to both sections.
 #[derive(Debug, Serialize)]
 struct Port<'a> {
     host: &'a str,
@@ -120,7 +120,7 @@ impl<'a> Gateway<'a> {
         let tls = own.tls.as_ref();
         let dialled = dials::gateways(context);
         let gateways = own.gateways.iter().map(|remote| {
-            // The other cluster tells of its further servers.
+            // Prefer the dialler's URLs, which include servers discovered from the other cluster.
             let known = dialled.iter().find(|one| one.name == remote.name);
             let written = || remote.urls.iter().map(ToString::to_string).collect();
             OtherCluster {

@@ -33,7 +33,8 @@ pub(super) async fn page(context: &MonitorContext) -> Result<Reply, Refusal> {
     Ok(Reply::page(JSON, pretty(&varz)))
 }
 
-/// The route port. Without one, only a server with a gateway has a name here.
+/// The `cluster` section. Without a route port it is empty, except for the name on a server with a
+/// gateway.
 #[derive(Debug, Default, Serialize)]
 struct Cluster<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -86,7 +87,7 @@ impl<'a> Cluster<'a> {
     }
 }
 
-/// The listener for WebSocket. All fields are missing if there is none.
+/// The `websocket` section. Empty if there is no such listener.
 #[derive(Debug, Default, Serialize)]
 struct Websocket<'a> {
     #[serde(skip_serializing_if = "str::is_empty")]
@@ -165,14 +166,14 @@ pub(super) struct Varz<'a> {
     server_id: &'a str,
     server_name: &'a str,
     version: &'a str,
-    /// Not in nats-server; the same as in `INFO`.
+    /// A Trunkline extension: its version, as in `INFO`.
     trunkline: &'a str,
-    /// Not in nats-server: `io_uring` or `epoll`.
+    /// A Trunkline extension: `io_uring` or `epoll`.
     io: &'a str,
-    /// Not in nats-server: why the shards are not pinned to cores, if so.
+    /// A Trunkline extension: the reason why the shards are not pinned to cores, if they are not.
     #[serde(skip_serializing_if = "Option::is_none")]
     unpinned: Option<&'a str>,
-    /// Not in nats-server: the memory that the server plans with, and what has set it.
+    /// A Trunkline extension: the effective memory limit, followed by its source.
     memory_limit: u64,
     memory_limit_source: &'a str,
     proto: u8,
@@ -352,7 +353,7 @@ fn not_after(tls: &Acceptor) -> Option<Time> {
     Some(Time(SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)))
 }
 
-/// A configured port: 0 for none, -1 for any.
+/// A port as it is configured: 0 for none, and -1 for a free one.
 fn shown_port(port: Option<u16>) -> i32 {
     match port {
         None => 0,
@@ -361,7 +362,7 @@ fn shown_port(port: Option<u16>) -> i32 {
     }
 }
 
-/// In seconds. nats-server shows its default even without TLS.
+/// The TLS timeout in seconds. nats-server reports its default even without TLS.
 fn tls_timeout(tls: Option<&Tls>) -> Float {
     Float(tls.map_or(2.0, |tls| tls.timeout.as_secs_f64()))
 }

@@ -1,4 +1,4 @@
-//! The part `mqtt` of `/varz`. All fields are missing if there is no such listener.
+//! The `mqtt` section of `/varz`. Empty if there is no such listener.
 
 use super::{Float, hex, is_false, listening_host, nanos};
 use serde::Serialize;
