@@ -1,20 +1,21 @@
-//! The log, the time and the limits that a stream lends to its session store for one call.
+//! The context that a stream passes to its session store for one call.
 
 use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::stream::service::{Publish, ServiceLog};
 
 pub(crate) const SECOND: u64 = 1_000_000_000;
 
-/// The log, the time and the limits that the session store has during a call.
+/// The log, the time and the limits available to the session store during a call.
 pub struct Io<'a> {
     pub log: ServiceLog<'a>,
     pub time: Moment,
-    /// Bytes of messages that the disk, the account and the index still take.
+    /// Message bytes for which the disk, the account and the index still have capacity.
     pub room: u64,
     /// Whether sessions and subscriptions may be added.
     pub may_grow: bool,
     pub payload_max: usize,
-    /// Publishes subject, reply, headers and payload, when the log is durable up to its end.
+    /// Publishes a subject, reply, headers and payload once the log is durable up to its current
+    /// end.
     pub say: Publish<'a>,
 }
 
@@ -24,7 +25,8 @@ impl std::fmt::Debug for Io<'_> {
     }
 }
 
-/// Whether a message that the session store has grown still passes every link.
+/// Whether a message still fits every link's payload limit after the session store has added
+/// headers.
 pub(crate) fn fits(headers: &[u8], payload: &[u8], io: &Io<'_>) -> bool {
     headers.len() + payload.len() <= io.payload_max
 }

@@ -1,6 +1,6 @@
-//! The state that all other parts of a session store work on. *Hot path.*
+//! The state shared by all components of a session store. *Hot path.*
 //!
-//! Invariant: only a store that serves has connections.
+//! Invariant: a store has connections only while it is serving.
 
 use crate::agents::Agents;
 use crate::agents::leases::Leases;
@@ -33,13 +33,14 @@ pub(crate) struct Core {
     pub(crate) retained: Retained,
     /// The patterns of the subscriptions whose messages are queued.
     pub(crate) patterns: Patterns,
-    /// The shared subscriptions that the last stored message has matched, on a server with links.
+    /// The shared subscriptions that matched the last stored message. Used only on a server with
+    /// links.
     pub(crate) matched_groups: Vec<Key>,
     pub(crate) output: Output,
 }
 
 impl Core {
-    /// `created` is the time of the stream, and `seed` a secret.
+    /// `created` is the stream's creation time, and `seed` is a secret.
     pub(crate) fn new(index: u8, log: &Log, created: u64, seed: u64) -> Core {
         Core {
             partition: Partition::new(index, log, created),
@@ -54,7 +55,8 @@ impl Core {
         }
     }
 
-    /// Tells the connection that holds a session, given its handle.
+    /// Notifies the connection that owns a session, if any. `news` receives the connection's
+    /// handle.
     #[inline]
     pub(crate) fn notify<'a>(&mut self, key: Key, news: impl FnOnce(u64) -> News<'a>) {
         if let Some((agent, handle)) = self.sessions[key].address {
@@ -72,7 +74,8 @@ impl Core {
         }
     }
 
-    /// Whether a delivery can go to a session now. Without credit, it is woken when there is some.
+    /// Whether a delivery can be sent to a session now. If its channel lacks credit, the session is
+    /// woken when credit returns.
     pub(crate) fn has_credit(&mut self, key: Key) -> bool {
         let agent = self.sessions[key]
             .address
@@ -85,7 +88,7 @@ impl Core {
         })
     }
 
-    /// Sends the answers that need not wait any more.
+    /// Sends the held-back responses that can now be released.
     #[inline]
     pub(crate) fn review_leases(&mut self, io: &Io<'_>) {
         for (key, reasons) in self.leases.take_confirmed(&mut self.agents, io) {
@@ -95,7 +98,7 @@ impl Core {
         }
     }
 
-    /// Queues the messages of a filter for a session in the log.
+    /// Registers a filter, so that its messages are stored in the log and queued for the session.
     pub(crate) fn add_patterns(&mut self, key: Key, filter: &[u8], io: &Io<'_>) {
         for pattern in topic::patterns(filter) {
             self.patterns.insert(pattern, key);
@@ -112,8 +115,8 @@ impl Core {
         }
     }
 
-    /// Gives up the oldest messages of a queue that is too long. A clean session ends then, as any
-    /// slow consumer does.
+    /// Drops the oldest messages of a queue that exceeds its limit. A clean session is also
+    /// dismissed, like any slow consumer.
     #[inline]
     pub(crate) fn trim(&mut self, key: Key) {
         let max = self.sessions[key].terms.queue_bytes_max;
@@ -175,7 +178,7 @@ impl Core {
             agents,
             messages,
             retained,
-            // These have no rule here.
+            // No invariants to check.
             leases: _,
             patterns: _,
             matched_groups: _,

@@ -1,6 +1,7 @@
-//! The work that a session store refuses or drops, as failures for the monitor. *Control path.*
+//! The rejections and drops of a session store, as failures reported to the monitor. *Control
+//! path.*
 //!
-//! The shard of a device counts the refusal of its connection.
+//! A rejected connection is counted by the device's shard instead.
 
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
@@ -19,7 +20,7 @@ pub enum StoreFailure {
 }
 
 impl StoreFailure {
-    /// The failure of a message or a filter. `subject` is empty if it is not at hand.
+    /// Builds the failure for a message or a filter. `subject` is empty if it is not available.
     #[cold]
     pub fn of(self, subject: &[u8]) -> Failure {
         use Outcome::{Dropped, RefusedPublish, RefusedSubscription, Repeated};
@@ -75,7 +76,7 @@ impl StoreFailure {
                 "they have expired in the queue of an MQTT session",
             ),
         };
-        // Clients choose when their sessions and their messages end.
+        // These are expected, because clients choose when their sessions and messages expire.
         let is_expected = matches!(self, Self::SessionEnded | Self::Expired);
         let reason = Reason::new(outcome, name).expected_if(is_expected);
         Failure::new(reason, text).of_message(subject, b"")

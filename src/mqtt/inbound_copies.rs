@@ -1,6 +1,6 @@
 //! Stores the copies of messages that devices have published in other JetStreams.
 //!
-//! Invariant: copies are stored in the order in which they came.
+//! Invariant: copies are stored in arrival order.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -21,7 +21,7 @@ use trunkline_protocols::protocol::mqtt::properties::Properties;
 
 const WAITING_BYTES_MAX: usize = 32 << 20;
 
-/// The copies that wait for the next run, or for the end of a spreading.
+/// Copies buffered until the store's next run, or until a spreading ends.
 #[derive(Debug, Default)]
 pub(crate) struct WaitingCopies {
     all: VecDeque<Box<[u8]>>,
@@ -53,7 +53,7 @@ impl WaitingCopies {
         self.all.push_back(bytes);
     }
 
-    /// Does one slice of the copies that wait.
+    /// Stores one slice of the buffered copies.
     #[inline]
     pub(crate) fn store_some_copies(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
@@ -94,10 +94,10 @@ fn store_copy(core: &mut Core, copy: Content<'_>, mut envelope: Envelope<'_>, io
     };
     let mut own = Vec::new();
     if envelope.is_retained && envelope.qos > 0 {
-        // The copy for the queues has come, and is retained.
+        // The copy for the queues has already arrived, and was retained.
         return;
     } else if !envelope.is_retained {
-        // It is from nats-server.
+        // The copy is from nats-server.
         let digit = flags
             .last()
             .and_then(|digit| char::from(*digit).to_digit(16));

@@ -1,35 +1,36 @@
-//! The state of MQTT, as a service on a stream, sans-IO.
+//! MQTT state, implemented as a sans-IO service on a stream.
 //!
-//! The *session store* of an account's MQTT clients: it says who has a client id, and keeps
-//! persistent sessions, their messages, retained messages and wills. It is a part of the stream
-//! [`STREAM`], and runs where that stream leads (docs/decisions/0042). The topics of an account can
-//! be spread over further stores, each with a stream of its own (docs/decisions/0042).
+//! The *session store* of an account's MQTT clients decides which connection owns a client id, and
+//! keeps persistent sessions, their messages, retained messages and wills. It is part of the stream
+//! [`STREAM`], and runs on that stream's leader (docs/decisions/0042). An account's topics can be
+//! *spread* (partitioned) over additional stores, each with its own stream (docs/decisions/0042).
 //!
-//! On each shard with clients, an *agent* speaks for them, over a *channel* of NATS messages.
+//! On each shard with clients, an *agent* acts on their behalf. It talks to the store over a
+//! *channel* of NATS messages.
 //!
-//! Each module uses only those below it.
+//! Each module uses only those listed below it.
 //!
-//! | module | what |
+//! | module | contents |
 //! |---|---|
 //! | `store` | [`SessionStore`], its requests, its recovery, and its registration with JetStream |
 //! | [`stored`] | the log as a migration reads and writes it |
-//! | `spreading` | the topics of an account move to more stores |
+//! | `spreading` | repartitions an account's topics over more stores |
 //! | `inbound_copies` | messages that were published in other JetStreams |
-//! | `delivery` | messages on their way to clients, and their acknowledgements |
-//! | `connections` | connects, takeovers, disconnects, and the expiry of sessions |
-//! | `subscriptions` | subscriptions, also shared ones |
+//! | `delivery` | delivers messages to clients, and handles their acknowledgements |
+//! | `connections` | connects, takeovers, disconnects, and session expiry |
+//! | `subscriptions` | subscriptions, including shared ones |
 //! | `wills` | wills |
 //! | `publish` | stores a published message |
 //! | `federation` | messages for the session stores of other JetStreams |
-//! | `core` | owns the state below, which the modules above work on |
+//! | `core` | owns the state below, on which the modules above operate |
 //! | `retained` | retained messages |
-//! | `messages` | the users of each message, its expiry and its removal |
+//! | `messages` | the reference count, expiry and removal of each message |
 //! | `agents` | the channels to the agents, their leases and barriers |
-//! | `sessions` | the state of each client id, and the table of all |
-//! | `owned_topics` | the topics that this store has |
-//! | `nats_outbox`, `call_context` | the messages that leave; the log and limits of a call |
-//! | `failures` | refused and dropped work, for the monitor |
-//! | `store_protocol` | the bytes of channels and of the log |
+//! | `sessions` | the state of each client id, and the session table |
+//! | `owned_topics` | the topics that this store owns |
+//! | `nats_outbox`, `call_context` | outgoing messages; the log and limits of a call |
+//! | `failures` | rejections and drops, for the monitor |
+//! | `store_protocol` | the wire format of channels and of the log |
 //!
 //! The other parts of MQTT
 //!
@@ -41,7 +42,7 @@
 //! | `shards::session::client::mqtt` | devices and their agent | they are sessions of a shard |
 //! | `migration::nats_mqtt` | nats-server's MQTT streams | only an import or export needs them |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![forbid(unsafe_code)]
 
 mod agents;

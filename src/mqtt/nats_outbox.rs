@@ -1,7 +1,8 @@
-//! The NATS messages that a session store publishes, and its lines for the server's log. *Hot
-//! path.*
+//! Buffers the NATS messages that a session store publishes, and its lines for the server's log.
+//! *Hot path.*
 //!
-//! Invariant: a message leaves only when the log is durable up to the end of its call.
+//! Invariant: a message is sent only once the log is durable up to the end of the call that
+//! produced it.
 
 use crate::call_context::{Io, fits};
 use crate::failures::StoreFailure;
@@ -14,22 +15,22 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-/// The fields of a [`Part`] take less, beside its bytes.
+/// Upper bound on the size of a [`Part`] without its data.
 const PART_HEAD_BYTES: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Output {
-    /// The messages of the present call, each a reply subject and a [`Content`].
+    /// The messages of the current call, each serialized as a reply subject and a [`Content`].
     published: Vec<u8>,
-    /// Each is the rest of a sentence about the stream.
+    /// Log lines, each worded to follow the stream's name.
     warnings: Vec<String>,
-    /// Such lines that tell of no trouble.
+    /// Informational log lines, worded like `warnings`.
     pub(crate) notices: VecDeque<String>,
     pub(crate) failures: Failures,
 }
 
 impl Output {
-    /// Gives the messages to the stream. The log must have the notes of this call.
+    /// Passes the messages to the stream. This call's notes must already be in the log.
     #[inline]
     pub(crate) fn flush(&mut self, io: &mut Io<'_>) {
         let mut published = &std::mem::take(&mut self.published)[..];
@@ -52,7 +53,7 @@ impl Output {
         warning.or_else(|| self.notices.pop_front().map(StreamEffect::Inform))
     }
 
-    /// Publishes a message when all changes of the present call are durable.
+    /// Publishes a message once all changes of the current call are durable.
     pub(crate) fn publish(&mut self, subject: &[u8], headers: &[u8], payload: &[u8]) {
         let content = Content {
             subject,
@@ -67,8 +68,8 @@ impl Output {
         content.write(&mut self.published);
     }
 
-    /// Publishes a refused message. With the bare headers of QoS 1 or 2, it would count as stored
-    /// by a nats-server, and persistent sessions would wait for its copy.
+    /// Publishes a message that the store rejected. With plain QoS 1 or 2 headers, it would appear
+    /// to have been stored by a nats-server, and persistent sessions would wait for its copy.
     pub(crate) fn publish_unstored(&mut self, content: Content<'_>, io: &Io<'_>) {
         let seems_stored = Envelope::read(content.headers).store_id != 0;
         let marked = seems_stored

@@ -1,13 +1,15 @@
-//! The part of an account's topics that one session store has, and whether it serves them.
+//! The partition of an account's topics that one session store owns, and whether the store is
+//! serving it.
 //!
-//! | its index, and its [`PartitionState`] | the store |
+//! | the store's index, given its [`PartitionState`] | the store |
 //! |---|---|
-//! | below `count`, which is the `target` | serves |
-//! | below `count`, which is below the `target` | pauses, and transfers to the new stores |
-//! | from `count` on, and below the `target` | receives |
-//! | from the `target` on | waits for a plan |
+//! | `index < count == target` | serves |
+//! | `index < count < target` | pauses, and transfers to the new stores |
+//! | `count <= index < target` | receives |
+//! | `target <= index` | waits for a plan |
 //!
-//! Invariant: within a family, `target` and `count` only rise, and `count` never passes `target`.
+//! Invariant: within a family, `target` and `count` only increase, and `count` never exceeds
+//! `target`.
 
 use crate::call_context::SECOND;
 use crate::store_protocol::layout::store_among;
@@ -20,14 +22,14 @@ use trunkline_log::{Log, SavedState};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope;
 
-/// Begins the state with the [`PartitionState`]. No note of a session has this kind.
+/// The tag byte of the saved [`PartitionState`]. No session note uses this tag.
 const PARTITION_KIND: u8 = 0xff;
 
 #[derive(Debug)]
 pub(crate) struct Partition {
     pub(crate) index: u8,
     pub(crate) state: PartitionState,
-    /// The id of the account's session stores. It is the same after a restart and on each replica,
+    /// The id shared by the account's session stores. It is stable across restarts and replicas,
     /// and never 0.
     pub(crate) id: u64,
 }
@@ -47,7 +49,7 @@ impl PartitionState {
 }
 
 impl Partition {
-    /// `created` is the time of the stream.
+    /// `created` is the stream's creation time.
     pub(crate) fn new(index: u8, log: &Log, created: u64) -> Partition {
         let alone = PartitionState {
             family: created,
@@ -86,7 +88,7 @@ impl Partition {
         self.layout().store_of(subject) == self.index
     }
 
-    /// The store that has a topic when the present spreading is over.
+    /// The store that will own a topic once the current spreading completes.
     pub(crate) fn next_owner_of(&self, subject: &[u8]) -> u8 {
         store_among(self.state.target, subject)
     }
@@ -106,12 +108,14 @@ impl Partition {
         envelope::site_of(self.id) != 0
     }
 
-    /// The stores of an account have one id, and other JetStreams tell them apart by this one.
+    /// The id by which other JetStreams distinguish this store. `id` is shared by the account's
+    /// stores.
     pub(crate) fn peer_id(&self) -> u64 {
         self.id + u64::from(self.index)
     }
 
-    /// All stores of an account have the id of the first, so devices know their messages by it.
+    /// Adopts the first store's id. All stores of an account share it, so devices can recognize
+    /// their messages.
     pub(crate) fn adopt_id(&mut self) {
         let own = self.state.family % SECOND + 1;
         self.id = self.id & !u64::from(u32::MAX) | own;
@@ -126,7 +130,7 @@ impl Partition {
         Addressees(found.map_or(&[], |(_, value)| value))
     }
 
-    /// Whether a retained message with this subject in the log is at another store by now.
+    /// Whether the retained message with this log subject now belongs to another store.
     pub(crate) fn has_transferred(&self, name: &[u8]) -> bool {
         (name.strip_prefix(RETAINED)).is_some_and(|subject| !self.owns(subject))
     }

@@ -1,4 +1,4 @@
-//! Stores a published message: as a retained one, and in the queues of sessions. *Hot path.*
+//! Stores a published message, as a retained message and in the queues of sessions. *Hot path.*
 
 use crate::call_context::{Io, fits};
 use crate::core::Core;
@@ -17,7 +17,7 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::{Reason, envelope, sparkplug};
 use trunkline_protocols::protocol::reply::no_responders_headers;
 
-/// The answers to a NATS client whose message is refused.
+/// Error responses for a NATS client whose message is rejected.
 const NO_ROOM: &str =
     r#"{"error":{"code":503,"err_code":10023,"description":"insufficient resources"}}"#;
 
@@ -26,7 +26,7 @@ const TOO_LARGE: &str = concat!(
     r#""description":"message size exceeds maximum allowed"}}"#
 );
 
-/// Stores a message of a client. `id`: see [`crate::records::Request::Publish`].
+/// Stores an MQTT client's message. For `id`, see [`crate::records::Request::Publish`].
 #[inline]
 pub(crate) fn publish(
     core: &mut Core,
@@ -51,8 +51,8 @@ pub(crate) fn publish(
     reason
 }
 
-/// Stores and publishes a will, or the message of a NATS client. That keeps its reply subject,
-/// so streams and services answer for themselves. The session store answers only for what it
+/// Stores and publishes a will, or a NATS client's message. The message keeps its reply subject, so
+/// streams and services respond themselves. The session store responds only for messages that it
 /// stores.
 pub(crate) fn inject(
     core: &mut Core,
@@ -67,7 +67,7 @@ pub(crate) fn inject(
         .then(|| envelope::stored_by(content.headers, core.partition.id, content.subject))
         .map(|block| {
             if headers::has(&block, GROUPS) {
-                // Only a session store says whom a message is for.
+                // Only a session store may set a message's addressees.
                 headers::with(&block, GROUPS, b"")
             } else {
                 block
@@ -89,7 +89,8 @@ pub(crate) fn inject(
         }
     };
     if !refusal.is_empty() {
-        // A message whose sender cannot be told still reaches those who are there.
+        // Without a reply subject, the sender cannot be notified, so still deliver to online
+        // subscribers.
         return match reply {
             b"" => core.output.publish_unstored(content, io),
             _ => core.output.publish(reply, b"", refusal.as_bytes()),
@@ -111,7 +112,7 @@ pub(crate) fn inject(
     }
 }
 
-/// Stores a retained message of QoS 0 for which no connection awaits an answer.
+/// Stores a retained QoS 0 message, for which no connection awaits a response.
 pub(crate) fn store_unanswered(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) {
     if store(core, content, io) == Reason::SUCCESS {
         copy_to_peers(core, content, io);
@@ -188,7 +189,7 @@ pub(crate) fn store(core: &mut Core, content: Content<'_>, io: &mut Io<'_>) -> R
     Reason::SUCCESS
 }
 
-/// An agent's reply subject, unless it would break the line of its message.
+/// Sanitizes an agent's reply subject. White space would corrupt the protocol line.
 fn as_reply(reply: &[u8]) -> &[u8] {
     if has_white_space(reply) { b"" } else { reply }
 }

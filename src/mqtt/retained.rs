@@ -1,13 +1,13 @@
 //! Retained messages (MQTT 5 §3.3.1.3). *Hot path* of such messages.
 //!
-//! A request that has waited in an agent names the time of day at which it was made, so that it
-//! does not replace a later message. The log has the time of any other retained message. The times
-//! of late messages and of deletions are only in memory.
+//! A request that was delayed in an agent carries the wall-clock time at which it was made, so that
+//! it does not replace a later message. The log has the time of every other retained message. The
+//! times of late messages and of deletions are kept only in memory.
 //!
 //! Invariants
-//! - Of the retained messages of a subject, only the last one counts. An empty one means none. So
-//!   a crash before the removal of the others brings nothing back.
-//! - A message whose sender gets an acknowledgement never yields to another one.
+//! - Only a subject's last retained message counts, and an empty one means none. A crash before the
+//!   older ones are removed therefore resurrects nothing.
+//! - A message whose sender gets an acknowledgement never yields to a later one.
 
 use crate::call_context::{Io, SECOND};
 use crate::messages::{Messages, Removal};
@@ -19,32 +19,33 @@ use trunkline_base::keyed::Keyed;
 use trunkline_log::{Sequence, SubjectState};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-/// The times of at least so many topics are kept, and of at most twice as many.
+/// Size of one generation of `times`. Between one and two generations of topics are remembered.
 const TOPICS_KEPT: usize = 1 << 15;
 
-/// A request that has waited for the session store.
+/// A request that was delayed while waiting for the session store.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Late {
-    /// Nanoseconds since the Unix epoch, by the clock of its server.
+    /// Nanoseconds since the Unix epoch, by the clock of the requesting server.
     made_at: u64,
-    /// Whether a later retained message stays.
+    /// Whether a later retained message takes precedence over this request.
     yields: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Retained {
     hasher: Keyed,
-    /// Set while the session store follows such a request.
+    /// Set while the session store handles a late request.
     pub(crate) late: Option<Late>,
-    /// The messages before this one are from another store, so the log does not have their times.
+    /// Messages before this sequence were transferred from another store, so the log lacks their
+    /// original times.
     pub(crate) given_until: Sequence,
-    /// By the hash of a topic: the time of a change, and the end of the log after it. The first map
-    /// has the newer entries.
+    /// Keyed by topic hash: the time of the last change, and the log's next sequence after it. Two
+    /// generations, the newer first.
     times: [BTreeMap<u64, (u64, Sequence)>; 2],
 }
 
 impl Late {
-    /// For something that the session store does itself, and that counts as made at this time.
+    /// For an action of the session store itself that is backdated to `made_at`.
     pub(crate) fn at(made_at: u64) -> Late {
         Late {
             made_at,
@@ -67,7 +68,8 @@ impl Late {
                 made_at,
                 ..
             } => (made_at.0, is_published.0),
-            // Subscribers get these messages, and the will of a displaced connection, only now.
+            // These never yield: subscribers only now receive the message, or the will of a
+            // displaced connection.
             Request::Inject { made_at, .. } => (made_at.0, false),
             Request::Claim { alone_since, .. } => (alone_since.0, false),
             _ => return None,
@@ -112,14 +114,14 @@ impl Retained {
         }
     }
 
-    /// Whether the retained message of this subject has changed since the present request was made,
-    /// and stays as it is.
+    /// Whether the subject's retained message changed after the current request was made, and so
+    /// must not be replaced.
     #[inline]
     pub(crate) fn is_outdated(&self, subject: &[u8], io: &Io<'_>) -> bool {
         let Some(Late { made_at, .. }) = self.late.filter(|it| it.yields) else {
             return false;
         };
-        // After the clock has stepped back, the stored times prove nothing.
+        // If the clock has stepped backwards, the stored times cannot be trusted.
         if io.log.last_time() > io.time.wall.saturating_add(SECOND) {
             return false;
         }
@@ -136,7 +138,7 @@ impl Retained {
         }
     }
 
-    /// The retained message of this subject has just changed. Keeps the time unless the log has it.
+    /// Records when the subject's retained message changed, unless the log already has that time.
     #[inline]
     fn note_retained(&mut self, subject: &[u8], is_deletion: bool, io: &Io<'_>) {
         let at = match self.late {

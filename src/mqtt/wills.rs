@@ -1,11 +1,12 @@
 //! Wills (MQTT 5 §3.1.2.5). *Per connection.*
 //!
-//! A server that is cut off from the session store publishes wills itself. Such a *local* will
-//! counts as a message of another JetStream. So clean sessions take it from the router only, and
-//! persistent ones only from their queues, when the session store is back.
+//! A server that is partitioned from the session store publishes wills itself. Such a *local* will
+//! is treated as a message from another JetStream: clean sessions receive it only from the router,
+//! and persistent ones only from their queues, once the session store is reachable again.
 //!
-//! Invariant: a will is published once, unless its client has sent `DISCONNECT` or has come back
-//! within the delay. But a new leader does not know which clean sessions have just left.
+//! Invariant: a will is published exactly once, unless its client sent `DISCONNECT` or reconnected
+//! within the delay. The exception is that a new leader does not know which clean sessions have
+//! just left.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -26,29 +27,29 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties::Properties;
 use trunkline_protocols::protocol::mqtt::{Reason, envelope, sparkplug};
 
-/// A will of up to this size replaces a retained message although there is no room.
+/// A will up to this size may replace a retained message even when the store is full.
 const SMALL_WILL_BYTES_MAX: usize = 4 << 10;
-/// All such wills together may have this size, until there is room again.
+/// Total size of the wills admitted while the store is full. Reset once there is space again.
 const WILL_OVERDRAFT_BYTES_MAX: usize = 256 << 10;
-/// No session store has this id, or its site.
+/// A store id for local wills. No session store has this id or its site.
 const ELSEWHERE: u64 = u64::MAX - 1;
-/// The agents of a server that was cut off all come back within this time.
+/// Time allowed for all agents of a partitioned server to reconnect.
 const LEAVE_WAIT: Duration = Duration::from_secs(3);
 
 #[derive(Debug, Default)]
 pub(crate) struct Wills {
     pub(crate) settled: SettledWills,
     undecided: UndecidedWills,
-    /// Bytes of the wills that were retained without room, since there last was some.
+    /// Bytes of the wills retained since the store became full.
     overdraft_bytes: usize,
 }
 
-/// The connections whose wills were lately published or cancelled. A leave request can still come
-/// from one, after a takeover or again on a new channel.
+/// The connections whose wills were recently published or cancelled. Their leave requests can still
+/// arrive, after a takeover or resent on a new channel.
 #[derive(Debug, Default)]
 pub(crate) struct SettledWills {
     tokens: BTreeSet<u64>,
-    /// The tokens with the times of their insertion, the oldest first.
+    /// The tokens with their insertion times, oldest first.
     order: VecDeque<(u64, u64)>,
 }
 
@@ -70,11 +71,11 @@ impl SettledWills {
     }
 }
 
-/// The wills of connections that were taken over while their agents were out of reach. Only their
-/// leave requests tell whether they are cancelled, published or still due.
+/// The wills of connections that were taken over while their agents were unreachable. Only a leave
+/// request reveals whether such a will was cancelled, was published, or is still due.
 #[derive(Debug, Default)]
 struct UndecidedWills {
-    /// By token, each with the end of the log at the takeover.
+    /// Each will and the log's next sequence at the takeover, keyed by token.
     by_token: BTreeMap<u64, (Box<[u8]>, Sequence)>,
     deadlines: VecDeque<(Now, u64)>,
 }
@@ -95,7 +96,7 @@ impl Wills {
         (self.undecided.deadlines.front()).map_or(Now::NEVER, |(at, _)| *at)
     }
 
-    /// Whether the will of a connection was lately published or cancelled.
+    /// Whether a connection's will was recently published or cancelled.
     pub(crate) fn is_settled(&self, token: u64) -> bool {
         self.settled.tokens.contains(&token)
     }
@@ -118,17 +119,17 @@ impl Wills {
         }
     }
 
-    /// The device cannot send its will again, so the retained message that the will replaces must
-    /// go also without room.
+    /// Handles a will that the store rejected. The device cannot resend it, so the retained message
+    /// that it replaces must be removed even though the store is full.
     ///
-    /// A small will takes its place, unless too many have done so.
+    /// A small will is retained in its place, within the overdraft limit.
     fn retain_refused_will(&mut self, core: &mut Core, will: Content<'_>, io: &mut Io<'_>) {
         let envelope = Envelope::read(will.headers);
         if !envelope.is_retained || io.log.subject(&[RETAINED, will.subject].concat()).is_none() {
             return;
         }
         let headers = &*envelope::stored_by(will.headers, core.partition.id, will.subject);
-        // With QoS 0, other JetStreams get no copy for their queues. The will reaches them live.
+        // With QoS 0, other JetStreams get no copy for their queues. They receive the will live.
         let mut for_peers = headers::with(headers, envelope::QOS, b"0");
         let bytes = for_peers.len() + will.payload.len();
         let is_kept = bytes <= SMALL_WILL_BYTES_MAX.min(io.payload_max)
@@ -158,8 +159,8 @@ impl Wills {
         copy_to_peers(core, Content { headers, ..content }, io);
     }
 
-    /// Lets wills pass the limit again once the store has room. A few bytes do not count: a full
-    /// store has those left, too.
+    /// Resets the overdraft once the store has space again. A few free bytes do not count, because
+    /// a full store has those too.
     #[inline]
     pub(crate) fn review_overdraft(&mut self, io: &Io<'_>) {
         if io.room > SMALL_WILL_BYTES_MAX as u64 {
@@ -167,7 +168,7 @@ impl Wills {
         }
     }
 
-    /// Stores the local will of a connection, unless a later one has its client id.
+    /// Stores a connection's local will, unless a later connection owns its client id.
     pub(crate) fn take_local_will(
         &mut self,
         core: &mut Core,
@@ -182,8 +183,8 @@ impl Wills {
         if holder.is_none_or(|it| it == token) && self.settled.insert(token, io.time.wall) {
             self.store_local_will(core, will, io);
         } else if holder.is_none() && core.retained.late.is_some() {
-            // The session store has published it already, but perhaps before the device's last
-            // retained message has come.
+            // The session store has already published the will, but possibly before the device's
+            // last retained message arrived.
             let envelope = Envelope::read(will.headers);
             if envelope.is_retained {
                 let headers = &*headers_of_local_will(will, io.time.wall);
@@ -197,9 +198,9 @@ impl Wills {
         }
     }
 
-    /// A connection from a server that was cut off takes a session over. If that is clean and out
-    /// of reach too, it may have ended there, with a leave request that is still on another
-    /// channel.
+    /// Called when a connection from a partitioned server takes over a session. If the session is
+    /// clean and also unreachable, it may have ended on that server, with its leave request still
+    /// pending on another channel.
     pub(crate) fn expect_local_will(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         let session = &mut core.sessions[key];
         let agent = session.address.map(|(id, _)| &core.agents.by_id[&id]);
@@ -215,7 +216,7 @@ impl Wills {
         }
     }
 
-    /// Settles the will of this token, if it is undecided. `is_published` is `None` if it is
+    /// Settles this token's will, if it is undecided. `is_published` is `None` if the will was
     /// cancelled.
     pub(crate) fn decide_will(
         &mut self,
@@ -231,7 +232,7 @@ impl Wills {
         let will = Will::read(&mut &bytes[..])
             .expect("it was written here")
             .content;
-        // A message that the next connection has retained meanwhile is newer.
+        // A message that the next connection has retained since then is newer, and must stay.
         let retained = io.log.subject(&[RETAINED, will.subject].concat());
         let headers = &if retained.is_some_and(|(_, state)| state.last >= since) {
             headers::with(will.headers, "Nmqtt-Retain", b"0")
@@ -245,7 +246,7 @@ impl Wills {
         }
     }
 
-    /// Publishes one slice of the undecided wills whose leave requests have not come.
+    /// Publishes one slice of the undecided wills whose leave requests have timed out.
     #[inline]
     pub(crate) fn publish_late_wills(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
@@ -272,7 +273,7 @@ impl Wills {
         if store(core, Content { headers, ..will }, io) != Reason::SUCCESS {
             return self.retain_refused_will(core, will, io);
         }
-        // By its own id, this session store knows the copy when that comes back.
+        // Mark the copy with this store's id, so that it is recognized when it comes back.
         let headers = &*envelope::stored_by(headers, core.partition.id, will.subject);
         copy_to_peers(core, Content { headers, ..will }, io);
     }
@@ -292,7 +293,7 @@ impl Wills {
     }
 }
 
-/// The headers of a will that is published at this time of day.
+/// The headers of a will that is published at the wall-clock time `wall`.
 fn stamped_headers(will: Content<'_>, wall: u64) -> Cow<'_, [u8]> {
     if !sparkplug::is_death(will.subject) {
         return will.headers.into();

@@ -1,14 +1,16 @@
-//! A round trip to the agents before a scan for retained messages. *Per subscription.*
+//! A barrier: a round trip to the agents before a scan for retained messages. *Per subscription.*
 //!
-//! A shard gives a retained message to the subscribers that it knows, and then sends it to the
-//! session store. A subscription on another shard can fall between the two: it is too late for the
-//! router, and its scan is too early for the log. An agent that has passed a barrier knows the
+//! A shard routes a retained message to the subscribers that it knows, and then sends it to the
+//! session store. A subscription on another shard can race with that: it is too late for the
+//! router, and its scan is too early for the log. Once an agent has passed a barrier, it knows the
 //! subscription, and its earlier messages are stored.
 //!
-//! An agent takes part only if no link can lie between it and the store. Another server may learn
-//! of the subscription after the barrier, so there a subscription with QoS 1 or 2 gets a queue.
+//! An agent takes part only if no server link can lie between it and the store. Another server may
+//! learn of the subscription after the barrier, so in that case a QoS 1 or 2 subscription gets a
+//! queue.
 //!
-//! Invariant: one barrier is open at a time. All who come meanwhile share the next one.
+//! Invariant: at most one barrier is open at a time. All requests made in the meantime share the
+//! next one.
 
 use super::Agents;
 use crate::store_protocol::records::Briefing;
@@ -25,7 +27,7 @@ pub(crate) struct Barriers {
 }
 
 impl Barriers {
-    /// Follows [`crate::records::Request::PassBarrier`].
+    /// Handles [`crate::records::Request::PassBarrier`].
     pub(crate) fn pass(&mut self, agent: u64) {
         self.members.insert(agent);
         self.awaited.remove(&agent);
@@ -36,14 +38,16 @@ impl Barriers {
         self.awaited.remove(&agent);
     }
 
-    /// The barrier for a scan that begins now. One channel keeps its order without any.
+    /// Requests a barrier for a scan that starts now. Returns `None` if there is only one channel,
+    /// which is ordered anyway.
     pub(super) fn request(&mut self, agents: &Agents) -> Option<u64> {
         self.with_connections(agents).nth(1)?;
         self.wanted = self.opened + 1;
         Some(self.wanted)
     }
 
-    /// Opens the next barrier if it is time. Returns the last one that all have passed.
+    /// Opens the next barrier if one is wanted and none is open. Returns the last one that all have
+    /// passed.
     pub(super) fn advance(&mut self, agents: &mut Agents) -> u64 {
         if self.awaited.is_empty() && self.opened < self.wanted {
             self.opened += 1;
@@ -55,7 +59,7 @@ impl Barriers {
         self.opened - u64::from(!self.awaited.is_empty())
     }
 
-    /// Any other member may have ended without a word.
+    /// The members that have connections. Any other member may have exited silently.
     fn with_connections(&self, agents: &Agents) -> impl Iterator<Item = u64> {
         let members = self.members.iter().copied();
         members.filter(|id| !agents.by_id[id].sessions.is_empty())

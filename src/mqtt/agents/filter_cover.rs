@@ -1,30 +1,32 @@
-//! A bounded set of patterns that matches all that a larger set matches. *Per subscription.*
+//! A bounded set of patterns that over-approximates a larger set. *Per subscription.*
 //!
-//! The first patterns are kept as they are. Further ones get wildcards where they differ much, so a
-//! million times `dev.<id>.cmd` ends as `dev.*.cmd`, which still leaves `dev.<id>.state` out.
+//! The first patterns are kept exactly. Further patterns get wildcards at the tokens that vary
+//! most, so a million patterns `dev.<id>.cmd` collapse to `dev.*.cmd`, which still excludes
+//! `dev.<id>.state`.
 //!
-//! Invariant: each subject of a pattern that was added, and not removed, matches the cover.
+//! Invariant: the cover matches every subject of every pattern that was added and not removed.
 
 use crate::sessions::Text;
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::subject::tokens;
 
-/// The limits of the exact patterns and of the coarse ones. A token weighs 1, and so do 32 bytes.
+/// Total weight limits for exact and for coarse patterns. Each token weighs 1, and so does each 32
+/// bytes.
 const EXACT_WEIGHT_MAX: usize = 4096;
 const COARSE_WEIGHT_MAX: usize = 512;
 const BYTES_OF_WEIGHT: usize = 32;
-/// Behind one prefix, coarse patterns have so many different tokens, and then `*`.
+/// Maximum number of distinct tokens after one coarse prefix. Further tokens become `*`.
 const BRANCHES_MAX: u8 = 8;
 
 #[derive(Debug, Default)]
 pub(super) struct FilterCover {
-    /// How often each was added.
+    /// The exact patterns, with reference counts.
     exact: BTreeMap<Text, u64>,
     exact_weight: usize,
-    /// They stay until the last pattern that they stand for is removed.
+    /// The coarse patterns. All are kept until the last pattern that any of them covers is removed.
     coarse: BTreeSet<Text>,
     coarse_users: u64,
-    /// The prefixes of the coarse patterns, each with the count of the tokens that follow it.
+    /// The prefixes of the coarse patterns, each with the number of distinct tokens that follow it.
     branches: BTreeMap<Text, u8>,
     coarse_weight: usize,
 }
@@ -34,12 +36,12 @@ fn weight_of(pattern: &[u8]) -> usize {
 }
 
 impl FilterCover {
-    /// A pattern comes twice if it is both an exact and a coarse one.
+    /// Iterates over the cover. A pattern that is both exact and coarse appears twice.
     pub(super) fn patterns(&self) -> impl Iterator<Item = &[u8]> {
         self.exact.keys().chain(&self.coarse).map(|it| &**it)
     }
 
-    /// Returns the pattern by which the cover has grown.
+    /// Adds a pattern. If the cover grew, returns the pattern that it gained.
     pub(super) fn add(&mut self, pattern: &[u8]) -> Option<Text> {
         if let Some(count) = self.exact.get_mut(pattern) {
             *count += 1;
@@ -54,7 +56,7 @@ impl FilterCover {
         self.coarse.insert(coarse.clone()).then_some(coarse)
     }
 
-    /// Takes back one [`FilterCover::add`]. Returns the patterns that the cover has lost.
+    /// Undoes one [`FilterCover::add`]. Returns the patterns that left the cover.
     pub(super) fn remove(&mut self, pattern: &[u8]) -> Vec<Text> {
         if let Some(count) = self.exact.get_mut(pattern) {
             *count -= 1;

@@ -1,12 +1,13 @@
-//! The session store tells its agents which filters have queues, and grants them leases, with which
-//! they acknowledge all other messages themselves. *Per subscription.*
+//! Leases for agents. The session store informs its agents which filters have queues, and grants
+//! them leases under which they acknowledge all other messages themselves. *Per subscription.*
 //!
 //! Invariants
-//! - A subscription with a queue is answered only when each agent has confirmed its filter, or has
-//!   no lease any more. That includes the leases of an earlier run, which this one does not know.
-//! - An agent gets a lease only behind the filters, and then each change until its channel ends.
-//! - Nothing is delivered to a connection, and none of its later requests is answered, while such
-//!   an answer waits. A subscription that awaits a barrier is kept back in the same way.
+//! - A subscription with a queue is acknowledged only once every agent has confirmed its filter or
+//!   lost its lease. That includes leases granted by an earlier run of the store, which this run
+//!   does not know.
+//! - An agent receives the filters before its lease, and then every change until its channel ends.
+//! - While such a response is held back, nothing is delivered to the connection, and none of its
+//!   later requests is answered. A subscription that awaits a barrier is held back in the same way.
 
 use super::Agents;
 use super::barrier::Barriers;
@@ -22,48 +23,50 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// Among several servers, a stream grants no lease while it is younger. So a session store that
-/// starts in this time has no earlier leases to wait for.
+/// With several servers, no lease is granted while the stream is younger than this. A session store
+/// that starts within this time therefore has no earlier leases to wait for.
 const YOUNG_AGE: u64 = SECOND;
-/// Other JetStreams get all copies for this long after they were last seen. Their link may return.
+/// How long other JetStreams keep getting all copies after they were last seen, in case their link
+/// returns.
 const PEERS_KEPT_FOR: Duration = Duration::from_secs(60);
-/// An agent that is so far behind gets no further changes, and all filters with its next lease.
+/// Backlog limit for an agent. Beyond it, the agent gets no incremental changes, and receives all
+/// filters with its next lease.
 const BEHIND_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug, Default)]
 pub(crate) struct Leases {
-    /// The filters of clean sessions, and those of persistent ones.
+    /// The filters of clean sessions (index 0) and of persistent sessions (index 1).
     covers: [FilterCover; 2],
-    /// Counts the additions to the covers.
+    /// Incremented on each addition to the covers.
     version: u64,
-    /// Names this run of the session store.
+    /// Identifies this run of the session store.
     pub(crate) witness: u64,
-    /// When the stream was created, since the Unix epoch.
+    /// The stream's creation time, in nanoseconds since the Unix epoch.
     created: u64,
     holders: BTreeMap<u64, Holder>,
-    /// When the leases of an earlier run are over.
+    /// When the leases of an earlier run will have expired.
     inherited_until: Now,
-    /// Until when all messages are needed for other JetStreams.
+    /// Until when other JetStreams need all messages.
     peers_until: Option<Now>,
     pub(crate) barriers: Barriers,
     waiting: BTreeMap<Key, Waiting>,
-    /// When the first lease ends for which an answer waits.
+    /// The earliest expiry of a lease that a held-back response waits for.
     review_at: Option<Now>,
 }
 
-/// An agent that has asked for the filters. It stays beyond its channel while its lease runs.
+/// An agent that has requested the filters. The entry outlives its channel until the lease expires.
 #[derive(Debug, Default)]
 struct Holder {
     until: Now,
     confirmed: u64,
-    /// The version at its last grant on this channel. It must confirm that for the next one, so an
-    /// agent behind a backlog delays no answer for more than two leases.
+    /// The version at the last grant on this channel. The agent must confirm it to get the next
+    /// grant, so a backlogged agent delays a response by at most two leases.
     owed: u64,
-    /// Whether it has got the filters on its present channel, and all changes since.
+    /// Whether the agent has received the filters on its current channel, and all changes since.
     is_briefed: bool,
 }
 
-/// The answers to a connection that wait until all holders have this version, and this barrier is
+/// A connection's responses, held back until all holders have confirmed `version` and `barrier` is
 /// passed.
 #[derive(Debug, Default)]
 struct Waiting {
@@ -85,7 +88,8 @@ impl Leases {
         self.review_at.unwrap_or(Now::NEVER)
     }
 
-    /// Keeps an answer back if an earlier one of its connection waits. Returns whether it does.
+    /// Holds a response back if an earlier one for the same connection is held. Returns whether it
+    /// did.
     #[inline]
     pub(crate) fn keeps_back(&mut self, key: Key, reason: Reason) -> bool {
         let waiting = self.waiting.get_mut(&key);
@@ -113,7 +117,7 @@ impl Leases {
         self.holders.retain(|_, it| it.is_briefed || it.until > now);
     }
 
-    /// The answers that need not wait any more, by connection.
+    /// Takes the responses that can now be sent, grouped by connection.
     #[inline]
     pub(crate) fn take_confirmed(
         &mut self,
@@ -148,22 +152,24 @@ impl Leases {
         wall.saturating_sub(self.created) < YOUNG_AGE
     }
 
-    /// The version that all agents with a lease have. `None` while unknown agents may have one.
+    /// The version that all lease holders have confirmed. `None` while unknown agents may hold a
+    /// lease.
     fn confirmed(&self, now: Now) -> Option<u64> {
         let running = self.holders.values().filter(|it| it.until > now);
         let lowest = running.map(|it| it.confirmed).min();
         (self.inherited_until <= now).then(|| lowest.unwrap_or(self.version))
     }
 
-    /// The start is over. Agents on other servers may still have leases of an earlier run.
+    /// Called after startup, when agents on other servers may still hold leases from an earlier
+    /// run.
     pub(crate) fn inherit(&mut self, partition: &Partition, io: &Io<'_>) {
         if partition.index == 0 && partition.has_peers() && !self.is_young(io.time.wall) {
             self.inherited_until = io.time.now.after(LEASE);
         }
     }
 
-    /// Notes whether the session stores of other JetStreams listen for copies. Their filters are
-    /// unknown, so they need all messages.
+    /// Records whether the session stores of other JetStreams are subscribed to copies. Their
+    /// filters are unknown, so they need all messages.
     pub(crate) fn note_peers(&mut self, agents: &mut Agents, are_listening: bool, io: &Io<'_>) {
         let now = io.time.now;
         let before = self.peers_until;
@@ -226,7 +232,7 @@ impl Leases {
         self.holders = holders;
     }
 
-    /// Follows [`crate::records::Request::Renew`].
+    /// Handles [`crate::records::Request::Renew`].
     pub(crate) fn renew(
         &mut self,
         agents: &mut Agents,
@@ -268,7 +274,7 @@ impl Leases {
         }
     }
 
-    /// Keeps the next answers to a connection back until all agents know the present filters.
+    /// Holds back a connection's next responses until all agents know the current filters.
     pub(crate) fn await_agents(&mut self, key: Key, io: &Io<'_>) {
         io.log.meter.count(self.holders.len());
         if self.confirmed(io.time.now) < Some(self.version) {
@@ -276,7 +282,8 @@ impl Leases {
         }
     }
 
-    /// Keeps them back until the messages that other shards have routed so far are stored.
+    /// Holds back a connection's next responses until the messages that other shards have routed so
+    /// far are stored.
     pub(crate) fn await_barrier(&mut self, agents: &Agents, key: Key) {
         if let Some(barrier) = self.barriers.request(agents) {
             self.waiting.entry(key).or_default().barrier = barrier;

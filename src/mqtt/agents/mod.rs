@@ -1,6 +1,6 @@
-//! The session store's ends of the channels to its agents. *Hot path.*
+//! The session store's side of the channels to its agents. *Hot path.*
 //!
-//! Invariant: an agent lists exactly the sessions whose addresses name it.
+//! Invariant: an agent lists exactly the sessions whose address refers to it.
 
 mod barrier;
 mod filter_cover;
@@ -17,17 +17,19 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::MESSAGE_BYTES_MAX;
 
-/// An agent counts as lost after this silence. With connections, it sends a frame each second.
+/// An agent is considered lost after this much silence. While it has connections, it sends a frame
+/// every second.
 pub(crate) const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// An agent with more unread bytes is dropped. It may exceed its credit by one message only.
+/// An agent with more unread bytes than this is dropped. It may exceed its credit by only one
+/// message.
 const UNREAD_BYTES_MAX: u64 = 2 * MESSAGE_BYTES_MAX as u64;
 
 #[derive(Debug)]
 pub(crate) struct Agents {
     pub(crate) by_id: BTreeMap<u64, Agent>,
-    /// The agents for which there is something to send.
+    /// The agents with pending output.
     pub(crate) with_output: BTreeSet<u64>,
-    /// When silent agents are looked for.
+    /// When to next check for silent agents.
     pub(crate) review_at: Now,
 }
 
@@ -38,9 +40,10 @@ pub(crate) struct Agent {
     pub(crate) has_input: bool,
     owes_frame: bool,
     is_welcomed: bool,
-    /// The last answer, while equal ones may follow: handle, reason and count.
+    /// The last response as handle, reason and count, buffered so that identical ones can be
+    /// coalesced.
     answer: Option<(u64, u8, u32)>,
-    /// The sessions of its connections.
+    /// The sessions of this agent's connections.
     pub(crate) sessions: BTreeSet<Key>,
     /// The sessions that wait for credit on this channel.
     pub(crate) waiting: BTreeSet<Key>,
@@ -95,8 +98,8 @@ impl Agents {
         self.review_at = self.review_at.min(now.after(SILENCE_MAX));
     }
 
-    /// Takes a frame of an open channel. Returns the sessions that have credit again, or `None` if
-    /// the channel must end.
+    /// Handles a frame on an open channel. Returns the sessions that have credit again, or `None`
+    /// if the channel must be closed.
     pub(crate) fn receive(
         &mut self,
         frame: &Frame<'_>,
@@ -112,9 +115,9 @@ impl Agents {
         }
         agent.heard_at = now;
         agent.has_input = true;
-        // On a narrow link, the beats are behind the frames of a long record.
+        // On a slow link, heartbeats queue up behind the frames of a long record.
         agent.owes_frame |= frame.kind != Kind::Data || frame.is_large();
-        // The answer to `Open` has no bytes, so that its loss costs the agent nothing.
+        // The reply to `Open` carries no data, so that losing it costs the agent nothing.
         if frame.kind != Kind::Open && !std::mem::replace(&mut agent.is_welcomed, true) {
             agent.channel.push(welcome);
         }
@@ -126,7 +129,8 @@ impl Agents {
         })
     }
 
-    /// Answers a request of a connection. Equal answers in a row become one record.
+    /// Responds to a connection's request. Consecutive identical responses are coalesced into one
+    /// record.
     #[inline]
     pub(crate) fn answer(&mut self, id: u64, handle: u64, reason: u8) {
         let agent = self
@@ -159,7 +163,7 @@ impl Agents {
         self.with_output.insert(id);
     }
 
-    /// Sends the frames of this call.
+    /// Sends the frames produced during this call.
     pub(crate) fn flush(&mut self, io: &mut Io<'_>) {
         let agents = &mut self.by_id;
         self.with_output.retain(|id| {
@@ -180,7 +184,7 @@ impl Agents {
         let Self {
             by_id: own_by_id,
             with_output,
-            // These have no rule here.
+            // No invariants to check.
             review_at: _,
         } = self;
         let addressed = sessions

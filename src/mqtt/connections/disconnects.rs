@@ -1,5 +1,4 @@
-//! Connections that leave or are lost, and the expiry of their sessions (MQTT 5 §3.1.2.11.2). *Per
-//! connection.*
+//! Handles closed and lost connections, and session expiry (MQTT 5 §3.1.2.11.2). *Per connection.*
 
 use super::Connections;
 use crate::agents::{SILENCE_MAX, send_reset};
@@ -26,7 +25,7 @@ impl Connections {
             return;
         }
         let Some(key) = core.sessions.with_id(id) else {
-            // The connection may be older than this session store.
+            // The connection may predate this session store.
             if let Some(will) = will.filter(|_| self.wills.settled.insert(token, io.time.wall)) {
                 self.wills.publish_will(core, will.content, io);
             }
@@ -43,7 +42,7 @@ impl Connections {
         }
     }
 
-    /// Lets a session go on without its connection, or ends it if it is not persistent.
+    /// Takes a session offline, or ends it if it is not persistent.
     fn release(
         &mut self,
         core: &mut Core,
@@ -76,9 +75,11 @@ impl Connections {
         self.review_left(core, key, io);
     }
 
-    /// Does what is due for a session that is not held, and plans the rest.
+    /// Publishes an offline session's will or expires the session, if due, and schedules what
+    /// remains.
     fn review_left(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
-        // After a step backwards, its delays begin anew, and do not grow by the step.
+        // If the clock has stepped backwards, restart the delays rather than extend them by the
+        // step.
         if let Some(durable) = &mut core.sessions[key].durable {
             durable.left_at = durable.left_at.min(io.time.wall.max(1));
         }
@@ -93,7 +94,7 @@ impl Connections {
         core.sessions.plan_end(key, io.time);
     }
 
-    /// Ends a session for good. A will that it still has is published.
+    /// Ends a session permanently, and publishes any pending will.
     pub(crate) fn end(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         self.detach(core, key);
         core.sessions.return_shared(key, true);
@@ -102,7 +103,7 @@ impl Connections {
         core.remove_session(key, io);
     }
 
-    /// Forgets the connection of a session, and what was for that connection only.
+    /// Detaches a session from its connection, and drops the per-connection state.
     pub(super) fn detach(&mut self, core: &mut Core, key: Key) {
         core.sessions.set_due(key, None);
         self.subscriptions.unqueued.remove_all_of(key);
@@ -128,7 +129,7 @@ impl Connections {
             .set_due(key, Some(time.now.nanos() + RENEWAL_WAIT));
     }
 
-    /// Plans the next step of a session, when the store begins to serve.
+    /// Schedules a session's next timer when the store starts serving.
     pub(crate) fn plan_without_connection(&mut self, core: &mut Core, key: Key, time: Moment) {
         match &core.sessions[key] {
             session if session.as_group().is_some() => core.sessions.wake(key),
@@ -137,7 +138,7 @@ impl Connections {
         }
     }
 
-    /// Does one slice of what sessions have planned.
+    /// Runs one slice of the sessions' due timers.
     pub(crate) fn run_due(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(key) = core.sessions.first_due(io.time.now) {
@@ -155,8 +156,9 @@ impl Connections {
                 let terms = session.terms;
                 let will = session.will.clone();
                 let will = will.as_deref().and_then(|mut bytes| Will::read(&mut bytes));
-                // The device may have gone on at a server that is cut off. Its later messages
-                // count, also from the time that it has taken to notice the silence.
+                // The device may have reconnected to a partitioned server. Backdate the will so
+                // that the device's later messages win, including those sent while the silence went
+                // undetected.
                 let waited = RENEWAL_WAIT + 2 * SILENCE_MAX.as_secs() * SECOND;
                 core.retained.late = Some(Late::at(io.time.wall.saturating_sub(waited)));
                 self.release(core, key, terms, will, io);
@@ -185,7 +187,7 @@ impl Connections {
         };
     }
 
-    /// Ends all channels, and tells their agents.
+    /// Resets all channels, and notifies their agents.
     pub(crate) fn lose_all_agents(&mut self, core: &mut Core, io: &mut Io<'_>) {
         while let Some((&id, agent)) = core.agents.by_id.first_key_value() {
             send_reset(id, agent.channel.generation, io);
@@ -193,7 +195,7 @@ impl Connections {
         }
     }
 
-    /// Forgets an agent whose channel has ended. Its connections may claim their sessions again.
+    /// Removes an agent whose channel has ended. Its connections may claim their sessions again.
     pub(crate) fn lose_agent(&mut self, core: &mut Core, id: u64, io: &mut Io<'_>) {
         self.takeovers.forget_agent(id);
         core.leases.forget_channel(id);

@@ -1,4 +1,4 @@
-//! Decides which connection holds a client id, and begins or resumes its session (MQTT 5 §3.1.4).
+//! Decides which connection owns a client id, and starts or resumes its session (MQTT 5 §3.1.4).
 //! *Per connection.*
 //!
 //! ```text
@@ -9,16 +9,16 @@
 //!   └── expiry ────── offline ◄───────────────────────────┘
 //! ```
 //!
-//! A clean session expires at once. An offline session publishes its will after the will's delay.
+//! A clean session expires immediately. An offline session publishes its will after the will delay.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `disconnects` | connections that leave or are lost, and the expiry of sessions |
-//! | `pending_takeovers` | claims that wait for the end of the old connection |
-//! | `session_epochs` | the order of claims, for a session in several stores |
-//! | `spreading_backlog` | sessions that have messages from before the last spreading |
+//! | `disconnects` | closed and lost connections, and session expiry |
+//! | `pending_takeovers` | claims that wait for the old connection to end |
+//! | `session_epochs` | orders the claims of a session that spans several stores |
+//! | `spreading_backlog` | sessions with messages from before the last spreading |
 //!
-//! Invariant: only the connection that holds a session acts in it.
+//! Invariant: only the connection that owns a session can act on it.
 
 mod disconnects;
 mod pending_takeovers;
@@ -48,20 +48,20 @@ pub(crate) struct Connections {
     pub(crate) subscriptions: Subscriptions,
 }
 
-/// How a claim has come.
+/// How a claim arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Arrival {
-    /// It may be answered later (`pending_takeovers`).
+    /// A fresh claim, which may be deferred (`pending_takeovers`).
     New,
-    /// It has waited already.
+    /// A claim that has already been deferred.
     Deferred,
-    /// A server that was cut off has accepted its connection at this time. Requests may follow it,
-    /// so it cannot wait.
+    /// A partitioned server accepted the connection at this time. Requests may follow the claim, so
+    /// it cannot be deferred.
     Late(u64),
 }
 
 impl Connections {
-    /// Grants or refuses a claim. A further store gets the first one's grant as `join`.
+    /// Grants or rejects a claim. An additional store receives the first store's grant as `join`.
     pub(crate) fn claim(
         &mut self,
         core: &mut Core,
@@ -85,12 +85,12 @@ impl Connections {
             _ if claim.is_renewal => (0, false),
             _ => (io.time.wall, false),
         };
-        // Its dismissal may have been lost with a channel.
+        // The connection's dismissal may have been lost with a channel.
         let is_displaced = claim.is_renewal && (known.is_some() || is_persistent)
             || is_late && known.is_some_and(|key| core.sessions[key].stamp.claimed_at > claimed_at)
             || self.wills.is_settled(claim.token);
-        // The connection was taken for lost, and others have seen its will. Its device must connect
-        // again to tell them that it is back.
+        // The connection was presumed lost, and its will was published. The device must reconnect,
+        // so that it announces to other clients that it is back.
         let has_outlived_its_will = is_same
             && claim.will.is_some()
             && known.is_some_and(|key| {
@@ -100,7 +100,7 @@ impl Connections {
         let refusal = if claim.id.is_empty() || claim.id.contains(&0) {
             Some(Reason::INVALID_CLIENT_ID)
         } else if !is_same && is_displaced {
-            // Without a session, no other connection has the id: the stream may have been deleted.
+            // Without a session, this is not a takeover: the stream may have been deleted.
             Some(known.map_or(Reason::UNAVAILABLE, |_| Reason::TAKEN_OVER))
         } else if has_outlived_its_will {
             Some(Reason::UNAVAILABLE)
@@ -172,7 +172,7 @@ impl Connections {
             self.subscriptions
                 .set_subscriptions(core, key, join.subscriptions, io);
         }
-        // A connection claims again if its channel has ended before the answer.
+        // A connection repeats its claim if its channel ended before the response.
         let session = &mut core.sessions[key];
         session.is_new = known.is_none() || is_same && session.is_new && !claim.is_renewal;
         session.outbox_bytes_max = claim.outbox_bytes_max;
@@ -207,7 +207,7 @@ impl Connections {
         core.agents.send(agent, &granted);
     }
 
-    /// Answers the claim that waits for this client id, if there is one.
+    /// Processes the deferred claim for this client id, if any.
     fn finish_takeover(&mut self, core: &mut Core, id: &[u8], io: &mut Io<'_>) {
         if let Some(takeover) = self.takeovers.remove(id) {
             let join = takeover
@@ -225,7 +225,7 @@ impl Connections {
         }
     }
 
-    /// Answers one slice of the claims that have waited long enough.
+    /// Processes one slice of the deferred claims whose deadline has passed.
     pub(crate) fn finish_late_takeovers(&mut self, core: &mut Core, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some((at, id)) = self.takeovers.deadlines.first()
@@ -246,7 +246,7 @@ impl Connections {
             lag,
             wills,
             subscriptions,
-            // These have no rule here.
+            // No invariants to check.
             stamps: _,
         } = self;
         takeovers.check_invariants(&core.agents);

@@ -1,11 +1,13 @@
-//! Claims that wait until the connection which holds their session has ended. *Per connection.*
+//! Claims that are deferred until the connection that owns their session has ended. *Per
+//! connection.*
 //!
-//! A client may send `DISCONNECT` and connect again at once, on another shard or server. Its claim
-//! can then reach the session store before the leave request that cancels its will. So the session
-//! store dismisses a connection with a will first, and grants the claim when that connection has
+//! A client may send `DISCONNECT` and immediately reconnect on another shard or server. Its new
+//! claim can then overtake the leave request that cancels its will. The session store therefore
+//! first dismisses a connection that has a will, and grants the claim once that connection has
 //! left.
 //!
-//! Invariant: at most one claim waits for a client id, and its agent has the same channel still.
+//! Invariant: at most one claim is deferred per client id, and its agent still has the same
+//! channel.
 
 use crate::agents::Agents;
 use crate::core::Core;
@@ -16,13 +18,14 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// The server of the old connection may be gone. Its will is published after this time.
+/// How long a claim waits for the old connection, whose server may be gone. Its will is then
+/// published.
 const LEAVE_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Default)]
 pub(crate) struct Takeovers {
     by_id: BTreeMap<Box<[u8]>, Takeover>,
-    /// The client ids, by the ends of their waits.
+    /// The client ids, ordered by deadline.
     pub(super) deadlines: BTreeSet<(Now, Box<[u8]>)>,
 }
 
@@ -51,14 +54,14 @@ impl Takeovers {
         Some(takeover)
     }
 
-    /// Drops the claims of a channel that has ended. Their connections send them again.
+    /// Drops the claims of a channel that has ended. Their connections will resend them.
     pub(super) fn forget_agent(&mut self, agent: u64) {
         self.by_id.retain(|_, takeover| takeover.agent != agent);
         self.deadlines.retain(|(_, id)| self.by_id.contains_key(id));
     }
 
-    /// Makes a claim wait if another connection holds the session `key` with a will. Returns
-    /// whether it waits. It takes the place of a claim that waits already.
+    /// Defers a claim if another connection with a will owns the session `key`, replacing any claim
+    /// that is already deferred. Returns whether the claim was deferred.
     pub(super) fn defer(
         &mut self,
         core: &mut Core,
@@ -91,7 +94,7 @@ impl Takeovers {
         true
     }
 
-    /// Drops the waiting claim of a connection that has ended. Returns whether it had one.
+    /// Drops the deferred claim of a connection that has ended. Returns whether there was one.
     pub(super) fn withdraw_claim(&mut self, id: &[u8], token: u64) -> bool {
         let waiting = self.by_id.get(id);
         waiting.is_some_and(|it| it.claim().token == token) && self.remove(id).is_some()

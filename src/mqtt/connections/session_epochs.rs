@@ -1,9 +1,11 @@
-//! One session in several session stores: the first store stamps a claim, and the connection joins
-//! the others with that stamp. *Per connection.*
+//! Orders the claims of a session that spans several session stores. The first store stamps each
+//! claim with a *turn* (an epoch), and the connection joins the other stores with that stamp. *Per
+//! connection.*
 //!
 //! Invariants
-//! - The turns of the first store rise, also across restarts and changes of its leader.
-//! - A store never gives a session to an earlier turn, and resumes it only with the same birth.
+//! - The first store's turns increase monotonically, even across restarts and leader changes.
+//! - A store never grants a session to an earlier turn, and resumes it only if the *birth* (the
+//!   turn that created the session) matches.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -11,17 +13,17 @@ use crate::sessions::{Key, Session};
 use crate::store_protocol::records::{Claim, Join, News, Stamp};
 use trunkline_protocols::protocol::mqtt::Reason;
 
-/// A turn has the number of the first store's run above so many bits.
+/// Width of the counter in a turn. The bits above it hold the first store's run number.
 const TURN_BITS: u32 = 40;
 
 #[derive(Debug, Default)]
 pub(super) struct Stamps {
-    /// The turn of the last claim that this run has stamped, or 0.
+    /// The turn of the last claim that this run stamped, or 0.
     last_turn: u64,
 }
 
 impl Stamps {
-    /// The stamp for a connection that gets the session `known`, or a new one.
+    /// Creates the stamp for a connection that acquires the session `known`, or a new session.
     pub(super) fn new_stamp(
         &mut self,
         core: &mut Core,
@@ -47,7 +49,8 @@ impl Stamps {
     }
 }
 
-/// The answer to a join that this store cannot grant. `known` has its client id.
+/// Returns the rejection for a join that this store cannot grant. `known` is the session with the
+/// claim's client id.
 pub(super) fn refuse_join(
     core: &Core,
     known: Option<Key>,

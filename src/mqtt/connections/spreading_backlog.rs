@@ -1,9 +1,10 @@
-//! Sessions that still have messages from before the last spreading. *Per connection.*
+//! Tracks sessions that still have messages from before the last spreading. *Per connection.*
 //!
-//! Their topics may be with another store by now. To keep the order of each topic, a connection
-//! takes these messages before it lets the other stores send.
+//! Their topics may now belong to another store. To preserve the order within each topic, a
+//! connection receives these messages before it lets the other stores send.
 //!
-//! Invariant: one of several stores sends nothing to a connection until that has asked it to.
+//! Invariant: with several stores, a store sends nothing to a connection until the connection asks
+//! it to.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -15,7 +16,8 @@ use std::time::Duration;
 use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 
-/// Other members may empty the queue of a shared subscription, which wakes no session that lags.
+/// Polling interval for lagging sessions. Other members may drain a shared subscription's queue
+/// without waking them.
 const LAG_REVIEWED_EVERY: Duration = Duration::from_millis(250);
 
 #[derive(Debug)]
@@ -34,8 +36,8 @@ impl Default for LaggingSessions {
 }
 
 impl LaggingSessions {
-    /// Pauses a session that a connection has just got, if there are several stores. Returns what
-    /// the connection must know of it. `accepted` is a buffer.
+    /// Pauses a session that a connection has just acquired, if there are several stores. Returns
+    /// the grant details for the connection. `accepted` is a scratch buffer.
     pub(super) fn pause<'a>(
         &mut self,
         core: &mut Core,
@@ -67,7 +69,7 @@ impl LaggingSessions {
         })
     }
 
-    /// Tells a connection when it has taken all messages from before the last spreading.
+    /// Notifies the connection once it has received all messages from before the last spreading.
     #[inline]
     pub(crate) fn review(&mut self, core: &mut Core, key: Key, io: &Io<'_>) {
         if !self.keys.contains(&key) {

@@ -1,4 +1,4 @@
-//! A client's `PUBACK`, `PUBREC` and `PUBCOMP` (MQTT 5 §4.3). *Hot path.*
+//! Handles a client's `PUBACK`, `PUBREC` and `PUBCOMP` (MQTT 5 §4.3). *Hot path.*
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -23,7 +23,8 @@ pub(crate) fn note_done(core: &mut Core, key: Key, id: u16, io: &mut Io<'_>) {
 
 fn finish(core: &mut Core, key: Key, sent: &Sent, now: Now) {
     core.messages.release_delivered(sent);
-    // A client that answers needs no reminder yet. Half of the time is exact enough.
+    // A responsive client needs no resend yet. The timer is pushed back only once half of it has
+    // elapsed, which is precise enough.
     let session = &core.sessions[key];
     let half = u64::from(session.terms.resend_millis) * 500_000;
     if session.due < now.nanos() + half || session.in_flight().next().is_none() {

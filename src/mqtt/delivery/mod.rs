@@ -1,12 +1,13 @@
-//! Gives a turn to each session and shared subscription that can send. *Hot path.*
+//! Schedules deliveries round-robin among the sessions and shared subscriptions that can send. *Hot
+//! path.*
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `sends` | the next queued, retained or repeated message of a session |
+//! | `sends` | sends a session's next queued, retained or redelivered message |
 //! | `acks` | the client's `PUBACK`, `PUBREC` and `PUBCOMP` |
-//! | `shared_queue_transfer` | a shared queue goes to a store with a connected member |
+//! | `shared_queue_transfer` | moves a shared queue to a store with a connected member |
 //!
-//! Invariant: a session that waits for a read gets another turn in the next call.
+//! Invariant: a session that waits for a disk read is scheduled again in the next call.
 
 pub(crate) mod acks;
 pub(crate) mod sends;
@@ -21,18 +22,18 @@ use shared_queue_transfer::Handovers;
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::Rest;
 
-/// Messages that a session sends before the next one has its turn.
+/// Maximum number of messages that a session sends before it yields to the next session.
 const SENT_AT_ONCE: usize = 64;
 
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
-    /// The sessions that wait for a read.
+    /// The sessions that wait for a disk read.
     reading: Vec<Key>,
     pub(crate) handovers: Handovers,
 }
 
 impl Dispatcher {
-    /// Does one slice of the deliveries.
+    /// Runs one slice of deliveries.
     pub(crate) fn deliver_some(
         &mut self,
         core: &mut Core,
@@ -78,7 +79,7 @@ impl Dispatcher {
         }
     }
 
-    /// Gives the next message of a shared subscription to the next member that can take it.
+    /// Sends a shared subscription's next message to the next member that can accept it.
     fn share_next(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) -> Step {
         if let Some(step) = self.handovers.hand_over(core, shared, io) {
             return step;

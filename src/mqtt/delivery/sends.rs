@@ -1,11 +1,12 @@
-//! Queued and retained messages on their way to a client. *Hot path.*
+//! Sends queued and retained messages to a client. *Hot path.*
 //!
 //! Invariants
-//! - A client gets what it has not acknowledged first, with the same identifiers and in the same
-//!   order. The messages of its queue follow in the order of the log.
-//! - The identifier of a message is durable before the client sees it, and so is its `PUBREC`
-//!   before `PUBREL`. So no message of QoS 2 comes under two identifiers, or after its release.
-//! - Retained messages come behind those that were queued before their subscription.
+//! - A client first receives its unacknowledged messages, with their original packet identifiers
+//!   and order. Its queued messages follow in log order.
+//! - A message's identifier is durable before the client sees it, and its `PUBREC` is durable
+//!   before `PUBREL` is sent. A QoS 2 message is therefore never sent under two identifiers, or
+//!   after its release.
+//! - Retained messages follow the messages that were queued before their subscription.
 
 use super::acks::{note_done, note_received};
 use crate::call_context::Io;
@@ -25,7 +26,8 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Lookup, Sequence};
 use trunkline_protocols::protocol::mqtt::topic;
 
-/// Bytes of repeated messages, and of retained ones of QoS 0, between two marks.
+/// Maximum bytes of redelivered messages and retained QoS 0 messages between two flow-control
+/// marks.
 const UNMARKED_BYTES_MAX: usize = 512 << 10;
 
 /// The outcome of one attempt to send.
@@ -42,9 +44,9 @@ pub fn from_of(id: &[u8]) -> u64 {
 }
 
 impl Session {
-    /// The subscriptions that want a message from the session's own queue, or from that of the
-    /// shared subscription `from`. A clean session gets the messages of other session stores than
-    /// `store_id` from the router, so that it needs no copies.
+    /// The subscriptions that want a message from the queue of `from`, which is this session or a
+    /// shared subscription. A clean session receives messages that originate outside `store_id`
+    /// from the router, so it needs no copies.
     fn subscribed_to(
         &self,
         from: &Session,
@@ -101,8 +103,8 @@ pub(super) fn send_next(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     }
 }
 
-/// Sends the first message of the session `from` to the client of `to`, or drops it if that
-/// does not want it any more.
+/// Sends the first queued message of `from` to the client of `to`, or drops it if that client no
+/// longer wants it.
 pub(super) fn send_queued(
     core: &mut Core,
     from: Key,
@@ -121,10 +123,10 @@ pub(super) fn send_queued(
             }
             message => message,
         },
-        // An operator has removed it, or the log reports damage.
+        // An operator removed the message, or the log reports corruption.
         Lookup::Gone | Lookup::Damaged => None,
     };
-    // A start makes the queues from the subjects alone.
+    // Startup rebuilds the queues from subjects alone, so the addressees are checked here.
     let id = &core.sessions[from].id;
     let message = message.filter(|it| core.partition.addressees(it.content.headers).include(id));
     if core.sessions[from]
@@ -236,7 +238,7 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
     let is_reminder = outgoing.is_reminding;
     core.sessions.plan_reminder(key, now);
     let Some(message) = message else {
-        // The client may have it, and await the release.
+        // The message is gone, but the client may have received it and be awaiting `PUBREL`.
         match sent.qos {
             2 => note_received(core, key, id, io),
             _ => note_done(core, key, id, io),
@@ -278,7 +280,7 @@ fn resend(core: &mut Core, key: Key, sent: Sent, io: &mut Io<'_>) -> Step {
     Step::Done
 }
 
-/// Sends the next retained message, or looks for more.
+/// Sends the next retained message, or continues the scan.
 fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     let has_window = core.sessions[key].has_window();
     let Moment { now, wall } = io.time;
@@ -295,12 +297,13 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     if outgoing.awaits_drain || !has_window && scan.subscribed.options.qos() > 0 {
         return Step::Idle;
     }
-    // A message that has replaced the listed one may have passed before the subscription.
+    // A newer message that replaced the listed one may have been routed before the subscription
+    // existed.
     let state = io.log.subject_state(subject);
     let sequence = state.map_or(listed, |state| state.last);
     let stored = match io.log.get(sequence) {
         Lookup::Reading => return Step::Reading,
-        // The number of a subject that has ended may be that of another one by now.
+        // The id of a removed subject may have been reused for another subject.
         Lookup::Ready(stored) => Some(stored).filter(|it| it.subject.starts_with(RETAINED)),
         Lookup::Gone | Lookup::Damaged => None,
     };
@@ -343,8 +346,8 @@ fn send_retained(core: &mut Core, key: Key, io: &mut Io<'_>) -> Step {
     Step::Done
 }
 
-/// Counts sent bytes that the window does not limit. After many, the session waits until its
-/// client has taken them.
+/// Accounts for sent bytes that the in-flight window does not limit. Beyond a threshold, sends a
+/// mark and pauses the session until its client has drained them.
 fn count_unmarked(core: &mut Core, key: Key, bytes: usize) {
     let max = core.sessions[key].bytes_max(UNMARKED_BYTES_MAX);
     let outgoing = core.sessions[key].outgoing.get_or_insert_default();

@@ -1,16 +1,17 @@
-//! The messages of a shared subscription go to another session store, while no member is connected
-//! here.
+//! Hands a shared subscription's messages over to another session store while no member is
+//! connected here.
 //!
-//! The session store asks who has a connected member, and offers that one a batch at a time. When
-//! the last member has gone for good, the queue stays for a while, and goes to any session store
-//! that has a member.
+//! The session store asks which peer has a connected member, and offers that peer one batch at a
+//! time. Once the last member has left permanently, the queue is kept for a while, and goes to any
+//! session store that has a member.
 //!
 //! Invariants
 //! - A message leaves its queue only when the other session store has it on disk.
-//! - An offer is taken whole or not at all. While its receipt is awaited, no member gets a message.
-//! - After a time without a receipt, the session store asks again before it offers again. Then it
-//!   repeats the offer, and turns to another session store only if the first one stays silent.
-//! - A repeat gets the receipt that the offer has got, and is not stored again.
+//! - An offer is accepted or rejected as a whole. While its receipt is outstanding, no member gets
+//!   a message.
+//! - If the receipt times out, the session store asks again before it offers again. It then repeats
+//!   the offer, and tries another session store only if the first stays silent.
+//! - A repeated offer gets the same receipt as the original, and is not stored twice.
 
 use super::sends::Step;
 use crate::call_context::{Io, SECOND};
@@ -44,21 +45,20 @@ pub(crate) struct Handovers {
     reassembly: Reassembly,
 }
 
-/// The last receipt for each queue of another session store, the oldest first. The log does not
-/// have them.
+/// The last receipt for each remote queue, oldest first. Not persisted in the log.
 #[derive(Debug, Default)]
 struct Receipts(VecDeque<Receipt>);
 
 #[derive(Debug)]
 struct Receipt {
-    /// The session store, and the hash of the id of the shared subscription.
+    /// The remote session store's id, and the hash of the shared subscription's id.
     queue: (u64, u64),
     number: u64,
     is_taken: bool,
 }
 
 impl Receipts {
-    /// Whether an offer was taken. `None` if it is new.
+    /// Whether an offer was accepted, or `None` if it has not been seen before.
     fn find(&self, queue: (u64, u64), number: u64) -> Option<bool> {
         let found = self
             .0
@@ -77,7 +77,7 @@ impl Receipts {
 }
 
 impl Handovers {
-    /// Takes a message of another session store.
+    /// Handles one fragment of a message from another session store.
     pub(crate) fn take_part(
         &mut self,
         core: &mut Core,
@@ -133,12 +133,12 @@ impl Handovers {
                 number,
                 is_taken,
             }) => take_receipt(core, id, number, is_taken, io),
-            // It is of a later version.
+            // An unknown message from a later version.
             None => {}
         }
     }
 
-    /// Does the next step of a handover. `None` if the members here may have the messages.
+    /// Runs the next step of a handover. Returns `None` if local members may receive the messages.
     #[inline]
     pub(super) fn hand_over(
         &mut self,
@@ -179,7 +179,7 @@ impl Handovers {
             io.log.meter.count(sequences.len() * price::NODE);
         } else {
             sequences = core.sessions.waiting(shared).take(OFFERED_MAX).collect();
-            // By the clock, a session store that starts anew uses no number again.
+            // Based on the clock, so that a restarted session store never reuses a number.
             self.last_offer = io.time.wall.max(self.last_offer + 1);
         }
         let number = if is_repeat {
@@ -195,7 +195,8 @@ impl Handovers {
         for sequence in sequences {
             io.log.meter.count(price::STORED);
             let message = match io.log.get(sequence) {
-                // A message that a repeat leaves out would be offered anew, and stored twice.
+                // A message omitted from a repeated offer would be offered again later, and stored
+                // twice.
                 Lookup::Reading if is_repeat => return Step::Reading,
                 Lookup::Reading => break,
                 Lookup::Ready(stored) => Loaded::of(&stored, wall).filter(|it| !it.has_expired()),
@@ -256,7 +257,7 @@ impl Handovers {
     }
 }
 
-/// Returns whether it has taken the messages.
+/// Stores the messages of an offer. Returns whether the offer was accepted.
 fn store_offer(core: &mut Core, offer: &Offer<'_>, io: &mut Io<'_>) -> bool {
     let mut rest = offer.messages;
     let all = std::iter::from_fn(|| Content::read(&mut rest)).take(OFFERED_MAX);
@@ -308,7 +309,7 @@ fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io
         forget_offered(core, shared, offered);
         core.sessions.set_due(shared, None);
     } else {
-        // A session store without room would answer the next question, and refuse again.
+        // Back off, because a full session store would answer the next query and reject again.
         handover.taker = None;
         let pause = SECOND << handover.questions;
         core.sessions
@@ -317,7 +318,7 @@ fn take_receipt(core: &mut Core, id: &[u8], number: u64, is_taken: bool, io: &Io
     core.sessions.wake(shared);
 }
 
-/// Takes messages out of the queue. Some may have left it since they were offered.
+/// Removes offered messages from the queue. Some may have left it since the offer.
 fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
     for sequence in offered {
         let durable = core.sessions.durable_of(shared);
@@ -332,8 +333,8 @@ fn forget_offered(core: &mut Core, shared: Key, offered: Vec<Sequence>) {
     }
 }
 
-/// Appends a message as the other session store stores it: for this shared subscription only, and
-/// with the time that it has left.
+/// Serializes a message as the other session store will store it: addressed only to this shared
+/// subscription, and with its remaining expiry time.
 fn write_offered(message: &Loaded<'_>, id: &[u8], into: &mut Vec<u8>) {
     let only = format!("+{}", mark_of(id));
     let block = headers::with(message.content.headers, GROUPS, only.trim_end().as_bytes());

@@ -1,10 +1,10 @@
-//! Copies for the sessions of other JetStreams, behind leaf nodes or on nats-servers.
+//! Sends message copies to the sessions of other JetStreams, behind leaf nodes or on nats-servers.
 //!
-//! Their streams and this session store listen to the subjects under which nats-server stores
-//! messages, and the copies have its headers. Of several stores, only the first listens, and passes
-//! each copy on to the store of its topic.
+//! Their streams and this session store subscribe to the subjects under which nats-server stores
+//! MQTT messages, and the copies carry nats-server's headers. With several stores, only the first
+//! subscribes, and forwards each copy to the store that owns its topic.
 //!
-//! Invariant: a session store sends copies of its own clients' messages only, so none goes round.
+//! Invariant: a session store sends copies only of its own clients' messages, so copies never loop.
 
 use super::shared_subscriptions::name_groups;
 use crate::call_context::{Io, fits};
@@ -15,7 +15,7 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::{envelope, topic};
 
-/// The flags of `PUBLISH` in hexadecimal, behind a minus for a deletion.
+/// The `PUBLISH` flags in hexadecimal, prefixed with a minus sign for a deletion.
 pub(crate) const FLAGS: &str = "Nmqtt-RFlags";
 const TOPIC: &str = "Nmqtt-RTopic";
 

@@ -1,14 +1,15 @@
-//! Shared subscriptions that have members in several JetStreams, each with a session store of its
-//! own.
+//! Shared subscriptions with members in several JetStreams, each of which has its own session
+//! store.
 //!
-//! The session store that takes a message first queues it for its shared subscriptions, and names
-//! these in its copy. Other session stores leave them out. While it has no member to give the
-//! message to, it hands it over (`shared_queue_transfer`). Session stores tell each other of their
-//! queues in [`PeerMessage`]s, so that unqueued members join a queue too.
+//! The session store that first receives a message queues it for its shared subscriptions, and
+//! names them in the copy that it sends. Other session stores skip the named subscriptions. While
+//! the first store has no member to deliver to, it hands the message over
+//! (`shared_queue_transfer`). Session stores announce their queues to each other in
+//! [`PeerMessage`]s, so that unqueued members join a queue too.
 //!
-//! Invariant: a copy names only those shared subscriptions whose queues have the message. So a peer
-//! message that is lost, or that an older session store does not hear, can repeat a message but not
-//! lose it.
+//! Invariant: a copy names only shared subscriptions whose queues hold the message. A peer message
+//! that is lost, or that an older session store does not receive, can therefore duplicate a message
+//! but never lose it.
 
 use crate::call_context::{Io, SECOND, fits};
 use crate::core::Core;
@@ -17,23 +18,24 @@ use crate::store_protocol::records::{PeerMessage, packed};
 use crate::store_protocol::share_header::{GROUPS, mark_of};
 use trunkline_protocols::protocol::headers;
 
-/// All session stores listen to this subject, and each to its own [`peer_subject`].
+/// Every session store subscribes to this subject, and to its own [`peer_subject`].
 pub const PEERS: &str = "$MQTT.TL.peers";
-/// In place of the id of a session store.
+/// The broadcast address, used in place of a session store id.
 pub(crate) const ALL: u64 = 0;
-/// A copy names at most so many shared subscriptions.
+/// Maximum number of shared subscriptions named in a copy.
 const NAMED_MAX: usize = 256;
-/// A session store does not know the `max_payload` of the servers on the way, so its parts are
-/// small.
+/// Fragment size for peer messages. It is small because the `max_payload` of intermediate servers
+/// is unknown.
 const PART_BYTES_MAX: usize = 4 << 10;
-/// While copies come for a queue, the others hear of it this often. A link may have been down.
+/// Interval at which a queue is re-announced while copies arrive for it, in case a link was down.
 const REMINDER_PAUSE: u64 = 10 * SECOND;
 
 pub fn peer_subject(store_id: u64) -> String {
     format!("{PEERS}.{store_id}")
 }
 
-/// The headers for the copy of the message that was stored last, if they must name anything.
+/// Returns the headers for a copy of the last stored message, if they must name shared
+/// subscriptions.
 pub(super) fn name_groups(
     core: &Core,
     block: &[u8],
@@ -50,7 +52,8 @@ pub(super) fn name_groups(
     fits(&block, payload, io).then_some(block)
 }
 
-/// A member has come. If it is the only one that is connected, others may have messages for it.
+/// Called when a member connects. If it is the only connected member, peers may have messages for
+/// it.
 pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
     if core.partition.has_peers() && core.sessions.connected_members(shared).take(2).count() == 1 {
         core.sessions.handover(shared).questions = 0;
@@ -58,7 +61,7 @@ pub(crate) fn greet_peers(core: &mut Core, shared: Key, io: &Io<'_>) {
     }
 }
 
-/// Tells of the queues that the last copy has matched, unless that was done lately.
+/// Announces the queues that the last copy matched, unless they were announced recently.
 pub(crate) fn remind_peers(core: &mut Core, io: &Io<'_>) {
     for shared in std::mem::take(&mut core.matched_groups) {
         let remind_at = &mut core.sessions.handover(shared).remind_at;
@@ -80,7 +83,7 @@ pub(crate) fn announce_queue(
     let message = packed(&PeerMessage::Queue {
         group,
         pattern,
-        // Offers keep their order if one store of an account takes them all.
+        // Offers stay in order only if a single store of the account accepts them all.
         is_served: core.partition.index == 0 && core.sessions.is_served(shared),
         wants_answer,
     });

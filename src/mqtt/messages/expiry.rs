@@ -1,11 +1,10 @@
-//! Removes queued and retained messages when their expiry has passed, so that their room is free
-//! also if no client asks for them.
+//! Removes expired queued and retained messages, so that their space is freed even if no client
+//! requests them.
 //!
-//! The index of the log has no expiries. So the session store reads the messages that are older
-//! than itself, beside its other work. In a large stream it does that only when the room gets
-//! short.
+//! The log's index does not record expiry times, so after a start the session store reads the
+//! existing messages in the background. In a large stream, it does so only when space runs short.
 //!
-//! Invariant: a message that awaits its acknowledgement stays until that comes.
+//! Invariant: an unacknowledged message stays until it is acknowledged.
 
 use super::{Messages, Removal};
 use crate::call_context::{Io, SECOND};
@@ -22,9 +21,9 @@ use trunkline_jetstream::stream::service::ServiceLog;
 use trunkline_log::{Found, Log, Lookup, Sequence};
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
-/// A stream up to this size is read at once.
+/// A stream up to this size is scanned right away.
 const SMALL_BYTES: u64 = 64 << 20;
-/// When an expired retained message that awaits an acknowledgement is looked at again.
+/// Retry interval for removing an expired retained message that awaits an acknowledgement.
 const RETRY_AFTER: u64 = 10 * SECOND;
 const ENTRY_BYTES: u64 = 64;
 
@@ -33,9 +32,10 @@ pub(crate) struct Expiries {
     /// Times are nanoseconds since the Unix epoch.
     by_time: BTreeSet<(u64, Sequence)>,
     by_sequence: BTreeMap<Sequence, u64>,
-    /// The messages whose expiries are not known yet.
+    /// The messages that have not been scanned for their expiry yet.
     unread: Range<Sequence>,
-    /// The first expiry waits for a read, whose end lets the session store run.
+    /// The earliest expiry is waiting for a disk read, whose completion runs the session store
+    /// again.
     is_reading: bool,
 }
 
@@ -58,7 +58,7 @@ impl Expiries {
         self.by_time.len() as u64 * ENTRY_BYTES
     }
 
-    /// Notes a message that was stored at `time`, if it has an expiry.
+    /// Schedules the expiry of a message stored at `time`, if it has one.
     #[inline]
     pub(super) fn add(&mut self, sequence: Sequence, time: u64, expiry: Option<u32>) {
         if let Some(seconds) = expiry {
@@ -79,7 +79,7 @@ impl Expiries {
         }
     }
 
-    /// Does one slice of the reading of older messages.
+    /// Runs one slice of the scan over the existing messages.
     fn read_some(&mut self, log: &mut ServiceLog<'_>) -> Rest {
         let slice = log.slice();
         while !self.unread.is_empty() {
@@ -113,7 +113,7 @@ impl Expiries {
 }
 
 impl Messages {
-    /// Does one slice of the expiries that are due. The removals must follow.
+    /// Processes one slice of the due expiries. The caller must run the resulting removals.
     pub(crate) fn expire_some(
         &mut self,
         patterns: &Patterns,
@@ -148,7 +148,7 @@ impl Messages {
             if let Some(subject) = name.strip_prefix(QUEUED) {
                 self.take_out_of_queues(patterns, sessions, failures, subject, sequence, io);
             } else if name.starts_with(RETAINED) {
-                // Its removal cancels the retry.
+                // Removing the message cancels the retry.
                 self.expiries.plan(sequence, io.time.wall + RETRY_AFTER);
                 let removal = Removal::Retained(name.clone(), sequence + 1);
                 self.removals.push_back(removal);

@@ -1,8 +1,9 @@
-//! The messages in the log: the queues that have them, and their removal. *Hot path.*
+//! Reference-counts the messages in the log, and removes those that are no longer needed. *Hot
+//! path.*
 //!
 //! Invariants
-//! - A message is in the log once, however many queues have it, and goes with its last user.
-//! - A retained message stays while a delivery of it awaits its acknowledgement.
+//! - A message is stored once, however many queues hold it, and is removed with its last reference.
+//! - A retained message stays while any delivery of it is unacknowledged.
 
 mod expiry;
 pub(crate) mod stored_message;
@@ -25,15 +26,16 @@ use trunkline_log::{Log, NewMessage, Sequence};
 #[derive(Debug)]
 pub(crate) struct Messages {
     pub(crate) needed: HashMap<Sequence, MessageRefs, Keyed>,
-    /// Retained messages that await acknowledgements, and how many. They outlast their successors.
+    /// Retained messages with unacknowledged deliveries, and their counts. They stay even if
+    /// replaced.
     pinned: BTreeMap<Sequence, u32>,
     pub(crate) removals: VecDeque<Removal>,
     pub(crate) expiries: Expiries,
-    /// The entries of all queues.
+    /// Total number of entries in all queues.
     pub(crate) queued: u64,
 }
 
-/// A message that queues have, or that awaits an acknowledgement.
+/// The reference count and size of a message that is queued or unacknowledged.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MessageRefs {
     users: u32,
@@ -43,9 +45,9 @@ pub(crate) struct MessageRefs {
 #[derive(Debug)]
 pub(crate) enum Removal {
     Message(Sequence),
-    /// The messages of this subject before a sequence, up to the first one that is pinned.
+    /// This subject's messages before the given sequence, stopping at the first pinned one.
     Retained(Vec<u8>, Sequence),
-    /// A retained message, unless it is pinned or the last one of a topic that this store has.
+    /// A retained message, unless it is pinned or is the latest for a topic that this store owns.
     Replaced(Sequence),
     /// The queue of a session that has ended.
     Queue(VecDeque<Sequence>),
@@ -62,12 +64,12 @@ impl Messages {
         }
     }
 
-    /// Estimates the memory of the queues.
+    /// Estimates the memory used by the queues.
     pub(crate) fn bytes(&self) -> u64 {
         self.queued * 12 + self.needed.len() as u64 * 32 + self.expiries.bytes()
     }
 
-    /// Counts a user of a queued message that is not a queue.
+    /// Adds a reference to a queued message, for a holder other than a queue.
     pub(crate) fn acquire(&mut self, sequence: Sequence) {
         let unused = MessageRefs { users: 0, bytes: 0 };
         self.needed.entry(sequence).or_insert(unused).users += 1;
@@ -123,7 +125,7 @@ impl Messages {
         }
     }
 
-    /// Takes the first message out of a queue. The caller needs it from now on.
+    /// Pops the first message of a queue. The queue's reference passes to the caller.
     pub(crate) fn dequeue(&mut self, sessions: &mut SessionTable, key: Key) -> Option<Sequence> {
         let durable = sessions[key].durable.as_mut()?;
         let sequence = durable.queue.pop_front()?;
@@ -140,7 +142,7 @@ impl Messages {
         Some(sequence)
     }
 
-    /// Counts one user of a queued message less, and removes the message with its last user.
+    /// Drops a reference to a queued message. The last one schedules its removal.
     #[inline]
     pub(crate) fn release(&mut self, sequence: Sequence) {
         let needed = self
@@ -155,7 +157,7 @@ impl Messages {
         }
     }
 
-    /// Releases the queued or retained message that a delivery has kept in the log.
+    /// Releases the queued or retained message that a delivery kept in the log.
     #[inline]
     pub(crate) fn release_delivered(&mut self, sent: &Sent) {
         if sent.needs_message() {
@@ -176,7 +178,7 @@ impl Messages {
             .extend((!all.is_empty()).then_some(Removal::Queue(all)));
     }
 
-    /// Does one slice of the removals.
+    /// Runs one slice of the pending removals.
     pub(crate) fn remove_some(&mut self, partition: &Partition, io: &mut Io<'_>) -> Rest {
         let slice = io.log.slice();
         while let Some(removal) = self.removals.front_mut() {
@@ -241,7 +243,7 @@ impl Messages {
             pinned,
             removals,
             queued: own_queued,
-            // These have no rule here.
+            // No invariants to check.
             expiries: _,
         } = self;
         let mut users = BTreeMap::<Sequence, u32>::new();
@@ -271,7 +273,7 @@ impl Messages {
             }
         }
         assert_eq!((*own_queued, pinned), (queued, &pins));
-        // A session that cannot be read counts as a further user of all older messages.
+        // An unreadable session holds an extra reference to all older messages.
         if !sessions.has_unreadable {
             let counted = needed.iter().map(|(sequence, it)| (*sequence, it.users));
             assert_eq!(

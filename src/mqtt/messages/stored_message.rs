@@ -10,7 +10,6 @@ use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 use trunkline_protocols::protocol::mqtt::properties;
 use trunkline_protocols::protocol::mqtt::properties::Value;
 
-/// A message that was read from the log.
 pub(crate) struct Loaded<'a> {
     pub(crate) content: Content<'a>,
     pub(crate) envelope: Envelope<'a>,
@@ -42,7 +41,8 @@ impl<'a> Loaded<'a> {
             .is_some_and(|seconds| seconds <= self.age_seconds)
     }
 
-    /// These headers for a store that counts the expiry anew.
+    /// Updates the expiry in `block` to the remaining time, for a store that restarts the
+    /// countdown.
     pub(crate) fn with_time_left(&self, block: Vec<u8>) -> Vec<u8> {
         let Some(seconds) = self.envelope.expiry else {
             return block;
@@ -51,7 +51,8 @@ impl<'a> Loaded<'a> {
         headers::with(&block, "Nmqtt-Expiry", left.as_bytes())
     }
 
-    /// The delivery for these subscriptions together. `None` if there is none.
+    /// Builds one combined delivery for the subscriptions in `all`. Returns `None` if there are
+    /// none.
     pub(crate) fn delivery(
         &self,
         all: impl Iterator<Item = Subscribed>,

@@ -1,15 +1,16 @@
-//! The state of one client id. A shared subscription has such a state too, which no client holds.
+//! The state of one client id. A shared subscription is also stored as a session, which no client
+//! owns.
 //!
-//! The log has no queues. A start makes them from the subscriptions, and from the messages that
-//! each session has not passed.
+//! Queues are not stored in the log. Startup rebuilds them from the subscriptions, and from the
+//! messages after each session's position.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `table` | all sessions, and their changes for the log |
+//! | `table` | all sessions, and their pending changes for the log |
 //! | `ready_queue` | the sessions that can send, and their timers |
-//! | `window` | how many messages may be in flight |
+//! | `window` | the limit on in-flight messages |
 //! | `shared` | the members and the queue of a shared subscription |
-//! | `retained_scan` | how far a subscription has got its retained messages |
+//! | `retained_scan` | a subscription's progress through its retained messages |
 
 mod ready_queue;
 pub(crate) mod retained_scan;
@@ -29,69 +30,69 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use trunkline_log::{SavedState, Sequence};
 use trunkline_protocols::protocol::mqtt::{SubscriptionOptions, topic};
 
-/// A connection whose channel or session store has ended counts as lost after this time.
+/// A connection whose channel or session store has ended is considered lost after this time.
 pub(crate) const RENEWAL_WAIT: u64 = 30 * SECOND;
 
 impl Sent {
-    /// Whether its message is a retained one, which must stay in the log for it.
+    /// Whether this delivery keeps a retained message in the log.
     pub fn pins_message(&self) -> bool {
         !self.is_released && self.retain == Retain::ForSubscription
     }
 
-    /// Whether its message is a queued one, which must stay in the log for it.
+    /// Whether this delivery keeps a queued message in the log.
     pub fn needs_message(&self) -> bool {
         !self.is_released && self.retain != Retain::ForSubscription
     }
 }
 
-/// The number of a session in memory.
+/// A session's index in the in-memory table.
 pub(crate) type Key = u32;
 
-/// A group or a pattern.
+/// A group name or a pattern.
 pub(crate) type Text = Box<[u8]>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Session {
     pub(crate) id: Box<[u8]>,
-    /// The token of the connection that holds the session, or has held it last.
+    /// The token of the connection that owns the session, or last owned it.
     pub(crate) token: u64,
-    /// The agent of that connection, and its handle there. `None` while neither is known.
+    /// The owning connection's agent, and its handle on that agent. `None` while these are unknown.
     pub(crate) address: Option<(u64, u64)>,
     pub(crate) terms: SessionSettings,
     pub(crate) will: Option<Box<[u8]>>,
-    /// [`crate::records::Claim::outbox_bytes_max`] of that connection.
+    /// The owning connection's [`crate::records::Claim::outbox_bytes_max`].
     pub(crate) outbox_bytes_max: u32,
     pub(crate) stamp: Stamp,
-    /// The index of this store, if that connection has several.
+    /// This store's index, if the connection uses several stores.
     pub(crate) store: Option<u8>,
-    /// That connection has yet to ask this store for its messages.
+    /// The connection has not yet asked this store for its messages.
     pub(crate) is_paused: bool,
-    /// The time of the session's entry in the timers of its table, or 0.
+    /// The deadline of the session's timer in the table, or 0.
     pub(crate) due: u64,
     pub(crate) is_ready: bool,
-    /// Whether the session has begun with the claim of that connection.
+    /// Whether the owning connection's claim created the session.
     pub(crate) is_new: bool,
-    /// The identifier of the last delivery. The next delivery gets another one, so that a repeated
-    /// acknowledgement does not count for it.
+    /// The packet identifier of the last delivery. The next delivery gets a different one, so that
+    /// a duplicate acknowledgement cannot apply to it.
     last_id: u16,
     pub(crate) outgoing: Option<Box<Outgoing>>,
-    /// The part that only a session in the log has: a persistent one, or a clean one that has asked
-    /// for a queue.
+    /// Present only if the session is in the log: it is persistent, or is clean but has requested a
+    /// queue.
     pub(crate) durable: Option<Box<Durable>>,
 }
 
-/// The messages that are on their way to the client.
+/// A session's outbound delivery state.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     pub(crate) in_flight: VecDeque<Sent>,
-    /// How many messages at the end of `in_flight` are to be sent again.
+    /// Number of messages at the end of `in_flight` that must be resent.
     pub(crate) unsent: usize,
     pub(crate) is_reminding: bool,
-    /// The bytes of each message in flight that the client has yet to take. `bytes` is their sum.
+    /// The size of each in-flight message that the client has yet to confirm. `bytes` is their sum.
     pub(crate) sizes: BTreeMap<u16, usize>,
     pub(crate) bytes: usize,
     pub(crate) scans: VecDeque<RetainedScan>,
-    /// Bytes since the last mark that `bytes` does not limit: of QoS 0, and repeated ones.
+    /// Bytes sent since the last mark that do not count towards `bytes`: QoS 0 and resent messages.
     pub(crate) unmarked_bytes: usize,
     pub(crate) awaits_drain: bool,
 }
@@ -100,19 +101,19 @@ pub(crate) struct Outgoing {
 pub(crate) struct Durable {
     pub(crate) number: u64,
     pub(crate) left_at: u64,
-    /// Whether it ends with its connection. This is decided before it has a queue, and stays.
+    /// Whether the session ends with its connection. Fixed before the session gets a queue.
     is_transient: bool,
     /// The group, pattern and options of each subscription, sorted by group and pattern.
     pub(crate) subscriptions: Vec<(Text, Text, Subscribed)>,
-    /// Subscriptions that one of QoS 0 has replaced, while the queue may have their messages: each
-    /// with its pattern, and the first sequence that it has not got.
+    /// Subscriptions that were replaced by a QoS 0 one while the queue may still hold their
+    /// messages. Each has its pattern, and the first sequence that it did not receive.
     pub(crate) replaced: Vec<(Text, Subscribed, Sequence)>,
     pub(crate) next: Sequence,
     pub(crate) queue: VecDeque<Sequence>,
     pub(crate) queue_bytes: u64,
     pub(crate) accepted: BTreeSet<u16>,
     pub(crate) returned: VecDeque<Sequence>,
-    /// The shared subscriptions of a client, or the members of one.
+    /// A client's shared subscriptions, or a shared subscription's members.
     pub(crate) partners: VecDeque<Key>,
     handover: Option<Box<HandoverState>>,
 }
@@ -142,14 +143,14 @@ impl Subscribed {
         }
     }
 
-    /// Whether messages are queued for it, in a session that is in the log.
+    /// Whether messages are queued for this subscription, given that its session is in the log.
     pub(crate) fn has_queue(&self, group: &[u8]) -> bool {
         self.options.qos() > 0 || !group.is_empty() && self.options.asks_for_queue()
     }
 }
 
 impl Session {
-    /// `None` if the state cannot be read.
+    /// Rebuilds a session from its saved state. Returns `None` if that cannot be parsed.
     pub(crate) fn read(number: u64, saved: &SavedState) -> Option<Session> {
         let mut session = Session::default();
         session.durable.get_or_insert_default().number = number;
@@ -166,7 +167,7 @@ impl Session {
         (!session.id.is_empty()).then_some(session)
     }
 
-    /// The name and the pattern, if it is a shared subscription.
+    /// Returns the group name and the pattern, if this is a shared subscription.
     pub(crate) fn as_group(&self) -> Option<(&[u8], &[u8])> {
         let both = self.id.strip_prefix(b"\0")?;
         let blank = memchr::memchr(b' ', both)?;
@@ -177,14 +178,14 @@ impl Session {
         Will::read(&mut self.will.as_deref()?)
     }
 
-    /// Whether a connection holds it, as far as the session store knows.
+    /// Whether a connection owns the session, as far as the session store knows.
     pub(crate) fn is_held(&self) -> bool {
         self.durable
             .as_ref()
             .is_none_or(|durable| durable.left_at == 0)
     }
 
-    /// When the will of a session that is not held is due, and when the session ends.
+    /// When an offline session's will is due, and when the session expires.
     pub(crate) fn ends(&self) -> [Option<u64>; 2] {
         let left_at = self.durable.as_ref().map_or(0, |durable| durable.left_at);
         let expiry = Some(self.terms.expiry_seconds).filter(|it| *it != NEVER);
@@ -236,7 +237,8 @@ impl Session {
                 }
             }
             Note::Unsubscribed { group, mut pattern } if group == ADDITION => {
-                // One of a later version is ignored, as this one is by earlier versions.
+                // An addition from a later version is ignored, just as earlier versions ignore
+                // these.
                 match Addition::read(&mut pattern) {
                     Some(Addition::Stamped { stamp }) => self.stamp = stamp,
                     Some(addition) => self.outgoing.get_or_insert_default().apply(&addition),
@@ -250,7 +252,7 @@ impl Session {
         }
     }
 
-    /// The whole state of a persistent session, as notes.
+    /// Serializes the full state of a persistent session as notes.
     pub(crate) fn whole(&self) -> Vec<u8> {
         let mut state = Vec::new();
         let Some(durable) = &self.durable else {
@@ -301,7 +303,8 @@ impl Session {
         state
     }
 
-    /// An identifier that is not in use. There is one, as the window is smaller than their number.
+    /// Returns an unused packet identifier. One always exists, because the window is smaller than
+    /// the range.
     pub(crate) fn new_id(&self) -> u16 {
         let mut id = self.last_id;
         let own = ids_of(self.store);
@@ -321,7 +324,7 @@ impl Session {
             address,
             outgoing: own_outgoing,
             durable: own_durable,
-            // These have no rule here.
+            // No invariants to check.
             id: _,
             token: _,
             terms: _,
@@ -368,13 +371,13 @@ impl Durable {
         all.binary_search_by(|own| (&*own.0, &*own.1).cmp(&(group, pattern)))
     }
 
-    /// The subscriptions, each with the first sequence that it gets.
+    /// The subscriptions, each with the first sequence that it receives.
     pub(crate) fn subscriptions(&self) -> impl Iterator<Item = (Subscription<'_>, Sequence)> {
         let all = self.subscriptions.iter();
         all.map(|(group, pattern, own)| (own.to(group, pattern), own.since))
     }
 
-    /// The subscriptions for which this message is in its own queue.
+    /// The subscriptions on whose behalf this message is in the session's own queue.
     pub(crate) fn wanting(
         &self,
         subject: &[u8],
@@ -395,7 +398,7 @@ impl Durable {
         earlier.filter_map(|(pattern, own)| topic::matches(pattern, subject).then_some(*own))
     }
 
-    /// Keeps what was queued for a subscription before the sequence `end` (MQTT-3.8.4-4).
+    /// Keeps the messages queued before `end` for a subscription that was replaced (MQTT-3.8.4-4).
     fn keep_replaced(&mut self, pattern: &[u8], own: Subscribed, end: Sequence) {
         if end <= own.since.max(self.next) {
             return;
@@ -435,7 +438,8 @@ impl Durable {
             }
             Note::Passed { next } => {
                 self.next = next;
-                // The message before `next` is yet to be matched with its subscriptions.
+                // Inclusive, because the message before `next` has yet to be matched against its
+                // subscriptions.
                 self.replaced.retain(|(.., end)| *end >= next);
             }
             Note::Accepted { id } => drop(self.accepted.insert(id)),
@@ -447,7 +451,8 @@ impl Durable {
     }
 }
 
-/// The id of a shared subscription. That of a client has no null byte.
+/// The session id of a shared subscription. It starts with a null byte, which no client id
+/// contains.
 pub(crate) fn group_id(group: &[u8], pattern: &[u8]) -> Vec<u8> {
     [b"\0", group, b" ", pattern].concat()
 }

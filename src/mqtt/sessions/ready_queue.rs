@@ -17,7 +17,7 @@ impl SessionTable {
         (*at <= now.nanos()).then_some(*key)
     }
 
-    /// Lets a session send what it can.
+    /// Adds a session to the ready queue, if it can send.
     #[inline]
     pub(crate) fn wake(&mut self, key: Key) {
         let can_send = |it: &&mut Session| it.address.is_some() || it.id.starts_with(b"\0");
@@ -40,7 +40,8 @@ impl SessionTable {
         self.wake_with_groups(key);
     }
 
-    /// Frees the memory of a session that can send nothing more for now, and wakes its groups.
+    /// Parks a session that has nothing more to send for now: frees its buffers, and wakes its
+    /// groups.
     pub(crate) fn park(&mut self, key: Key) {
         let session = &mut self[key];
         let is_empty = |outgoing: &mut Box<Outgoing>| {

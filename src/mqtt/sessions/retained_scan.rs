@@ -1,7 +1,7 @@
-//! The search for the retained messages of a new subscription: a *scan*. *Per subscription.*
+//! A *scan* finds the retained messages for a new subscription. *Per subscription.*
 //!
-//! A persistent session with QoS 1 or 2 has its scans in the log, so it gets the rest after a
-//! restart too. Such a scan goes in the order of the log, and one sequence says how far it is.
+//! For a persistent session with QoS 1 or 2, the scan is persisted in the log, so it resumes after
+//! a restart. Such a scan proceeds in log order, so that one sequence describes its progress.
 
 use super::{Outgoing, Subscribed};
 use crate::store_protocol::records::{Addition, Subscription};
@@ -13,7 +13,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Listing, Log, Sequence, SubjectId};
 use trunkline_protocols::protocol::mqtt::topic;
 
-/// A scan in the log sorts about so many subjects at most.
+/// Approximate limit on the subjects that a persisted scan sorts in memory.
 const SORTED_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -22,20 +22,22 @@ pub(crate) struct RetainedScan {
     pub(crate) subscribed: Subscribed,
     filter: Filter,
     search: Search,
-    /// The messages that are found and not sent, in reverse order.
+    /// Messages found but not yet sent, in reverse order.
     pub(crate) found: Vec<(Sequence, SubjectId)>,
-    /// For a scan in the log: it has sent the messages before this one.
+    /// For a persisted scan: all messages before this sequence have been sent.
     pub(crate) next: Option<Sequence>,
-    /// An earlier connection has asked for it.
+    /// The scan was started by an earlier connection.
     pub(crate) is_inherited: bool,
 }
 
 #[derive(Debug)]
 enum Search {
-    /// Among the subjects, from this place on. A scan in the log collects them until it has all.
+    /// Lists the matching subjects from this cursor on. A persisted scan collects all of them
+    /// first.
     Subjects(Listing, Vec<SubjectId>),
-    /// Among the messages, if there are too many subjects to sort at once. A message that is
-    /// replaced meanwhile moves behind the subscription. So `end` is chosen on arriving there.
+    /// Walks the messages, if there are too many subjects to sort at once. A message replaced in
+    /// the meantime moves past the subscription's start, so `end` is fixed only when the scan gets
+    /// there.
     Messages {
         from: Sequence,
         end: Option<Sequence>,
@@ -63,7 +65,7 @@ impl RetainedScan {
         }
     }
 
-    /// What the log has of it.
+    /// The scan's representation in the log, if it is persisted.
     pub(crate) fn saved(&self) -> Option<Addition<'_>> {
         Some(Addition::ScanBegun {
             subscription: self.subscribed.to(b"", &self.pattern),
@@ -72,7 +74,8 @@ impl RetainedScan {
         })
     }
 
-    /// Looks for more messages, when all that were found are sent. `Idle`: there are no more.
+    /// Searches for more messages once all found ones are sent. Returns `Idle` if there are no
+    /// more.
     pub(crate) fn search(&mut self, log: &Log) -> Rest {
         match self.search {
             Search::Subjects(ref mut at, ref mut subjects) => {
@@ -106,7 +109,7 @@ impl RetainedScan {
             .filter_map(|id| Some((log.subject_state(id)?.last, id)));
         self.found.extend(lasts.filter(|(last, _)| *last >= first));
         self.found.sort_unstable_by_key(|(last, _)| Reverse(*last));
-        // A number that was used again between two slices may have been found twice.
+        // A subject id that was reused between two slices may have been found twice.
         self.found.dedup();
     }
 

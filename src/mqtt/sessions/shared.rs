@@ -7,38 +7,37 @@ use super::{Durable, Key};
 use crate::store_protocol::records::{Note, Sent};
 use trunkline_log::Sequence;
 
-/// The limits of an offer. Its first message may have more bytes.
+/// Maximum number of messages in an offer.
 pub(crate) const OFFERED_MAX: usize = 128;
-/// The pause after a question doubles from two seconds on, for so many questions. Then a queue
-/// without members ends, after about a minute in all.
+/// Number of queries for a taker over which the pause doubles, starting at two seconds. A queue
+/// without members then ends, after about a minute in total.
 pub(crate) const QUESTIONS_MAX: u32 = 5;
-/// After so many waits in vain, the messages of an offer may go to another session store.
+/// After this many receipt timeouts, an offer's messages may go to another session store.
 const SILENCES_MAX: u32 = 4;
 
-/// A shared subscription keeps its knowledge of other session stores here. The log does not have
-/// it.
+/// A shared subscription's view of other session stores. Not persisted in the log.
 #[derive(Debug, Default)]
 pub(crate) struct HandoverState {
-    /// Whether another session store has told of a queue.
+    /// Whether another session store has announced a queue.
     pub(crate) is_shared: bool,
-    /// The session store that would take messages.
+    /// The session store that is willing to take messages.
     pub(crate) taker: Option<u64>,
-    /// The messages of the last offer, until its receipt comes.
+    /// The messages of the last offer, until its receipt arrives.
     pub(crate) offered: Vec<Sequence>,
-    /// The session store that has got that offer, and its number.
+    /// The session store that received that offer. `number` identifies the offer.
     pub(crate) offered_to: u64,
     pub(crate) number: u64,
-    /// How many waits have ended since it was sent.
+    /// Number of timeouts since the offer was sent.
     pub(crate) silences: u32,
     pub(crate) awaits_receipt: bool,
-    /// How often this session store has asked in vain.
+    /// Number of unanswered queries for a taker.
     pub(crate) questions: u32,
-    /// When a copy makes this session store tell of its queue again.
+    /// The earliest time at which an incoming copy triggers another announcement of the queue.
     pub(crate) remind_at: u64,
 }
 
 impl SessionTable {
-    /// The shared subscriptions of a client, or the members of one.
+    /// A client's shared subscriptions, or a shared subscription's members.
     pub(crate) fn partners(&self, key: Key) -> impl Iterator<Item = Key> {
         self[key]
             .durable
@@ -46,7 +45,7 @@ impl SessionTable {
             .flat_map(|durable| durable.partners.iter().copied())
     }
 
-    /// The shared subscription with this id, unless its last member has gone.
+    /// The shared subscription with this id, if it still has members.
     pub(crate) fn with_members(&self, id: &[u8]) -> Option<Key> {
         let is_shared = |key: &Key| self[*key].as_group().is_some();
         let shared = self.with_id(id).filter(is_shared);
@@ -62,13 +61,14 @@ impl SessionTable {
         self.connected_members(shared).next().is_some()
     }
 
-    /// Whether its last member has gone. A session that cannot be read may be a member.
+    /// Whether the last member has left. Never true while a session is unreadable, as it may be a
+    /// member.
     pub(crate) fn is_deserted(&self, shared: Key) -> bool {
         self.partners(shared).next().is_none() && !self.has_unreadable
     }
 
-    /// Whether a session takes a message now. A shared subscription does not while all its members
-    /// have QoS 0 and are away.
+    /// Whether a session currently accepts messages. A shared subscription does not while all its
+    /// members have QoS 0 and are offline.
     #[inline]
     pub(crate) fn takes_messages(&self, key: Key) -> bool {
         let Some((group, pattern)) = self[key].as_group() else {
@@ -94,13 +94,13 @@ impl SessionTable {
         self.durable_of(shared).handover.get_or_insert_default()
     }
 
-    /// The messages of a shared subscription, in the order of their delivery.
+    /// A shared subscription's undelivered messages, in delivery order.
     pub(crate) fn waiting(&self, shared: Key) -> impl Iterator<Item = Sequence> {
         let durable = self[shared].durable.iter();
         durable.flat_map(|durable| durable.returned.iter().chain(&durable.queue).copied())
     }
 
-    /// The messages of an offer without a receipt that are still at the front of the queue.
+    /// The messages of an unconfirmed offer that are still at the front of the queue.
     pub(crate) fn still_offered(&self, shared: Key) -> Vec<Sequence> {
         let Some(durable) = &self[shared].durable else {
             return Vec::new();
@@ -128,7 +128,7 @@ impl SessionTable {
         let handover = self.handover(shared);
         let is_last_chance = is_deserted && handover.questions == QUESTIONS_MAX;
         let would_take = if is_open && store_id == handover.offered_to {
-            // Only its receipt tells whether it has the messages.
+            // Only a receipt from that store can reveal whether it has the messages.
             true
         } else if is_open && handover.silences < SILENCES_MAX && !is_last_chance {
             false
@@ -142,8 +142,8 @@ impl SessionTable {
         }
     }
 
-    /// Gives the unacknowledged messages of QoS 1 back to the shared subscriptions of a client that
-    /// has left. Unless that `is_for_good`, only to those with another member that is there.
+    /// Returns a departed client's unacknowledged QoS 1 messages to their shared subscriptions.
+    /// Unless `is_for_good`, only to those that have another connected member.
     pub(crate) fn return_shared(&mut self, key: Key, is_for_good: bool) {
         let shared = self[key]
             .in_flight()

@@ -1,8 +1,9 @@
-//! All sessions of a store, by client id, by connection and by their number in the log. *Hot path.*
+//! All sessions of a store, indexed by client id, by connection and by their number in the log.
+//! *Hot path.*
 //!
 //! Invariants
-//! - Each index has exactly the sessions that have such a key.
-//! - A persistent session changes only by [`Note`]s, at a start as at any other time.
+//! - Each index contains exactly the sessions that have its kind of key.
+//! - A persistent session changes only through [`Note`]s, both during recovery and at run time.
 
 use super::{Durable, Key, Session};
 use crate::call_context::Io;
@@ -23,17 +24,17 @@ pub(crate) struct SessionTable {
     hasher: Keyed,
     slab: Slab<Session>,
     by_id: KeyTable,
-    /// The sessions that have a connection, by its token.
+    /// The connected sessions, by connection token.
     by_token: KeyTable,
     /// The sessions that are in the log.
     pub(crate) by_number: BTreeMap<u64, Key>,
-    /// The highest number that a session has or has had, as far as anything still names it.
+    /// The highest session number that is in use, or that anything still refers to.
     pub(crate) last_number: u64,
-    /// Whether the start could not read a session.
+    /// Whether recovery found a session that it could not read.
     pub(crate) has_unreadable: bool,
-    /// The notes of the present call, by the numbers of their sessions.
+    /// The notes of the current call, by session number.
     notes: BTreeMap<u64, Vec<u8>>,
-    /// When each session has something to do, in nanoseconds of the monotonic clock.
+    /// The sessions' timers, in nanoseconds of the monotonic clock.
     pub(super) due: BTreeSet<(u64, Key)>,
     /// The sessions that may be able to send. Some may have ended.
     pub(crate) ready: VecDeque<Key>,
@@ -68,7 +69,7 @@ impl SessionTable {
         self.slab.get_mut(key)
     }
 
-    /// Gives a session the agent and the handle of the connection that has its token.
+    /// Sets a session's address: the agent and handle of the connection that has its token.
     pub(crate) fn connect(&mut self, key: Key, address: (u64, u64)) {
         let session = &mut self.slab[key];
         session.address = Some(address);
@@ -76,7 +77,7 @@ impl SessionTable {
             .insert(self.hasher.hash_one(session.token), key);
     }
 
-    /// Returns the address that the session has had.
+    /// Clears a session's address, and returns the old one.
     pub(crate) fn disconnect(&mut self, key: Key) -> Option<(u64, u64)> {
         let session = &mut self.slab[key];
         self.by_token
@@ -95,7 +96,7 @@ impl SessionTable {
         session
     }
 
-    /// Gives the log the notes of the present call.
+    /// Writes the notes of the current call to the log.
     #[inline]
     pub(crate) fn write_notes(&mut self, log: &mut ServiceLog<'_>) {
         for (number, notes) in std::mem::take(&mut self.notes) {
@@ -108,7 +109,7 @@ impl SessionTable {
         self.by_id.find(hash, |key| *self[key].id == *id)
     }
 
-    /// The session that a connection holds.
+    /// The session that the connection with this token owns.
     #[inline]
     pub(crate) fn held_by(&self, token: u64) -> Option<Key> {
         let hash = self.hasher.hash_one(token);
@@ -124,7 +125,7 @@ impl SessionTable {
         key
     }
 
-    /// A new session. A persistent one must be saved.
+    /// Creates a session. The caller must save a persistent one.
     pub(crate) fn begin(&mut self, id: &[u8], is_persistent: bool, io: &Io<'_>) -> Key {
         let key = self.insert(Session {
             id: id.into(),
@@ -136,7 +137,7 @@ impl SessionTable {
         key
     }
 
-    /// Gives a session a place in the log. It must be saved.
+    /// Assigns a session a number in the log. The caller must save it.
     pub(crate) fn keep(&mut self, key: Key, is_transient: bool, io: &Io<'_>) {
         self.last_number += 1;
         let durable = Durable {
@@ -154,7 +155,8 @@ impl SessionTable {
         self.iter().map(|(key, _)| key).collect()
     }
 
-    /// Changes a session, and notes that for the log if it is persistent.
+    /// Applies a change to a session and, if the session is in the log, buffers the note for
+    /// writing.
     pub(crate) fn note(&mut self, key: Key, note: Note<'_>) {
         let session = &mut self.slab[key];
         session.apply(&note);
@@ -173,7 +175,7 @@ impl SessionTable {
         self.note_addition(key, &Addition::Stamped { stamp });
     }
 
-    /// Writes the state of a persistent session anew.
+    /// Writes a persistent session's full state, which replaces its earlier notes.
     pub(crate) fn save(&mut self, key: Key, log: &mut ServiceLog<'_>) {
         let session = &self.slab[key];
         if let Some(durable) = &session.durable {
@@ -182,13 +184,13 @@ impl SessionTable {
         }
     }
 
-    /// The state of this name as one value, without changes.
+    /// Returns the state called `name` as a single snapshot, without deltas.
     pub(crate) fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
         let key = self.by_number.get(&number_in(name)?)?;
         Some(self[*key].whole())
     }
 
-    /// Whether a message belongs into the queue of a session.
+    /// Whether a message belongs in a session's queue.
     pub(crate) fn wants(&self, key: Key, subject: &[u8], sequence: Sequence) -> bool {
         let durable = self[key].durable.as_ref();
         durable.is_some_and(|durable| {
@@ -223,7 +225,7 @@ impl SessionTable {
             last_number,
             due,
             ready,
-            // These have no rule here.
+            // No invariants to check.
             hasher: _,
             slab: _,
             has_unreadable: _,

@@ -3,13 +3,13 @@
 use super::{Outgoing, Session};
 use crate::store_protocol::layout::ids_of;
 
-/// Bytes of unacknowledged messages from which on a client gets no further one.
+/// A client with this many unacknowledged bytes is sent no further message.
 const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
-/// Neither of these is more than such a part of the connection's outbox.
+/// Byte limits for a session are capped at the size of its connection's outbox divided by this.
 const OUTBOX_PARTS: usize = 8;
 
 impl Session {
-    /// `usual`, or less if the outbox of its connection is small.
+    /// Returns `usual`, or less if the connection's outbox is small.
     pub(crate) fn bytes_max(&self, usual: usize) -> usize {
         (self.outbox_bytes_max as usize / OUTBOX_PARTS).clamp(1, usual)
     }

@@ -1,12 +1,15 @@
-//! The first session store leads the spreading of its account over more stores. *Control path.*
+//! The first session store coordinates the spreading of its account over more stores. *Control
+//! path.*
 //!
-//! 1. An agent wishes for more stores. If the account may have so many streams, the first store has
-//!    them created, and goes on serving until each has reported.
-//! 2. It writes the target, from which on there is no way back, and names one sender after the
-//!    other.
-//! 3. When each new store has reported all senders, it writes the count.
+//! 1. An agent requests more stores. If the account's limits allow that many streams, the first
+//!    store has them created, and keeps serving until each has reported.
+//! 2. The first store persists the target, which is the point of no return, and designates the
+//!    senders one at a time.
+//! 3. Once every new store has reported a transfer from every sender, the first store persists the
+//!    count.
 //!
-//! Invariant: the log has only the target and the count. All else comes again from the reports.
+//! Invariant: only the target and the count are in the log. Everything else is rebuilt from the
+//! reports.
 
 use super::{NO_SENDER, REPEAT_EVERY, Spreading};
 use crate::call_context::Io;
@@ -21,30 +24,30 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::errors;
 
-/// An agent repeats its wish each second.
+/// How long a request for more stores stays valid. An agent repeats it every second.
 const WISH_LASTS: Duration = Duration::from_secs(5);
-/// After the wish of an agent without a channel, new channels wait so long for the spreading, which
-/// would interrupt their devices.
+/// If the requesting agent has no channel yet, how long new channels are held back for the
+/// spreading, which would otherwise interrupt their devices.
 const HOLD_MAX: Duration = Duration::from_secs(3);
 const CREATE_EVERY: Duration = Duration::from_secs(1);
-/// Without an answer about the account's limits, the streams are created after this time.
+/// If the account's limits are not reported within this time, the streams are created anyway.
 const LIMITS_WAIT: Duration = Duration::from_secs(1);
 const ACCOUNT_INFO: &str = "io.nats.jetstream.api.v1.account_info_response";
 const REPORT_LASTS: Duration = Duration::from_secs(2);
 const PAUSE_AFTER_REFUSAL: Duration = Duration::from_secs(15);
-/// JetStream's code while it has no leader.
+/// JetStream's error code while it has no leader.
 const NOT_AVAILABLE: u16 = 10_008;
 
 #[derive(Debug, Default)]
 pub(crate) struct SpreadLeader {
     wish: Option<SpreadRequest>,
-    /// The last report of each store, and when it has come.
+    /// Each store's last report, and when it arrived.
     reports: BTreeMap<u8, (Report, Now)>,
     sender: Option<u8>,
     may_create_at: Now,
-    /// The streams that the service is to create.
+    /// The streams that the service should create.
     to_create: Stores,
-    /// Whether the service is to ask for the limits of the account.
+    /// Whether the service should request the account's limits.
     pub(crate) wants_limits: bool,
 }
 
@@ -54,9 +57,10 @@ struct SpreadRequest {
     heard_at: Now,
     holds_until: Now,
     paused_until: Now,
-    /// `None` until this attempt has asked for the limits of the account.
+    /// When stream creation may start. `None` until this attempt has requested the account's
+    /// limits.
     creates_from: Option<Now>,
-    /// JetStream has accepted a further stream, so all its servers know them.
+    /// JetStream has accepted an additional store's stream, so all its servers support them.
     is_allowed: bool,
 }
 
@@ -69,14 +73,15 @@ impl SpreadLeader {
         self.wish.as_ref().is_some_and(|it| now < it.holds_until)
     }
 
-    /// The further stores below `count` that have not reported lately.
+    /// The additional stores below `count` that have not reported recently.
     fn silent(&self, count: u8, now: Now) -> Stores {
         let reports = self.reports.iter();
         let heard = reports.filter(|(_, (_, at))| now.since(*at) < REPORT_LASTS);
         heard.fold(before(count) & !1, |rest, (index, _)| rest & !(1 << index))
     }
 
-    /// The senders that a new store lacks. `None` while one has not reported for this target.
+    /// The senders that some new store has yet to receive from. `None` until all have reported for
+    /// this target.
     fn lacking(&self, own: &PartitionState) -> Option<Stores> {
         (own.count..own.target).try_fold(0, |lacking, index| {
             let (report, _) = self.reports.get(&index)?;
@@ -87,7 +92,7 @@ impl SpreadLeader {
 }
 
 impl Spreading {
-    /// The configuration of an agent's server asks for so many stores.
+    /// Handles an agent's request for `count` stores, which comes from its server's configuration.
     pub(crate) fn take_wish(&mut self, core: &Core, agent: u64, count: u8, now: Now) {
         let place = &core.partition;
         let is_higher = (place.state.count + 1..=SESSION_STORES_MAX).contains(&count);
@@ -116,12 +121,13 @@ impl Spreading {
         }
     }
 
-    /// The further streams that are to be created now.
+    /// Takes the set of additional streams that should be created now.
     pub(crate) fn take_streams_to_create(&mut self) -> Stores {
         std::mem::take(&mut self.leader.to_create)
     }
 
-    /// Takes JetStream's answer about the account, or to the creation of a further stream.
+    /// Handles JetStream's response to an account info request, or to the creation of an additional
+    /// stream.
     pub(crate) fn take_api_answer(
         &mut self,
         core: &mut Core,
@@ -153,7 +159,8 @@ impl Spreading {
         }
     }
 
-    /// Creates no stream unless all fit, because a part of them would only use up the limit.
+    /// Checks the account's limits. No stream is created unless all fit, because a partial set
+    /// would only waste quota.
     fn take_limits(&mut self, core: &mut Core, tier: &Value, now: Now) {
         let count = core.partition.state.count;
         let leader = &mut self.leader;
@@ -213,7 +220,7 @@ impl Spreading {
         }
     }
 
-    /// Follows a new plan, and tells the other stores.
+    /// Applies a new plan, and sends it to the other stores.
     fn decide(
         &mut self,
         core: &mut Core,
@@ -233,7 +240,7 @@ impl Spreading {
         self.send_plan(core, before(plan.target), plan.count < plan.target, io);
     }
 
-    /// Does the next step. Returns after which time it has more to do.
+    /// Runs the coordinator's next step. Returns the delay until it should run again.
     pub(super) fn lead(
         &mut self,
         core: &mut Core,
@@ -269,7 +276,7 @@ impl Spreading {
             }
             _ if is_repeat => {
                 self.send_plan(core, before(plan.target), true, io);
-                // An operator may have deleted a stream whose server is gone for good.
+                // An operator may have deleted a stream whose server is permanently gone.
                 self.create(self.leader.silent(plan.target, now), now);
             }
             _ => {}
@@ -296,7 +303,7 @@ impl Spreading {
         if now < wish.paused_until {
             return Some(WISH_LASTS);
         } else if !io.may_grow || io.room < io.log.bytes() {
-            // For a while, the retained messages take their room twice.
+            // During the transfer, retained messages take up twice their space.
             self.put_wish_off(core, "it has less room left than it uses", now);
         } else if is_allowed && silent == 0 {
             leader.wish = None;
@@ -312,7 +319,7 @@ impl Spreading {
         } else if wish.creates_from.is_none() {
             wish.creates_from = Some(now.after(LIMITS_WAIT));
             leader.wants_limits = true;
-            // Streams that exist already report, and need no further room.
+            // Streams that already exist will report, and need no additional quota.
             self.send_plan(core, before(target), true, io);
         } else {
             if wish.creates_from.is_some_and(|at| at <= now) {

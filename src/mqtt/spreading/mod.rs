@@ -1,14 +1,30 @@
-//! Spreads the topics of an account over more session stores (docs/decisions/0042). Each store
-//! follows the plans of the first one. *Control path.*
+//! Spreads (repartitions) an account's topics over more session stores (docs/decisions/0042). The
+//! first store coordinates, and every store follows its plans. *Control path.*
 //!
-//! | file | what |
+//! `count` is the number of stores that own topics, and `target` the number that will:
+//!
+//! ```text
+//!                 the target is raised                    the count is raised
+//! old store:  serving ─────────► paused ◄────► sending ─────────► serving, and removing
+//!                                    one sender at a time         the topics that moved
+//!
+//! new store:  waiting ─────────► receiving from each sender ────► serving
+//!             for a plan
+//!
+//!             count == target    count < target                   count == target
+//! ```
+//!
+//! The first store raises the target once all new streams have reported, and the count once every
+//! new store has received from every sender.
+//!
+//! | file | contents |
 //! |---|---|
-//! | `leader` | the first store has the streams created, and makes the plans |
+//! | `leader` | the first store has the streams created, and issues the plans |
 //! | `transfer_sender` | an old store sends sessions, wills and retained messages |
-//! | `transfer_receiver` | a new store takes them, and reports to the first one |
+//! | `transfer_receiver` | a new store receives them, and reports to the first store |
 //!
-//! Invariant: a store that does not serve changes no session and no retained message of its own
-//! accord.
+//! Invariant: a store that is not serving changes no session or retained message on its own
+//! initiative.
 
 mod leader;
 pub(crate) mod transfer_receiver;
@@ -34,31 +50,31 @@ use trunkline_configuration::config::mqtt::SESSION_STORES_MAX;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::Sequence;
 
-/// In place of the index of a sender.
+/// The sender index that means no store is sending.
 const NO_SENDER: u8 = u8::MAX;
-/// While an account is being spread, its stores repeat their messages this often.
+/// Retransmission interval of the stores' messages while an account is being spread.
 const REPEAT_EVERY: Duration = Duration::from_millis(100);
 const ASK_FOR_PLAN_EVERY: Duration = Duration::from_secs(1);
-/// An agent that ignores the layout for so long is of an earlier release.
+/// An agent that ignores the layout for this long is assumed to run an earlier release.
 const IGNORED_FOR: Duration = Duration::from_secs(3);
 const WARN_EVERY: Duration = Duration::from_secs(60);
 const UNAWARE_MAX: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct Spreading {
-    /// The plan that has come last, until the store runs.
+    /// The latest plan received, pending until the store runs.
     plan: Option<Plan>,
-    /// Whether something has come that the next run must look at.
+    /// Whether a message has arrived that the next run must process.
     has_news: bool,
     pub(crate) repeat_at: Now,
     reassembly: Reassembly,
-    /// The agents that were told the layout, each with the time of the next warning about it.
+    /// The agents that were sent the layout, each with the time of the next warning about it.
     unaware: BTreeMap<u64, Now>,
-    /// Only the first store uses it.
+    /// Used only by the first store.
     pub(crate) leader: SpreadLeader,
     transfer: Option<Transfer>,
     transfers_begun: u64,
-    /// Where the removal of the retained messages that were transferred goes on.
+    /// The cursor of the sweep that removes transferred retained messages.
     sweep_from: Option<Sequence>,
 }
 
@@ -77,12 +93,13 @@ impl Spreading {
         }
     }
 
-    /// Whether the store must listen to other stores of its account.
+    /// Whether the store must subscribe to messages from the other stores of its account.
     pub(crate) fn has_siblings(&self, partition: &Partition) -> bool {
         partition.index > 0 || partition.state.target > 1 || self.leader.is_wished()
     }
 
-    /// Whether an agent that asks for a channel may have it. The first store tells it the layout.
+    /// Whether an agent may open a channel. If its layout is stale, the first store sends it the
+    /// current one.
     pub(crate) fn admits(&mut self, core: &mut Core, frame: &Frame<'_>, io: &mut Io<'_>) -> bool {
         let layout = core.partition.layout();
         let now = io.time.now;
@@ -119,7 +136,7 @@ impl Spreading {
         false
     }
 
-    /// Takes a message of another store of the account. A run of the store must follow.
+    /// Handles a message from another store of the account. The store must run afterwards.
     pub(crate) fn take_from_sibling(
         &mut self,
         core: &mut Core,
@@ -147,7 +164,7 @@ impl Spreading {
         }
     }
 
-    /// Does one slice of this store's part in a spreading.
+    /// Runs one slice of this store's part in a spreading.
     #[inline]
     pub(crate) fn run(
         &mut self,
@@ -175,7 +192,7 @@ impl Spreading {
         }
     }
 
-    /// Returns after which time it has more to do.
+    /// Runs a follower's next step. Returns the delay until it should run again.
     fn follow_lead(
         &mut self,
         core: &mut Core,
@@ -233,7 +250,7 @@ impl Spreading {
         }
         let PartitionState { count, target, .. } = core.partition.state;
         if (plan.count, plan.target) != (count, target) {
-            // A later plan has overtaken it.
+            // A later plan has superseded this one.
         } else if plan.sender != index || index >= count || count == target {
             self.transfer = None;
         } else if self.transfer.is_none() {
@@ -241,8 +258,8 @@ impl Spreading {
         }
     }
 
-    /// The first stream is a new one, so the sessions here are parts of none. Retained messages
-    /// stay, as after the restore of all streams from their backups.
+    /// The first store's stream was recreated, so the sessions here are orphans and are ended.
+    /// Retained messages are kept, as is needed after all streams are restored from their backups.
     fn change_family(
         &mut self,
         core: &mut Core,
@@ -252,7 +269,7 @@ impl Spreading {
     ) {
         connections.lose_all_agents(core, io);
         let mut keys = core.sessions.keys();
-        // A shared subscription usually ends with its last member.
+        // End members first, because a shared subscription usually ends with its last member.
         keys.sort_cold_by_key(|key| core.sessions[*key].as_group().is_some());
         for key in keys {
             if let Some(session) = core.sessions.get_mut(key) {
@@ -272,7 +289,7 @@ impl Spreading {
     pub(crate) fn check_invariants(&self, partition: &Partition) {
         let Self {
             transfer,
-            // These have no rule here.
+            // No invariants to check.
             plan: _,
             has_news: _,
             repeat_at: _,
@@ -289,7 +306,8 @@ impl Spreading {
     }
 }
 
-/// Goes on with a higher count. The wills of topics that have moved are with their new stores.
+/// Resumes serving with a higher count. Drops the wills of moved topics, which their new stores now
+/// have.
 fn settle(core: &mut Core, connections: &mut Connections, io: &mut Io<'_>) {
     for key in core.sessions.keys() {
         io.log.meter.count(price::LOOK_UP);

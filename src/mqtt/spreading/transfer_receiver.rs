@@ -1,6 +1,7 @@
-//! A new session store takes its sessions, wills and retained messages. *Once for each spreading.*
+//! A new session store receives its sessions, wills and retained messages. *Once for each
+//! spreading.*
 //!
-//! Invariant: a store takes nothing more from a sender that has finished once.
+//! Invariant: once a sender has finished, the store accepts nothing more from it.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -28,13 +29,14 @@ pub(crate) fn take_session(
         return;
     }
     io.log.meter.count(price::SESSION);
-    // A further store has no stamp of a clean session that has claimed its id there itself.
+    // Also match by token: an additional store has no stamp for a clean session that claimed its id
+    // there directly.
     let is_it = |own: &Session| {
         own.stamp.birth == transferred.stamp.birth || own.token == transferred.token
     };
-    // After a crash, only the first store may have granted a later connection. That one has had no
-    // `CONNACK`, and the sender still owes the will of the one before it. If the later session was
-    // clean, the first store has none.
+    // After a crash, a later connection may have been granted by the first store only. That
+    // connection never got a `CONNACK`, and the sender still owes the will of its predecessor. If
+    // the later session was clean, the first store has no session at all.
     let owes_will = transferred.will.is_some() && transferred.left_at.is_some();
     let owes_earlier_will = |own: &Session| {
         owes_will && transferred.token != own.token && transferred.stamp.turn < own.stamp.turn
@@ -51,7 +53,7 @@ pub(crate) fn take_session(
     let session = &mut core.sessions[key];
     if from > 0 && session.token == transferred.token && transferred.will.is_some() {
         session.will = transferred.will.as_ref().map(packed);
-        // The store of the will knows whether the leave request has come.
+        // The store that held the will knows whether the leave request arrived.
         if let (Some(durable), Some(at)) = (&mut session.durable, transferred.left_at) {
             durable.left_at = at;
         }
@@ -93,7 +95,7 @@ fn begin_transferred(
     key
 }
 
-/// Gives a session the connection that holds it at the sender, or has held it last.
+/// Sets a session's current or last owning connection to that at the sender.
 fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
     session.apply(&Note::Held {
         id: transferred.id,
@@ -105,7 +107,8 @@ fn set_holder(session: &mut Session, transferred: &TransferredSession<'_>) {
     session.stamp = transferred.stamp;
 }
 
-/// No limit refuses it: the spreading cannot be called off, and the sender frees the same room.
+/// Stores a transferred retained message regardless of limits: the spreading cannot be cancelled,
+/// and the sender frees the same space.
 pub(crate) fn take_retained(core: &mut Core, from: u8, content: Content<'_>, io: &mut Io<'_>) {
     let is_valid = Subject::new(content.subject).is_some() && !has_white_space(content.subject);
     if core.partition.takes_transfer_from(from) && is_valid {

@@ -1,10 +1,11 @@
-//! A session store sends new stores their sessions, wills and retained messages, and then removes
-//! those that have moved. *Once for each spreading.*
+//! A session store sends the new stores their sessions, wills and retained messages, and then
+//! removes those that have moved. *Once for each spreading.*
 //!
-//! The sender speaks to each new store as an agent does, over a channel. The first store sends all
-//! sessions. Later senders only add wills and unfinished scans to them.
+//! The sender connects to each new store over a channel, as an agent does. The first store sends
+//! all sessions. Later senders only add wills and unfinished scans to them.
 //!
-//! Invariant: the sender pauses, so after any fault it sends the same again from the beginning.
+//! Invariant: the sender is paused, so after any failure it can resend the same data from the
+//! start.
 
 use super::Spreading;
 use crate::call_context::Io;
@@ -27,15 +28,15 @@ use trunkline_base::subject::Pattern;
 use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Lookup, Sequence};
 
-/// The sender begins again if a new store is silent for so long.
+/// The sender restarts the transfer if a new store is silent for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 
 #[derive(Debug)]
 pub(super) struct Transfer {
-    /// One for each new store, in their order.
+    /// One per new store, in index order.
     receivers: Vec<Receiver>,
     sessions: Vec<Key>,
-    /// The next retained message. `None` when all is pushed.
+    /// The sequence from which to search for the next retained message. `None` once all are pushed.
     next: Option<Sequence>,
     has_failed: bool,
 }
@@ -77,7 +78,7 @@ impl Spreading {
         });
     }
 
-    /// Takes the frame with which a new store answers. A run of the store must follow.
+    /// Handles a frame from a new store. The store must run afterwards.
     pub(crate) fn take_from_receiver(&mut self, bytes: &[u8], now: Now) {
         let (Some(transfer), Some(frame)) = (&mut self.transfer, Frame::read(bytes)) else {
             return;
@@ -97,7 +98,8 @@ impl Spreading {
         own.channel.give_back(input);
     }
 
-    /// Does one slice of the transfer. With `is_repeat`, each new store gets a frame.
+    /// Runs one slice of the transfer. With `is_repeat`, sends each new store a frame even without
+    /// data.
     pub(super) fn send_some(&mut self, core: &mut Core, is_repeat: bool, io: &mut Io<'_>) -> Rest {
         let mut transfer = self.transfer.take().expect("the caller has looked");
         let is_silent = |it: &Receiver| io.time.now.since(it.heard_at) > SILENCE_MAX;
@@ -143,7 +145,7 @@ impl Spreading {
         rest
     }
 
-    /// Does one slice of the search for the retained messages that were given away.
+    /// Runs one slice of the sweep that removes transferred retained messages.
     #[inline]
     pub(crate) fn sweep_some(&mut self, core: &mut Core, io: &Io<'_>) -> Rest {
         if self.sweep_from.is_none() {
@@ -197,7 +199,7 @@ fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>)
         let index = store_of_generation(channel.generation);
         let will =
             (session.will()).filter(|it| core.partition.next_owner_of(it.content.subject) == index);
-        // A shared subscription begins with its first member.
+        // Shared subscriptions are not sent, because their first member recreates them.
         if session.as_group().is_some() || from > 0 && will.is_none() && scans.is_empty() {
             continue;
         }
@@ -218,7 +220,7 @@ fn transfer_session(core: &Core, key: Key, transfer: &mut Transfer, io: &Io<'_>)
     }
 }
 
-/// Gives the next retained message, if it moves. Replaced ones come too, in their order.
+/// Sends the next retained message if its topic moves. Replaced messages are sent too, in order.
 fn transfer_retained(
     core: &Core,
     (next, filter): (Sequence, &Filter),

@@ -1,6 +1,6 @@
-//! The session store: it owns all parts, and runs them in their order. *Hot path.*
+//! The session store, which owns all components and runs them in order. *Hot path.*
 //!
-//! Invariant: a call leaves no change half done, so a commit batch has all of it or nothing.
+//! Invariant: a call never leaves a change half done, so a commit batch contains all of it or none.
 
 mod recovery;
 mod requests;
@@ -29,22 +29,22 @@ pub struct SessionStore {
     dispatcher: Dispatcher,
     copies: WaitingCopies,
     spreading: Spreading,
-    /// While it starts: the states that are not read yet, then the next message to look at.
+    /// During recovery: the states not yet read, and then the next message to scan.
     loading: Option<(Vec<Box<[u8]>>, Sequence)>,
 }
 
-/// Whether a start could read such a state.
+/// Whether recovery could parse this saved state.
 pub fn is_readable(saved: &SavedState) -> bool {
     Session::read(0, saved).is_some() || PartitionState::of_state(saved).is_some()
 }
 
 impl SessionStore {
-    /// `created` is the time of the stream, and `seed` a secret.
+    /// `created` is the stream's creation time, and `seed` is a secret.
     pub fn new(log: &Log, created: i64, seed: u64) -> SessionStore {
         SessionStore::with_index(0, log, created, seed)
     }
 
-    /// Creates any store of an account.
+    /// Creates the account's store with the given index.
     pub fn with_index(index: u8, log: &Log, created: i64, seed: u64) -> SessionStore {
         let state = PartitionState::of_log(log).map(|_| 0);
         let states = log.states().keys();
@@ -64,12 +64,12 @@ impl SessionStore {
         self.core.partition.id
     }
 
-    /// Whether the session store has read its log, and so takes frames.
+    /// Whether recovery is complete, so that the store accepts frames.
     pub fn is_loaded(&self) -> bool {
         self.loading.is_none()
     }
 
-    /// Does one slice of the work that is left.
+    /// Runs one slice of the pending work.
     pub fn run(&mut self, io: &mut Io<'_>) -> Rest {
         if !self.is_loaded() {
             return self.load_some(io);
@@ -105,7 +105,8 @@ impl SessionStore {
                 ));
             rest = rest.or(self.spreading.sweep_some(&mut self.core, io));
         }
-        // A sender must not lose the empty message that says that a retained one is gone.
+        // A sender defers removals, because it must keep the empty messages that mark deleted
+        // retained ones.
         if is_serving || self.core.partition.is_receiving() {
             rest = rest.or(self.core.messages.remove_some(&self.core.partition, io));
         }
@@ -119,7 +120,7 @@ impl SessionStore {
         }
     }
 
-    /// When [`SessionStore::run`] has something to do, if no event comes first.
+    /// The deadline for the next [`SessionStore::run`], unless an event arrives first.
     pub fn next_time(&self, time: Moment) -> Now {
         let always = self.core.agents.review_at.min(self.spreading.repeat_at);
         if !self.core.partition.is_serving() {
@@ -143,7 +144,7 @@ impl SessionStore {
         due.map_or(next, |due| due.max(time.now).min(next))
     }
 
-    /// Estimates the memory of the queues, and that of the persistent sessions.
+    /// Estimates the memory used by the queues, and by the persistent sessions.
     pub fn bytes(&self) -> (u64, u64) {
         let sessions = self.core.sessions.by_number.len() as u64 * 512
             + self.connections.subscriptions.count * 384;
@@ -153,13 +154,13 @@ impl SessionStore {
         )
     }
 
-    /// Turns the copies on, for a server with links. `site` tells its JetStream from others, and is
-    /// not 0.
+    /// Enables copies, for a server with links. `site` is a non-zero id that distinguishes its
+    /// JetStream from others.
     pub fn join(&mut self, site: u32) {
         self.core.partition.set_site(site);
     }
 
-    /// Takes a message of another JetStream. [`SessionStore::run`] must follow.
+    /// Handles a message from another JetStream. [`SessionStore::run`] must be called afterwards.
     pub fn take_copy(&mut self, copy: Content<'_>, io: &mut Io<'_>) {
         if !self.is_loaded() {
             return;
@@ -178,7 +179,8 @@ impl SessionStore {
         }
     }
 
-    /// Takes a message of another store of the account. [`SessionStore::run`] must follow.
+    /// Handles a message from another store of the account. [`SessionStore::run`] must be called
+    /// afterwards.
     pub fn take_from_sibling(&mut self, payload: &[u8], io: &mut Io<'_>) {
         if self.is_loaded() {
             self.spreading
@@ -186,18 +188,18 @@ impl SessionStore {
         }
     }
 
-    /// The state of this name as one value, without changes.
+    /// Returns the state called `name` as a single snapshot, without deltas.
     pub fn whole_state(&self, name: &[u8]) -> Option<Vec<u8>> {
         self.core.sessions.whole_state(name)
     }
 
-    /// Panics if its parts contradict each other. It visits all sessions and queues.
+    /// Panics if the store's components are inconsistent. Visits all sessions and queues.
     pub fn check_invariants(&self) {
         let Self {
             core,
             connections,
             spreading,
-            // These have no rule here.
+            // No invariants to check.
             dispatcher: _,
             copies: _,
             loading: _,

@@ -1,6 +1,7 @@
-//! The start of a session store from its log. *After a restart, and on a new leader.*
+//! Recovers a session store from its log. *After a restart, and on a new leader.*
 //!
-//! It reads the states of the sessions, then the index of the queued messages. It reads no message.
+//! Recovery reads the sessions' states, and then the index of the queued messages. It reads no
+//! message bodies.
 
 use super::SessionStore;
 use crate::call_context::Io;
@@ -13,7 +14,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_log::{Filter, Found, Sequence};
 
 impl SessionStore {
-    /// Does one slice of the start.
+    /// Runs one slice of recovery.
     pub(super) fn load_some(&mut self, io: &mut Io<'_>) -> Rest {
         let (mut states, mut next) = self.loading.take().expect("it loads");
         let slice = io.log.slice();
@@ -71,14 +72,14 @@ impl SessionStore {
             self.core.messages.acquire(sequence);
         }
         for sent in session.in_flight() {
-            // Its shared subscription may have ended, and no other one may get that number.
+            // The message's shared subscription may have ended, and its number must not be reused.
             self.core.sessions.last_number = self.core.sessions.last_number.max(sent.group);
             if sent.pins_message() {
                 self.core.messages.pin(sent.sequence);
             }
         }
         self.connections.subscriptions.count += durable.subscriptions.len() as u64;
-        // Replaced subscriptions count only until the queues are made.
+        // Replaced subscriptions are registered only until the queues are rebuilt.
         let mut patterns = replaced_in(&session);
         patterns.extend(queued_in(&session, false).into_iter().map(|it| it.1));
         let key = self.core.sessions.insert(session);
@@ -159,7 +160,8 @@ fn replaced_in(session: &Session) -> Vec<Text> {
     all.map(|(pattern, ..)| pattern.clone()).collect()
 }
 
-/// Group and pattern of the subscriptions that get a queue: the shared ones, or the others.
+/// The group and pattern of each subscription with a queue. `are_shared` selects shared or unshared
+/// ones.
 fn queued_in(session: &Session, are_shared: bool) -> Vec<(Text, Text)> {
     let all = session
         .durable

@@ -1,4 +1,4 @@
-//! Takes the frames of agents, and hands each request to the part that handles it. *Hot path.*
+//! Receives frames from agents, and dispatches each request to its handler. *Hot path.*
 
 use super::SessionStore;
 use crate::agents::send_reset;
@@ -15,7 +15,7 @@ use trunkline_jetstream::stream::Rest;
 use trunkline_protocols::protocol::mqtt::envelope::Envelope;
 
 impl SessionStore {
-    /// Takes a frame of an agent. [`SessionStore::run`] follows its requests.
+    /// Receives a frame from an agent. Its requests are handled by [`SessionStore::run`].
     pub fn take(&mut self, bytes: &[u8], io: &mut Io<'_>) {
         let Some(frame) = Frame::read(bytes).filter(|_| self.is_loaded()) else {
             return;
@@ -37,7 +37,8 @@ impl SessionStore {
         }
     }
 
-    /// Takes a frame of a store that gives to this one. [`SessionStore::run`] must follow.
+    /// Receives a frame from a store that transfers to this one. [`SessionStore::run`] must be
+    /// called afterwards.
     pub fn take_transfer(&mut self, bytes: &[u8], io: &mut Io<'_>) {
         if let Some(frame) = Frame::read(bytes)
             && self.is_loaded()
@@ -71,7 +72,7 @@ impl SessionStore {
         send_reset(id, frame.generation, io);
     }
 
-    /// Does one slice of the requests that have come.
+    /// Handles one slice of the pending requests.
     pub(super) fn follow_requests(&mut self, io: &mut Io<'_>) -> Rest {
         let ids: Vec<u64> = self.core.agents.with_output.iter().copied().collect();
         let mut rest = Rest::Idle;
@@ -223,9 +224,10 @@ impl SessionStore {
             | Request::Resume { token }
             | Request::Drained { token, .. } => token,
         };
-        // Any other connection has been told that it is dismissed.
+        // A connection that does not own its session has already been dismissed.
         let Some(key) = self.core.sessions.held_by(token) else {
-            // A later connection with the same client id may have come first, on another channel.
+            // A later connection with the same client id may have overtaken this one on another
+            // channel.
             if let Request::Publish {
                 content, made_at, ..
             } = request

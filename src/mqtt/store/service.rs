@@ -51,24 +51,25 @@ impl ServiceFactory for MqttFactory {
     }
 }
 
-/// The frames of agents, under the session store's own subject and under that of the domain.
+/// Frames from agents, on the session store's own subject and on that of the domain.
 const AGENTS: StreamSubscription = subscription(0, Traffic::Frames);
 const AGENTS_OF_DOMAIN: StreamSubscription = subscription(1, Traffic::Frames);
-/// Messages of MQTT clients elsewhere: for queues, and retained ones.
+/// Copies of messages from MQTT clients elsewhere: queued and retained ones.
 const QUEUED_COPIES: StreamSubscription = subscription(2, Traffic::Copies);
 const RETAINED_COPIES: StreamSubscription = subscription(3, Traffic::Copies);
-/// The messages of other session stores: those to all, and those to this one.
+/// Messages from other session stores: broadcasts, and those addressed to this store.
 const PEERS_TO_ALL: StreamSubscription = subscription(4, Traffic::Copies);
 const PEERS_TO_OWN: StreamSubscription = subscription(5, Traffic::Copies);
-/// It gets no messages. Agents see by it that this run of the session store lasts.
+/// Receives no messages. Its existence shows agents that this run of the session store is alive.
 const WITNESS: StreamSubscription = subscription(6, Traffic::Frames);
-/// The other stores of the account: their messages, their frames as senders and as receivers.
+/// Traffic from the account's other stores: control messages, and their frames as senders and as
+/// receivers.
 const SIBLINGS: StreamSubscription = subscription(7, Traffic::Siblings);
 const SENDERS: StreamSubscription = subscription(8, Traffic::Siblings);
 const RECEIVERS: StreamSubscription = subscription(9, Traffic::Siblings);
-/// JetStream's answers about the account's limits, and to the creation of their streams.
+/// JetStream's responses about the account's limits, and to the creation of additional streams.
 const CREATIONS: StreamSubscription = subscription(10, Traffic::Answers);
-/// A subject that any listener for all copies matches.
+/// A probe subject that matches any subscription to all copies.
 const SOME_COPY: &[u8] = b"$MQTT.msgs.any";
 
 const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
@@ -79,15 +80,15 @@ const fn subscription(kind: u8, traffic: Traffic) -> StreamSubscription {
     })
 }
 
-/// It listens only while its session store has read the log.
+/// The service that hosts a session store. It subscribes only once the store has recovered its log.
 #[derive(Debug, Default)]
 struct MqttService {
-    /// `None` while the stream does not serve.
+    /// `None` while the stream is not serving.
     store: Option<SessionStore>,
     index: u8,
     is_listening: bool,
     hears_siblings: bool,
-    /// The id under which it listens to other JetStreams, or 0.
+    /// The id under which the store receives from other JetStreams, or 0.
     peer_id: u64,
     effects: VecDeque<StreamEffect>,
 }
@@ -258,7 +259,7 @@ impl Service for MqttService {
     fn check_invariants(&self) {
         let Self {
             store,
-            // These have no rule here.
+            // No invariants to check.
             index: _,
             is_listening: _,
             hears_siblings: _,
@@ -279,7 +280,7 @@ fn request_for_limits(witness: u64) -> StreamEffect {
     })
 }
 
-/// The request for a further stream, with the replicas and the placement of the first.
+/// Builds the request to create an additional stream, with the replicas and placement of the first.
 fn creation_of(index: u8, first: &StreamConfig, witness: u64) -> StreamEffect {
     let mut config = stream_config_of(index, first.num_replicas.try_into().unwrap_or(1));
     if let Some(placement) = &first.placement {

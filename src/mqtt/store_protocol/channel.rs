@@ -1,43 +1,45 @@
-//! A stream of bytes in each direction between an agent and its session store, as NATS messages.
+//! A bidirectional byte stream between an agent and its session store, carried in NATS messages.
 //! *Hot path.*
 //!
 //! ```text
-//! frame: kind | agent | generation | offset of its bytes | bytes taken of the other side | bytes
-//! bytes: records, each behind its length
+//! frame: kind | agent | generation | offset of its bytes | bytes consumed from the peer | bytes
+//! bytes: length-prefixed records
 //! ```
 //!
-//! Nothing is sent twice. When a frame is lost or the session store is another one, the agent opens
+//! There is no retransmission. If a frame is lost or the session store is replaced, the agent opens
 //! the next *generation*, and its connections claim their sessions again.
 //!
-//! Invariant: no more bytes are confirmed than were sent, whatever a frame claims.
+//! Invariant: the confirmed offset never exceeds the bytes sent, whatever a frame claims.
 
 use super::records::Record;
 use trunkline_base::codec::{Put, Take};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, SESSION_STORES_MAX};
 
-/// A side begins no new work while the other side has not taken this many of its bytes.
+/// The flow-control window. A side starts no new work while the peer has more than this left to
+/// consume.
 const CREDIT_BYTES: u64 = 2 << 20;
-/// Each frame is a sign of life, so even a narrow link must carry one in a few seconds.
+/// Maximum frame size. Frames double as heartbeats, so even a slow link must carry one in a few
+/// seconds.
 const FRAME_BYTES_MAX: usize = 64 << 10;
 const HEAD_BYTES_MAX: usize = 41;
-/// An empty buffer with more room is freed.
+/// An empty buffer with more capacity than this is freed.
 const BUFFER_BYTES_KEPT: usize = 64 << 10;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The agent asks for a channel.
+    /// The agent requests a channel.
     Open,
     Data,
-    /// Data that the session store must answer with a frame.
+    /// A heartbeat: like `Data`, but the session store must reply with a frame.
     Beat,
     /// The session store has no such channel.
     Reset,
-    /// As `Open`, with the layout of an account that is spread. Earlier releases ignore this kind
-    /// and the next ones.
+    /// Like `Open`, with the layout of an account that is spread. Earlier releases ignore this kind
+    /// and the following ones.
     OpenSpread,
-    /// The first store's answer to an agent that has another layout.
+    /// The first store's reply to an agent that has a different layout.
     Layout,
-    /// The count of session stores that the agent's server asks for.
+    /// The number of session stores that the agent's server requests.
     Wish,
 }
 
@@ -56,23 +58,23 @@ pub struct Channel {
     pub agent: u64,
     pub generation: u64,
     output: Vec<u8>,
-    /// How much has been sent, and how much of that the other side has taken.
+    /// Bytes sent. `confirmed` is how many of them the peer has consumed.
     sent: u64,
     confirmed: u64,
     input: Input,
     received: u64,
-    /// The count of taken bytes in the last frame that was sent.
+    /// The consumed count reported in the last frame sent.
     told: u64,
 }
 
-/// Received bytes. They can be lent out while their records are handled.
+/// The receive buffer. It can be lent out while its records are handled.
 #[derive(Debug, Default)]
 pub struct Input {
     bytes: Vec<u8>,
     read: usize,
 }
 
-/// Where the session store listens: for its own JetStream, or for a domain.
+/// The subject of the session store, within its own JetStream or for a domain.
 pub fn store_subject(domain: &str) -> String {
     match domain {
         "" => format!("{PRIVATE_PREFIX}keeper"),
@@ -80,7 +82,7 @@ pub fn store_subject(domain: &str) -> String {
     }
 }
 
-/// The same for the store with this index.
+/// Like `store_subject`, for the store with this index.
 pub fn subject_of_store(domain: &str, index: u8) -> String {
     match index {
         0 => store_subject(domain),
@@ -88,18 +90,18 @@ pub fn subject_of_store(domain: &str, index: u8) -> String {
     }
 }
 
-/// Where a store listens to the other stores of its account.
+/// The subject on which a store receives messages from the other stores of its account.
 pub(crate) fn siblings_subject(index: u8) -> String {
     format!("{}.{index}.siblings", store_subject(""))
 }
 
-/// Where a new store gets the frames of its senders.
+/// The subject on which a new store receives frames from its senders.
 pub(crate) fn transfer_subject(index: u8) -> String {
     format!("{}.{index}.gifts", store_subject(""))
 }
 
-/// The generation of a channel to the store with this index. So the answers of all stores can come
-/// on one subject.
+/// The generation of a channel to the store with this index. It encodes the index, so that the
+/// replies of all stores can share one subject.
 pub fn generation_of(number: u64, index: u8) -> u64 {
     number * u64::from(SESSION_STORES_MAX) + u64::from(index)
 }
@@ -112,17 +114,18 @@ pub fn agent_subject(agent: u64) -> String {
     format!("{PRIVATE_PREFIX}agent.{agent:x}")
 }
 
-/// Where an agent or a session store gets the answers of JetStream's API.
+/// The subject on which an agent or a session store receives JetStream API responses.
 pub fn answers_subject(agent: u64) -> String {
     agent_subject(agent) + ".api"
 }
 
-/// Where the agents of the session store with this subject listen to each other.
+/// The subject on which the agents of the session store at `store_subject` talk to each other.
 pub fn notice_subject(store_subject: &str) -> String {
     format!("{store_subject}.agents")
 }
 
-/// One run of a session store subscribes to it, to show that it lasts. Nothing is sent there.
+/// The subject to which one run of a session store subscribes, to show that it is alive. Nothing is
+/// sent to it.
 pub fn witness_subject(witness: u64) -> String {
     format!("{PRIVATE_PREFIX}run.{witness:x}")
 }
@@ -150,12 +153,12 @@ impl<'a> Frame<'a> {
         })
     }
 
-    /// The record of [`Channel::signal_with`].
+    /// Parses the record of a frame built by [`Channel::signal_with`].
     pub fn record<T: Record<'a>>(&self) -> Option<T> {
         T::read(&mut { self.bytes })
     }
 
-    /// The same frame as a plain request for a channel.
+    /// Converts this frame to a plain `Open`.
     pub(crate) fn as_open(&self) -> Frame<'a> {
         Frame {
             kind: Kind::Open,
@@ -168,14 +171,14 @@ impl<'a> Frame<'a> {
         self.bytes.is_empty()
     }
 
-    /// Whether it may be one of many that a long record takes.
+    /// Whether the frame may be one of many that carry a long record.
     pub fn is_large(&self) -> bool {
         self.bytes.len() > FRAME_BYTES_MAX / 8
     }
 }
 
 impl Input {
-    /// The next whole record.
+    /// Returns the next complete record.
     #[inline]
     pub fn next_record(&mut self) -> Option<&[u8]> {
         let mut rest = &self.bytes[self.read..];
@@ -204,19 +207,20 @@ impl Channel {
         self.output[start..start + 4].copy_from_slice(&length.to_le_bytes());
     }
 
-    /// Writes over the record that ends at this offset. It is unsent, and has the same length.
+    /// Overwrites the record that ends at offset `end`. It must be unsent, and have the same
+    /// length.
     pub fn amend(&mut self, end: u64, record: &[u8]) {
         let end = end.checked_sub(self.sent).and_then(|it| it.try_into().ok());
         let end: usize = end.expect("the record is not sent");
         self.output[end - record.len()..end].copy_from_slice(record);
     }
 
-    /// The offset behind all that was pushed.
+    /// The offset after the last byte pushed.
     pub fn end(&self) -> u64 {
         self.sent + self.output.len() as u64
     }
 
-    /// The offset up to which the other side has taken the bytes.
+    /// The offset up to which the peer has consumed the bytes.
     pub fn confirmed(&self) -> u64 {
         self.confirmed
     }
@@ -226,7 +230,8 @@ impl Channel {
         self.end() - self.confirmed > CREDIT_BYTES
     }
 
-    /// Whether there are bytes to send, or the other side may wait for credit.
+    /// Whether a frame should be sent, because there is output or the peer may be waiting for
+    /// credit.
     pub fn has_news(&self) -> bool {
         !self.output.is_empty() || self.taken() - self.told > CREDIT_BYTES / 4
     }
@@ -235,7 +240,7 @@ impl Channel {
         self.received - (self.input.bytes.len() - self.input.read) as u64
     }
 
-    /// Takes a frame in. Returns `false` if one before it is lost.
+    /// Receives a frame. Returns `false` if an earlier frame was lost.
     pub fn receive(&mut self, frame: &Frame<'_>) -> bool {
         let is_next = frame.offset == self.received && frame.taken <= self.sent;
         if is_next {
@@ -250,12 +255,13 @@ impl Channel {
         is_next
     }
 
-    /// Bytes that have come, and are not taken.
+    /// Number of bytes received but not yet consumed.
     pub fn unread_bytes(&self) -> u64 {
         self.received - self.taken()
     }
 
-    /// [`Channel::give_back`] must follow before the next frame comes or goes.
+    /// Lends out the receive buffer. [`Channel::give_back`] must be called before the next frame is
+    /// sent or received.
     pub fn lend_input(&mut self) -> Input {
         std::mem::take(&mut self.input)
     }
@@ -266,21 +272,21 @@ impl Channel {
         }
     }
 
-    /// A frame without bytes, which leaves the channel as it is.
+    /// Builds a frame without data, leaving the channel unchanged.
     pub fn signal(&self, kind: Kind) -> Vec<u8> {
         let mut frame = vec![kind as u8];
         frame.numbers(&[self.agent, self.generation, self.sent, self.told]);
         frame
     }
 
-    /// The same with a record that is no part of the stream of bytes.
+    /// Like `signal`, with an out-of-band record.
     pub fn signal_with<'a>(&self, kind: Kind, record: &impl Record<'a>) -> Vec<u8> {
         let mut frame = self.signal(kind);
         record.write(&mut frame);
         frame
     }
 
-    /// The records of a channel that has sent nothing.
+    /// Returns the buffered records of a channel that has sent nothing.
     pub fn into_unsent(self) -> Input {
         assert_eq!(self.sent, 0, "the channel was never open");
         Input {
@@ -289,7 +295,7 @@ impl Channel {
         }
     }
 
-    /// Sends all that was pushed, in one frame at least.
+    /// Sends everything that was pushed, in at least one frame.
     pub fn flush(&mut self, kind: Kind, payload_max: usize, mut send: impl FnMut(&[u8])) {
         let each = payload_max
             .saturating_sub(HEAD_BYTES_MAX)

@@ -1,9 +1,9 @@
-//! Which session store of an account has a topic or a packet identifier (docs/decisions/0042). *Hot
+//! Maps topics and packet identifiers to an account's session stores (docs/decisions/0042). *Hot
 //! path.*
 //!
 //! Invariants
-//! - The hash stays as it is. Stores rely on it, and so do other servers.
-//! - With a higher count, a topic stays where it is, or moves to one of the new stores.
+//! - The hash function never changes, because stored data and other servers depend on it.
+//! - When the count increases, a topic either stays or moves to one of the new stores.
 
 use super::records::Layout;
 use super::stream_schema::STREAM;
@@ -13,10 +13,10 @@ use trunkline_configuration::config::mqtt::{FURTHER_STREAM_PREFIX, SESSION_STORE
 use trunkline_protocols::protocol::mqtt::sparkplug;
 use trunkline_protocols::protocol::mqtt::window::KEPT_ID_MAX;
 
-/// One bit for each session store, by its index.
+/// A set of session stores, with one bit per index.
 pub type Stores = u32;
 
-/// The packet identifiers of two neighbouring stores begin so far apart.
+/// The distance between the packet identifier ranges of adjacent stores.
 const IDS_APART: u16 = KEPT_ID_MAX / SESSION_STORES_MAX as u16 + 1;
 
 impl Layout {
@@ -40,7 +40,7 @@ impl Layout {
         before(self.count)
     }
 
-    /// The store of a topic.
+    /// The store that owns a topic.
     #[inline]
     pub fn store_of(self, subject: &[u8]) -> u8 {
         if self.is_spread() {
@@ -50,7 +50,7 @@ impl Layout {
         }
     }
 
-    /// The store that has sent the message with this identifier.
+    /// The store that sent the message with this packet identifier.
     #[inline]
     pub fn store_of_id(self, id: u16) -> u8 {
         let index = u8::try_from(id / IDS_APART).ok();
@@ -58,7 +58,7 @@ impl Layout {
     }
 }
 
-/// The stores with a lower index than this one.
+/// The set of stores below `index`.
 #[inline]
 pub fn before(index: u8) -> Stores {
     Stores::MAX
@@ -66,7 +66,7 @@ pub fn before(index: u8) -> Stores {
         .map_or(Stores::MAX, |rest| !rest)
 }
 
-/// The indexes of these stores, the lowest first.
+/// Iterates over the indexes in `stores`, in ascending order.
 #[inline]
 pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
     std::iter::from_fn(move || {
@@ -77,7 +77,8 @@ pub fn each(mut stores: Stores) -> impl Iterator<Item = u8> {
     })
 }
 
-/// The jump consistent hash of Lamping and Veach. The certificate of a birth is with the birth.
+/// The jump consistent hash of Lamping and Veach. A Sparkplug certificate maps to the same store as
+/// its birth message.
 pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
     let subject = subject
         .strip_prefix(sparkplug::CERTIFICATES)
@@ -96,7 +97,7 @@ pub(crate) fn store_among(count: u8, subject: &[u8]) -> u8 {
     }
 }
 
-/// The packet identifiers of a store. `None`: it is the only one.
+/// A store's range of packet identifiers. `index` is `None` if it is the only store.
 #[inline]
 pub(crate) fn ids_of(index: Option<u8>) -> RangeInclusive<u16> {
     match index.map(|index| u16::from(index) * IDS_APART) {

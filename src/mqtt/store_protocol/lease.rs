@@ -1,10 +1,11 @@
-//! An agent's copy of the filters that have queues, and its right to rely on it. *Hot path.*
+//! An agent's copy of the filters that have queues, and the lease that lets it rely on that copy.
+//! *Hot path.*
 //!
-//! With a lease, a shard itself acknowledges a message that no filter matches. `agents::leases` has
-//! the session store's side.
+//! While it holds a lease, a shard acknowledges a message locally if no filter matches it.
+//! `agents::leases` has the session store's side.
 //!
-//! Invariant: a lease counts from the moment at which the agent has asked for it, so it ends here
-//! before it ends at the session store.
+//! Invariant: the agent counts a lease from the moment it requested it, so the lease expires here
+//! before it does at the session store.
 
 use super::channel::witness_subject;
 use super::records::{Briefing, QueuedFilter, Record, Request};
@@ -14,29 +15,29 @@ use trunkline_base::budget::Meter;
 use trunkline_base::clock::Now;
 use trunkline_jetstream::patterns::{Patterns, Search};
 
-/// An agent renews its lease each second.
+/// The duration of a lease. An agent renews it every second.
 pub(crate) const LEASE: Duration = Duration::from_secs(3);
-/// An agent counts as cut off after this silence at the earliest. It speaks each second.
+/// Minimum silence before an agent is considered partitioned. It sends a frame every second.
 pub const CUT_OFF_SILENCE_MIN: Duration = Duration::from_secs(2);
-/// An agent's lease is so much shorter, for clocks that run at different speeds.
+/// The agent shortens its lease by this much, to allow for clock drift.
 const MARGIN: Duration = Duration::from_millis(250);
 
-/// The owner of the patterns of persistent sessions. That of the others is 0.
+/// The owner id of persistent sessions' patterns. All other patterns have owner 0.
 const LASTING: u32 = 1;
 
 #[derive(Debug, Default)]
 pub struct Lease {
-    /// The id of the session store, or 0 while none has told it.
+    /// The session store's id, or 0 until it is known.
     pub store_id: u64,
-    /// Counts the work of the searches.
+    /// Meters the cost of pattern searches.
     pub meter: Meter,
-    /// The subject to which this run of the session store listens. Empty unless that grants leases
-    /// on the present channel.
+    /// The witness subject of this run of the session store. Empty unless the store grants leases
+    /// on the current channel.
     witness: String,
     until: Now,
     version: u64,
     owes_confirmation: bool,
-    /// `None` until the filters have come. They outlast the channel.
+    /// `None` until the filters have arrived. They outlive the channel.
     filters: Option<Filters>,
     search: Search,
 }
@@ -44,7 +45,7 @@ pub struct Lease {
 #[derive(Debug, Default)]
 struct Filters {
     patterns: Patterns,
-    /// The patterns of [`LASTING`] again, each with its count.
+    /// A second copy of the [`LASTING`] patterns, with reference counts.
     lasting: BTreeMap<Box<[u8]>, u8>,
 }
 
@@ -116,7 +117,7 @@ impl Lease {
         }
     }
 
-    /// Ends the lease with its channel.
+    /// Ends the lease, because its channel has ended.
     pub fn end(&mut self) {
         self.until = Now::ZERO;
         self.version = 0;
@@ -124,17 +125,17 @@ impl Lease {
         self.witness.clear();
     }
 
-    /// Whether the session store of this channel grants leases. An older one does not.
+    /// Whether this channel's session store grants leases. Older versions do not.
     pub fn is_offered(&self) -> bool {
         !self.witness.is_empty()
     }
 
-    /// Whether the session store waits to hear that the filters have come.
+    /// Whether the session store awaits confirmation that the filters have arrived.
     pub fn owes_confirmation(&self) -> bool {
         self.owes_confirmation
     }
 
-    /// Confirms the filters. With the time, it also asks for a further lease.
+    /// Builds the request that confirms the filters. With `now`, it also requests a new lease.
     pub fn renewal(&mut self, now: Option<Now>) -> Request<'static> {
         self.owes_confirmation = false;
         Request::Renew {
@@ -143,14 +144,15 @@ impl Lease {
         }
     }
 
-    /// While the lease runs, the subject that must have a subscriber too. A session store that
-    /// stops takes that subscription along, so its successor on the same server need not wait.
+    /// While the lease is valid, returns the witness subject, which must also have a subscriber. A
+    /// stopping session store removes that subscription, so its successor on the same server need
+    /// not wait.
     #[inline]
     pub fn witness_at(&self, now: Now) -> Option<&[u8]> {
         (now < self.until).then_some(self.witness.as_bytes())
     }
 
-    /// Looks a subject up in the last known filters.
+    /// Matches a subject against the last known filters.
     #[inline]
     pub fn takers_of(&mut self, subject: &[u8]) -> Takers {
         let Some(Filters { patterns, .. }) = &self.filters else {
@@ -167,7 +169,7 @@ impl Lease {
         self.filters.is_some()
     }
 
-    /// The filters of persistent sessions, for [`Lease::adopt`] of another agent.
+    /// Serializes the filters of persistent sessions, for another agent's [`Lease::adopt`].
     pub fn lasting_filters(&self) -> Option<Vec<u8>> {
         let mut all = Vec::new();
         for pattern in self.filters.as_ref()?.lasting.keys() {
@@ -181,7 +183,7 @@ impl Lease {
         Some(all)
     }
 
-    /// Takes the filters of another agent, if it has none. They give no lease.
+    /// Adopts another agent's filters if this one has none. This grants no lease.
     pub fn adopt(&mut self, store_id: u64, all: &[u8]) {
         if self.filters.is_none() {
             self.store_id = store_id;

@@ -1,14 +1,14 @@
-//! The names and bytes that agents, session stores and their logs have in common.
+//! The names and wire formats shared by agents, session stores and their logs.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `channel` | frames: a stream of bytes in each direction, which notices a loss |
-//! | `records` | the messages of agents and stores, and the changes of a session in the log |
+//! | `channel` | frames: a bidirectional byte stream that detects loss |
+//! | `records` | the messages of agents and stores, and a session's changes in the log |
 //! | `lease` | an agent's copy of the filters that have queues |
-//! | `layout` | which of several stores has a topic or a packet identifier |
-//! | `stream_schema` | the stream of a store, and the names of its messages and states |
-//! | `share_header` | the header that limits a message to some shared subscriptions |
-//! | `peer_fragments` | long messages between stores, which travel in parts |
+//! | `layout` | maps topics and packet identifiers to stores |
+//! | `stream_schema` | a store's stream, and the names of its messages and states |
+//! | `share_header` | the header that restricts a message to certain shared subscriptions |
+//! | `peer_fragments` | reassembles fragmented messages between stores |
 
 pub mod channel;
 pub mod layout;

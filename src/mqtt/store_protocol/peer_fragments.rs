@@ -1,20 +1,20 @@
-//! Puts together the long messages of other session stores, which travel in parts. *Control path.*
+//! Reassembles the fragmented messages of other session stores. *Control path.*
 
 use super::records::Part;
 use std::collections::VecDeque;
 use trunkline_log::MESSAGE_BYTES_MAX;
 
-/// So many session stores can be in the middle of a peer message.
+/// Maximum number of senders with a partially received message.
 const UNFINISHED_MAX: usize = 64;
 
-/// The beginnings of peer messages that are longer than a part, by their senders. The one that has
-/// waited longest for its next part is the first. Together they have at most [`MESSAGE_BYTES_MAX`].
+/// Partially received messages with their senders, least recently updated first. Their total size
+/// is at most [`MESSAGE_BYTES_MAX`].
 #[derive(Debug, Default)]
 pub(crate) struct Reassembly(VecDeque<(u64, Vec<u8>)>);
 
 impl Reassembly {
-    /// Returns the peer message that a part completes. The sender of a peer message that is dropped
-    /// tries again.
+    /// Adds a fragment, and returns the message if it is now complete. If a message is dropped, its
+    /// sender retries.
     pub(crate) fn add(&mut self, part: &Part<'_>) -> Option<Vec<u8>> {
         let place = self.0.iter().position(|(from, _)| *from == part.from);
         let begun = place.and_then(|place| self.0.remove(place));

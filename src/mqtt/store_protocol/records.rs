@@ -1,19 +1,20 @@
-//! What agents and the session store say to each other, and what the log has of a session. *Hot
+//! The messages between agents and the session store, and a session's records in the log. *Hot
 //! path.*
 //!
-//! A record is a byte for its kind, then its fields as numbers and strings (`codec`). A connection
-//! has a random *token*, by which the session store knows it, and a *handle*, by which its agent
-//! finds it.
+//! A record is a kind byte, followed by its fields as numbers and strings (`codec`). A connection
+//! has a random *token*, which identifies it to the session store, and a *handle*, which identifies
+//! it to its agent.
 //!
-//! Invariant: kinds and fields stay as they are. Stores have them, and so do other servers.
-//! Older versions skip a request or news of a new kind, and an [`Added`] field. They cannot skip a
-//! note, so a new one is an [`Addition`].
+//! Invariant: existing kinds and fields never change, because stored logs and other servers use
+//! them. Older versions skip a `Request` or `News` of a new kind, and any [`Added`] field. They
+//! cannot skip a `Note`, so new notes must be an [`Addition`].
 
 use trunkline_base::codec::{Put, Take};
 
 pub trait Record<'a>: Sized {
     fn write(&self, into: &mut Vec<u8>);
-    /// Takes one from the front. `None` if it is cut, or of a later version.
+    /// Parses a value from the front of `from`. Returns `None` if it is truncated, or from a later
+    /// version.
     fn read(from: &mut &'a [u8]) -> Option<Self>;
 }
 
@@ -71,7 +72,8 @@ impl<'a, T: Record<'a>> Record<'a> for Option<T> {
     }
 }
 
-/// A field at the end of a request or of news, which older versions neither write nor read.
+/// An optional trailing field of a `Request` or `News`, which older versions neither write nor
+/// read.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Added<T>(pub T);
 
@@ -91,7 +93,7 @@ impl<'a, T: Record<'a> + Default> Record<'a> for Added<T> {
     }
 }
 
-/// Declares a type whose fields are written in their order.
+/// Declares a type whose fields are serialized in declaration order.
 macro_rules! record {
     ($(#[$meta:meta])* struct $name:ident $(<$life:lifetime>)? {
         $($(#[$about:meta])* $field:ident: $type:ty,)*
@@ -141,11 +143,11 @@ macro_rules! record {
     };
 }
 
-/// The expiry of a session that never ends.
+/// The expiry interval of a session that never expires.
 pub const NEVER: u32 = u32::MAX;
 
 record! {
-    /// A message as NATS has it. Its headers say its QoS, and whether it is retained.
+    /// A message in NATS form. Its headers carry the QoS and the retain flag.
     struct Content<'a> {
         subject: &'a [u8],
         headers: &'a [u8],
@@ -172,12 +174,12 @@ record! {
 }
 
 record! {
-    /// What a connection and its server's options ask of a session.
+    /// A session's settings, from the connection and its server's options.
     struct SessionSettings {
-        /// How long it outlives the connection. 0: it is not persistent.
+        /// How long the session outlives its connection. 0 means that it is not persistent.
         expiry_seconds: u32,
         in_flight_max: u16,
-        /// When unacknowledged messages are sent again on an open connection. 0: never.
+        /// Interval for resending unacknowledged messages on an open connection. 0 means never.
         resend_millis: u32,
         queue_bytes_max: u64,
     }
@@ -189,11 +191,11 @@ record! {
         handle: u64,
         id: &'a [u8],
         is_clean_start: bool,
-        /// The connection has had the session on an earlier channel.
+        /// The connection already owned the session on an earlier channel.
         is_renewal: bool,
         terms: SessionSettings,
         will: Option<Will<'a>>,
-        /// `max_pending` of its server: with more bytes waiting, it is a slow consumer.
+        /// The server's `max_pending`, beyond which the connection is a slow consumer.
         outbox_bytes_max: u32,
     }
 }
@@ -205,18 +207,18 @@ record! {
         qos: u8,
         is_retained: bool,
         is_duplicate: bool,
-        /// It is sent again on the same connection.
+        /// The message is being resent on the same connection.
         is_reminder: bool,
         age_seconds: u32,
         group: &'a [u8],
-        /// The identifiers of its subscriptions, as properties.
+        /// The subscription identifiers, encoded as properties.
         properties: &'a [u8],
         content: Content<'a>,
     }
 }
 
 record! {
-    /// A message from one session store to another. It has a [`PeerMessage`], or a piece of a long
+    /// A message from one session store to another. It carries a [`PeerMessage`], or a fragment of
     /// one.
     struct Part<'a> {
         from: u64,
@@ -227,40 +229,39 @@ record! {
 }
 
 record! {
-    /// Messages of a shared subscription, for another session store.
+    /// A batch of a shared subscription's messages, offered to another session store.
     struct Offer<'a> {
         id: &'a [u8],
-        /// Names the offer among those of its sender. A repeat has the same number, and no message
-        /// that the offer did not have before.
+        /// Identifies the offer among its sender's offers. A repeated offer has the same number,
+        /// and adds no messages.
         number: u64,
-        /// The sender has no members any more.
+        /// The sender has no members left.
         is_deserted: bool,
-        /// Each is a [`Content`].
+        /// A sequence of [`Content`] records.
         messages: &'a [u8],
     }
 }
 
 record! {
-    /// Session stores of different JetStreams tell each other of their shared subscriptions in
-    /// peer messages.
+    /// A message about shared subscriptions between the session stores of different JetStreams.
     enum PeerMessage {
-        /// The sender has members without a queue. A session store with a queue answers.
+        /// The sender has members without a queue. A session store that has a queue responds.
         UnqueuedMembers = 1 { group: &'a [u8], pattern: &'a [u8] },
-        /// The sender has a queue. `is_served`: one of its members is connected.
+        /// The sender has a queue. `is_served` means that one of its members is connected.
         Queue = 2 { group: &'a [u8], pattern: &'a [u8], is_served: bool, wants_answer: bool },
         Offer = 3 { offer: Offer<'a> },
         Receipt = 4 { id: &'a [u8], number: u64, is_taken: bool },
     }
 }
 
-/// Whether a sent message had the flag `RETAIN`, and why. A repeat has the same flag.
+/// Whether a message was sent with the `RETAIN` flag, and why. A resend uses the same flag.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Retain {
     #[default]
     No = 0,
-    /// It is a retained message, sent for a new subscription.
+    /// A retained message, sent for a new subscription.
     ForSubscription = 1,
-    /// It is from a queue, and a subscription has the option "retain as published".
+    /// A queued message, for a subscription with the option "retain as published".
     AsPublished = 2,
 }
 
@@ -282,9 +283,9 @@ record! {
         sequence: u64,
         qos: u8,
         retain: Retain,
-        /// `PUBREC` has come.
+        /// `PUBREC` has been received.
         is_released: bool,
-        /// The number of the shared subscription that it is from, or 0.
+        /// The number of the shared subscription that the message came from, or 0.
         group: u64,
     }
 }
@@ -292,41 +293,42 @@ record! {
 record! {
     /// The session stores of an account.
     struct Layout {
-        /// When the first stream was created. 0 if that is the only one.
+        /// The first stream's creation time, or 0 if it is the only stream.
         family: u64,
         count: u8,
     }
 }
 
 record! {
-    /// The first session store's word on a connection and its session.
+    /// The first session store's ordering stamp for a connection and its session.
     struct Stamp {
-        /// The turn of the connection with which the session has begun.
+        /// The turn of the connection that created the session.
         birth: u64,
-        /// Orders the connections of an account that is spread. Otherwise 0.
+        /// The connection's epoch, which orders the connections of a spread account. Otherwise 0.
         turn: u64,
-        /// When the connection has come, since the Unix epoch. 0 if that is unknown.
+        /// When the connection claimed the session, in nanoseconds since the Unix epoch. 0 if
+        /// unknown.
         claimed_at: u64,
     }
 }
 
 record! {
-    /// The session as the first store has granted it.
+    /// The session as the first store granted it.
     struct Join<'a> {
         stamp: Stamp,
-        /// One [`Subscription`] after the other.
+        /// A sequence of [`Subscription`] records.
         subscriptions: &'a [u8],
     }
 }
 
-/// The part of a session that is older than the last spreading.
+/// What a session still holds from before the last spreading.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Lag {
     #[default]
     None = 0,
-    /// Messages whose topics may be with another store by now.
+    /// Messages whose topics may now belong to another store.
     Messages = 1,
-    /// Also messages in flight with the packet identifiers of other stores.
+    /// Also in-flight messages whose packet identifiers now belong to other stores.
     Identifiers = 2,
 }
 
@@ -345,7 +347,7 @@ record! {
     /// The state of a session in one of several stores.
     struct Grant<'a> {
         stamp: Stamp,
-        /// [`News::CaughtUp`] follows a lag.
+        /// If there is a lag, [`News::CaughtUp`] is sent once it has cleared.
         lag: Lag,
         /// The identifiers of the QoS 2 messages that the client has yet to release.
         accepted: &'a [u8],
@@ -353,7 +355,7 @@ record! {
 }
 
 record! {
-    /// A session as a new store gets it.
+    /// A session as it is transferred to a new store.
     struct TransferredSession<'a> {
         id: &'a [u8],
         token: u64,
@@ -363,21 +365,21 @@ record! {
         will: Option<Will<'a>>,
         stamp: Stamp,
         subscriptions: &'a [u8],
-        /// One [`Addition::ScanBegun`] after the other.
+        /// A sequence of [`Addition::ScanBegun`] records.
         scans: &'a [u8],
     }
 }
 
 record! {
-    /// The log's record of a store's place among those of its account.
+    /// The persisted state of a store's role among the stores of its account.
     struct PartitionState {
         family: u64,
         count: u8,
-        /// Above `count` while the account is being spread.
+        /// Greater than `count` while the account is being spread.
         target: u8,
         /// The senders that have finished, one bit each.
         received: u32,
-        /// The messages before this one are older than the last spreading.
+        /// Messages before this sequence predate the last spreading.
         since: u64,
         /// How many runs of the first store have stamped claims.
         runs: u32,
@@ -385,7 +387,7 @@ record! {
 }
 
 record! {
-    /// The first store's [`PartitionState`], and the index of the store that is to give now.
+    /// The first store's [`PartitionState`], and the index of the store that should send now.
     struct Plan {
         family: u64,
         count: u8,
@@ -396,7 +398,7 @@ record! {
 }
 
 record! {
-    /// The [`PartitionState`] of a further store.
+    /// The [`PartitionState`] of an additional store.
     struct Report {
         index: u8,
         family: u64,
@@ -407,67 +409,71 @@ record! {
 }
 
 record! {
-    /// A message between two session stores of one account. It travels in [`Part`]s.
+    /// A message between two session stores of one account, sent in [`Part`]s.
     enum Sibling {
         Plan = 0 { plan: Plan },
         Report = 1 { report: Report },
-        /// The copy of a message of another JetStream, for the store of its topic.
+        /// A message copy from another JetStream, forwarded to the store that owns its topic.
         Copy = 2 { content: Content<'a> },
     }
 }
 
 record! {
-    /// An agent's request. `Publish` to `Unsubscribe` get one [`News::Answer`] each.
+    /// A request from an agent. `Publish` through `Unsubscribe` each get one [`News::Answer`].
     ///
-    /// `made_at` is the time of day of a request that has waited for its channel, or 0.
+    /// `made_at` is the wall-clock time of a request that had to wait for its channel, or 0.
     enum Request {
-        /// `alone_since`: when a server that was cut off has accepted the connection, or 0.
+        /// `alone_since` is when a partitioned server accepted the connection, or 0.
         Claim = 0 { claim: Claim<'a>, alone_since: Added<u64> },
-        /// The connection has ended. `will` is to be published, or only stored if a server that was
-        /// cut off has published it.
+        /// The connection has ended. `will` is to be published, or only stored if a partitioned
+        /// server has already published it.
         Leave = 1 {
             token: u64, id: &'a [u8], expiry_seconds: u32, will: Option<Will<'a>>,
             is_published: Added<bool>, made_at: Added<u64>
         },
-        /// `id` is that of a QoS 2 message of a persistent session, or 0. With one, the session
-        /// store also publishes the message, once, with the reply subject `reply`.
+        /// `id` is the packet identifier of a persistent session's QoS 2 message, or 0. If it is
+        /// set, the session store also publishes the message, exactly once, with the reply subject
+        /// `reply`.
         Publish = 2 {
             token: u64, id: u16, content: Content<'a>, reply: Added<&'a [u8]>, made_at: Added<u64>
         },
         Release = 3 { token: u64, id: u16 },
-        /// With `wants_retained`, [`News::Scanned`] follows those messages.
+        /// With `wants_retained`, [`News::Scanned`] follows the retained messages.
         Subscribe = 4 { token: u64, subscription: Subscription<'a>, wants_retained: bool },
         Unsubscribe = 5 { token: u64, group: &'a [u8], pattern: &'a [u8] },
-        /// `PUBREC` has come for a delivery.
+        /// The client sent `PUBREC` for a delivery.
         Received = 6 { token: u64, id: u16 },
         Done = 7 { token: u64, id: u16 },
-        /// The connection has room: after a [`News::Mark`], or by a new limit unless that is 0.
+        /// The connection can take more: it has drained up to a [`News::Mark`] or, if
+        /// `in_flight_max` is not 0, has a new limit.
         Drained = 8 { token: u64, in_flight_max: Added<u16> },
-        /// A NATS client wants the session store to store and to publish a message. `is_unheard`:
-        /// it has no subscriber, and the client wants "no responders" unless it is stored.
+        /// A NATS client asks the session store to store and publish a message. `is_unheard` means
+        /// that it has no subscriber, and that the client wants "no responders" unless it is
+        /// stored.
         Inject = 9 {
             reply: &'a [u8], content: Content<'a>, is_unheard: Added<bool>, made_at: Added<u64>
         },
-        /// The agent has this version of the filters. With the time of its own clock, it asks for a
-        /// lease. Only after [`Briefing::Welcome`].
+        /// The agent confirms this version of the filters. With `asked_at`, a time on its own
+        /// clock, it also requests a lease. Valid only after [`Briefing::Welcome`].
         Renew = 10 { version: u64, asked_at: Option<u64> },
-        /// The claim at a further store. It has a clean start unless the first one had the session.
+        /// A claim at an additional store. It has a clean start unless the first store had the
+        /// session.
         Join = 11 { claim: Claim<'a>, join: Join<'a> },
-        /// One of several stores may begin to send messages.
+        /// Allows one of several stores to start sending messages.
         Resume = 12 { token: u64 },
-        /// A retained message of QoS 0 that has waited while the layout has changed.
+        /// A retained QoS 0 message that was delayed by a layout change.
         Retain = 13 { content: Content<'a>, made_at: Added<u64> },
-        /// The requests of the store with the index `from`, which gives to a new one.
+        /// The transfer requests, which the store with index `from` sends to a new store.
         GiveSession = 14 { from: u8, transferred: TransferredSession<'a> },
         GiveRetained = 15 { from: u8, content: Content<'a> },
         Given = 16 { from: u8 },
-        /// Answers [`Briefing::Barrier`]. The first one on a channel asks to get those.
+        /// The response to [`Briefing::Barrier`]. The first one on a channel opts in to barriers.
         PassBarrier = 17 {},
     }
 }
 
 record! {
-    /// A pattern whose messages may be queued. `is_lasting`: also for a session that outlives its
+    /// A pattern whose messages may be queued. `is_lasting` means for a session that outlives its
     /// connection, or for a shared subscription.
     struct QueuedFilter<'a> {
         pattern: &'a [u8],
@@ -476,29 +482,29 @@ record! {
 }
 
 record! {
-    /// A message from the session store for an agent itself. It travels among [`News`], so it has
-    /// other kinds.
+    /// A message from the session store to the agent itself. It shares the channel with [`News`],
+    /// so the kinds are disjoint.
     enum Briefing {
-        /// Begins a channel. `witness` names this run of the session store.
+        /// The first record on a channel. `witness` identifies this run of the session store.
         Welcome = 64 { store_id: u64, witness: u64 },
-        /// `all` has one [`QueuedFilter`] after the other, and replaces those so far.
+        /// `all` is a sequence of [`QueuedFilter`] records, and replaces the previous filters.
         Filters = 65 { version: u64, all: &'a [u8] },
         Added = 66 { version: u64, filter: QueuedFilter<'a> },
         Removed = 67 { filter: QueuedFilter<'a> },
-        /// The lease that was asked for at this time.
+        /// Grants the lease that was requested at `asked_at`.
         Granted = 68 { asked_at: u64 },
-        /// A scan for retained messages waits for the requests that the agent has made so far.
+        /// A scan for retained messages is waiting for all requests that the agent has made so far.
         Barrier = 69 {},
     }
 }
 
 record! {
-    /// A message to all agents of a session store, while that is out of reach.
+    /// A broadcast among the agents of a session store while the store is unreachable.
     enum Notice {
-        /// A device has connected at this time of day. `id` is the hash of its client id.
+        /// A device connected at the wall-clock time `since`. `id` is the hash of its client id.
         Connected = 0 { id: u64, since: u64, token: u64 },
         LacksFilters = 1 { agent: u64 },
-        /// The answer: one [`QueuedFilter`] after the other.
+        /// The response to `LacksFilters`: a sequence of [`QueuedFilter`] records.
         Filters = 2 { agent: u64, store_id: u64, all: &'a [u8] },
     }
 }
@@ -506,70 +512,73 @@ record! {
 record! {
     /// A message from the session store to a connection.
     enum News {
-        /// `subscriptions` has one [`Subscription`] after the other. So many `scans` of an earlier
-        /// connection go on, and each ends with [`News::Scanned`]. `can_queue`: the session store
-        /// knows the option of a subscription that asks for a queue. Each of several stores has a
-        /// `grant`.
+        /// Grants a claim. `subscriptions` is a sequence of [`Subscription`] records. `scans` is
+        /// the number of scans inherited from an earlier connection, each of which ends with
+        /// [`News::Scanned`]. `can_queue` means that the session store supports the subscription
+        /// option that requests a queue. `grant` is set if there are several stores.
         Granted = 0 {
             handle: u64, store_id: u64, has_session: bool, scans: u32, subscriptions: &'a [u8],
             can_queue: Added<bool>, grant: Added<Option<Grant<'a>>>
         },
-        /// The connection does not hold its session. With a reason code of MQTT 5.
+        /// The connection does not own its session. `reason` is an MQTT 5 reason code.
         Dismissed = 1 { handle: u64, reason: u8 },
-        /// The answer to the next `count` requests of the connection.
+        /// The response to the connection's next `count` requests.
         Answer = 2 { handle: u64, reason: u8, count: u32 },
         Deliver = 3 { handle: u64, delivery: Delivery<'a> },
         Release = 4 { handle: u64, id: u16 },
-        /// Retained and repeated messages go on when the client has taken those so far.
+        /// A flow-control mark. Retained and resent messages resume once the client has drained
+        /// those sent so far.
         Mark = 5 { handle: u64 },
         Scanned = 6 { handle: u64 },
-        /// A shared subscription of the connection has a queue, which it must ask for too.
+        /// One of the connection's shared subscriptions has a queue, which the connection must
+        /// request too.
         Join = 7 { handle: u64, group: &'a [u8], pattern: &'a [u8] },
-        /// A further store lacks the session that is to be resumed.
+        /// An additional store does not have the session that is to be resumed.
         Missing = 8 { handle: u64 },
-        /// The session has no [`Lag`] any more.
+        /// The session no longer has a [`Lag`].
         CaughtUp = 9 { handle: u64 },
     }
 }
 
 record! {
-    /// A change of a persistent session. Its state is a run of these.
+    /// A change to a persistent session. The session's saved state is a sequence of notes.
     enum Note {
-        /// `left_at` is 0 while a connection holds it. Times are nanoseconds since the Unix epoch.
+        /// `left_at` is 0 while a connection owns the session. Times are nanoseconds since the Unix
+        /// epoch.
         Held = 0 {
             id: &'a [u8], token: u64, terms: SessionSettings, left_at: u64, will: Option<Will<'a>>
         },
-        /// It gets the messages from the sequence `since` on.
+        /// The subscription receives messages from the sequence `since` on.
         Subscribed = 1 { subscription: Subscription<'a>, since: u64 },
         Unsubscribed = 2 { group: &'a [u8], pattern: &'a [u8] },
-        /// Its queue has no message before this one.
+        /// The session's queue has no message before `next`.
         Passed = 3 { next: u64 },
         Sent = 4 { sent: Sent },
         Released = 5 { id: u16 },
         Done = 6 { id: u16 },
-        /// The client has published a message of QoS 2, and has yet to release it.
+        /// The client has published a QoS 2 message, and has yet to release it.
         Accepted = 7 { id: u16 },
         Freed = 8 { id: u16 },
-        /// A shared subscription has got a message back from a member, or has passed the first such
-        /// message on.
+        /// A member returned a message to its shared subscription. `Retaken` removes the first
+        /// returned message.
         Returned = 9 { sequence: u64 },
         Retaken = 10 {},
     }
 }
 
-/// No shared subscription has this name. So older versions ignore a [`Note::Unsubscribed`] with it,
-/// whose pattern is an [`Addition`].
+/// A name that no shared subscription can have. Older versions therefore ignore a
+/// [`Note::Unsubscribed`] with this group, whose pattern encodes an [`Addition`].
 pub const ADDITION: &[u8] = b" ";
 
 record! {
-    /// A change of a persistent session that older versions do not know.
+    /// A change to a persistent session that older versions do not understand.
     enum Addition {
-        /// The session is to get the retained messages from `next` on, for a subscription that was
-        /// made at the sequence `since`.
+        /// The session is owed the retained messages from `next` on, for a subscription made at the
+        /// sequence `since`.
         ScanBegun = 0 { subscription: Subscription<'a>, since: u64, next: u64 },
-        /// The first of these scans has sent the messages before `next`.
+        /// The first scan has sent all messages before `next`.
         ScanPassed = 1 { next: u64 },
-        /// The first scan for this pattern is over.
+        /// The first scan for this pattern has finished.
         ScanEnded = 2 { pattern: &'a [u8] },
         Stamped = 3 { stamp: Stamp },
     }
@@ -597,7 +606,7 @@ impl News<'_> {
     }
 }
 
-/// A record in memory of its own.
+/// Serializes a record into its own allocation.
 pub fn packed<'a>(record: &impl Record<'a>) -> Box<[u8]> {
     let mut bytes = Vec::new();
     record.write(&mut bytes);

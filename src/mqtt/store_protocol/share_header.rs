@@ -3,8 +3,8 @@
 
 use trunkline_base::fnv::fnv_1a_64;
 
-/// `-` and the marks of the shared subscriptions that a message is not for, or `+` and the mark of
-/// the only one that it is for.
+/// The header's name. Its value is `-` and the marks (id hashes) of the excluded shared
+/// subscriptions, or `+` and the mark of the only recipient.
 pub(crate) const GROUPS: &str = "Nmqtt-Groups";
 
 /// The value of [`GROUPS`], which is empty for most messages.

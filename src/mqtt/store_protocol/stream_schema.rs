@@ -6,15 +6,15 @@ use serde_json::{Value, json};
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, QUEUED_PREFIX, RETAINED_PREFIX};
 
 pub const STREAM: &str = "$MQTT_keeper";
-/// The prefix of the name of a session's state in the log. The session's number follows. The state
-/// with the number 0 has the [`PartitionState`] of the store.
+/// The name prefix of a session's state in the log, followed by the session's number. State number
+/// 0 holds the store's [`PartitionState`].
 const STATE: &str = ".mqtt";
 /// The prefix of the subjects of queued messages, as in nats-server.
 pub const QUEUED: &[u8] = QUEUED_PREFIX.as_bytes();
 /// The prefix of the subjects of retained messages, as in nats-server.
 pub const RETAINED: &[u8] = RETAINED_PREFIX.as_bytes();
 
-/// The configuration of [`STREAM`], as JetStream's API takes it.
+/// The configuration of [`STREAM`], in the JetStream API's format.
 pub fn stream_config(replicas: usize) -> Value {
     stream_config_of(0, replicas)
 }
@@ -36,7 +36,7 @@ pub fn stream_config_of(index: u8, replicas: usize) -> Value {
     })
 }
 
-/// Whether a state of a log is that of a session.
+/// Whether `name` is the name of a session's state in the log.
 pub fn is_state(name: &[u8]) -> bool {
     number_in(name).is_some()
 }

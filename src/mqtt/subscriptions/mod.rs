@@ -1,10 +1,10 @@
 //! The subscriptions of the sessions in the log. *Control path.*
 //!
-//! Those of QoS 1 and 2 get a queue. The members of a shared subscription have one together, which
-//! ends with the last of them. A clean session comes into the log when it asks for a queue, and
+//! QoS 1 and 2 subscriptions get a queue. The members of a shared subscription share one queue,
+//! which ends with the last member. A clean session enters the log when it requests a queue, but
 //! still ends with its connection.
 //!
-//! Invariant: each subscription in the log is counted, for the memory of its account.
+//! Invariant: every subscription in the log counts towards its account's memory use.
 
 pub(crate) mod scan_lifecycle;
 mod unqueued_members;
@@ -24,7 +24,7 @@ use trunkline_base::subject::Pattern;
 use trunkline_protocols::protocol::mqtt::Reason;
 use unqueued_members::UnqueuedMembers;
 
-/// Subscriptions of one connection whose retained messages are still to come.
+/// Maximum number of pending retained-message scans per connection.
 const SCANS_MAX: usize = 16_384;
 
 #[derive(Debug, Default)]
@@ -89,7 +89,7 @@ impl Subscriptions {
         Reason::SUCCESS
     }
 
-    /// Adds a subscription to a session in the log, or replaces the one `before`.
+    /// Adds a subscription to a session in the log, replacing `before` if it is set.
     fn change_subscription(
         &mut self,
         core: &mut Core,
@@ -151,8 +151,9 @@ impl Subscriptions {
         Reason::SUCCESS
     }
 
-    /// Gives a session in the log the subscriptions that it has in the first store. A crash may
-    /// have come between the stores. No limit refuses them, because the first store has had room.
+    /// Replaces the subscriptions of a session in the log with those from the first store, because
+    /// a crash may have left the stores out of sync. Limits do not apply, since the first store
+    /// accepted them.
     pub(crate) fn set_subscriptions(
         &mut self,
         core: &mut Core,
@@ -182,7 +183,7 @@ impl Subscriptions {
         }
     }
 
-    /// Removes all subscriptions of a session that ends.
+    /// Removes all subscriptions of a session that is ending.
     pub(crate) fn unsubscribe_all(&mut self, core: &mut Core, key: Key, io: &mut Io<'_>) {
         let all = core.sessions[key]
             .durable
@@ -266,7 +267,8 @@ impl Subscriptions {
         }
     }
 
-    /// Ends a shared subscription that has lost its last member, now or when its messages are gone.
+    /// Ends a shared subscription that has lost its last member, either now or once its messages
+    /// are handed over.
     fn desert(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let has_messages =
             core.sessions.is_deserted(shared) && core.sessions.waiting(shared).next().is_some();
@@ -281,7 +283,7 @@ impl Subscriptions {
         core.sessions.wake(shared);
     }
 
-    /// The time for an answer or a receipt has passed.
+    /// Handles the timeout of a query or of an offer's receipt.
     pub(crate) fn review_handover(&mut self, core: &mut Core, shared: Key, io: &mut Io<'_>) {
         let is_empty = core.sessions.waiting(shared).next().is_none();
         let handover = core.sessions.handover(shared);

@@ -1,4 +1,4 @@
-//! Begins and ends the scans for the retained messages of new subscriptions. *Per subscription.*
+//! Starts and ends the scans for the retained messages of new subscriptions. *Per subscription.*
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -6,7 +6,7 @@ use crate::sessions::retained_scan::RetainedScan;
 use crate::sessions::{Key, Subscribed};
 use crate::store_protocol::records::{Addition, News, Subscription};
 
-/// Begins a scan. It replaces those for the same pattern that an earlier connection has left.
+/// Starts a scan, replacing any scans for the same pattern that an earlier connection left.
 pub(super) fn begin_scan(core: &mut Core, key: Key, subscription: Subscription<'_>, io: &Io<'_>) {
     let session = &mut core.sessions[key];
     let since = io.log.next_sequence();

@@ -1,11 +1,12 @@
 //! The members of shared subscriptions that have no queue. *Control path.*
 //!
 //! Such a member has a clean session or QoS 0, and gets its messages from the router. Once the
-//! subscription has a queue, for another member, each message would come on both ways. So the
-//! session store asks these members to join the queue. It also does if another session store has
-//! one.
+//! subscription has a queue for another member, each message would arrive on both paths. The
+//! session store therefore asks unqueued members to join the queue. It also does so if another
+//! session store has a queue.
 //!
-//! Invariant: such a member has a connection, which names its subscriptions again on a new channel.
+//! Invariant: an unqueued member always has a connection, which repeats its subscriptions on a new
+//! channel.
 
 use crate::call_context::Io;
 use crate::core::Core;
@@ -16,12 +17,12 @@ use crate::store_protocol::records::{News, PeerMessage, packed};
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 
-/// The memory of one entry, without its two copies of the id.
+/// Memory used by one entry, excluding its two copies of the id.
 const ENTRY_BYTES: u64 = 128;
 
 #[derive(Debug, Default)]
 pub(crate) struct UnqueuedMembers {
-    /// By the ids of the shared subscriptions.
+    /// Keyed by the id of the shared subscription.
     by_group: BTreeMap<Text, BTreeSet<Key>>,
     by_session: BTreeMap<Key, BTreeSet<Text>>,
     bytes: u64,
@@ -84,7 +85,8 @@ impl UnqueuedMembers {
         self.insert(key, id.into());
     }
 
-    /// A shared subscription has got a queue, here or at another session store.
+    /// Invites all unqueued members to join a shared subscription's new queue, here or at another
+    /// session store.
     pub(crate) fn invite_all(
         &mut self,
         core: &mut Core,
