@@ -1,17 +1,18 @@
-//! Routing: who may send a message, who gets it, and how it reaches them. It does no I/O.
+//! Routing: who may send a message, who receives it, and how it reaches them. This crate does no
+//! I/O.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! It is internal to the Trunkline broker and has no stable API: any release may change it.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`account`] | accounts, compiled: what crosses between them |
-//! | [`auth`] | users, compiled: who a client is |
-//! | [`interest`] | who wants what, as one shard knows it, and the answers it remembers |
+//! | [`account`] | compiled accounts, with their exports and imports |
+//! | [`auth`] | compiled users, authentication and permissions |
+//! | [`interest`] | one shard's subscription index and its lookup cache |
 //! | [`links`] | other servers, and the routes, leaf nodes and gateways that lead to them |
-//! | [`lanes`] | lanes to the other shards, and the parcels that travel on them |
-//! | [`router`] | publish to fanout to deliveries; outboxes |
-//! | [`tracing`] | message traces: where a message went |
-//! | [`services`] | messages that go on into another account, and their responses |
+//! | [`lanes`] | the queues between shards, and the parcels that travel on them |
+//! | [`router`] | delivery of published messages; outboxes |
+//! | [`tracing`] | message tracing |
+//! | [`services`] | requests through service imports, and their responses |
 #![forbid(unsafe_code)]
 
 pub mod account;

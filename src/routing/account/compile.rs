@@ -33,8 +33,8 @@ impl Accounts {
         Accounts::compile_in(None, Routes::None, false, accounts, system)
     }
 
-    /// Compiles the accounts for a server in the cluster with this name, or for one that `asks_hub`
-    /// for JetStream.
+    /// Compiles the accounts of a server in `cluster`. `asks_hub` is set on a leaf node that uses
+    /// its hub's JetStream.
     ///
     /// # Errors
     /// If an account is invalid.
@@ -59,7 +59,7 @@ impl Accounts {
         self.routes != Routes::None
     }
 
-    /// The accounts of the list that are new or have changed. The index of an account is its
+    /// Returns the entries of `accounts` that are new or changed. An account's index is its
     /// [`AccountId`].
     pub fn changes<'a>(
         &self,
@@ -76,12 +76,12 @@ impl Accounts {
             .collect()
     }
 
-    /// The next version, with these new or changed accounts. A removed account stays as an empty
-    /// one ([`model::Account::is_former`]).
+    /// Builds the next version by applying `changes`. A removed account remains as an empty
+    /// placeholder ([`model::Account::is_former`]).
     ///
     /// # Errors
-    /// If a changed account is invalid, or if another account imports something that it does not
-    /// export any more.
+    /// If a changed account is invalid, or no longer exports something that another account
+    /// imports.
     pub fn with(&self, changes: &[(AccountId, &model::Account)]) -> Result<Accounts, AccountError> {
         let mut next = self.clone();
         next.version = self.version.wrapping_add(1);
@@ -101,7 +101,7 @@ impl Accounts {
                 to_link.extend(importers.accounts());
             }
             if has_other_exports && *id == self.system && self.exports_jetstream() {
-                // Any account may import JetStream from it.
+                // Any account may import the JetStream API from the system account.
                 to_link.extend(self.iter_from(AccountId::GLOBAL).map(|(id, _)| id));
             }
         }
@@ -207,7 +207,8 @@ impl Accounts {
         for import in &account.imports {
             let added = add(import);
             match account.token {
-                // The account loader has checked it. A mistake there must not stop other accounts.
+                // The account loader has already validated the import. A bug there must not break
+                // other accounts.
                 Some(_) => debug_assert!(added.is_ok(), "{added:?}"),
                 None => added?,
             }

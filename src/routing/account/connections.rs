@@ -1,25 +1,25 @@
-//! Counts the clients of an account on all shards, and on other servers. *Control path*: when a
-//! client logs in or leaves.
+//! Counts an account's clients across all shards and on other servers. *Control path*: runs when a
+//! client logs in or disconnects.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use trunkline_base::ids::AccountId;
 
-/// A client has logged in to an account, or has left it.
+/// Reports that a client joined or left an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Change {
     pub account: AccountId,
     pub has_joined: bool,
-    /// It is a leaf node, and does not count among the clients.
+    /// The peer is a leaf node, which does not count as a client.
     pub is_leaf: bool,
-    /// There is a subscription to the events about the number of clients.
+    /// Whether anyone subscribes to the events that report the number of clients.
     pub is_wanted: bool,
 }
 
-/// The clients of one account. All versions of the account share the count.
+/// The connection counts of one account, shared by all versions of the account.
 #[derive(Debug, Default)]
 pub(super) struct Connections {
     here: AtomicU32,
-    /// What the other servers of the cluster have reported.
+    /// The count reported by the other servers of the cluster.
     remote: AtomicU32,
 }
 
@@ -28,7 +28,7 @@ impl Connections {
         self.here.load(Ordering::Relaxed)
     }
 
-    /// On all servers.
+    /// The count across all servers.
     pub(super) fn total(&self) -> u32 {
         self.count()
             .saturating_add(self.remote.load(Ordering::Relaxed))
@@ -38,12 +38,12 @@ impl Connections {
         self.remote.store(count, Ordering::Relaxed);
     }
 
-    /// What other servers leave of a limit.
+    /// The part of the limit `max` that remains after subtracting remote connections.
     pub(super) fn share_of(&self, max: Option<u32>) -> Option<u32> {
         max.map(|max| max.saturating_sub(self.remote.load(Ordering::Relaxed)))
     }
 
-    /// Counts a new client. `false` if there are `max` already.
+    /// Counts a new client. Returns `false` if the count has already reached `max`.
     pub(super) fn admit(&self, max: Option<u32>) -> bool {
         let Some(max) = max else {
             self.here.fetch_add(1, Ordering::Relaxed);
@@ -52,12 +52,12 @@ impl Connections {
         self.update(|count| (count < max).then_some(count + 1))
     }
 
-    /// Stops counting a client if there are more than `max`. Returns whether there were.
+    /// Decrements the count if it exceeds `max`. Returns whether it did.
     pub(super) fn give_way(&self, max: Option<u32>) -> bool {
         max.is_some_and(|max| self.update(|count| (count > max).then(|| count - 1)))
     }
 
-    /// Stops counting a client.
+    /// Decrements the count when a client leaves.
     pub(super) fn dismiss(&self) {
         let before = self.here.fetch_sub(1, Ordering::Relaxed);
         debug_assert!(before > 0, "only counted clients leave");

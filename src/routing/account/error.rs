@@ -1,4 +1,4 @@
-//! The error of invalid accounts, as a text for the operator.
+//! The operator-facing error for an invalid account.
 
 use std::fmt;
 use trunkline_configuration::model;

@@ -10,7 +10,7 @@ use trunkline_configuration::model::{self, Export, ExportKind, ResponseKind, Ser
 pub(super) struct Exports {
     streams: Vec<Offer>,
     services: Vec<(Offer, ServiceExport)>,
-    /// The services from this index on come from the server, not from the operator.
+    /// Index of the first service added by the server. Earlier ones are configured by the operator.
     added_from: usize,
     /// The version of [`Accounts`](super::Accounts) in which these exports were compiled.
     version: u32,
@@ -21,7 +21,7 @@ pub(super) struct Exports {
 pub struct ExportId {
     pub account: AccountId,
     index: usize,
-    /// Another version may have another export at the index.
+    /// The version of the exports. In another version, `index` may refer to a different export.
     version: u32,
 }
 
@@ -78,8 +78,8 @@ impl Exports {
         offer.is_some_and(|(_, offer)| offer.is_for(subject, importer, name))
     }
 
-    /// The export that allows an account to import this service. Only the exports in the operator's
-    /// configuration count.
+    /// Finds the export that allows `importer` to import this service. Considers only exports
+    /// configured by the operator.
     pub(super) fn service_for(
         &self,
         subject: &str,
@@ -90,7 +90,7 @@ impl Exports {
         offered(configured, subject, importer, name)
     }
 
-    /// Like [`Exports::service_for`], but the exports that the server has added count too.
+    /// Like [`Exports::service_for`], but also considers exports added by the server.
     pub(super) fn any_service_for(
         &self,
         subject: &str,
@@ -126,7 +126,8 @@ impl Exports {
         added.any(|(offer, _)| offer.subject == subject)
     }
 
-    /// `None` if the exports have changed since the identifier was made.
+    /// Looks up a service export. Returns `None` if the exports have changed since `id` was
+    /// created.
     pub(super) fn service(&self, id: ExportId) -> Option<&ServiceExport> {
         let service = self.services.get(id.index);
         service
@@ -136,7 +137,7 @@ impl Exports {
 }
 
 impl ExportId {
-    /// Stands for the JetStream of an account, which a leaf node asks without an export.
+    /// A pseudo export for an account's JetStream, which a leaf node can use without a real export.
     pub fn of_jetstream(account: AccountId) -> ExportId {
         ExportId {
             account,
@@ -170,7 +171,8 @@ impl Offer {
 
     fn is_for(&self, subject: &str, importer: AccountId, name: &str) -> bool {
         if let Some(before) = self.account_token_position.checked_sub(1) {
-            // An import with the subject of the export has a wildcard instead of the name.
+            // An import that repeats the export's subject has a wildcard in place of the account
+            // name.
             let token = tokens(subject.as_bytes()).nth(before);
             return subject != self.subject && token == Some(name.as_bytes());
         }
@@ -189,7 +191,7 @@ fn offered(
     offer.is_for(subject, importer, name).then_some(index)
 }
 
-/// The offer with exactly this subject. Without one, the first offer that covers the subject.
+/// Finds the offer with exactly this subject, or else the first offer that covers it.
 fn nearest<'a>(
     offers: impl Iterator<Item = &'a Offer> + Clone,
     subject: &str,

@@ -1,9 +1,10 @@
-//! The JetStream of other servers. *Control path.*
+//! The implicit import of the JetStream API of other servers. *Control path.*
 //!
-//! A nats-server listens to the requests of all accounts in the system account. So in a cluster,
-//! each account with JetStream imports the API from there, and its requests say who asks. This
-//! holds on a server that stores no streams itself, and on such a leaf node that asks its hub. One
-//! that stores streams takes the requests in their own accounts.
+//! nats-server serves the JetStream requests of all accounts in the system account. In a cluster,
+//! each account with JetStream therefore imports the API from there, and its requests identify the
+//! requesting client. This applies to a server that stores no streams itself, including a leaf node
+//! that uses its hub's JetStream. A server that stores streams handles requests in their own
+//! accounts.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::{ServiceImport, ServiceImports};
@@ -27,8 +28,8 @@ pub(super) fn export(exports: &mut Exports) {
 }
 
 impl Account {
-    /// Whether it uses the JetStream of another account. As in nats-server, that is so if it
-    /// imports the request about the account. Requests that it does not import have no responder.
+    /// Whether this account uses another account's JetStream. As in nats-server, that is the case
+    /// if it imports `$JS.API.INFO`. Requests that it does not import have no responder.
     pub fn imports_jetstream(&self) -> bool {
         let mut imports = self.services.iter();
         imports.any(|import| matches(import.here(), ACCOUNT_INFO))
@@ -41,8 +42,8 @@ impl Accounts {
         self.has_routes() || self.asks_hub
     }
 
-    /// The import that brings the requests of an account to other servers, if it needs one beside
-    /// its `own` imports.
+    /// The import that forwards an account's JetStream requests to other servers, if it needs one
+    /// in addition to its `own` imports.
     pub(super) fn import_of_jetstream(
         &self,
         id: AccountId,
@@ -65,7 +66,7 @@ impl Accounts {
     /// Whether an account has JetStream on the servers that store streams.
     fn has_jetstream(&self, id: AccountId, account: &model::Account) -> bool {
         if let Some(token) = &account.token {
-            // Also with limits for replicated streams only.
+            // Also true if the account only has limits for replicated streams.
             return token.claims.claims.limits.has_jetstream();
         }
         let is_configured = |(other, account): (AccountId, &Account)| {

@@ -1,5 +1,5 @@
-//! Lists the accounts that import from an account. *Control path*, except for stream imports: a
-//! message through a service import may need them.
+//! A reverse index from each account to its importers. *Control path*, except for the stream
+//! imports, which may be read when routing a message through a service import.
 
 use super::Account;
 use super::pages::Pages;
@@ -11,7 +11,7 @@ use trunkline_base::ids::AccountId;
 /// order of changes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Importers {
-    /// Each stream import: the account, and the index in its `streams`.
+    /// The stream imports, as the importing account and an index into its `streams`.
     pub(super) streams: Vec<(AccountId, usize)>,
     /// The accounts with service imports.
     pub(super) services: Vec<AccountId>,
@@ -25,8 +25,7 @@ impl Importers {
     }
 }
 
-/// Updates `importers` after the accounts `changed` have changed. `before` and `now` have all
-/// accounts.
+/// Updates `importers` for the `changed` accounts. `before` and `now` contain all accounts.
 pub(super) fn relink(
     importers: &mut Pages<Importers>,
     before: &Pages<Account>,

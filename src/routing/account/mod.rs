@@ -1,33 +1,33 @@
-//! The accounts of the server, compiled for fast look-ups: exports, imports, mappings and limits.
+//! The server's accounts, compiled for fast lookups: exports, imports, mappings and limits.
 //!
-//! *Read-only*, and shared by all shards. [`Accounts::with`] makes the next version: it compiles
-//! the accounts that have changed, and shares all others with the previous version.
+//! *Read-only*, and shared by all shards. [`Accounts::with`] builds the next version: it compiles
+//! the changed accounts, and shares all others with the previous version.
 //!
-//! Messages pass from one account to another through imports:
+//! Messages cross from one account to another through imports:
 //!
 //! | import of | what happens | where |
 //! |---|---|---|
-//! | a stream | a subscription gets an import subscription in the exporting account | `interest` |
-//! | a service | a request goes to the exporting account, its response comes back | `services` |
+//! | a stream | a subscription gets an import subscription in the exporter | `interest` |
+//! | a service | a request goes to the exporter, and its response comes back | `services` |
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `compile`, `error` | the making of the next version, and the error for invalid accounts |
+//! | `compile`, `error` | building the next version, and the error for invalid accounts |
 //! | `export` | the exports of an account, and the accounts that may import them |
 //! | `stream`, `service` | stream imports and service imports |
-//! | `links` | the accounts that import from an account |
+//! | `links` | the reverse index from an account to its importers |
 //! | `system_services` | the services of the system account that every account imports |
 //! | `jetstream_api` | the import of the JetStream API of other servers |
-//! | `connections` | the count of an account's clients, here and on other servers |
-//! | `pages` | a list that shares its unchanged elements with earlier versions |
+//! | `connections` | an account's connection counts, local and remote |
+//! | `pages` | a copy-on-write list that shares unchanged elements with earlier versions |
 //!
 //! Invariants
 //! - An account can import only what another account exports to it.
-//! - An account has the same [`AccountId`] in all versions, and the versions share the count of its
-//!   clients.
-//! - This module knows no subscriptions, messages or connections.
+//! - An account has the same [`AccountId`] in all versions, and the versions share its connection
+//!   counts.
+//! - This module knows nothing of subscriptions, messages or connections.
 //!
-//! `config` refuses imports that form a cycle, so this module does not look for them.
+//! `config` rejects import cycles, so this module does not check for them.
 
 mod compile;
 mod connections;
@@ -62,44 +62,44 @@ pub use service::{ServiceImport, ServiceImports};
 pub use stream::StreamImport;
 pub use system_services::{HISTORY, SILENCE, importable_system_services};
 
-/// All accounts of a server. A clone shares them, and is cheap.
+/// All accounts of a server. Cloning is cheap, because clones share the accounts.
 #[derive(Clone, Debug, Default)]
 pub struct Accounts {
-    /// By [`AccountId`].
+    /// Indexed by [`AccountId`].
     accounts: Pages<Account>,
-    /// By the [`AccountId`] of the exporter.
+    /// Indexed by the exporter's [`AccountId`].
     importers: Pages<Importers>,
-    /// Other servers know accounts by their names.
+    /// Other servers identify accounts by name.
     by_name: RedBlackTreeMapSync<Arc<str>, AccountId>,
     /// The configured name of the server's cluster, if it is in one.
     cluster: Option<Arc<str>>,
     routes: Routes,
-    /// The server has no JetStream, and asks that of a hub through the system account.
+    /// Whether the server has no JetStream of its own and uses a hub's, through the system account.
     asks_hub: bool,
     system: AccountId,
     /// `None` for a server without a system account of its own.
     system_services: Option<Arc<SystemServices>>,
     /// The number of this version.
     version: u32,
-    /// The accounts that are not the same as in the previous version.
+    /// The accounts that differ from the previous version.
     changed: Arc<BTreeSet<AccountId>>,
     /// The names of the accounts that the next version adds ([`Accounts::give_way_to`]).
     coming: Arc<OnceLock<BTreeMap<AccountId, String>>>,
 }
 
-/// What a server does with other servers.
+/// The server's role in a cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Routes {
-    /// It has no port for routes.
+    /// The server has no route port.
     #[default]
     None,
-    /// It routes messages, and has no JetStream.
+    /// The server routes messages, but has no JetStream.
     Plain,
-    /// It also replicates streams.
+    /// The server also replicates streams.
     Replicating,
 }
 
-/// One account.
+/// A compiled account.
 #[derive(Clone, Debug)]
 pub struct Account {
     pub name: String,
@@ -109,7 +109,7 @@ pub struct Account {
     pub streams: Vec<Arc<StreamImport>>,
     pub services: Arc<ServiceImports>,
     pub mappings: Arc<Mappings>,
-    /// Where the traces of messages with a sampled trace context go.
+    /// The destination for traces of messages that carry a sampled trace context.
     pub message_trace: Option<MessageTrace>,
     /// `None` if the account has no JetStream.
     pub jetstream: Option<JetstreamLimits>,
@@ -138,8 +138,9 @@ impl Accounts {
         self.coming.get()?.get(&account).map(String::as_str)
     }
 
-    /// A shard goes on with the `next` version. The shards that still have this one may hear of
-    /// subscriptions in its new accounts, and must name these on their links.
+    /// Called when a shard switches to the `next` version. Shards that are still on this version
+    /// may receive subscriptions for the new accounts, and need their names to propagate them on
+    /// links.
     pub fn give_way_to(&self, next: &Accounts) {
         if next.succeeds(self) {
             self.coming.get_or_init(|| {
@@ -149,7 +150,7 @@ impl Accounts {
         }
     }
 
-    /// The account with this name. An account that was removed keeps its name.
+    /// Looks up an account by name. A removed account keeps its name.
     pub fn named(&self, name: &[u8]) -> Option<AccountId> {
         self.by_name.get(std::str::from_utf8(name).ok()?).copied()
     }
@@ -173,7 +174,7 @@ impl Accounts {
         })
     }
 
-    /// The export of a service. `None` if the exports of the account have changed.
+    /// Looks up a service export. Returns `None` if the account's exports have changed since.
     pub fn export(&self, id: ExportId) -> Option<&ServiceExport> {
         self.get(id.account)?.exports.service(id)
     }
@@ -183,8 +184,8 @@ impl Accounts {
         self.version == before.version.wrapping_add(1)
     }
 
-    /// The accounts that differ from those `before`. If `before` is not the previous version, these
-    /// are all accounts.
+    /// The accounts that changed since `before`, or all accounts if `before` is not the previous
+    /// version.
     pub fn changed_since(&self, before: &Accounts) -> Arc<BTreeSet<AccountId>> {
         if self.succeeds(before) {
             Arc::clone(&self.changed)
@@ -202,12 +203,12 @@ impl Accounts {
         one.eq(other)
     }
 
-    /// All accounts with their numbers.
+    /// Iterates over all accounts and their IDs.
     pub fn iter(&self) -> impl Iterator<Item = (AccountId, &Account)> {
         self.iter_from(AccountId::GLOBAL)
     }
 
-    /// The accounts with this number and higher ones.
+    /// Iterates over the accounts with an ID of `first` or higher.
     pub fn iter_from(&self, first: AccountId) -> impl Iterator<Item = (AccountId, &Account)> {
         let accounts = self.accounts.iter_from(first.index());
         accounts.filter_map(|(index, account)| Some((AccountId::at(index)?, account)))
@@ -215,17 +216,17 @@ impl Accounts {
 }
 
 impl Account {
-    /// The account before it was compiled.
+    /// The definition from which this account was compiled.
     pub fn model(&self) -> &model::Account {
         &self.model
     }
 
-    /// The account for people ([`model::Account::tag`]).
+    /// The human-readable name ([`model::Account::tag`]).
     pub fn tag(&self) -> &str {
         self.model.tag()
     }
 
-    /// The account in log lines.
+    /// The account's name as it appears in log lines.
     pub fn label(&self) -> String {
         match self.model.name_tag.as_str() {
             "" => self.name.clone(),
@@ -238,39 +239,39 @@ impl Account {
         self.connections.count()
     }
 
-    /// Its clients and its leaf nodes on all servers, as its limits count them.
+    /// The numbers of clients and leaf nodes across all servers, as counted against the limits.
     pub fn peers_everywhere(&self) -> [u32; 2] {
         [self.connections.total(), self.leafnodes.total()]
     }
 
-    /// Counts a new client. `false` if the account is at its limit.
+    /// Counts a new client. Returns `false` if the account is at its limit.
     pub fn admit(&self) -> bool {
         self.connections.admit(self.connections_max())
     }
 
-    /// Stops counting a client if the account is above its limit, which a reload may have lowered.
-    /// Returns whether it was.
+    /// Decrements the client count if it exceeds the limit, which a reload may have lowered.
+    /// Returns whether it did.
     pub fn give_way(&self) -> bool {
         self.connections.give_way(self.connections_max())
     }
 
-    /// Stops counting a client.
+    /// Decrements the client count when a client leaves.
     pub fn dismiss(&self) {
         self.connections.dismiss();
     }
 
-    /// The number of leaf nodes, in both directions.
+    /// The number of leaf node connections, inbound and outbound.
     pub fn leafnodes(&self) -> u32 {
         self.leafnodes.count()
     }
 
-    /// Counts a new leaf node. `false` if the account is at its limit.
+    /// Counts a new leaf node. Returns `false` if the account is at its limit.
     pub fn admit_leaf(&self) -> bool {
         self.leafnodes
             .admit(self.leafnodes.share_of(self.limits.leafnodes_max))
     }
 
-    /// As [`Account::give_way`].
+    /// Like [`Account::give_way`], for leaf nodes.
     pub fn leaf_gives_way(&self) -> bool {
         self.leafnodes
             .give_way(self.leafnodes.share_of(self.limits.leafnodes_max))
@@ -280,29 +281,29 @@ impl Account {
         self.leafnodes.dismiss();
     }
 
-    /// Sets the number of leaf nodes on other servers. They count for the limit.
+    /// Sets the number of leaf nodes on other servers, which count against the limit.
     pub fn set_remote_leafnodes(&self, count: u32) {
         self.leafnodes.set_remote(count);
     }
 
-    /// Sets the number of clients on other servers. They count for the limit.
+    /// Sets the number of clients on other servers, which count against the limit.
     pub fn set_remote_connections(&self, count: u32) {
         self.connections.set_remote(count);
     }
 
-    /// How many clients of this server are above the limit.
+    /// The number of local clients in excess of the limit.
     pub fn surplus(&self) -> u32 {
         let max = self.connections_max();
         max.map_or(0, |max| self.connections().saturating_sub(max))
     }
 
-    /// How many leaf nodes of this server are above the limit.
+    /// The number of local leaf nodes in excess of the limit.
     pub fn leaf_surplus(&self) -> u32 {
         let max = self.leafnodes.share_of(self.limits.leafnodes_max);
         max.map_or(0, |max| self.leafnodes().saturating_sub(max))
     }
 
-    /// Whether it has clients or leaf nodes on this server.
+    /// Whether the account has clients or leaf nodes on this server.
     pub fn is_in_use(&self) -> bool {
         self.connections() > 0 || self.leafnodes() > 0
     }

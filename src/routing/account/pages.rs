@@ -1,18 +1,17 @@
-//! A list that shares its unchanged elements with earlier versions. *Read on the message path.*
+//! A paged copy-on-write list that shares unchanged elements with earlier versions. *Read on the
+//! message path.*
 //!
-//! The list consists of pages. A copy of the list has the same pages, and costs one pointer for
-//! each. A change of an element copies only its page.
+//! Cloning the list copies one pointer per page. Changing an element copies only its page.
 
 use std::sync::Arc;
 
-/// A list in which elements may be missing.
+/// A sparse list: elements may be missing.
 #[derive(Debug)]
 pub(super) struct Pages<T>(Vec<Arc<Page<T>>>);
 
 type Page<T> = [Option<Arc<T>>; PAGE];
 
-/// Elements of a page. With 2^20 accounts, a change copies 4,096 pointers to pages and 256
-/// elements.
+/// Elements per page. With 2^20 accounts, a change copies 4,096 page pointers and 256 elements.
 const PAGE: usize = 256;
 
 impl<T> Pages<T> {
@@ -31,7 +30,7 @@ impl<T> Pages<T> {
         page[index % PAGE] = Some(Arc::new(element));
     }
 
-    /// An element for a change. If another version shares the element, this copies it.
+    /// Returns an element for mutation, cloning it first if another version shares it.
     pub(super) fn get_mut(&mut self, index: usize) -> Option<&mut T>
     where
         T: Clone,

@@ -1,4 +1,5 @@
-//! Service imports. A message to the subject of an import is a request to another account.
+//! Service imports. A message published to an imported subject becomes a request to another
+//! account.
 
 use super::export::ExportId;
 use super::stream::{no_random, reversed};
@@ -21,13 +22,13 @@ pub struct ServiceImports {
     wildcards: Vec<usize>,
 }
 
-/// One import of a service.
+/// A compiled service import.
 #[derive(Debug)]
 pub struct ServiceImport {
     /// The exporting account.
     pub from: AccountId,
     pub export: ExportId,
-    /// Whether the exporting account learns which client sends a request.
+    /// Whether the requesting client's identity is shared with the exporting account.
     pub share: bool,
     pub allow_trace: bool,
     here: Box<[u8]>,
@@ -35,7 +36,7 @@ pub struct ServiceImport {
     names: Names,
 }
 
-/// How the subject in the exporting account follows from that in the importing account.
+/// How a subject in the importing account maps to one in the exporting account.
 #[derive(Debug)]
 enum Names {
     Same,
@@ -73,7 +74,7 @@ impl ServiceImports {
         self.all.iter()
     }
 
-    /// The steps of a budget that [`ServiceImports::matching`] takes.
+    /// The cost of [`ServiceImports::matching`], in budget steps.
     pub fn price(&self) -> usize {
         self.wildcards.len() * price::NODE
     }
@@ -90,7 +91,7 @@ impl ServiceImports {
 }
 
 impl ServiceImport {
-    /// Whether it leads to the JetStream API of the exporting account, with or without a domain.
+    /// Whether the import targets the exporting account's JetStream API, with or without a domain.
     pub fn is_of_jetstream_api(&self) -> bool {
         let rest = self.there.strip_prefix(b"$JS.").unwrap_or_default();
         tokens(rest).take(2).any(|token| token == b"API")
@@ -126,8 +127,8 @@ impl ServiceImport {
         })
     }
 
-    /// An import that all accounts have. `there` has a wildcard for the name of the importing
-    /// account.
+    /// Creates an import shared by all accounts. `there` has a wildcard for the importing account's
+    /// name.
     pub(super) fn of_all(here: &str, there: &str, share: bool, export: ExportId) -> ServiceImport {
         ServiceImport {
             from: export.account,
@@ -140,8 +141,8 @@ impl ServiceImport {
         }
     }
 
-    /// An import of the server's, with the same pattern in both accounts. The exporting account
-    /// learns which client asks.
+    /// Creates a server-defined import with the same pattern in both accounts. It shares the
+    /// requesting client's identity with the exporter.
     pub(super) fn of_pattern(pattern: &str, export: ExportId) -> ServiceImport {
         ServiceImport {
             names: Names::Same,

@@ -1,4 +1,4 @@
-//! Stream imports. They let the subscriptions of an account get messages of another account.
+//! Stream imports, which let an account's subscriptions receive messages from another account.
 
 use std::borrow::Cow;
 use trunkline_base::ids::AccountId;
@@ -7,7 +7,7 @@ use trunkline_base::subject::{
 };
 use trunkline_configuration::model::Import;
 
-/// One import of a stream.
+/// A compiled stream import.
 #[derive(Debug)]
 pub struct StreamImport {
     /// The exporting account.
@@ -20,7 +20,7 @@ pub struct StreamImport {
     names: Names,
 }
 
-/// How the subjects of both accounts follow from each other.
+/// How subjects map between the two accounts.
 #[derive(Debug)]
 enum Names {
     Same,
@@ -68,8 +68,8 @@ impl StreamImport {
         &self.there
     }
 
-    /// The pattern in the exporting account for a subscription to `wanted`. `None` if the
-    /// subscription and the import have no subject in common.
+    /// Translates a subscription to `wanted` into a pattern in the exporting account. Returns
+    /// `None` if the subscription does not overlap the import.
     pub fn pattern_there(&self, wanted: Pattern<'_>) -> Option<Vec<u8>> {
         let common = intersection(wanted.as_bytes(), &self.here)?;
         Some(match &self.names {
@@ -84,7 +84,7 @@ impl StreamImport {
         matches(&self.there, subject)
     }
 
-    /// The subject in the importing account for a subject of the exporting account.
+    /// Translates a subject from the exporting account to the importing account.
     pub fn subject_here<'s>(&'s self, subject: &'s [u8]) -> Cow<'s, [u8]> {
         match &self.names {
             Names::Same => subject.into(),
@@ -99,7 +99,7 @@ impl StreamImport {
     }
 }
 
-/// The reverse of a transform. A transform that uses a wildcard twice has none.
+/// Reverses a transform. Fails if the transform uses a wildcard twice.
 pub(super) fn reversed(transform: &Transform, text: &str) -> Result<Transform, TransformError> {
     transform.reverse().ok_or_else(|| TransformError {
         reason: Reason::UnusedWildcards,
@@ -107,7 +107,7 @@ pub(super) fn reversed(transform: &Transform, text: &str) -> Result<Transform, T
     })
 }
 
-/// Stands for the random numbers of a transform. Imports cannot use the functions that need them.
+/// A stub random source for transforms. Imports cannot use the functions that need randomness.
 pub(super) fn no_random(_: u32) -> u32 {
     0
 }

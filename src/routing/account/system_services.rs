@@ -3,10 +3,11 @@
 //! `registerSystemImports`.
 //!
 //! Invariants
-//! - An import or export in the operator's configuration replaces that of the server.
-//! - An account can only ask about itself: the server puts the name of the account into the
+//! - An import or export configured by the operator overrides the built-in one.
+//! - An account can only query itself, because the server inserts the account's name into the
 //!   subject.
-//! - All accounts share the list of imports. Only subjects that begin with `$` need it.
+//! - All accounts share one list of imports, which is only searched for subjects that start with
+//!   `$`.
 
 use super::export::{ExportId, Exports, ServiceExport};
 use super::service::ServiceImport;
@@ -16,22 +17,22 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 use trunkline_configuration::model::{self, RESPONSE_THRESHOLD, ResponseKind};
 
-/// The imports that all accounts have. Their numbers begin at [`FIRST`], after all numbers of an
-/// account's own imports.
+/// The imports shared by all accounts. They are numbered from [`FIRST`], above any of an account's
+/// own imports.
 #[derive(Debug)]
 pub(super) struct SystemServices(Vec<(&'static Service, ServiceImport)>);
 
 /// A service of the system account.
 #[derive(Debug)]
 pub(super) struct Service {
-    /// The subject in the system account, with a wildcard for the name of the asking account.
+    /// The subject in the system account, with a wildcard for the requesting account's name.
     exported: &'static str,
     responses: ResponseKind,
     /// The position of the wildcard. 0 if the export does not check the name.
     account_token_position: usize,
     /// The subjects in the importing accounts. Empty if the operator must configure the import.
     local: &'static [&'static str],
-    /// Whether the service learns which client asks.
+    /// Whether the requesting client's identity is shared with the service.
     share: bool,
 }
 
@@ -64,7 +65,7 @@ static SERVICES: [Service; 7] = [
         local: &[USER_INFO],
         share: true,
     },
-    // Only Trunkline has it, and only in a cluster.
+    // A Trunkline extension, only available in a cluster.
     Service {
         exported: "$SYS.REQ.FLUSH.*",
         responses: ResponseKind::Singleton,
@@ -72,7 +73,7 @@ static SERVICES: [Service; 7] = [
         local: &[FLUSH],
         share: true,
     },
-    // Only Trunkline has it. `/accountz` leaves it out, and so lists what nats-server does.
+    // A Trunkline extension. `/accountz` omits it, to match nats-server's output.
     Service {
         exported: "$SYS.REQ.SILENCE.*",
         responses: ResponseKind::Singleton,
@@ -80,7 +81,7 @@ static SERVICES: [Service; 7] = [
         local: &[SILENCE],
         share: true,
     },
-    // The same applies to this one.
+    // Also an extension that `/accountz` omits.
     Service {
         exported: "$SYS.REQ.HISTORY.*",
         responses: ResponseKind::Singleton,
@@ -89,12 +90,12 @@ static SERVICES: [Service; 7] = [
         share: true,
     },
 ];
-/// The only four of these services that the system account imports too.
+/// This subject and the next three are the only ones that the system account itself imports.
 const FLUSH: &str = "$TRUNKLINE.FLUSH";
 pub const SILENCE: &str = "$TRUNKLINE.SILENCE";
 pub const HISTORY: &str = "$TRUNKLINE.HISTORY";
 const USER_INFO: &str = "$SYS.REQ.USER.INFO";
-/// The beginning of all subjects in the importing accounts.
+/// The common prefix of all subjects in the importing accounts.
 const PREFIX: &[u8] = b"$";
 /// The number of the first import.
 const FIRST: usize = 1 << 32;
@@ -132,7 +133,7 @@ impl SystemServices {
 }
 
 impl Accounts {
-    /// Adds the services to a server with a system account.
+    /// Enables the services, for a server that has a system account.
     #[must_use]
     pub fn with_system_services(mut self) -> Accounts {
         let system = self.system;
@@ -149,7 +150,7 @@ impl Accounts {
         self
     }
 
-    /// The imports that all accounts have.
+    /// The imports shared by all accounts.
     fn system_imports(&self) -> &[(&'static Service, ServiceImport)] {
         let services = self.system_services.as_ref();
         services.map_or(&[], |services| &services.0)
@@ -187,9 +188,8 @@ impl Accounts {
         }
     }
 
-    /// The services that an account may use without configuration. For each: the subject in the
-    /// system account, the subject in the account, and whether the service learns which client
-    /// asks.
+    /// Lists the services that an account may use without configuration, as the subject in the
+    /// system account, the subject in the account, and whether the client's identity is shared.
     pub fn system_services_of(&self, account: AccountId) -> Vec<(String, &'static str, bool)> {
         let Some(asking) = self.get(account) else {
             return Vec::new();
@@ -210,8 +210,8 @@ impl Accounts {
         asked.collect()
     }
 
-    /// The services that the server has added to the exports of the system account, and how many
-    /// responses each request gets.
+    /// Lists the services that the server added to the system account's exports, with their
+    /// response kinds.
     pub fn system_exports(&self) -> impl Iterator<Item = (&'static str, ResponseKind)> {
         let system = self.get(self.system);
         SERVICES.iter().filter_map(move |service| {
@@ -221,9 +221,9 @@ impl Accounts {
         })
     }
 
-    /// The subject in the system account for a request of `asking`. `None` if the account may not
-    /// use the service, has its own import with that subject, or has a name that is not a valid
-    /// token.
+    /// The subject in the system account for a request from `asking`. Returns `None` if the account
+    /// may not use the service, has its own import with that subject, or has a name that is not a
+    /// valid token.
     fn system_subject(
         &self,
         account: AccountId,
@@ -242,7 +242,8 @@ impl Accounts {
         let there = there.replacen('*', &asking.name, 1);
         let exports = &self.get(self.system)?.exports;
         let export = exports.any_service_for(&there, account, &asking.name)?;
-        // An export of the operator may cover the subject, and allow it to a few accounts only.
+        // An export configured by the operator may cover the subject and restrict it to certain
+        // accounts.
         (ExportId::new(self.system, export, exports) == import.export).then(|| there.into_bytes())
     }
 }

@@ -1,7 +1,8 @@
-//! Logins that a service decides (auth callout, ADR-26), where the configuration names the service.
-//! In operator mode, `tokens` has the same part.
+//! Auth callout (ADR-26) with a service named in the configuration. `tokens` implements the
+//! equivalent for operator mode.
 //!
-//! Invariant: no client in the account of the service can publish a request. Only the server can.
+//! Invariant: only the server can publish a callout request. Clients in the service's account
+//! cannot.
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, PermissionSource, TokenUser};
@@ -20,7 +21,7 @@ use trunkline_protocols::protocol::connect::ConnectOptions;
 pub(super) const CALLOUT_CHANGED: Refusal =
     Refusal::Credentials("The auth callout has changed during the login");
 
-/// Which service decides about a client.
+/// Identifies the callout service that authenticates a client.
 #[derive(Clone, Debug)]
 pub struct Delegation {
     /// The account in which the service listens.
@@ -29,18 +30,18 @@ pub struct Delegation {
     pub issuer: String,
     /// The public xkey of the service, if requests are encrypted.
     pub xkey: Option<String>,
-    /// In operator mode: the user whose token the client has shown.
+    /// In operator mode, the user whose token the client presented.
     pub shown: Option<Arc<TokenUser>>,
-    /// The configured user that a client without credentials stands for.
+    /// The configured user that is assumed for a client without credentials.
     pub default_user: Option<Credentials>,
-    /// In operator mode: the token of the default sentinel, if the client has shown none.
+    /// In operator mode, the default sentinel's token, if the client presented none.
     pub sentinel: Option<Secret>,
     pub(super) is_proxied: bool,
 }
 
 impl Delegation {
-    /// Checks that the answer for the delegation `asked` still counts. `self` is what the same
-    /// client gets `now`.
+    /// Checks that a response obtained for the delegation `asked` is still valid. `self` is the
+    /// delegation that the same client would get at `now`.
     pub(super) fn confirm(&self, asked: &Delegation, now: Duration) -> Result<(), Refusal> {
         let [user, asked_user] = [self, asked].map(|one| one.shown.as_ref().map(|user| &user.key));
         if (self.account, &self.issuer, &self.xkey, user)
@@ -57,7 +58,7 @@ impl Delegation {
         }
     }
 
-    /// The nkey or name that the client has given, or that of the default user. It is no secret.
+    /// The nkey or user name supplied by the client, or else the default user's. Not a secret.
     pub fn named_user<'a>(&'a self, connect: &'a ConnectOptions) -> Option<&'a str> {
         let of_default = self.default_user.as_ref().map_or("", Credentials::name);
         [&*connect.nkey, &*connect.user, of_default]
@@ -65,7 +66,7 @@ impl Delegation {
             .find(|name| !name.is_empty())
     }
 
-    /// What pages and logs call a client whose user from the service has no name.
+    /// The name to display in monitoring and logs if the service returns a user without a name.
     pub fn shown_user<'a>(&'a self, connect: &'a ConnectOptions) -> &'a str {
         let otherwise = if connect.token.is_empty() {
             ""
@@ -76,11 +77,11 @@ impl Delegation {
     }
 }
 
-/// The callout of a configuration, compiled.
+/// The compiled callout configuration.
 #[derive(Debug)]
 pub(super) struct CalloutRules {
     callout: Callout,
-    /// By name.
+    /// Keyed by account name.
     accounts: HashMap<String, KnownAccount>,
 }
 
@@ -96,7 +97,8 @@ impl CalloutRules {
             .filter(|(_, account)| !account.is_former);
         let compile = |(id, account): (AccountId, &model::Account)| {
             let old = old.and_then(|old| old.accounts.get(&account.name));
-            // As in nats-server, the default permissions in a file are for its own users only.
+            // As in nats-server, default permissions in the configuration apply only to configured
+            // users.
             let known = KnownAccount::new(id, None, id == callout.account, old);
             (account.name.clone(), known)
         };
@@ -106,12 +108,12 @@ impl CalloutRules {
         }
     }
 
-    /// Whether the server checks this configured user itself.
+    /// Whether this configured user bypasses the callout and is authenticated by the server.
     pub(super) fn exempts(&self, name: &str, account: AccountId) -> bool {
         let allowed = &self.callout.allowed_accounts;
         let is_delegated =
             account == AccountId::GLOBAL || allowed.is_empty() || allowed.contains(&account);
-        // A client without a name is no user of the service, whatever the list has.
+        // A client without a name is never one of the `auth_users`, whatever the list contains.
         let mut auth_users = self.callout.auth_users.iter();
         !is_delegated || !name.is_empty() && auth_users.any(|user| user == name)
     }
@@ -128,7 +130,7 @@ impl CalloutRules {
         }
     }
 
-    /// A configured user, as it may act.
+    /// Denies publishing callout requests to a configured user in the service's account.
     pub(super) fn guard(&self, mut identity: Identity) -> Identity {
         if identity.account == self.callout.account {
             let written = identity.permissions.map(|own| own.written().clone());
@@ -137,7 +139,8 @@ impl CalloutRules {
         identity
     }
 
-    /// The user that the service has made of a client. The audience of its token is its account.
+    /// Validates the user that the service returned for a client. The token's audience names the
+    /// user's account.
     pub(super) fn accept(
         &self,
         grant: &Grant,
@@ -173,7 +176,8 @@ impl CalloutRules {
         Err(Refusal::Token(LoginFault::CalloutInvalid, why))
     }
 
-    /// A reload does not ask the service again. The user stays as long as its account does.
+    /// A reload does not query the service again. The user remains valid as long as its account
+    /// exists.
     pub(super) fn verdict(&self, identity: &Identity, user: &TokenUser) -> ReloadVerdict {
         match self.accounts.get(&*user.account) {
             Some(account) => ReloadVerdict::Changed(account.renewed(identity, user.clone())),
@@ -182,7 +186,7 @@ impl CalloutRules {
     }
 }
 
-/// These permissions, or all, without the one to publish requests.
+/// Adds a rule that denies publishing callout requests. `None` stands for unrestricted permissions.
 pub(super) fn without_requests(permissions: Option<model::Permissions>) -> model::Permissions {
     let mut permissions = permissions.unwrap_or_default();
     if !permissions

@@ -1,14 +1,14 @@
-//! Finds the user that a client certificate names. With `verify_and_map`, the certificate replaces
+//! Maps a client certificate to a user. With `verify_and_map`, the certificate replaces the user
 //! name and password.
 //!
-//! It compares the names of users with these texts, in this order (nats-server's
+//! User names are compared with the following, in order (nats-server's
 //! `checkClientTLSCertSubject`):
-//! 1. the subject's alternative names: e-mail addresses, DNS names, URIs;
-//! 2. the subject as a distinguished name, also with its parts in another order;
-//! 3. the subject as Go prints it, with domain components and without;
-//! 4. the subject as older releases of Go printed it, with domain components and without.
+//! 1. the subject alternative names: e-mail addresses, DNS names, URIs;
+//! 2. the subject as a distinguished name, with its parts in any order;
+//! 3. the subject as Go formats it, with and without domain components;
+//! 4. the subject as older Go releases formatted it, with and without domain components.
 //!
-//! The certificate was verified before.
+//! The certificate has already been verified.
 
 use super::distinguished_name::{Attribute, DOMAIN_COMPONENT, DistinguishedName};
 use std::fmt::Write;
@@ -16,25 +16,25 @@ use trunkline_base::go_text::go_quote;
 use trunkline_protocols::wire::tls::peer::{self, PeerCertificate};
 use trunkline_protocols::wire::tls::peer::{KNOWN_ATTRIBUTES, escaped};
 
-/// The names in a client's own certificate.
+/// The names in a client's leaf certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct CertificateFacts {
     /// From the subject's alternative names, like the next two fields.
     pub emails: Vec<String>,
     pub dns_names: Vec<String>,
     pub uris: Vec<String>,
-    /// The relative names of the subject in the order of the certificate, the most general first.
+    /// The subject's relative distinguished names in certificate order, most general first.
     pub subject: Vec<Vec<Attribute>>,
 }
 
 const COMMON_NAME: &str = "2.5.4.3";
 const SERIAL_NUMBER: &str = "2.5.4.5";
 
-/// The order in which Go prints the parts of a subject, the last one first.
+/// The attributes of a subject, in the reverse of the order in which Go formats them.
 type Order = [(&'static str, &'static str); 9];
 
-/// The order of older releases of Go, and so of nats-server before 2.15. Configuration files of
-/// that time use it.
+/// The order used by older Go releases, and thus by nats-server before 2.15. Configuration files
+/// from that time rely on it.
 const OLDER_ORDER: Order = [
     ("2.5.4.6", "C"),
     ("2.5.4.10", "O"),
@@ -71,10 +71,10 @@ impl From<&PeerCertificate> for CertificateFacts {
 }
 
 impl CertificateFacts {
-    /// The user that the certificate names.
+    /// Finds the user that the certificate identifies.
     ///
-    /// `by_text` finds a user by its name. `by_subject` finds a user by the subject, and gives its
-    /// name too. `tell` gets nats-server's log lines about the search.
+    /// `by_text` looks up a user by name. `by_subject` looks one up by distinguished name, and also
+    /// returns the user's name. `tell` receives the lines that nats-server logs during this search.
     pub(super) fn find<'d, U>(
         &self,
         by_text: impl Fn(&str) -> Option<&'d U>,
@@ -127,7 +127,7 @@ impl CertificateFacts {
         user
     }
 
-    /// The user whose name is the printed subject, with its domain components or without.
+    /// Finds the user whose name is the formatted subject, with or without its domain components.
     fn find_printed<'d, U>(
         &self,
         subject: &str,
@@ -162,7 +162,7 @@ impl CertificateFacts {
         for (oid, kind) in order.iter().rev() {
             let mut values = self.values(oid);
             if [COMMON_NAME, SERIAL_NUMBER].contains(oid) {
-                // A `pkix.Name` has room for one of these.
+                // A `pkix.Name` holds only one value for these attributes.
                 values.drain(..values.len().saturating_sub(1));
                 values.retain(|value| !value.is_empty());
             }
@@ -191,7 +191,7 @@ impl CertificateFacts {
     }
 }
 
-/// A URI as Go prints it.
+/// Formats a URI as Go does.
 fn with_lower_case_scheme(uri: &str) -> String {
     let (scheme, rest) = uri.split_at(uri.find(':').unwrap_or(0));
     scheme.to_ascii_lowercase() + rest
@@ -350,7 +350,7 @@ mod tests {
         const OLDER: &str =
             "SERIALNUMBER=7,CN=bob,POSTALCODE=90001,STREET=Main,ST=CA,L=LA,OU=Dev,O=NATS,C=US";
         const OLDER_WITH_DOMAIN: &str = "SERIALNUMBER=7,CN=bob,POSTALCODE=90001,STREET=Main,ST=CA,L=LA,OU=Dev,O=NATS,C=US,DC=org";
-        // By text alone, as where a name differs from the subject in more than its order.
+        // Match by text only, as for a name that differs from the subject in more than order.
         let by_text = |users: &'static [&'static str]| {
             let by_text = |text: &str| users.iter().find(|user| **user == text);
             let mut told = Vec::new();

@@ -1,4 +1,5 @@
-//! What a login or a grant needs from other threads. Its session handles nothing meanwhile.
+//! Authentication and authorization checks that run on other threads. The session processes no
+//! input while one is pending.
 
 use super::callout::Delegation;
 use super::directory::Refusal;
@@ -11,7 +12,7 @@ use std::sync::Weak;
 use std::time::Duration;
 use trunkline_configuration::claims::authorization::Grant;
 
-/// Work that takes too long for a shard.
+/// A check that is too slow to run on a shard.
 #[derive(Debug)]
 pub enum Check {
     Password(PasswordCheck),
@@ -23,7 +24,7 @@ pub enum Check {
 }
 
 impl Check {
-    /// Why a login fails whose time ends during this check.
+    /// The failure reason to report if the login times out during this check.
     pub fn fault_if_late(&self) -> LoginFault {
         match self {
             Check::Password(_) | Check::Inquiry(_) => LoginFault::Overloaded,
@@ -34,25 +35,25 @@ impl Check {
     }
 }
 
-/// The result of a [`Check`]. Texts are for the log.
+/// The result of a [`Check`]. Error strings are for the log.
 #[derive(Debug)]
 pub enum CheckResult {
-    /// Whether the password is right.
+    /// Whether the password is correct.
     Password(bool),
     Account(Result<(), String>),
     Callout(Result<Box<Grant>, Refusal>),
-    /// Whether a token of OpenID Connect is valid.
+    /// Whether an OpenID Connect token is valid.
     Token(Result<(), Refusal>),
     Inquiry(Box<(Inquiry, Finding)>),
 }
 
-/// A question to the service of an auth callout.
+/// A request to an auth callout service.
 pub struct CalloutRequest {
     pub delegation: Delegation,
-    /// Server and client, as the request describes them. It has the client's secrets.
+    /// The request's description of the server and the client. Contains the client's secrets.
     pub about: serde_json::Value,
     pub timeout: Duration,
-    /// Gone when the client has left.
+    /// Can no longer be upgraded once the client has disconnected.
     pub claimant: Weak<Claimant>,
 }
 

@@ -1,6 +1,6 @@
-//! All users that may connect, and how a client becomes one of them.
+//! The user directory, which authenticates clients.
 //!
-//! The order of the checks and the names of the refusals are nats-server's (`auth.go`).
+//! The order of the checks and the rejection texts follow nats-server (`auth.go`).
 
 use super::callout::{CALLOUT_CHANGED, CalloutRules, Delegation};
 use super::certificate::CertificateFacts;
@@ -30,31 +30,31 @@ use trunkline_configuration::model::{
 };
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
-/// The users that may connect, compiled.
+/// The compiled set of users that may connect.
 #[derive(Clone, Debug)]
 pub struct Directory {
     pub(super) rules: LoginRules,
     pub(super) callout: Option<Arc<CalloutRules>>,
     pub(super) oidc: Option<Arc<OidcRules>>,
-    /// The user that clients without credentials become.
+    /// The user assigned to clients without credentials (`no_auth_user`).
     anonymous: Option<Box<str>>,
-    /// Users with a name log in by their certificates, and in no other way.
+    /// Whether named users authenticate exclusively by client certificate.
     maps_certificates: bool,
     certified_ways: CertifiedWays,
     proxies: Vec<KeyPair>,
     /// The public nkeys of the proxies.
     trusted_proxies: Vec<String>,
-    /// Clients with the single user or the token must come through a trusted proxy.
+    /// Whether clients that use the single user or token must connect through a trusted proxy.
     proxy_required: bool,
-    /// The highest cost of a bcrypt hash, if there is one.
+    /// The highest cost among the configured bcrypt hashes, if there are any.
     hash_cost_max: Option<u32>,
-    /// The account of all clients, if they need no credentials.
+    /// The account of all clients when no credentials are required.
     open_account: AccountId,
-    /// Only for users with nkeys, proxies and leaf nodes. Without it, `INFO` has no nonce.
+    /// Only set if nkey users, proxies or leaf nodes need a nonce. Otherwise `INFO` carries none.
     nonce_key: Option<NonceKey>,
 }
 
-/// Which clients may connect.
+/// The authentication mode.
 #[derive(Clone, Debug)]
 pub(super) enum LoginRules {
     AllClients,
@@ -66,14 +66,14 @@ pub(super) enum LoginRules {
     Users {
         by_name: HashMap<Arc<str>, Arc<User>>,
         by_key: HashMap<Arc<str>, Arc<User>>,
-        /// The users of `by_name` that log in by their processes, in the order of the
-        /// configuration.
+        /// The users of `by_name` that authenticate by peer process credentials, in configuration
+        /// order.
         by_peer: Vec<Arc<User>>,
     },
     Tokens(TokenRules),
 }
 
-/// One user. A reload that does not change a user keeps the same `Arc`.
+/// A compiled user. A reload keeps the same `Arc` for an unchanged user.
 #[derive(Debug)]
 pub(super) struct User {
     pub(super) written: model::User,
@@ -84,7 +84,7 @@ pub(super) struct User {
     pub(super) proxy_required: bool,
 }
 
-/// How a client proves that it is the user.
+/// How a client authenticates as a user.
 #[derive(Debug)]
 enum Proof {
     Password(Password),
@@ -93,46 +93,46 @@ enum Proof {
     Process(PeerRule),
 }
 
-/// What a client says in `CONNECT`, and what the server knows about the connection.
+/// A login attempt: the client's `CONNECT` options, and what the server knows about the connection.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim<'a> {
     pub connect: &'a ConnectOptions,
     pub nonce: Option<&'a Nonce>,
     pub connection_type: ConnectionType,
-    /// The client's certificate, if the client has shown a valid one.
+    /// The client's certificate, if it presented a valid one.
     pub certificate: Option<&'a CertificateFacts>,
-    /// The process at the other end, if the client came through a Unix socket.
+    /// The peer process, if the client connected over a Unix socket.
     pub peer: Option<&'a Peer>,
-    /// The address of a client that came over the network.
+    /// The client's address, if it connected over the network.
     pub address: Option<IpAddr>,
     /// The time since the Unix epoch.
     pub now: Duration,
 }
 
-/// The answer to a claim.
+/// The outcome of authenticating a login attempt.
 #[derive(Debug)]
 pub enum Verdict {
     Granted(Identity),
     Refused(Refusal),
-    /// The client gets this identity if the check succeeds, and is refused otherwise.
+    /// The client gets this identity if the check succeeds, and is rejected otherwise.
     Check(PasswordCheck, Identity),
     /// The client gets this identity if its token is valid.
     Unverified(Box<TokenCheck>, Identity),
-    /// A service decides: [`Directory::accept`] judges its answer.
+    /// An auth callout service decides. [`Directory::accept`] validates its response.
     Delegated(Box<Delegation>),
 }
 
-/// Why a client is refused. The client itself does not learn the reason.
+/// Why a login was rejected. The reason is not sent to the client.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
     /// The text is for the debug log.
     Credentials(&'static str),
-    /// What is wrong with a token, for the debug log.
+    /// The token is invalid. The text is for the debug log.
     Token(LoginFault, String),
-    /// The user may not connect now, or from there. The text is for the error log.
+    /// The user may not connect at this time or from this address. The text is for the error log.
     Forbidden(LoginFault, String),
-    /// The user's account is not loaded, or its token does not hold. With a `key`, the resolver may
-    /// have a token that does.
+    /// The user's account is not loaded, or its token is not valid. If `key` is set, the resolver
+    /// may have a valid token.
     NoAccount {
         key: Option<String>,
         why: String,
@@ -142,7 +142,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// A token of OpenID Connect is refused.
+    /// The rejection of an OpenID Connect token.
     pub fn of_oidc(fault: LoginFault, why: &str) -> Refusal {
         Refusal::Forbidden(fault, format!("OIDC token refused: {why}"))
     }
@@ -169,26 +169,26 @@ impl fmt::Display for Refusal {
     }
 }
 
-/// Why a configuration alone cannot tell the identity of a user.
+/// Returned when a user's identity cannot be determined from the configuration alone.
 pub(super) const DELEGATED: Refusal =
     Refusal::Credentials("an auth callout decides about this user: ask the running server");
 
-/// nats-server logs nothing about most refusals.
+/// A rejection without a log line. nats-server logs nothing for most rejections.
 const SILENT: Verdict = Verdict::Refused(Refusal::Credentials(""));
 
 impl Directory {
-    /// The users that may connect. `key` makes the nonces.
+    /// Compiles the directory. Nonces are derived from `key`.
     pub fn new(access: &Access<'_>, key: NonceKey) -> Directory {
         Directory::compile(access, key, None)
     }
 
-    /// The users that may connect from now on. `key` must be the same as before: clients may still
-    /// sign the nonces that they have.
+    /// Compiles the directory for a reloaded configuration. `key` must not change, because clients
+    /// may still sign nonces that they have already received.
     pub fn renewed(&self, access: &Access<'_>, key: NonceKey) -> Directory {
         Directory::compile(access, key, Some(self))
     }
 
-    /// The same directory with these new, changed or removed accounts, in operator mode.
+    /// Returns a copy with these new, changed or removed accounts applied. For operator mode.
     pub fn with_accounts<'a>(
         &self,
         accounts: impl Iterator<Item = (AccountId, &'a model::Account)>,
@@ -206,7 +206,7 @@ impl Directory {
             let old = old.and_then(|old| old.callout.as_deref());
             Arc::new(CalloutRules::new(callout, access.accounts, old))
         });
-        // The keys were checked before.
+        // The keys have already been validated.
         let proxies: Vec<KeyPair> = access
             .trusted_proxies
             .iter()
@@ -232,29 +232,29 @@ impl Directory {
         }
     }
 
-    /// Whether a client must log in before anything else.
+    /// Whether a client must authenticate before any other operation.
     pub fn wants_credentials(&self) -> bool {
         !matches!(self.rules, LoginRules::AllClients)
     }
 
-    /// Whether users are made of tokens: in operator mode, or by an auth callout.
+    /// Whether users are defined by JWTs, either in operator mode or through an auth callout.
     pub fn takes_tokens(&self) -> bool {
         matches!(self.rules, LoginRules::Tokens(_)) || self.callout.is_some()
     }
 
-    /// Whether the tokens of OpenID Connect log in.
+    /// Whether OpenID Connect tokens are accepted.
     pub fn has_oidc(&self) -> bool {
         self.oidc.is_some()
     }
 
     /// Whether the first `INFO` asks for credentials. It does not if the configuration names a user
-    /// for clients without credentials. Later `INFO`s ask in any case.
+    /// for clients without credentials. Later `INFO`s always do.
     pub fn announces_credentials(&self) -> bool {
         let is_named = |name: &str| !is_default_user(name);
         self.wants_credentials() && !self.anonymous.as_deref().is_some_and(is_named)
     }
 
-    /// How many keys the signature of a proxy is compared with.
+    /// The number of keys that a proxy's signature is checked against.
     pub fn proxy_count(&self) -> usize {
         self.proxies.len()
     }
@@ -264,7 +264,7 @@ impl Directory {
         self.nonce_key.as_ref().map(|key| key.nonce(client))
     }
 
-    /// Judges the credentials of a `CONNECT`.
+    /// Authenticates a `CONNECT`.
     pub fn examine(&self, claim: &Claim<'_>) -> Verdict {
         let connect = claim.connect;
         let is_proxied = !connect.proxy_signature.is_empty() && !self.proxies.is_empty();
@@ -295,8 +295,9 @@ impl Directory {
         }
     }
 
-    /// The user that the claims of a token make. It cannot pass for a configured one, whose
-    /// consumers, limits and `Nats-Sender` it would get.
+    /// Builds the identity described by an OIDC token's claims. Rejects a name that matches a
+    /// configured user, because the client would get that user's consumers, limits and
+    /// `Nats-Sender`.
     pub(super) fn identity_by(
         &self,
         token: &Presented<'_>,
@@ -319,11 +320,12 @@ impl Directory {
         }
     }
 
-    /// Judges the answer of the service to which a client was delegated. Time has passed, and the
-    /// accounts may have changed, so the client's own credentials are judged again too.
+    /// Validates the callout service's response for a delegated client. The accounts may have
+    /// changed while the request was in flight, so the client's own credentials are checked again
+    /// too.
     ///
     /// # Errors
-    /// Why the client is not let in.
+    /// If the login is rejected.
     pub fn accept(
         &self,
         grant: &Grant,
@@ -344,7 +346,7 @@ impl Directory {
         }
     }
 
-    /// The user of the configuration with this name or nkey: as it is written, and as it logs in.
+    /// Looks up a configured user by name or nkey. Returns its definition and its identity.
     pub fn configured(&self, name: &str) -> Option<(&model::User, &Identity)> {
         let LoginRules::Users {
             by_name, by_key, ..
@@ -356,11 +358,12 @@ impl Directory {
         Some((&user.written, &user.identity))
     }
 
-    /// The identity that a user has when it has logged in. `user` is a name or an nkey; with OIDC
-    /// and in operator mode, a token. This checks no credentials: it is for explanations.
+    /// The identity that `user` would have after logging in. `user` is a name or an nkey, or a
+    /// token with OIDC and in operator mode. Checks no credentials, because it is only used to
+    /// explain permissions.
     ///
     /// # Errors
-    /// If there is no such user, or a service decides about it.
+    /// If there is no such user, or an auth callout decides about it.
     pub fn identity_of(&self, user: &str, now: Duration) -> Result<Identity, Refusal> {
         let connect = ConnectOptions {
             token: Secret::new(user),
@@ -401,7 +404,8 @@ impl Directory {
             })
     }
 
-    /// The verdict for a client about which the configured callout decides.
+    /// The verdict for a client that is subject to the configured callout, or `None` if it is
+    /// exempt.
     fn delegate(&self, claim: &Claim<'_>, is_proxied: bool) -> Option<Verdict> {
         let callout = self.callout.as_ref()?;
         let found = self.find(claim, &mut |_| {});
@@ -411,7 +415,8 @@ impl Directory {
                 user.identity.account,
                 user.proxy_required,
             ),
-            // A token proves no name, so it makes no client a user of the service.
+            // A token proves no user name, so it never makes a client one of the callout's own
+            // users.
             (None, LoginRules::Token(_)) => ("", AccountId::GLOBAL, self.proxy_required),
             (None, _) => (&*claim.connect.user, AccountId::GLOBAL, self.proxy_required),
         };
@@ -476,8 +481,8 @@ impl Directory {
         }
     }
 
-    /// The user that the client's certificate names, with nats-server's debug lines about the
-    /// search. `None` if certificates do not identify users.
+    /// The user that the client's certificate maps to, with nats-server's debug lines about the
+    /// search. Returns `None` if certificates are not mapped to users.
     pub fn certified(&self, claim: &Claim<'_>) -> Option<(Option<Arc<str>>, Vec<String>)> {
         let mut told = Vec::new();
         let found = self.find(claim, &mut |line| told.push(line));
@@ -491,9 +496,9 @@ impl Directory {
         Some((user, told))
     }
 
-    /// Whether a client may begin with another operation than `CONNECT`. It is then examined as one
-    /// without credentials. Only a user with a name can be the default for such clients, not a user
-    /// with an nkey.
+    /// Whether a client's first operation may be something other than `CONNECT`. Such a client is
+    /// authenticated as one without credentials. Only a named user can be the default for it, not
+    /// an nkey user.
     pub fn takes_clients_without_connect(&self, connection_type: ConnectionType) -> bool {
         let LoginRules::Users { by_name, .. } = &self.rules else {
             return false;
@@ -509,7 +514,7 @@ impl Directory {
         !self.proxies.is_empty()
     }
 
-    /// Whether a proxy that was trusted before is not trusted any more.
+    /// Whether any proxy that `before` trusted is no longer trusted.
     pub(super) fn has_lost_a_proxy_of(&self, before: &Directory) -> bool {
         let is_believed = |proxy: &String| self.trusted_proxies.contains(proxy);
         !before.trusted_proxies.iter().all(is_believed)
@@ -532,8 +537,8 @@ impl Directory {
         }
         let identity = user.identity.clone();
         match &user.proof {
-            // A client without credentials may become any default user, but not one that stands for
-            // a process.
+            // Any user can be the default for clients without credentials, except one that is
+            // authenticated by its process.
             Proof::Process(rule) if rule.admits(claim.peer) => Verdict::Granted(identity),
             Proof::Process(_) => self.refuse_name(claim),
             _ if is_anonymous => Verdict::Granted(identity),
@@ -550,18 +555,18 @@ impl Directory {
         }
     }
 
-    /// Whether this user is proven by a certificate alone, which only other listeners ask for. The
-    /// user for clients without credentials needs no proof.
+    /// Whether this user is authenticated only by a certificate, which only other listeners
+    /// request. The default user for clients without credentials needs no proof.
     pub(super) fn lacks_certificate_for(&self, user: &User) -> bool {
         !self.maps_certificates
             && self.certified_ways.are_only_proof_of(&user.written)
             && self.anonymous.as_deref() != Some(user.written.name())
     }
 
-    /// Refuses a client whose user does not exist or does not fit.
+    /// Rejects a client whose user does not exist or may not log in this way.
     ///
-    /// The refusal takes as long as a comparison with a bcrypt hash, if there are hashes. Otherwise
-    /// the time would tell which names exist.
+    /// If bcrypt hashes are configured, the rejection takes as long as a hash comparison. Otherwise
+    /// the timing would reveal which user names exist.
     fn refuse_name(&self, claim: &Claim<'_>) -> Verdict {
         let connect = claim.connect;
         let has_keys =
@@ -594,7 +599,8 @@ impl Directory {
         }
     }
 
-    /// The user that a client claims to be, and whether the client gave no credentials at all.
+    /// Finds the user that a client claims to be. The flag is `true` if the client is treated as
+    /// having no credentials.
     fn find(&self, claim: &Claim<'_>, tell: &mut dyn FnMut(String)) -> Option<(&User, bool)> {
         let LoginRules::Users {
             by_name,
@@ -608,11 +614,11 @@ impl Directory {
         let has_no_password =
             connect.user.is_empty() && connect.password.is_empty() && connect.token.is_empty();
         let anonymous = self.anonymous.as_deref().filter(|_| has_no_password);
-        // Without users with keys, the server ignores the client's key, as nats-server does.
+        // As in nats-server, the client's nkey is ignored if no nkey users are configured.
         if !by_key.is_empty() {
             if !connect.nkey.is_empty() {
                 let user = by_key.get(&*connect.nkey)?;
-                // A client need not prove the key of the user for clients without credentials.
+                // A client need not prove ownership of the default user's key.
                 return Some((user, self.anonymous.as_deref() == Some(&*connect.nkey)));
             }
             if let Some(user) = anonymous.and_then(|name| by_key.get(name)) {
@@ -709,8 +715,7 @@ impl LoginRules {
         }
     }
 
-    /// Whether it lets in exactly the clients that `other` lets in. Users with identities of their
-    /// own are never equal.
+    /// Whether both admit exactly the same clients. Always `false` for modes with individual users.
     pub(super) fn lets_in_like(&self, other: &LoginRules) -> bool {
         match (self, other) {
             (LoginRules::AllClients, LoginRules::AllClients) => true,
@@ -754,7 +759,7 @@ impl User {
         }
     }
 
-    /// Whether the kernel says that the process at the other end is this user.
+    /// Whether the peer credentials reported by the kernel match this user.
     fn is_process(&self, peer: Option<&Peer>) -> bool {
         matches!(&self.proof, Proof::Process(rule) if rule.admits(peer))
     }

@@ -1,7 +1,6 @@
-//! Distinguished names: as text in the names of users (RFC 4514), and as attributes in
-//! certificates.
+//! Distinguished names, both as text in user names (RFC 4514) and as attributes in certificates.
 //!
-//! Upper and lower case are the same in attribute types, but not in values (nats-server's
+//! Attribute types are case-insensitive, and values are case-sensitive (nats-server's
 //! `internal/ldap`).
 
 use trunkline_protocols::wire::tls::peer::KNOWN_ATTRIBUTES;
@@ -9,7 +8,7 @@ use trunkline_protocols::wire::tls::peer::KNOWN_ATTRIBUTES;
 /// One attribute of a certificate's subject.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attribute {
-    /// The object identifier in dotted decimals: `2.5.4.3` is a common name.
+    /// The object identifier in dotted decimal notation, such as `2.5.4.3` for a common name.
     pub oid: String,
     pub value: String,
 }
@@ -17,7 +16,7 @@ pub struct Attribute {
 pub(super) const DOMAIN_COMPONENT: &str = "0.9.2342.19200300.100.1.25";
 
 impl Attribute {
-    /// The attribute's type as the names of users write it.
+    /// The attribute type as written in user names, such as `CN`.
     fn kind_in_users(&self) -> Option<&'static str> {
         if self.oid == DOMAIN_COMPONENT {
             return Some("DC");
@@ -53,7 +52,7 @@ impl PartialEq for RelativeName {
 impl Eq for RelativeName {}
 
 impl DistinguishedName {
-    /// Reads a text such as `CN=bob,OU=CTO+C=NL`. `None` if it is not a distinguished name.
+    /// Parses text such as `CN=bob,OU=CTO+C=NL`. Returns `None` if it is not a distinguished name.
     pub(super) fn parse(text: &str) -> Option<DistinguishedName> {
         let mut names = Vec::new();
         let mut name = RelativeName::default();
@@ -88,8 +87,8 @@ impl DistinguishedName {
         (!names.is_empty()).then_some(DistinguishedName(names))
     }
 
-    /// The subject of a certificate. `None` if it has an attribute that nats-server does not know
-    /// in names of users.
+    /// Converts a certificate's subject. Returns `None` if it has an attribute that nats-server
+    /// does not support in user names.
     pub(super) fn of_subject(subject: &[Vec<Attribute>]) -> Option<DistinguishedName> {
         let attribute = |attribute: &Attribute| {
             let kind = attribute.kind_in_users()?;
@@ -126,7 +125,7 @@ impl RelativeName {
     }
 }
 
-/// An attribute's type or value while it is read. Spaces around it are left out.
+/// An attribute type or value being parsed. Surrounding spaces are trimmed.
 #[derive(Default)]
 struct Part {
     bytes: Vec<u8>,
@@ -158,7 +157,7 @@ impl Part {
     }
 }
 
-/// Reads what follows a backslash: a special character, or a byte as two hexadecimal digits.
+/// Parses the escape after a backslash: a special character, or a byte as two hexadecimal digits.
 fn unescape(bytes: &mut std::str::Bytes<'_>) -> Option<u8> {
     let first = bytes.next()?;
     if b" \"#+,;<=>\\".contains(&first) {
@@ -196,7 +195,7 @@ mod tests {
             "", " ", "bob", "CN=bob,", "=bob", "CN=#04", r"CN=\", r"CN=\4", r"CN=\zz", ",CN=bob",
         ] {
             let parsed = DistinguishedName::parse(text);
-            // A comma at the end is let pass, as nats-server does.
+            // A trailing comma is accepted, as in nats-server.
             assert_eq!(parsed.is_some(), text == "CN=bob,", "{text}");
         }
     }

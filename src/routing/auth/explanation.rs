@@ -1,6 +1,7 @@
-//! Why a user may or may not publish or subscribe: the rule, its place, and its issuer.
+//! Explains why a user may or may not publish or subscribe: the deciding rule, where it is defined,
+//! and who issued it.
 //!
-//! The verdict comes from the code that sessions ask. Only the search for the rule is here.
+//! The verdict comes from the same code that sessions use. This module only finds the rule.
 
 use super::identity::{Identity, Name, PermissionSource};
 use super::permissions::implied_read;
@@ -23,12 +24,12 @@ pub struct Operation {
 pub struct Explanation {
     pub allowed: bool,
     pub account: String,
-    /// The rule that decides, as a sentence.
+    /// A sentence that describes the deciding rule.
     pub reason: String,
-    /// `file:line`, or the claim of a token.
+    /// Where the rule is defined: `file:line`, or a token's claim.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub place: Option<String>,
-    /// The public nkey that has signed that token.
+    /// The public nkey that signed that token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub issuer: Option<String>,
     /// Exceptions to the verdict.
@@ -51,10 +52,10 @@ impl Operation {
         }
     }
 
-    /// Empty texts are absent.
+    /// Creates an operation. An empty string means that the argument is absent.
     ///
     /// # Errors
-    /// Unless there is a valid subject to `publish`, or a valid pattern to `subscribe` to.
+    /// Unless `publish` is a valid subject or `subscribe` is a valid pattern.
     pub fn new(publish: &str, subscribe: &str, queue: &str) -> Result<Operation, String> {
         let (subject, queue) = match (publish, subscribe, queue) {
             (subject, "", "") if !subject.is_empty() => (subject, None),
@@ -99,8 +100,8 @@ pub fn explain(
 }
 
 impl Explanation {
-    /// Sets verdict, reason and notes. Returns the rule as
-    /// [`trunkline_configuration::model::Places`] names it.
+    /// Sets the verdict, reason and notes. Returns the rule's key in
+    /// [`trunkline_configuration::model::Places`].
     fn decide(&mut self, permissions: &Permissions, operation: &Operation) -> Option<String> {
         let subject = operation.subject.as_bytes();
         let written = permissions.written();
@@ -160,7 +161,8 @@ impl Explanation {
         Some(format!("{verb}.allow {entry}"))
     }
 
-    /// A subscription may be wider than a denied subject. It does not get those messages.
+    /// Adds a note for each denied subject that the subscription overlaps. The subscription is
+    /// allowed, but does not receive those messages.
     fn note_hidden(&mut self, deny: &[String], pattern: &[u8], queue: &[u8]) {
         for entry in deny {
             let denied = entry.split(' ').next().unwrap_or_default().as_bytes();
@@ -173,7 +175,7 @@ impl Explanation {
         }
     }
 
-    /// Sets the place of a rule, as [`trunkline_configuration::model::Places`] names it.
+    /// Sets where `rule` is defined. `rule` is a key in [`trunkline_configuration::model::Places`].
     pub fn locate(&mut self, rule: &str, identity: &Identity, account: &Account, auth: &Auth) {
         let configured = match (&identity.name, auth) {
             (Some(Name::Token(user)), _)
@@ -213,7 +215,8 @@ impl Explanation {
                 }
                 account.default_permissions.as_ref()
             }
-            // The session may have its permissions from a file whose lines have moved since.
+            // Use the current configuration: the session's permissions may come from an older
+            // version of the file, with other line numbers.
             (Some(Name::User(name) | Name::Nkey(name)), Auth::Users(users)) => users
                 .iter()
                 .find(|user| user.is_called(name))

@@ -1,8 +1,8 @@
-//! What the grants of a user cover, and which subjects they close (docs/decisions/0044). The crate
-//! `shards` judges requests with this, because it knows the JetStream API.
+//! Evaluates a user's grants: what they cover, and which subjects they block (docs/decisions/0044).
+//! Requests are authorized in the `shards` crate, which knows the JetStream API.
 //!
-//! Invariant: for a user with grants, no entry of `publish` or `subscribe` opens a subject of
-//! JetStream, or all inboxes.
+//! Invariant: for a user with grants, no `publish` or `subscribe` entry gives access to a JetStream
+//! subject or to all inboxes.
 
 use trunkline_base::bytes::{behind, count_dots};
 use trunkline_base::subject::user_inbox::UserInbox;
@@ -13,30 +13,30 @@ use trunkline_configuration::model::{AssetGrant, AssetKind, Grants, Right, as_to
 const OF_JETSTREAM: [&[u8]; 8] = [
     b"$JS", b"$KV", b"$O", b"$OBJ", b"$JSC", b"$NRG", b"$MQTT", b"_STAN",
 ];
-/// The same for replies on their way between accounts or clusters.
+/// The first tokens of reply subjects in transit between accounts or clusters.
 const OF_REPLIES: [&[u8]; 4] = [b"_R_", b"_GR_", b"$GR", b"$GNR"];
-/// Begins the first token of every inbox.
+/// The prefix of every inbox's first token.
 pub const INBOX: &[u8] = b"_INBOX";
-/// Tools ask this before all else.
+/// Tools send this request before any other.
 pub const USER_INFO: &[u8] = b"$SYS.REQ.USER.INFO";
 
-/// The messages of a stream for which a user has a right.
+/// The subset of a stream's messages to which a right applies.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Scope {
     pub is_whole: bool,
-    /// Otherwise those with these subjects.
+    /// The covered subjects, unless `is_whole` is set.
     pub patterns: Vec<String>,
 }
 
 impl Scope {
-    /// What any of these rights covers.
+    /// The union of the scopes that `grants` give for any of `rights` on `stream`.
     pub fn of(grants: &Grants, stream: &str, rights: &[Right]) -> Scope {
         let mut scope = Scope::default();
         let applies = |it: &&AssetGrant| rights.contains(&it.right) && it.is_for(stream);
         for grant in grants.entries.iter().filter(applies) {
             scope.is_whole |= is_whole(grant);
             let subject = |pattern: &String| match AssetKind::of(stream) {
-                // A mirror has its keys under the name of its origin.
+                // A mirror stores its keys under its origin's name.
                 (AssetKind::Bucket, _) if matches!(grant.right, Right::Read | Right::Consume) => {
                     format!("$KV.*.{pattern}")
                 }
@@ -53,7 +53,7 @@ impl Scope {
         !self.is_whole && self.patterns.is_empty()
     }
 
-    /// Whether it has all messages that a filter or a subject stands for.
+    /// Whether the scope includes every message that matches `filter`.
     #[inline]
     pub fn covers(&self, filter: &[u8]) -> bool {
         self.is_whole
@@ -63,7 +63,8 @@ impl Scope {
                 .any(|own| covers(own.as_bytes(), filter))
     }
 
-    /// The same for the filters of a consumer or a source. None, or an empty one, stands for all.
+    /// Whether the scope covers all filters of a consumer or source. No filter, or an empty one,
+    /// means all messages.
     pub fn covers_all<'f>(&self, filters: impl IntoIterator<Item = &'f str>) -> bool {
         let mut filters = filters.into_iter().peekable();
         let is_within = |it: &str| !it.is_empty() && self.covers(it.as_bytes());
@@ -71,7 +72,7 @@ impl Scope {
     }
 }
 
-/// Whether a grant is not narrowed.
+/// Whether a grant applies to all subjects of its asset.
 pub fn is_whole(grant: &AssetGrant) -> bool {
     grant.only.is_empty() || grant.only.iter().any(|pattern| pattern == ">")
 }
@@ -84,30 +85,31 @@ fn is_wildcard(token: &[u8]) -> bool {
     token == b"*" || token == b">"
 }
 
-/// Whether a subject belongs to JetStream, so that only a grant can open it.
+/// Whether a subject belongs to JetStream, so that only a grant can allow it.
 #[inline]
 pub fn is_of_jetstream(subject: &[u8]) -> bool {
     matches!(subject.first(), Some(b'$' | b'_')) && OF_JETSTREAM.contains(&first_token(subject))
 }
 
-/// Whether all subjects of a pattern are the applications' own: no inbox, and none of the server.
+/// Whether a pattern matches only application subjects: no inboxes, and no subjects reserved by the
+/// server.
 pub fn is_ordinary(pattern: &[u8]) -> bool {
     let first = first_token(pattern);
     let is_special = is_of_jetstream(first) || OF_REPLIES.contains(&first) || first == b"$SYS";
     !is_special && !is_wildcard(first) && !first.starts_with(INBOX)
 }
 
-/// The inboxes that no other user with grants can subscribe to begin with this.
+/// The prefix of the user's private inboxes, to which no other user with grants can subscribe.
 pub fn private_inbox(grants: &Grants) -> String {
     format!("_INBOX_{}.", as_token(&grants.user))
 }
 
-/// The servers' names for the inboxes that the user's clients call `_INBOX.…`.
+/// The server-side mapping for the inboxes that the user's clients call `_INBOX.…`.
 pub fn user_inbox(grants: &Grants) -> UserInbox {
     UserInbox::new(&as_token(&grants.user))
 }
 
-/// Whether the user may subscribe, and why. `None` if its `subscribe.allow` decides.
+/// Whether the user may subscribe, and why. Returns `None` if `subscribe.allow` decides.
 pub(super) fn judge_subscription(
     grants: &Grants,
     allowed: &[String],
@@ -155,7 +157,7 @@ pub(super) fn judge_subscription(
     })
 }
 
-/// The stream of a subject that puts a key or an object.
+/// The stream that a key-value or object store put subject writes to.
 pub fn stream_of_put(subject: &[u8]) -> Option<String> {
     let mut words = tokens(subject);
     let prefix = match words.next()? {
@@ -167,8 +169,8 @@ pub fn stream_of_put(subject: &[u8]) -> Option<String> {
     words.next().map(|_| format!("{prefix}{name}"))
 }
 
-/// A pattern with this subject that a grant to write names. For a stream that is not enough: only
-/// JetStream knows which stream has the subject.
+/// Finds a pattern in a write grant that matches `subject`. For a plain stream that is not
+/// sufficient, because only JetStream knows which stream captures the subject.
 pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
     let has_it = |pattern: &String| covers(pattern.as_bytes(), subject);
     if let Some(stream) = stream_of_put(subject) {
@@ -188,16 +190,17 @@ pub fn written_pattern(grants: &Grants, subject: &[u8]) -> Option<String> {
     found.filter(|_| is_ordinary(subject)).cloned()
 }
 
-/// The beginning of the ack subjects of one consumer, up to the dot behind its name.
+/// The common prefix of a consumer's ack subjects, through the dot after its name.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AckStem {
     text: Box<[u8]>,
-    /// The number of tokens tells the two forms of these subjects apart, so it must be the same.
+    /// The number of dots after the prefix. The two ack subject formats differ only in token count,
+    /// so it must match.
     dots_behind: usize,
 }
 
 impl AckStem {
-    /// The stem of an ack subject, with its stream and its consumer.
+    /// Parses an ack subject into its prefix, stream name and consumer name.
     pub fn of(subject: &[u8]) -> Option<(AckStem, &str, &str)> {
         let rest = subject.strip_prefix(b"$JS.ACK.")?;
         let dots = count_dots(rest);

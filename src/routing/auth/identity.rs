@@ -1,11 +1,11 @@
-//! The identity of a client that has logged in.
+//! The identity of an authenticated client.
 
 use super::permissions::Permissions;
 use std::sync::Arc;
 use std::time::Duration;
 use trunkline_base::ids::AccountId;
 
-/// What a client may do, and as which user.
+/// A client's account, permissions and user.
 #[derive(Clone, Debug, Default)]
 pub struct Identity {
     pub account: AccountId,
@@ -25,38 +25,38 @@ pub enum Name {
     Token(Arc<TokenUser>),
 }
 
-/// A user that has shown the token of its account.
+/// A user authenticated by a token.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenUser {
     /// The public nkey.
     pub key: Box<str>,
     pub name: Box<str>,
-    /// Of a delegated user: what its client has called itself.
+    /// For a delegated user, the name that the client supplied.
     pub given_name: Box<str>,
     pub tags: Vec<String>,
     /// The name of the account. In operator mode, that is its public nkey.
     pub account: Box<str>,
-    /// The signing key that has signed the token, unless that was the key of the account.
+    /// The signing key that signed the token. `None` if the account's own key did.
     pub signer: Option<Box<str>>,
     /// In seconds since the Unix epoch.
     pub issued_at: i64,
     /// The user need not sign a nonce.
     pub is_bearer: bool,
-    /// The service of an auth callout has made the token.
+    /// Whether an auth callout service issued the token.
     pub is_delegated: bool,
-    /// Its token or its rule has `allowed_connection_types`.
+    /// Whether the token or its rule sets `allowed_connection_types`.
     pub has_connection_types: bool,
     pub permission_source: PermissionSource,
-    /// `None` means no limit but those of the account and the server.
+    /// With `None`, only the account's and the server's limits apply.
     pub subscriptions_max: Option<usize>,
     pub payload_max: Option<usize>,
-    /// When the user has to leave, as time since the Unix epoch.
+    /// When the user's login expires, as time since the Unix epoch.
     pub ends_at: Duration,
-    /// When all users of the account have to leave.
+    /// When the account expires, which disconnects all its users.
     pub account_ends_at: Duration,
 }
 
-/// Where the permissions of a user with a token are written.
+/// Where a token user's permissions are defined.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum PermissionSource {
     Token,
@@ -69,7 +69,7 @@ pub enum PermissionSource {
 }
 
 impl Identity {
-    /// The name that the configuration or the signer of a token vouches for. Empty without one.
+    /// The name vouched for by the configuration or the token's signer. Empty if there is none.
     pub fn verified_name(&self) -> &str {
         match &self.name {
             Some(Name::User(name) | Name::Nkey(name)) => name,
@@ -82,7 +82,7 @@ impl Identity {
         (self.permissions.as_ref()).is_some_and(|it| it.grants().is_some())
     }
 
-    /// When the user's token ends, as time since the Unix epoch.
+    /// When the user's token expires, as time since the Unix epoch.
     pub fn ends_at(&self) -> Option<Duration> {
         match &self.name {
             Some(Name::Token(user)) if user.ends_at != Duration::MAX => Some(user.ends_at),
@@ -92,7 +92,7 @@ impl Identity {
 }
 
 impl TokenUser {
-    /// Its name, or else its key. What a client has called itself does not count.
+    /// The user's name, or else its key. Never the name that the client supplied.
     pub fn verified_name(&self) -> &str {
         if self.name.is_empty() {
             &self.key
@@ -101,7 +101,8 @@ impl TokenUser {
         }
     }
 
-    /// What logs and pages call the user. The key of a delegated user is only a random one.
+    /// The name to display in logs and monitoring. A delegated user's key is random, so it is not
+    /// used.
     pub fn label(&self) -> &str {
         match (self.is_delegated, &*self.name) {
             (false, _) => &self.key,
@@ -110,8 +111,8 @@ impl TokenUser {
         }
     }
 
-    /// The user as the service of a callout has made it. As in nats-server, the limits in its token
-    /// do not count: many services leave them out, which would allow nothing.
+    /// Marks the user as issued by a callout service. As in nats-server, the token's limits are
+    /// ignored: many services omit them, which would allow nothing.
     pub(super) fn delegated(self, given_name: &str) -> TokenUser {
         TokenUser {
             given_name: given_name.into(),
@@ -128,7 +129,7 @@ impl TokenUser {
         self.signer.as_deref().unwrap_or(&self.account)
     }
 
-    /// The memory that it takes.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         let tags: usize = self
             .tags

@@ -1,18 +1,18 @@
-//! What a user's grants need to know of streams and consumers. The server asks JetStream as any
-//! client does, so the stream may be on any server. *Control path.*
+//! Stream and consumer lookups needed to evaluate a user's grants. The server queries JetStream
+//! like any client, so the stream may be on any server. *Control path.*
 
 use super::permissions::Permissions;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
-/// A question to JetStream, for another thread.
+/// A JetStream lookup, run on another thread.
 #[derive(Clone, Debug)]
 pub struct Inquiry {
     pub account: AccountId,
-    /// `$JS.API.`, or what stands for it with a default domain.
+    /// The API prefix: `$JS.API.`, or its equivalent with a default domain.
     pub api: String,
     pub topic: Topic,
-    /// Those of the user that it is for.
+    /// The permissions of the user on whose behalf the lookup runs.
     pub permissions: Arc<Permissions>,
     pub purpose: Purpose,
 }
@@ -20,11 +20,11 @@ pub struct Inquiry {
 /// The reason for an inquiry, which decides whether a client waits for it, and for how long.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Purpose {
-    /// It only renews what the shard remembers.
+    /// Only refreshes the shard's cache.
     Renewal,
-    /// A message with a reply subject waits. Its client can hear an error, and try again.
+    /// A message with a reply subject is waiting. Its client can receive an error and retry.
     Request,
-    /// A message without a reply subject waits, which is lost if it is refused.
+    /// A message without a reply subject is waiting. It is lost if it is rejected.
     Publish,
 }
 
@@ -35,7 +35,7 @@ pub enum Topic {
     StreamOf(String),
     /// A stream and its consumer.
     Consumer(String, String),
-    /// The subject and the body of a request for a list.
+    /// The subject and body of a list request.
     List(String, Vec<u8>),
 }
 
@@ -43,11 +43,11 @@ pub enum Topic {
 pub enum Finding {
     Stream(StreamFacts),
     Consumer(ConsumerFacts),
-    /// The answer to a request for a list, with only what the user may use.
+    /// The response to a list request, filtered to what the user may use.
     Page(Vec<u8>),
-    /// JetStream has answered with this error: its status, its code and its text.
+    /// JetStream returned an error: status, error code and description.
     Failed(u16, u16, String),
-    /// JetStream has not answered.
+    /// JetStream did not respond.
     Unknown,
 }
 
@@ -55,11 +55,11 @@ pub enum Finding {
 pub struct StreamFacts {
     pub name: String,
     pub subjects: Vec<String>,
-    /// It may have messages with other subjects, from a mirror, sources or a transform.
+    /// Whether it may hold messages with other subjects, from a mirror, sources or a transform.
     pub has_other_subjects: bool,
     /// An ack removes its message.
     pub is_work_queue: bool,
-    /// The user with grants that has given it those other subjects.
+    /// The user with grants that configured those other subjects.
     pub owner: Option<String>,
 }
 
@@ -69,6 +69,6 @@ pub struct ConsumerFacts {
     pub has_acks: bool,
     pub filters: Vec<String>,
     pub deliver_subject: String,
-    /// The only user with grants that may use it.
+    /// The only user with grants that may use the consumer.
     pub owner: Option<String>,
 }

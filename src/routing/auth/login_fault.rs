@@ -1,9 +1,9 @@
-//! The cause of a failed login, as the monitor shows it. *Control path.*
+//! The cause of a failed login, as reported by monitoring. *Control path.*
 //!
-//! A client learns only that it is refused. An operator must be able to tell a wrong password from
-//! a service that is down.
+//! The client only learns that it was rejected, but an operator needs to distinguish a wrong
+//! password from a service outage.
 
-/// Why a login has failed.
+/// Why a login failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LoginFault {
     Credentials,
@@ -21,7 +21,7 @@ pub enum LoginFault {
     Overloaded,
 }
 
-/// The texts with which the search for an account fails. The log has them in nats-server's words.
+/// The error texts of an account lookup. They are logged in nats-server's wording.
 pub mod account_errors {
     pub const EXPIRED: &str = "account expired";
     /// The URL and the error follow.
@@ -31,7 +31,7 @@ pub mod account_errors {
 }
 
 impl LoginFault {
-    /// The name of the failure, and a text that names no user.
+    /// The failure's name, and a description that does not identify the user.
     pub fn name_and_text(self) -> (&'static str, &'static str) {
         match self {
             Self::Credentials => (
@@ -74,7 +74,7 @@ impl LoginFault {
         }
     }
 
-    /// The cause for an error of the search for an account.
+    /// Classifies an account lookup error.
     pub(super) fn of_account(error: &str) -> LoginFault {
         match error {
             account_errors::EXPIRED => Self::ExpiredAccount,

@@ -1,37 +1,38 @@
-//! Who may connect: compiled users and permissions. *Control path*, once per `CONNECT`.
+//! Authentication and authorization: compiled users and permissions. *Control path*, once per
+//! `CONNECT`.
 //!
 //! | logins | |
 //! |---|---|
-//! | `directory` | all users that may connect, and how a client becomes one of them |
-//! | `identity` | the identity of a client that has logged in |
-//! | `check` | the work that a login needs from other threads |
-//! | `reload_verdict` | the effect of a reload on a client that has logged in |
+//! | `directory` | the users that may connect, and the authentication of clients |
+//! | `identity` | the identity of an authenticated client |
+//! | `check` | the parts of a login that run on other threads |
+//! | `reload_verdict` | the effect of a reload on an authenticated client |
 //! | `servers` | whether another server may join the cluster |
 //!
 //! | credentials | |
 //! |---|---|
 //! | `password` | passwords and tokens, in plain text or hashed with bcrypt |
-//! | `login_fault` | the cause of a failed login, for the monitor |
+//! | `login_fault` | the cause of a failed login, for monitoring |
 //! | `nonce`, `signature` | the challenge in `INFO`, and its signatures by users and proxies |
-//! | `certificate`, `distinguished_name` | the user that a client certificate names |
+//! | `certificate`, `distinguished_name` | mapping a client certificate to a user |
 //! | `tokens` | logins with signed tokens, in operator mode |
-//! | `callout` | logins that a service decides, outside of operator mode |
-//! | `oidc` | logins with the tokens of OpenID Connect |
+//! | `callout` | auth callout, outside of operator mode |
+//! | `oidc` | logins with OpenID Connect tokens |
 //!
 //! | permissions | |
 //! |---|---|
-//! | `permissions` | the compiled permissions of a user |
-//! | `grants` | what the grants for streams and buckets cover, and which subjects they close |
-//! | `inquiry` | what grants must ask JetStream |
+//! | `permissions` | a user's compiled permissions |
+//! | `grants` | what stream and bucket grants cover, and which subjects they block |
+//! | `inquiry` | the JetStream lookups that grants require |
 //! | `explanation` | why a user may or may not publish or subscribe |
 //!
 //! Invariants
-//! - A [`Directory`] never changes. A new configuration is a new directory.
-//! - A credential that cannot be checked is refused.
+//! - A [`Directory`] is immutable. A new configuration produces a new directory.
+//! - A credential that cannot be verified is rejected.
 //! - Secrets are compared in constant time and never printed.
 //!
-//! This module does not know connections, and it reads no clock and no random numbers. A nonce
-//! follows from a key that the server draws at its start. Other threads do what takes long
+//! This module knows nothing of connections, and reads neither a clock nor random numbers. Nonces
+//! are derived from a key that the server generates at startup. Slow work runs on other threads
 //! ([`Check`]).
 
 mod callout;

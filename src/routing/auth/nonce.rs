@@ -1,8 +1,8 @@
-//! The challenge in `INFO`. Users with nkeys and proxies sign it.
+//! The challenge in `INFO`, which nkey users and proxies sign.
 //!
-//! nats-server draws 11 random bytes for each connection. Trunkline hashes the client's number with
-//! a secret key. No number is used twice, so the nonces are as hard to guess, and shards need no
-//! source of random numbers.
+//! nats-server generates 11 random bytes for each connection. Trunkline hashes the client's number
+//! with a secret key. Client numbers are never reused, so the nonces are equally hard to guess, and
+//! shards need no random number source.
 
 use data_encoding::BASE64URL_NOPAD;
 use sha2::{Digest, Sha256};
@@ -11,10 +11,9 @@ use trunkline_base::ids::ClientNumber;
 
 /// 15 characters of base64 carry 11 bytes.
 const RAW_BYTES: usize = 11;
-/// Characters of a nonce.
 const NONCE_CHARS: usize = 15;
 
-/// The text that a client signs, as `INFO` shows it.
+/// The text that a client signs, as sent in `INFO`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Nonce([u8; NONCE_CHARS]);
 
@@ -28,7 +27,7 @@ impl Nonce {
     }
 }
 
-/// The secret key for the nonces of this process. The supervisor draws it at the start.
+/// The secret key from which this process derives nonces. The supervisor generates it at startup.
 #[derive(Clone, Copy)]
 pub struct NonceKey([u8; 32]);
 
@@ -37,9 +36,9 @@ impl NonceKey {
         NonceKey(random)
     }
 
-    /// The nonce of one client.
+    /// Derives the nonce for a client.
     pub fn nonce(&self, client: ClientNumber) -> Nonce {
-        // Input and key have fixed lengths, so an attacker cannot extend a known hash.
+        // The input and key have fixed lengths, which rules out length extension attacks.
         let mut hash = Sha256::new();
         hash.update(self.0);
         hash.update(client.0.to_be_bytes());

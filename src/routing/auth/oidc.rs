@@ -1,7 +1,8 @@
-//! Logins with the tokens of OpenID Connect: which issuer a token names, and which user its claims
-//! make. Another thread checks its signature, its audience and its times ([`TokenCheck`]).
+//! OpenID Connect logins: finds a token's issuer, and maps its claims to a user. Another thread
+//! verifies the signature, audience and validity period ([`TokenCheck`]).
 //!
-//! Invariant: an identity from here counts only after that check, with the same provider.
+//! Invariant: an identity from this module is valid only after that check has passed, with the same
+//! provider.
 
 use super::directory::{Claim, Refusal};
 use super::identity::{Identity, Name, PermissionSource, TokenUser};
@@ -18,12 +19,12 @@ use trunkline_configuration::model::{
 };
 use trunkline_protocols::protocol::connect::ConnectOptions;
 
-/// The most bytes of a token. Those with many groups have about ten kilobytes.
+/// Maximum size of a token. Tokens with many groups reach about ten kilobytes.
 pub const OIDC_TOKEN_BYTES_MAX: usize = 64 << 10;
-/// The most bytes of a claim that becomes a name, or a part of a subject.
+/// Maximum size of a claim that is used as a name or as part of a subject.
 const VALUE_BYTES_MAX: usize = 512;
 
-/// A token that is not verified yet.
+/// A token that still has to be verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TokenCheck {
     pub provider: Arc<OidcProvider>,
@@ -44,7 +45,7 @@ pub(super) struct Presented<'a> {
 }
 
 impl OidcRules {
-    /// `None` without issuers, and where certificates say who a client is.
+    /// Returns `None` if no issuers are configured, or if certificates identify clients.
     pub(super) fn new(access: &Access<'_>) -> Option<OidcRules> {
         let rules = access.oidc.iter().flat_map(|issuer| &issuer.rules);
         let named = |rule: &OidcRule| {
@@ -57,7 +58,7 @@ impl OidcRules {
         })
     }
 
-    /// The token of a client. `None` if it has none of these issuers.
+    /// Finds the client's token. Returns `None` if it has none from a configured issuer.
     pub(super) fn find<'a>(&'a self, connect: &'a ConnectOptions) -> Option<Presented<'a>> {
         tokens_in(connect).find_map(|token| {
             let claims = read_claims(token)?;
@@ -71,7 +72,7 @@ impl OidcRules {
         })
     }
 
-    /// The user that a client is, if its token is valid.
+    /// The identity that the client gets if its token turns out to be valid.
     pub(super) fn identity(
         &self,
         presented: &Presented<'_>,
@@ -142,8 +143,8 @@ impl Presented<'_> {
     }
 }
 
-/// The fields that may have a token. One from a file ends with a line feed, and one from a header
-/// begins with its scheme.
+/// The `CONNECT` fields that may hold a token. Strips the trailing newline of a token read from a
+/// file, and the scheme of one copied from a header.
 fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
     let fields = [&connect.token, &connect.password, &connect.jwt].into_iter();
     fields.map(|field| {
@@ -152,7 +153,7 @@ fn tokens_in(connect: &ConnectOptions) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Why the token of a client is none of a configured issuer. `None` if it has no token.
+/// Explains why the client's token matches no configured issuer. Returns `None` if it has no token.
 pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
     let why = match tokens_in(connect).find(|it| looks_like_jwt(it)) {
         Some(token) => match read_claims(token) {
@@ -170,7 +171,7 @@ pub(super) fn why_not_found(connect: &ConnectOptions) -> Option<Refusal> {
     Some(Refusal::of_oidc(LoginFault::InvalidToken, &why))
 }
 
-/// The claims of a JSON Web Token, without any check.
+/// Decodes the claims of a JSON Web Token without verifying it.
 fn read_claims(token: &[u8]) -> Option<Value> {
     if !looks_like_jwt(token) || token.len() > OIDC_TOKEN_BYTES_MAX {
         return None;
@@ -180,7 +181,7 @@ fn read_claims(token: &[u8]) -> Option<Value> {
     claims.is_object().then_some(claims)
 }
 
-/// A claim by its name, or else by a path with `/` between the names.
+/// Looks up a claim by name, or else by a `/`-separated path.
 fn at<'c>(claims: &'c Value, path: &str) -> Option<&'c Value> {
     claims.get(path).or_else(|| {
         let mut cuts = path.match_indices('/');
@@ -196,7 +197,8 @@ fn text_of(value: &Value) -> Option<String> {
     }
 }
 
-/// A claim that is a list fits if one of its elements does. OAuth writes its scopes as one text.
+/// Whether `claims` match `rule`. A list matches if any element does. OAuth scopes are a single
+/// space-separated string.
 fn fits(rule: &OidcRule, claims: &Value) -> bool {
     rule.claims.iter().all(|(path, wanted)| {
         let values: &[Value] = match at(claims, path) {

@@ -18,15 +18,15 @@ pub(super) enum Password {
 pub(super) enum Compared {
     Same,
     Different,
-    /// The comparison takes long, so a worker thread has to do it.
+    /// The comparison is slow, and must run on a worker thread.
     Later(PasswordCheck),
 }
 
 /// A comparison of a password with a bcrypt hash. It takes about 60 ms, which is too long for a
 /// shard.
 ///
-/// A wrong password always costs as much as the most expensive hash of the configuration. So the
-/// time of a refusal does not tell which names exist, nor how their passwords are stored.
+/// A wrong password always costs as much as the most expensive configured hash. The timing of a
+/// rejection therefore reveals neither which names exist nor how their passwords are stored.
 #[derive(Clone, Debug)]
 pub struct PasswordCheck {
     /// `None` if there is no such user, or if a plain password was wrong. Such a check always
@@ -40,7 +40,8 @@ pub struct PasswordCheck {
     claimant: Weak<Claimant>,
 }
 
-/// The session that waits for a [`PasswordCheck`] holds this. Without it, the check need not run.
+/// Held by the session that waits for a [`PasswordCheck`]. Once it is dropped, the check can be
+/// skipped.
 #[derive(Debug)]
 pub struct Claimant;
 
@@ -68,7 +69,7 @@ impl Password {
         }
     }
 
-    /// The cost of the hash. `None` for plain passwords and for damaged hashes.
+    /// The bcrypt cost. `None` for plain passwords and malformed hashes.
     pub(super) fn cost(&self) -> Option<u32> {
         match self {
             Password::Plain(_) => None,
@@ -84,7 +85,7 @@ fn cost(hash: &Secret) -> Option<u32> {
     (COST_MIN..=COST_MAX).contains(&cost).then_some(cost)
 }
 
-/// The costs that bcrypt allows.
+/// The range of costs that bcrypt allows.
 const COST_MIN: u32 = 4;
 const COST_MAX: u32 = 31;
 
@@ -110,7 +111,7 @@ impl PasswordCheck {
         self
     }
 
-    /// Sets the source that the check is counted for.
+    /// Sets the source to which the check is charged.
     pub fn come_from(&mut self, source: Source) {
         self.source = Some(source);
     }
@@ -119,7 +120,7 @@ impl PasswordCheck {
         self.source
     }
 
-    /// Whether both checks have the same result.
+    /// Whether both checks are bound to have the same result.
     pub fn is_same_as(&self, other: &PasswordCheck) -> bool {
         let same = |one: &Secret, other: &Secret| -> bool {
             one.expose_bytes().ct_eq(other.expose_bytes()).into()
@@ -132,7 +133,7 @@ impl PasswordCheck {
         is_same_hash && self.cost_max == other.cost_max && same(&self.given, &other.given)
     }
 
-    /// Runs the comparison. A damaged hash fits no password.
+    /// Runs the comparison. A malformed hash matches no password.
     pub fn run(&self) -> bool {
         if let Some(hash) = &self.hash
             && bcrypt::verify(self.given.expose_bytes(), hash.expose()).unwrap_or(false)
@@ -150,8 +151,9 @@ impl PasswordCheck {
         false
     }
 
-    /// The costs of extra hashes for a failing check. After a hash of cost `c`, they add up to the
-    /// work of one with the highest cost: each doubles the sum.
+    /// The costs of the padding hashes for a failing check. Together with the real hash of cost
+    /// `c`, they add up to the work of one hash of the highest cost, because each doubles the
+    /// total.
     fn wasted(&self) -> Vec<u32> {
         match self.hash.as_ref().and_then(cost) {
             Some(cost) => (cost..self.cost_max).collect(),
@@ -168,7 +170,8 @@ impl PasswordCheck {
         all.map(|cost| 1 << cost).sum()
     }
 
-    /// Ties the check to a claimant. When the returned claimant is dropped, the check need not run.
+    /// Ties the check to a claimant. Once the returned claimant is dropped, the check can be
+    /// skipped.
     pub fn claim(&mut self) -> Arc<Claimant> {
         let claimant = Arc::new(Claimant);
         self.claimant = Arc::downgrade(&claimant);
@@ -181,8 +184,8 @@ impl PasswordCheck {
     }
 }
 
-/// The 22 characters of the salt carry 16 bytes and four unused bits. Some programs set these bits.
-/// Go ignores them, but the `bcrypt` crate refuses such a hash.
+/// Clears the unused bits of the salt, whose 22 characters encode 16 bytes plus four spare bits.
+/// Some programs set these bits. Go ignores them, but the `bcrypt` crate rejects such a hash.
 fn with_canonical_salt(hash: &Secret) -> Secret {
     const LAST_OF_SALT: usize = "$2a$10$".len() + 21;
     let mut bytes = hash.expose().as_bytes().to_vec();

@@ -1,4 +1,4 @@
-//! Permissions of a user, compiled.
+//! A user's compiled permissions.
 
 use super::grants::{USER_INFO, is_of_jetstream, judge_subscription, written_pattern};
 use std::sync::Arc;
@@ -7,8 +7,7 @@ use trunkline_base::subject::{INBOX_PREFIX, Pattern, PatternSet, intersection};
 use trunkline_configuration::model;
 use trunkline_configuration::model::{AllowResponses, Grants, SubjectRules};
 
-/// The subjects that a user may publish and subscribe to. A denied subject stays denied if `allow`
-/// has it too.
+/// The subjects that a user may publish and subscribe to. `deny` takes precedence over `allow`.
 #[derive(Debug)]
 pub struct Permissions {
     publish: Rules,
@@ -24,9 +23,9 @@ struct Rules {
     deny: Arc<PatternSet>,
 }
 
-/// The get that a user must also be allowed if `subject` is a `STREAM.FILL`. That request returns
-/// hashes of messages, and permissions written for nats-server do not know it. Domains and imports
-/// give the API any prefix.
+/// If `subject` is a `STREAM.FILL` request, returns the message get subject that the user must also
+/// be allowed. The request returns message hashes, and permissions written for nats-server do not
+/// account for it. With domains and imports, the API can have any prefix.
 #[inline]
 pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
     let (request, stream) = subject.split_at(memchr::memrchr(b'.', subject)?);
@@ -36,12 +35,12 @@ pub(super) fn implied_read(subject: &[u8]) -> Option<Vec<u8>> {
 
 impl Permissions {
     /// # Panics
-    /// If a subject is invalid. The maker of the model has checked them.
+    /// If a subject is invalid. Whoever built the model has validated them.
     pub fn new(permissions: &model::Permissions) -> Permissions {
         Permissions::of(permissions.clone())
     }
 
-    /// Compiles permissions and keeps their model. To copy thousands of subjects would take long.
+    /// Compiles permissions, taking ownership of the model to avoid copying thousands of subjects.
     pub(super) fn of(permissions: model::Permissions) -> Permissions {
         Permissions {
             publish: Rules::new(&permissions.publish),
@@ -63,7 +62,7 @@ impl Permissions {
             && implied_read(subject).is_none_or(|get| self.may_publish(&get))
     }
 
-    /// Whether `publish.deny` has the subject. No grant opens such a subject.
+    /// Whether `publish.deny` matches the subject. No grant overrides that.
     pub fn denies_publish(&self, subject: &[u8]) -> bool {
         self.publish.deny.matches(subject, b"")
     }
@@ -80,7 +79,7 @@ impl Permissions {
         self.written.grants.as_ref()
     }
 
-    /// Whether grants allow a subscription, and why. `None` if they leave it to `subscribe.allow`.
+    /// Whether grants allow a subscription, and why. Returns `None` if `subscribe.allow` decides.
     pub(super) fn judge_by_grants(&self, pattern: &[u8]) -> Option<(bool, &'static str)> {
         let allowed = self.written.subscribe.allow.as_deref().unwrap_or_default();
         judge_subscription(self.grants()?, allowed, pattern)
@@ -89,11 +88,11 @@ impl Permissions {
     /// Whether the user may subscribe to `pattern`, in the queue group `queue` unless that is
     /// empty.
     ///
-    /// A pattern must not be wider than an allowed one. It may be wider than a denied one: then the
-    /// subscription does not get messages of denied subjects ([`Permissions::hidden`]).
+    /// A pattern must not be wider than an allowed one. It may be wider than a denied one, in which
+    /// case messages with denied subjects are filtered out ([`Permissions::hidden`]).
     ///
-    /// nats-server takes the `>` of a subscription for an ordinary token. So it lets a client that
-    /// is allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
+    /// nats-server treats a subscription's `>` as an ordinary token, so it lets a client that is
+    /// allowed `foo.*` subscribe to `foo.>`. Trunkline does not.
     pub fn may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let Rules { allow, deny } = &self.subscribe;
         let is_listed = || allow.as_ref().is_none_or(|it| it.covers(pattern, queue));
@@ -102,8 +101,9 @@ impl Permissions {
             && !deny.matches(pattern, queue)
     }
 
-    /// The filters of an MQTT device outlast its connection, and do not get the name of
-    /// their user. So with grants, it has only the inboxes that begin with that name.
+    /// Whether an MQTT device may subscribe. Its filters outlive the connection, and are not
+    /// rewritten with the user's name. With grants, it can therefore only use inboxes that already
+    /// start with that name.
     pub fn device_may_subscribe(&self, pattern: &[u8], queue: &[u8]) -> bool {
         self.may_subscribe(pattern, queue)
             && !(self.grants().is_some() && pattern.starts_with(INBOX_PREFIX))
@@ -114,9 +114,9 @@ impl Permissions {
         Some(&self.subscribe.deny).filter(|deny| !deny.is_empty())
     }
 
-    /// Whether a subscription with a wildcard or a queue group overlaps a denied subject. As in
-    /// nats-server, only a client that has made one is also denied the stored messages with such
-    /// subjects. Others read them through their inboxes.
+    /// Whether a wildcard or queue subscription overlaps a denied subject. As in nats-server, only
+    /// a client that has made such a subscription is also denied stored messages with those
+    /// subjects. Other clients can read them through their inboxes.
     pub fn overlaps_hidden(&self, pattern: &[u8], queue: &[u8]) -> bool {
         let is_narrow = queue.is_empty() && Pattern::new(pattern).is_some_and(Pattern::is_literal);
         let overlaps = |entry: &String| {
@@ -126,28 +126,28 @@ impl Permissions {
         !is_narrow && self.written.subscribe.deny.iter().any(overlaps)
     }
 
-    /// The most steps of a budget that [`Permissions::overlaps_hidden`] takes.
+    /// The maximum cost of [`Permissions::overlaps_hidden`], in budget steps.
     pub fn price_of_overlap(&self) -> usize {
         self.written.subscribe.deny.len() * price::NODE
     }
 
-    /// How many parts the compiled lists have.
+    /// The total size of the compiled pattern sets.
     pub fn size(&self) -> usize {
         let sets = self.publish.sets().chain(self.subscribe.sets());
         sets.map(PatternSet::size).sum()
     }
 
-    /// The most steps of a budget that [`Permissions::may_publish`] takes.
+    /// The maximum cost of [`Permissions::may_publish`], in budget steps.
     pub fn price_of_publish(&self) -> usize {
         self.publish.sets().map(PatternSet::price).sum()
     }
 
-    /// The same for [`Permissions::may_subscribe`].
+    /// The maximum cost of [`Permissions::may_subscribe`], in budget steps.
     pub fn price_of_subscribe(&self) -> usize {
         self.subscribe.sets().map(PatternSet::price).sum()
     }
 
-    /// The permissions before they were compiled.
+    /// The definition from which these permissions were compiled.
     pub fn written(&self) -> &model::Permissions {
         &self.written
     }

@@ -1,15 +1,15 @@
-//! What a reload means for a client that has logged in (nats-server's `reloadAuthorization`).
+//! The effect of a reload on an authenticated client (nats-server's `reloadAuthorization`).
 //!
 //! | the client's user | the client |
 //! |---|---|
-//! | has not changed | stays as it is |
-//! | has other permissions | gets them |
-//! | has another password | must have given the new one in its `CONNECT` |
-//! | is removed, or in another account | is closed without an error, and connects again |
+//! | is unchanged | is unaffected |
+//! | has new permissions | gets them |
+//! | has a new password | must have sent the new one in its `CONNECT` |
+//! | is removed, or in another account | is closed without an error, and reconnects |
 //!
-//! nats-server authenticates every client again at each reload. It compares bcrypt hashes again,
-//! and closes clients that gave a name where the configuration has no list of users, and clients
-//! without credentials. Trunkline leaves a client alone if its user has not changed.
+//! nats-server reauthenticates every client on each reload. It repeats bcrypt comparisons, and
+//! closes clients without credentials as well as clients that sent a name when no user list is
+//! configured. Trunkline leaves a client alone if its user has not changed.
 
 use super::directory::{Claim, Directory, LoginRules, User};
 use super::identity::{Identity, Name, PermissionSource};
@@ -17,43 +17,43 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use trunkline_base::ids::AccountId;
 
-/// What becomes of a client.
+/// What happens to a client after a reload.
 #[derive(Debug)]
 pub enum ReloadVerdict {
-    /// It stays as it is.
+    /// The client is unaffected.
     Same,
-    /// It goes on with this identity.
+    /// The client continues with this identity.
     Changed(Identity),
-    /// Its user does not exist any more, or has become another one.
+    /// The client's user no longer exists, or has become a different user.
     Gone,
-    /// Its `CONNECT` is judged again.
+    /// The client's `CONNECT` must be authenticated again.
     Unproven,
-    /// Its account does not accept its token any more.
+    /// The client's account no longer accepts its token.
     Evicted(Eviction),
 }
 
-/// Why an account does not accept a token any more.
+/// Why an account no longer accepts a token.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Eviction {
     Revoked,
-    /// The account wants its users to sign a nonce.
+    /// The account requires its users to sign a nonce.
     BearerForbidden,
     /// The account has removed or changed the signing key of the token.
     SignerGone,
-    /// The server does not know the account any more.
+    /// The server no longer knows the account.
     AccountGone,
 }
 
 impl Directory {
-    /// The accounts of the users that are removed, or are not the same as `before`. Clients of
-    /// other accounts would get the verdict [`ReloadVerdict::Same`]. `None` if there is another way
-    /// to log in, which concerns all clients.
+    /// The accounts with users that were removed or changed since `before`. Clients of other
+    /// accounts would get [`ReloadVerdict::Same`]. Returns `None` if the authentication mode
+    /// changed, which affects all clients.
     pub fn accounts_changed_since(&self, before: &Directory) -> Option<BTreeSet<AccountId>> {
         if let (LoginRules::Tokens(now), LoginRules::Tokens(before)) = (&self.rules, &before.rules)
         {
             return now.accounts_changed_since(before);
         }
-        // A new user may have the name of a token.
+        // A new configured user may have the same name as an OIDC user.
         if before.oidc.is_some() {
             return None;
         }
@@ -77,7 +77,7 @@ impl Directory {
         Some(changed.map(|user| user.identity.account).collect())
     }
 
-    /// Judges a client that logged in as `identity` while `before` was the directory.
+    /// Re-evaluates a client that logged in as `identity` under the directory `before`.
     pub fn reload_verdict(
         &self,
         before: &Directory,
@@ -135,7 +135,8 @@ impl Directory {
         }
     }
 
-    /// The new rules judge the claims of the token. With another provider, it is verified again.
+    /// Applies the new rules to the token's claims. If the provider changed, the token is verified
+    /// again.
     fn oidc_verdict(
         &self,
         before: &Directory,

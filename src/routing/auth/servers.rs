@@ -1,7 +1,7 @@
-//! Whether another server may join the cluster. *Off the shards: for each new link, and after
-//! a reload.*
+//! Authenticates other servers that join the cluster. *Runs off the shards, for each new link and
+//! after a reload.*
 //!
-//! The rules are nats-server's (`auth.go`, `isRouterAuthorized`).
+//! The rules follow nats-server (`auth.go`, `isRouterAuthorized`).
 
 use super::CertificateFacts;
 use super::distinguished_name::DistinguishedName;
@@ -11,16 +11,16 @@ use trunkline_configuration::config::cluster::Login;
 use trunkline_configuration::model::Secret;
 use trunkline_protocols::wire::tls::peer::PeerCertificate;
 
-/// What another server has shown in the handshake of a link.
+/// The credentials that another server presented in a link's handshake.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ServerCredentials {
-    /// `None` if this server has dialled: then the other one does not log in.
+    /// `None` for an outbound link, on which the other server does not log in.
     pub login: Option<Login>,
     pub certificate: Option<PeerCertificate>,
 }
 
 impl ServerCredentials {
-    /// Whether the key of the certificate is among `pinned_certs`, if there are any.
+    /// Whether the certificate's key is among `pinned_certs`. `true` if none are configured.
     pub fn is_pinned(&self, cluster: &Cluster) -> bool {
         let pinned = cluster
             .tls
@@ -30,7 +30,7 @@ impl ServerCredentials {
         pinned.is_none_or(|pinned| key.is_some_and(|key| pinned.contains(key)))
     }
 
-    /// Whether the login holds. This may take as long as [`admits_server`].
+    /// Whether the login is valid. May take as long as [`admits_server`].
     pub fn is_admitted(&self, cluster: &Cluster) -> bool {
         let certificate = self.certificate.as_ref().map(CertificateFacts::from);
         self.login.as_ref().is_none_or(|login| {
@@ -45,8 +45,8 @@ pub fn judges_servers_alike(one: &Cluster, other: &Cluster) -> bool {
     one.login == other.login && one.tls == other.tls && (!checks_urls || one.routes == other.routes)
 }
 
-/// Whether a server with this login and this certificate of its own may join. With a bcrypt hash,
-/// this takes as long as its cost says.
+/// Whether a server with this login and leaf certificate may join. Blocks for a full comparison if
+/// the password is a bcrypt hash.
 pub fn admits_server(
     cluster: &Cluster,
     user: &str,
@@ -83,7 +83,7 @@ fn names(certificate: &CertificateFacts, user: &str) -> bool {
     certificate.find(by_text, by_subject, &mut drop).is_some()
 }
 
-/// Whether a name in a certificate is for a host. Its first label may be `*` (RFC 6125).
+/// Whether a name in a certificate matches `host`. Its first label may be `*` (RFC 6125).
 fn is_for(name: &str, host: &str) -> bool {
     match name.strip_prefix("*.") {
         Some(domain) => {

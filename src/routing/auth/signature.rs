@@ -5,8 +5,7 @@ use data_encoding::{BASE64, BASE64URL_NOPAD};
 use nkeys::KeyPair;
 use trunkline_configuration::model::Secret;
 
-/// Verifies that `signature` is the nonce signed with `key`. Base64 for URLs and common base64 are
-/// valid.
+/// Verifies that `signature` is the nonce signed with `key`. Accepts URL-safe and standard base64.
 ///
 /// # Errors
 /// nats-server's text for the debug log.
@@ -27,7 +26,7 @@ pub(super) fn verify_user(
     verify(&key, nonce, &signature)
 }
 
-/// Verifies that one of `keys` has signed the nonce. Proxies use base64 for URLs only.
+/// Verifies that one of `keys` signed the nonce. Proxies use only URL-safe base64.
 ///
 /// # Errors
 /// nats-server's text for the debug log.

@@ -1,4 +1,4 @@
-//! Which clients may connect, and as which user.
+//! Tests of client authentication.
 
 use super::*;
 use data_encoding::{BASE64, BASE64URL_NOPAD};
@@ -201,7 +201,7 @@ fn a_user_for_those_who_say_nothing() {
         name_of(&users, r#"{"user":"ann","pass":"a"}"#).as_deref(),
         Some("ann")
     );
-    // A client that gives the name of the guest must know the password too.
+    // A client that supplies the guest's name must also know the password.
     assert_eq!(name_of(&users, r#"{"user":"guest"}"#), None);
     assert_eq!(name_of(&users, r#"{"user":"ann"}"#), None);
     assert_eq!(name_of(&users, r#"{"pass":"x"}"#), None);
@@ -306,7 +306,7 @@ fn whoever_says_nothing_has_come_through_no_proxy() {
     }
 }
 
-/// Judges Bob, who is connected, by a new configuration.
+/// Re-evaluates Bob's existing connection against a new configuration.
 #[test]
 fn who_has_not_come_as_is_wanted_now_is_asked_again() {
     let proxy = KeyPair::new_user();
@@ -460,7 +460,7 @@ fn a_certificate_takes_the_place_of_a_name() {
     assert_eq!(say("{}", Some(&by_email)), None);
     let bob = Some(Name::User("bob@x".into()));
     assert_eq!(say(r#"{"pass":"b"}"#, Some(&by_email)), bob);
-    // Without a certificate, no client is let in.
+    // Without a certificate, every client is rejected.
     assert_eq!(say(r#"{"user":"ann","pass":"a"}"#, None), None);
     assert_eq!(say("{}", Some(&CertificateFacts::default())), None);
 }
@@ -561,7 +561,8 @@ fn processes_are_users_by_the_kernels_word() {
         "-",
         "users of certificates have no passwords that count"
     );
-    // The configuration refuses such a default user. The directory lets no client in by it, either.
+    // The configuration rejects such a default user. The directory does not admit clients through
+    // it either.
     let open = directory(|options| {
         options.auth = auth.clone();
         options.no_auth_user = Some("admin".to_owned());
@@ -599,7 +600,7 @@ fn a_refusal_takes_as_long_whoever_is_named() {
     for name in ["cheap", "dear", "damaged", "plain", "elsewhere", "nobody"] {
         assert_eq!(work(users(&some), name), Some(1 << 12), "{name}");
     }
-    // Without a name, the time of the answer gives nothing away.
+    // Without a user name, the timing has nothing to reveal.
     assert_eq!(work(users(&some), ""), None);
     assert_eq!(work(users(&some[3..]), "nobody"), None);
     let single = || Auth::UserPassword {

@@ -1,7 +1,7 @@
-//! Logins with tokens, in operator mode.
+//! JWT authentication in operator mode.
 //!
-//! The order of the checks and their texts are nats-server's (`processClientOrLeafAuthentication`).
-//! The client learns none of them.
+//! The order of the checks and their texts follow nats-server
+//! (`processClientOrLeafAuthentication`). None of the texts is sent to the client.
 
 use super::callout::{Delegation, without_requests};
 use super::directory::{Claim, DELEGATED, Refusal, Verdict};
@@ -24,7 +24,7 @@ use trunkline_configuration::model::{
     self, ConnectionType, Grants, Resolver, Trust, TrustedAccount,
 };
 
-/// The accounts that may let users in. A clone shares them, and is cheap.
+/// The accounts whose users may log in. Cloning is cheap, because clones share the accounts.
 #[derive(Clone, Debug)]
 pub(super) struct TokenRules {
     trust: Arc<Trust>,
@@ -32,18 +32,18 @@ pub(super) struct TokenRules {
     accounts: HashTrieMapSync<String, (KnownAccount, Arc<TrustedAccount>)>,
 }
 
-/// What an account means for its users.
+/// The account settings that apply to its users.
 #[derive(Debug)]
 pub(super) struct KnownAccount {
     id: AccountId,
-    /// For users without permissions of their own.
+    /// The permissions of users that have none of their own.
     defaults: Option<Arc<Permissions>>,
-    /// The service of an auth callout listens in it.
+    /// Whether an auth callout service listens in this account.
     has_callout: bool,
 }
 
 impl KnownAccount {
-    /// Keeps the permissions of `old` if they are the same.
+    /// Reuses the compiled permissions of `old` if they are unchanged.
     pub(super) fn new(
         id: AccountId,
         defaults: Option<&model::Permissions>,
@@ -60,12 +60,12 @@ impl KnownAccount {
         known
     }
 
-    /// A new user of the account, with permissions of its `own` or without.
+    /// Builds the identity of a new user, who may have permissions of its `own`.
     pub(super) fn identity(&self, user: TokenUser, own: Option<model::Permissions>) -> Identity {
         self.identity_like(user, own, None)
     }
 
-    /// A connected user, after the account has changed.
+    /// Rebuilds the identity of a connected user after the account has changed.
     pub(super) fn renewed(&self, before: &Identity, user: TokenUser) -> Identity {
         let old = before.permissions.as_ref();
         let own = old.filter(|_| user.permission_source != PermissionSource::Account);
@@ -125,10 +125,10 @@ impl TokenRules {
             .insert_mut(account.name.clone(), (known, Arc::clone(token)));
     }
 
-    /// Judges the token that the client has sent.
+    /// Authenticates the client's token.
     ///
     /// # Errors
-    /// Why the client is not let in.
+    /// If the login is rejected.
     pub(super) fn examine(&self, claim: &Claim<'_>, is_proxied: bool) -> Result<Verdict, Refusal> {
         let refused = |why: String| Err(Refusal::Token(LoginFault::InvalidToken, why));
         let sent = Token::user(claim.connect.jwt.expose()).ok();
@@ -180,8 +180,8 @@ impl TokenRules {
         })))
     }
 
-    /// The user that the service of a callout has made of a client. The user's own account must
-    /// have signed it, so a service cannot put clients into accounts whose keys it does not have.
+    /// Validates the user that a callout service returned for a client. The user's own account must
+    /// have signed it, so a service cannot place clients in accounts whose keys it does not hold.
     pub(super) fn accept(
         &self,
         grant: &Grant,
@@ -214,7 +214,8 @@ impl TokenRules {
         Ok(known.identity(shown, own))
     }
 
-    /// What a user would be, if its client proved its key and came at the right time and place.
+    /// The identity that a user would get, assuming a valid signature and an allowed time and
+    /// address.
     pub(super) fn identity_of(
         &self,
         user: &Signed<User>,
@@ -237,7 +238,7 @@ impl TokenRules {
         Ok(known.identity(shown, own))
     }
 
-    /// An account, if its token holds now.
+    /// Looks up an account whose token is valid at `now`.
     fn account(
         &self,
         key: &str,
@@ -274,7 +275,8 @@ impl TokenRules {
             .is_none_or(|pinned| pinned.contains(key))
     }
 
-    /// The accounts whose users a reload concerns: none, or all (`None`).
+    /// The accounts whose users are affected by a reload: either none (an empty set) or all
+    /// (`None`).
     pub(super) fn accounts_changed_since(
         &self,
         before: &TokenRules,
@@ -282,7 +284,7 @@ impl TokenRules {
         (before.trust.pinned_accounts == self.trust.pinned_accounts).then(BTreeSet::new)
     }
 
-    /// Judges a client that is connected with its token. The order is that of nats-server's
+    /// Re-evaluates a connected client's token, in the order of nats-server's
     /// `updateAccountClaimsWithRefresh`.
     pub(super) fn verdict(
         &self,
@@ -318,7 +320,8 @@ impl TokenRules {
     }
 }
 
-/// Checks how, from where and when a user connects. Returns the user and its own permissions.
+/// Checks the user's connection type, source address and time restrictions. Returns the user and
+/// its own permissions.
 pub(super) fn admit(
     user: &Signed<User>,
     rights: &Rights,
@@ -348,7 +351,7 @@ pub(super) fn admit(
     describe(user, rights, source, claim.now.saturating_add(left))
 }
 
-/// The permissions of a user with the grants in its tags, if it has any.
+/// Adds the grants in the user's tags, if any, to its permissions.
 fn with_grants(
     own: Option<model::Permissions>,
     user: &Signed<User>,
@@ -364,7 +367,8 @@ fn with_grants(
         return Ok(own);
     };
     let own = own.unwrap_or_default();
-    // The holder of a scoped key writes the tags, and must give no more than the key's role has.
+    // The holder of a scoped key writes the tags, and must not grant more than the key's role
+    // allows.
     let has_api = |entry: &String| covers(entry.as_bytes(), b"$JS.API.>");
     let allows_api = (own.publish.allow.as_ref()).is_none_or(|all| all.iter().any(has_api));
     if matches!(source, PermissionSource::Role(_)) && !allows_api {
@@ -436,7 +440,7 @@ fn signing_keys(
     &account.claims.claims.signing_keys
 }
 
-/// What a user may do: what its own token says, or the signing key that has signed it.
+/// The user's rights, taken from its own token or from the scoped signing key that signed it.
 fn rights(
     user: &Signed<User>,
     account: &TrustedAccount,
@@ -469,8 +473,8 @@ fn rights(
         })
 }
 
-/// A user may come by types that this server does not know. If it may come by no other, it is
-/// refused.
+/// Checks `allowed_connection_types`. Unknown types are ignored, but a user with only unknown types
+/// is rejected.
 fn check_connection_type(allowed: &[String], used: ConnectionType) -> Result<(), Refusal> {
     if allowed.is_empty() {
         return Ok(());

@@ -1,26 +1,26 @@
-//! Which subjects have been looked up lately, roughly. *Off the hot path*: asked when an answer is
-//! not remembered.
+//! An approximate set of recently looked-up subjects, which decides what enters the cache. *Off the
+//! hot path*: consulted on a cache miss.
 //!
-//! A subject leaves half of its tag in a place that the other half chooses. Two subjects with the
-//! same tag are taken for one, and that costs nothing but room for an answer.
+//! One half of a subject's tag selects a slot, and the other half is stored there. A tag collision
+//! only wastes one cache entry.
 //!
-//! Gain: messages whose subjects never repeat take 27 % more processor time without it.
+//! Gain: without it, messages whose subjects never repeat take 27 % more CPU time.
 
 use super::cache::Tag;
 use trunkline_base::limits::CACHED_SUBJECTS_MAX;
 
-/// As many marks as there are answers at most.
+/// The number of slots, equal to the cache's maximum number of entries.
 const MARKS: usize = CACHED_SUBJECTS_MAX;
 
 #[derive(Debug, Default)]
 pub(super) struct AdmissionFilter {
-    /// Empty until it is needed.
+    /// Allocated on first use.
     marks: Box<[u16]>,
     coin: u64,
 }
 
 impl AdmissionFilter {
-    /// Notes that a subject is looked up. Returns whether it has been lately, too.
+    /// Records a lookup. Returns whether the subject was also looked up recently.
     pub(super) fn note_lookup(&mut self, tag: Tag) -> bool {
         if self.marks.is_empty() {
             self.marks = vec![0; MARKS].into();
@@ -31,8 +31,8 @@ impl AdmissionFilter {
             *place = 0;
             return true;
         }
-        // Two subjects with the same place may take turns. A coin decides which of them stays, so
-        // that each is there at some time when it comes again.
+        // Two subjects that share a slot may alternate. Replacing the mark at random ensures that
+        // each eventually finds its own mark there.
         self.coin = self
             .coin
             .wrapping_mul(6_364_136_223_846_793_005)
@@ -43,7 +43,7 @@ impl AdmissionFilter {
         false
     }
 
-    /// Gives its memory back.
+    /// Frees the filter's memory.
     pub(super) fn forget(&mut self) {
         self.marks = Box::default();
     }

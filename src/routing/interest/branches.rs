@@ -1,14 +1,14 @@
-//! Branches: subjects that share their first tokens, and so all their recipients. *Hot path:
-//! [`Branch::covers`].* A branch is found once for a batch of messages.
+//! Branches: sets of subjects with a common prefix and identical recipients. *Hot path:
+//! [`Branch::covers`].* A branch is computed once per batch of messages.
 //!
-//! The subjects of a stream, and those of a consumer's acks, differ in tokens that no pattern
-//! names. A walk of the trie shows which these are. Patterns that are found by hash cannot be
-//! walked, so [`HashedDepths`] knows how far they reach.
+//! The subjects of a stream, or of a consumer's acks, differ only in tokens that no pattern
+//! mentions. A trie walk finds those tokens. Patterns stored by hash cannot be walked, so
+//! [`HashedDepths`] tracks how deep they reach.
 //!
-//! Gain: `stream-many-subjects` takes 15 % more processor time without it.
+//! Gain: without it, `stream-many-subjects` takes 15 % more CPU time.
 //!
-//! Invariant: a branch may be narrower than necessary, but never too wide. It holds only until
-//! the interest changes, so no one keeps it beyond one call of the router.
+//! Invariant: a branch may be narrower than necessary, but never too wide. It is valid only until
+//! the interest changes, so it is never kept beyond one router call.
 
 use super::Interest;
 use super::patterns::{Key, Text};
@@ -22,35 +22,35 @@ use trunkline_base::subject::{Subject, tokens};
 
 const ACK: &[u8] = b"$JS.ACK.";
 const CELLS: usize = 1 << 10;
-/// An account with more service imports has no branches, because each one must be compared.
+/// Maximum number of service imports to compare. An account with more has no branches.
 const IMPORTS_MAX: usize = 256;
 
-/// The subjects that have the same recipients as a certain one.
+/// A set of subjects that have the same recipients as a given subject.
 #[derive(Clone, Copy, Debug)]
 pub struct Branch<'a> {
-    /// With the dot behind it.
+    /// Includes the trailing dot.
     prefix: &'a [u8],
-    /// How many dots may follow.
+    /// The range for the number of dots after the prefix.
     dots_min: usize,
     dots_max: usize,
 }
 
-/// How far the patterns look into a subject.
+/// How many of a subject's tokens can affect matching.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Depth {
-    /// No pattern names a token behind so many.
+    /// No pattern has a literal token after this many tokens.
     pub(super) named: usize,
-    /// With so many tokens, further ones change nothing.
+    /// Once a subject has this many tokens, further tokens do not affect matching.
     pub(super) open_from: usize,
 }
 
-/// The greatest [`Depth`] that a pattern found by hash has ever had, by the hash of its account and
-/// its first token. Patterns that have ended, or share a cell, only make branches narrower.
+/// The greatest [`Depth`] of any hashed pattern so far, indexed by the hash of its account and
+/// first token. Removed patterns and hash collisions only make branches narrower.
 #[derive(Debug)]
 pub(super) struct HashedDepths(Box<[[u16; 2]]>);
 
-/// Whether messages of a subject may be in a publish batch. The server acts on other subjects with
-/// `$` and `_`, and no branch covers both kinds.
+/// Whether messages with this subject may be part of a publish batch. The server gives special
+/// treatment to other subjects that start with `$` or `_`, and no branch covers both kinds.
 #[inline]
 pub fn is_for_publish_batch(subject: &[u8]) -> bool {
     match subject.first() {
@@ -90,7 +90,7 @@ impl HashedDepths {
         HashedDepths(vec![[0; 2]; CELLS].into())
     }
 
-    /// Notes a pattern that begins, wherever it is kept.
+    /// Records the depth of a new pattern, wherever the pattern is stored.
     #[inline]
     pub(super) fn note(&mut self, key: Key<'_>, hasher: &Keyed) {
         let text = key.bytes();
@@ -120,7 +120,7 @@ impl HashedDepths {
     }
 }
 
-/// Acks have a cell of their own, because the patterns of the API begin with the same token.
+/// Acks get their own cell, because the API's patterns start with the same token.
 fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
     let first = if text.starts_with(ACK) {
         ACK
@@ -132,9 +132,9 @@ fn cell_of(account: AccountId, text: &[u8], hasher: &Keyed) -> usize {
 }
 
 impl Interest {
-    /// The branch of a subject that [`is_for_publish_batch`]. `None` if its last token may matter.
-    /// Denied subjects are not considered, so the branch is of no use for an answer that is
-    /// filtered.
+    /// Computes the branch of a subject that satisfies [`is_for_publish_batch`]. Returns `None` if
+    /// its last token may matter. Denied subjects are ignored, so the branch must not be used with
+    /// a filtered answer.
     pub fn branch<'s>(&mut self, scope: Scope, subject: &'s [u8]) -> Option<Branch<'s>> {
         let account = scope.account();
         let checked = Subject::new(subject)?;

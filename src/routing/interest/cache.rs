@@ -1,26 +1,24 @@
-//! The answers that a shard remembers, by subject. *Hot path.*
+//! A shard's cache of lookup results ([`Answer`]s), by subject. *Hot path.*
 //!
-//! An entry is one cache line. With one subscriber, which is the usual case, the look-up and the
-//! delivery need no other memory of it. The answer that a subject has no recipient is remembered
-//! too.
+//! An entry is one cache line. In the common case of one subscriber, lookup and delivery touch no
+//! other memory of the entry. Subjects without recipients are cached too.
 //!
-//! Gain: `mixed-traffic` takes 70 % more processor time without the cache, and `mixed-sizes` 5 %
-//! more without the [`Memo`].
+//! Gain: `mixed-traffic` takes 70 % more CPU time without the cache, and `mixed-sizes` 5 % more
+//! without the [`Memo`].
 //!
 //! Invariants
-//! - An entry is valid only while its [`Stamp`] is current. A change of a wildcard pattern does not
-//!   search for the entries that it concerns.
-//! - The stamp says for which scope the answer is, so that a message never gets an answer of
-//!   another account or audience.
-//! - Entries are limited in number and in bytes. Those that have not been used lately make room
-//!   (CLOCK). All accounts share that room.
-//! - Subjects that are used once, such as those of replies, do not fill the cache. When it holds
-//!   some thousand answers, it takes a new one only when the subject is looked up again
-//!   ([`AdmissionFilter`]). It takes none for long subjects.
-//! - An answer that has not been used for a minute is dropped ([`Cache::age`]), and its memory
-//!   given back.
-//! - No step takes long. The search for room ends after some entries, and then the new answer is
-//!   not remembered.
+//! - An entry is valid only while its [`Stamp`] is current. A change to a wildcard pattern does not
+//!   search for the affected entries.
+//! - The stamp includes the answer's scope, so a message never gets the answer for another account
+//!   or audience.
+//! - The cache is limited in entries and in bytes, shared by all accounts. Entries are evicted with
+//!   the CLOCK algorithm.
+//! - One-off subjects, such as reply subjects, do not pollute the cache. Once it holds a few
+//!   thousand answers, it admits a subject only on a repeated lookup ([`AdmissionFilter`]). Long
+//!   subjects are never cached.
+//! - An answer that is unused for a minute is evicted ([`Cache::age`]), and its memory is freed.
+//! - Every operation is bounded. Eviction gives up after a fixed number of entries, and the new
+//!   answer is then not cached.
 
 use super::admission_filter::AdmissionFilter;
 use super::epochs::{Epochs, Stamp};
@@ -34,8 +32,8 @@ use trunkline_base::limits::{
     CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX,
 };
 
-/// Where an answer was found last time. If it is not there any more, that costs a comparison.
-/// Sessions and lanes keep one each.
+/// A hint: the cache index at which the previous answer was found. A stale hint costs one
+/// comparison. Each session and lane keeps one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Memo(u32);
 
@@ -43,24 +41,25 @@ pub struct Memo(u32);
 pub(super) struct Cache {
     table: HashTable<Location>,
     entries: Vec<Entry>,
-    /// Where the search for an entry to drop goes on.
+    /// The CLOCK hand: the index at which the next eviction scan resumes.
     hand: usize,
-    /// The entries that the hand has still to pass, times [`ROUND_STEPS`].
+    /// The number of entries that the hand still has to visit, times [`ROUND_STEPS`].
     due: usize,
-    /// The memory of all entries with what belongs to them.
+    /// Total memory of all entries, including their heap allocations.
     bytes: usize,
     pub(super) bytes_max: usize,
     admission_filter: AdmissionFilter,
-    /// How many subscriptions and groups the answers name, and the most that one ever named.
+    /// The total number of subscriptions and groups in the cached answers. `widest` is the most
+    /// that any one answer has had.
     named: usize,
     widest: usize,
-    /// The audiences of the answers there have been. [`Audience::ALL`] comes first.
+    /// Every audience that has had a cached answer. [`Audience::ALL`] comes first.
     audiences: Vec<Audience>,
     hasher: Keyed,
 }
 
-/// Where the entry of a subject is. With the tag, which is most of the subject's hash, a search
-/// passes over entries of other subjects, and the table grows without looking at entries.
+/// The index of a subject's entry. The tag, taken from the subject's hash, lets lookups skip other
+/// subjects' entries, and lets the table grow without reading entries.
 #[derive(Clone, Copy, Debug)]
 struct Location {
     tag: Tag,
@@ -79,27 +78,27 @@ struct Entry {
 
 const _: () = assert!(size_of::<Entry>() == 64, "an entry is one cache line");
 
-/// An entry and its location. The table is never fuller than seven eighths.
+/// Memory per entry, including its location. The table's load factor is at most 7/8.
 const ENTRY_BYTES: usize = size_of::<Entry>() + 12;
 
-/// How many entries are looked at in search of one that was not used lately, and how many are
-/// dropped for a new one.
+/// Maximum number of entries scanned to find an eviction victim. `DROPPED_AT_ONCE` limits the
+/// evictions for one new entry.
 const LOOKED_AT: usize = 64;
 const DROPPED_AT_ONCE: usize = 256;
 
-/// After so many calls of [`Cache::age`] the hand has passed all entries.
+/// The number of [`Cache::age`] calls in which the hand visits all entries.
 const ROUND_STEPS: usize = 32;
 
-/// What [`Cache::look_up`] has found.
+/// The result of [`Cache::look_up`].
 pub(super) enum Found {
     Current(Memo),
-    /// The answer must be made again.
+    /// The answer is stale and must be recomputed.
     Outdated(Memo),
     Absent,
 }
 
 impl Cache {
-    /// `hasher` gives the hashes that other functions are called with.
+    /// `hasher` must be the one that produces the hashes passed to the other methods.
     pub(super) fn new(hasher: Keyed) -> Cache {
         Cache {
             table: HashTable::new(),
@@ -144,7 +143,7 @@ impl Cache {
         }
     }
 
-    /// The memo has led to the same subject in another scope.
+    /// The slow path for a memo that points to the same subject in another scope.
     #[cold]
     #[inline(never)]
     fn look_up_elsewhere(&mut self, scope: Scope, subject: &[u8], epochs: &Epochs) -> Found {
@@ -165,7 +164,7 @@ impl Cache {
         Tag::new(scope, self.hasher.hash_bytes(subject))
     }
 
-    /// Where the answer for a subject with that tag may be.
+    /// The likely position of the answer for a subject with this tag.
     #[inline]
     pub(super) fn place(&self, tag: Tag) -> Option<Memo> {
         let found = self.table.find(tag.hash(), |at| at.tag == tag)?;
@@ -187,24 +186,24 @@ impl Cache {
         &self.entries[memo.0 as usize].answer
     }
 
-    /// The answer at a memo that may be old. `None` if the cache has no entry there any more.
+    /// The answer at a possibly stale memo. Returns `None` if there is no longer an entry at that
+    /// index.
     pub(super) fn get(&self, memo: Memo) -> Option<&Answer> {
         Some(&self.entries.get(memo.0 as usize)?.answer)
     }
 
-    /// Whether the answer for a subject that has no entry should be remembered. `hash` is that of
-    /// the subject.
+    /// Whether to cache the answer for a subject that has no entry. `hash` is the subject's hash.
     pub(super) fn admits(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
         subject.len() <= CACHED_SUBJECT_BYTES_MAX
             && (!self.is_selective() || self.admission_filter.note_lookup(Tag::new(scope, hash)))
     }
 
-    /// Whether it takes only subjects that are looked up again.
+    /// Whether the cache admits only subjects that are looked up repeatedly.
     pub(super) fn is_selective(&self) -> bool {
         self.entries.len() >= CACHED_AT_ONCE
     }
 
-    /// Replaces an outdated answer. Returns the new one when there is no room for it.
+    /// Replaces a stale answer. Returns the new answer as the error if it does not fit.
     pub(super) fn refresh(
         &mut self,
         memo: Memo,
@@ -229,8 +228,8 @@ impl Cache {
         Ok(memo)
     }
 
-    /// Remembers the answer for a subject that has no entry. Returns it when there is no room for
-    /// it.
+    /// Caches the answer for a subject that has no entry. Returns the answer as the error if it
+    /// does not fit.
     pub(super) fn remember(
         &mut self,
         scope: Scope,
@@ -260,8 +259,8 @@ impl Cache {
         Ok(memo)
     }
 
-    /// Makes the answers for one subject of an account outdated, because its literal pattern has
-    /// begun, changed or ended.
+    /// Invalidates the answers for one subject of an account, after its literal pattern was added,
+    /// changed or removed.
     pub(super) fn outdate(&mut self, account: AccountId, subject: &[u8], hash: u64) {
         for index in 0..self.audiences.len() {
             let scope = Scope::new(account, self.audiences[index]);
@@ -283,21 +282,21 @@ impl Cache {
         self.widest
     }
 
-    /// The memory of all entries, apart from room that is kept for more.
+    /// Total memory of all entries, excluding spare capacity.
     #[cfg(test)]
     pub(super) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// How many entries fit without more memory.
+    /// The number of entries that fit without reallocating.
     #[cfg(test)]
     pub(super) fn capacity(&self) -> usize {
         self.entries.capacity().max(self.table.capacity())
     }
 
-    /// Drops some entries that have not been used since the hand passed them last. It is called at
-    /// regular intervals. The hand passes all entries in [`ROUND_STEPS`] calls, and in fewer when
-    /// little is left of much.
+    /// Evicts some entries that were not used since the hand last passed them. Called at regular
+    /// intervals. The hand visits all entries in [`ROUND_STEPS`] calls, or fewer if most of the
+    /// capacity is unused.
     pub(super) fn age(&mut self) {
         self.due += self.entries.capacity();
         let count = self.due / ROUND_STEPS;
@@ -312,7 +311,7 @@ impl Cache {
             if std::mem::take(&mut self.entries[self.hand].answer.used) {
                 self.hand += 1;
             } else {
-                // The last entry takes its place.
+                // The last entry moves into this index, so the hand stays.
                 self.drop_entry(self.hand);
             }
         }
@@ -330,8 +329,8 @@ impl Cache {
         }
     }
 
-    /// Drops answers until one of `bytes` fits. `false` when that would take long, or is
-    /// impossible.
+    /// Evicts answers until `bytes` more fit. Returns `false` if that is impossible or would take
+    /// too long.
     fn make_room(&mut self, bytes: usize) -> bool {
         if bytes > self.bytes_max {
             return false;
@@ -350,7 +349,8 @@ impl Cache {
         false
     }
 
-    /// CLOCK: an entry that was used since the hand passed it last stays for another round.
+    /// Picks an eviction victim with CLOCK: an entry that was used since the hand last passed it
+    /// gets a second chance.
     fn least_used(&mut self) -> usize {
         for _ in 0..LOOKED_AT {
             self.hand = (self.hand + 1) % self.entries.len();
@@ -361,7 +361,7 @@ impl Cache {
         self.hand
     }
 
-    /// Drops an entry. The last one takes its place.
+    /// Removes an entry, and moves the last entry into its index.
     fn drop_entry(&mut self, key: usize) {
         let tag = self.tag_of(key);
         let narrow = |key: usize| u32::try_from(key).unwrap_or(u32::MAX);
@@ -400,8 +400,8 @@ impl Tag {
         Tag(((hash ^ scope.salt()) >> 32) as u32)
     }
 
-    /// Spread over all bits, because the table takes a place from the low ones and a mark from the
-    /// high ones.
+    /// Spreads the tag over all 64 bits, because the table takes the bucket from the low bits and
+    /// the control byte from the high bits.
     #[inline]
     fn hash(self) -> u64 {
         u64::from(self.0).wrapping_mul(0x9e37_79b9_7f4a_7c15)

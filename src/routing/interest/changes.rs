@@ -1,11 +1,12 @@
-//! Subscriptions that begin and end, here and on other shards. *Off the hot path.*
+//! Adds and removes subscriptions, both local ones and those announced by other shards. *Off the
+//! hot path.*
 //!
 //! Invariants
-//! - [`InterestUpdate`] is announced for the first plain subscription of a pattern, when the last
-//!   one has ended, when the number of many has doubled or halved, and for every change in the
-//!   number of a queue group's members. So the other shards always know what they need.
-//! - A subscription that a stream import concerns has *import subscriptions* in the exporting
-//!   accounts: subscriptions of the same connection with the same sid, which end with it.
+//! - An [`InterestUpdate`] is announced when a pattern gets its first plain subscription or loses
+//!   its last, when a large count has doubled or halved, and whenever a queue group's member count
+//!   changes. That is all that other shards need to know.
+//! - A subscription that overlaps a stream import has *import subscriptions* in the exporting
+//!   accounts. They have the same connection and SID, and are removed with it.
 
 use super::cache::Cache;
 use super::epochs::Epochs;
@@ -24,22 +25,22 @@ use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
 use trunkline_base::subject::{Pattern, user_inbox};
 
-/// A change that the other shards must know: this shard now has `weight` such subscriptions.
+/// A change to announce to other shards: this shard now has `weight` such subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InterestUpdate<'a> {
     pub layer: Layer,
     pub pattern: &'a [u8],
-    /// Empty for plain subscriptions. Their weight is 0 or 1, or their rough number if they are
+    /// Empty for plain subscriptions, whose weight is 0, 1, or an approximate count if there are
     /// many.
     pub queue: &'a [u8],
     pub weight: u32,
-    /// For plain subscriptions: the shard had none before. Tables of hashes need this, because they
-    /// cannot tell a pattern from another one with its hash.
+    /// For plain subscriptions, whether the shard had none before. Tables that store only hashes
+    /// need this, because they cannot distinguish patterns whose hashes collide.
     pub is_first: bool,
 }
 
 impl<'a> InterestUpdate<'a> {
-    /// Subscriptions that begin, or with a weight of 0, that end.
+    /// An update for the first subscriptions of a pattern, or for their removal if `weight` is 0.
     pub fn new(
         layer: Layer,
         pattern: &'a [u8],
@@ -56,11 +57,11 @@ impl<'a> InterestUpdate<'a> {
     }
 }
 
-/// What a connection of this shard subscribes to.
+/// A subscription request from a connection on this shard.
 #[derive(Clone, Copy, Debug)]
 pub struct NewSubscription<'a> {
     pub account: AccountId,
-    /// Of the connection.
+    /// The connection's slot.
     pub slot: Slot,
     pub pattern: Pattern<'a>,
     /// Empty for a plain subscription.
@@ -68,21 +69,20 @@ pub struct NewSubscription<'a> {
     pub sid: &'a [u8],
 }
 
-/// Why a subscription is refused.
+/// Why a subscription was rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LimitExceeded {
     /// The pattern has [`QUEUE_GROUPS_MAX`] queue groups.
     Groups,
-    /// The connection has [`TWINS_MAX`] subscriptions whose pattern another one of its
-    /// subscriptions has, too.
+    /// The connection already has [`TWINS_MAX`] subscriptions that duplicate the pattern of another
+    /// of its subscriptions.
     Twins,
-    /// Look-ups would have to visit more than [`WALK_NODES_MAX`] nodes of the trie.
+    /// Lookups would have to visit more than [`WALK_NODES_MAX`] trie nodes.
     Wildcards,
 }
 
 impl Interest {
-    /// Adds a subscription of this shard, and calls `announce` with what the other shards must
-    /// know.
+    /// Adds a local subscription, and calls `announce` with the updates for other shards.
     pub fn subscribe(
         &mut self,
         wish: &NewSubscription<'_>,
@@ -93,8 +93,8 @@ impl Interest {
         Ok(self.subscribe_checked(key, wish, announce))
     }
 
-    /// Adds a subscription that comes with its connection from another shard. It is not refused:
-    /// that shard has checked it, and still announces the same pattern.
+    /// Adds a subscription whose connection migrated from another shard. Limits are not checked:
+    /// that shard already checked them, and still announces the same pattern.
     pub fn subscribe_moved(
         &mut self,
         wish: &NewSubscription<'_>,
@@ -118,7 +118,7 @@ impl Interest {
         id
     }
 
-    /// Ends a subscription of this shard, and its import subscriptions.
+    /// Removes a local subscription and its import subscriptions.
     pub fn unsubscribe(
         &mut self,
         id: SubscriptionId,
@@ -131,7 +131,7 @@ impl Interest {
         self.remove(id, announce);
     }
 
-    /// Notes what another shard wants from now on.
+    /// Applies an interest update from another shard.
     pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let layer = wants.layer;
         let queue = wants.queue;
@@ -144,7 +144,7 @@ impl Interest {
         if layer.is_links()
             && let Some(prefixed) = Prefixed::new(pattern)
         {
-            // An end and a beginning that were merged change nothing.
+            // A removal and an addition that were coalesced cancel out.
             if wants.is_first == (weight > 0) {
                 self.digest(peer, key, prefixed, weight > 0);
             }
@@ -174,7 +174,7 @@ impl Interest {
         self.changed(id, b"", None, &mut |_| {});
     }
 
-    /// Notes that the links of another shard begin or cease to want a pattern.
+    /// Records that another shard's links gained or lost interest in a pattern.
     #[inline(never)]
     fn digest(&mut self, peer: ShardId, key: Key<'_>, pattern: Prefixed<'_>, is_wanted: bool) {
         if is_wanted {
@@ -186,8 +186,8 @@ impl Interest {
         self.hashes_changed(key);
     }
 
-    /// Notes plain subscriptions of another shard that has no entry in `patterns` for them. Returns
-    /// whether it needs none.
+    /// Tries to record another shard's plain subscriptions by hash alone, if `patterns` has no
+    /// entry for that shard. Returns `true` if no entry is needed.
     fn keeps_hashed(&mut self, peer: ShardId, key: Key<'_>, wants: &InterestUpdate<'_>) -> bool {
         let Some(hashed) = &mut self.hashed else {
             return false;
@@ -279,7 +279,7 @@ impl Interest {
         id
     }
 
-    /// Ends a subscription of a layer.
+    /// Removes a subscription from a layer.
     pub(super) fn remove(
         &mut self,
         id: SubscriptionId,
@@ -324,7 +324,7 @@ impl Interest {
         }
     }
 
-    /// Gives a subscription its alias, and what the stream imports of its account bring.
+    /// Adds a subscription's import subscriptions and its inbox alias.
     pub(super) fn add_imported(
         &mut self,
         id: SubscriptionId,
@@ -358,11 +358,11 @@ impl Interest {
         account.is_some_and(|account| !account.streams.is_empty())
     }
 
-    /// Whether a subscription may be added, and its import subscriptions. `key` is its own pattern.
+    /// Checks the limits for a subscription and its import subscriptions. `key` is its own pattern.
     ///
-    /// What other shards announce is never refused, nor is what a new configuration brings. Several
-    /// shards may take in patterns at the same time that they do not know of each other. So for a
-    /// moment there may be as many times more patterns than the limits allow.
+    /// Patterns announced by other shards or added by a reload are never rejected. Several shards
+    /// may accept patterns concurrently without knowing of each other's, so the limits can briefly
+    /// be exceeded by a factor of the number of shards.
     fn check(&mut self, wish: &NewSubscription<'_>, key: Key<'_>) -> Result<(), LimitExceeded> {
         if self.subscription_counts.twins_of(wish.slot) >= TWINS_MAX && self.has_twin(wish, key) {
             return Err(LimitExceeded::Twins);
@@ -404,7 +404,7 @@ impl Interest {
         {
             return Ok(());
         }
-        // Only adding it tells how many there would be.
+        // The exact number of visits is only known after adding the pattern.
         self.budget.charge(2 * price_of_change(key));
         let (before, after) = self.patterns.visits_with(key.layer, pattern);
         if after > WALK_NODES_MAX && after > before {
@@ -431,8 +431,8 @@ impl Interest {
         self.patterns.add(key)
     }
 
-    /// The subscriptions of a pattern have changed. Announces their new number if there is one, and
-    /// removes the pattern if none is left.
+    /// Handles a change to a pattern's subscriptions. Announces the new `weight`, if given, and
+    /// removes the pattern if no subscription is left.
     pub(super) fn changed(
         &mut self,
         id: PatternId,
@@ -450,7 +450,7 @@ impl Interest {
                 pattern: key.bytes(),
                 queue,
                 weight,
-                // Subscriptions of clients begin elsewhere.
+                // Client subscriptions are added by `add`, not here.
                 is_first: key.layer.is_links() && weight > 0,
             });
         }
@@ -467,7 +467,7 @@ impl Interest {
     }
 }
 
-/// Makes the answers outdated that a pattern can be part of.
+/// Invalidates the cached answers that a pattern can affect.
 fn outdate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
     let account = key.layer.account();
     match key.text {
@@ -476,7 +476,7 @@ fn outdate(cache: &mut Cache, epochs: &mut Epochs, key: Key<'_>) {
     }
 }
 
-/// The price of a subscription that begins or ends, here or on another shard. The trie keeps
+/// The cost of adding or removing a subscription, locally or on another shard. The trie stores
 /// wildcard patterns token by token.
 fn price_of_change(key: Key<'_>) -> usize {
     match key.text {
@@ -487,7 +487,7 @@ fn price_of_change(key: Key<'_>) -> usize {
     }
 }
 
-/// The connections of a pattern's plain subscriptions, from the subscription `at` on.
+/// Iterates over the connections of a pattern's plain subscriptions, starting at subscription `at`.
 fn slots(
     subscriptions: &Slab<Subscription>,
     mut at: SubscriptionId,
@@ -499,15 +499,15 @@ fn slots(
     })
 }
 
-/// What the other shards must be told when there are `now` plain subscriptions of a pattern instead
-/// of `before`.
+/// The weight to announce, if any, when a pattern's plain subscription count changes from `before`
+/// to `now`.
 fn change_of(before: u32, now: u32) -> Option<u32> {
     let told = announced(now);
     (told != announced(before)).then_some(told)
 }
 
-/// The import subscriptions of a subscription: for each stream import that concerns it, the layer
-/// and the pattern in the exporting account. Pays for the search.
+/// Yields a subscription's import subscriptions: for each overlapping stream import, the layer and
+/// the pattern in the exporting account. Charges the search to `budget`.
 fn imported_of<'a, 'w>(
     accounts: &'a Accounts,
     wish: &NewSubscription<'w>,

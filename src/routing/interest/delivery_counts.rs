@@ -1,7 +1,7 @@
-//! How many messages each subscription has got. *Hot path.*
+//! Per-subscription delivery counters. *Hot path.*
 //!
-//! Each delivery writes a count, and with many subscriptions this write is a cache miss. So the
-//! counts are apart from the other data of a subscription, and eight of them share a cache line.
+//! Every delivery writes a counter, and with many subscriptions that write is a cache miss. The
+//! counters are therefore stored apart from the other subscription data, eight to a cache line.
 
 use super::SubscriptionId;
 use trunkline_base::key_map::KeyMap;
@@ -10,17 +10,18 @@ use trunkline_base::key_map::KeyMap;
 #[derive(Debug, Default)]
 pub struct DeliveryCounts {
     counts: Vec<u64>,
-    /// The last delivery of subscriptions that are marked with [`LIMITED`].
+    /// The delivery limit of each subscription marked [`LIMITED`].
     limits: KeyMap<SubscriptionId, u64>,
 }
 
-/// Set in the count of a subscription that ends with its `max`-th delivery.
+/// Flag in the counter of a subscription that ends after `max` deliveries.
 const LIMITED: u64 = 1 << 63;
-/// Set in the count of a subscription to the inbox of a user with grants, and in that of its alias.
+/// Flag in the counter of a subscription to the inbox of a user with grants, and in that of its
+/// alias.
 const USER_INBOX: u64 = 1 << 62;
 
 impl DeliveryCounts {
-    /// Counts from 0 for a new subscription.
+    /// Resets the counter for a new subscription.
     pub(super) fn begin(&mut self, id: SubscriptionId) {
         let index = id as usize;
         if self.counts.len() <= index {
@@ -29,14 +30,14 @@ impl DeliveryCounts {
         self.counts[index] = 0;
     }
 
-    /// Forgets a subscription.
+    /// Removes a subscription's limit, if it has one.
     pub(super) fn end(&mut self, id: SubscriptionId) {
         if self.counts[id as usize] & LIMITED != 0 {
             self.limits.remove(id);
         }
     }
 
-    /// Gives back memory. All subscriptions have numbers below `bound`.
+    /// Frees unused memory. All subscription IDs are below `bound`.
     pub(super) fn give_back(&mut self, bound: SubscriptionId) {
         self.counts.truncate(bound as usize);
         if self.counts.capacity() / 4 > self.counts.len() {
@@ -44,12 +45,12 @@ impl DeliveryCounts {
         }
     }
 
-    /// For how many subscriptions there are counts.
+    /// The number of counters.
     pub(super) fn len(&self) -> usize {
         self.counts.len()
     }
 
-    /// How many messages a subscription has got.
+    /// The number of messages delivered to a subscription.
     pub fn delivered(&self, id: SubscriptionId) -> u64 {
         self.counts[id as usize] & !(LIMITED | USER_INBOX)
     }
@@ -66,24 +67,25 @@ impl DeliveryCounts {
             .is_some_and(|count| count & USER_INBOX != 0)
     }
 
-    /// Whether a subscription takes messages without a look at each.
+    /// Whether a subscription can receive a batch without per-message checks.
     #[inline]
     pub fn takes_uniform_batches(&self, id: SubscriptionId) -> bool {
         self.counts[id as usize] & (LIMITED | USER_INBOX) == 0
     }
 
-    /// Lets a subscription end with its `max`-th delivery (`UNSUB <sid> <max>`). It has had fewer.
+    /// Makes a subscription end after `max` deliveries (`UNSUB <sid> <max>`). It must have had
+    /// fewer so far.
     pub(super) fn limit(&mut self, id: SubscriptionId, max: u64) {
         self.counts[id as usize] |= LIMITED;
         self.limits.insert(id, max);
     }
 
-    /// The delivery with which a subscription ends, if it has a limit.
+    /// The subscription's delivery limit, if it has one.
     pub(super) fn limit_of(&self, id: SubscriptionId) -> Option<u64> {
         self.limits.get(id).copied()
     }
 
-    /// Whether a subscription has had its last delivery.
+    /// Whether a subscription has reached its delivery limit.
     #[inline]
     pub fn is_spent(&self, id: SubscriptionId) -> bool {
         let count = self.counts.get(id as usize).copied().unwrap_or_default();
@@ -98,12 +100,12 @@ impl DeliveryCounts {
         *count & LIMITED != 0 && self.is_at_limit(id)
     }
 
-    /// Counts deliveries of another shard.
+    /// Adds deliveries that were made on another shard.
     pub(super) fn count_earlier(&mut self, id: SubscriptionId, deliveries: u64) {
         self.counts[id as usize] += deliveries;
     }
 
-    /// Whether a subscription has a last delivery.
+    /// Whether a subscription has a delivery limit.
     #[inline]
     pub fn is_limited(&self, id: SubscriptionId) -> bool {
         self.counts[id as usize] & LIMITED != 0

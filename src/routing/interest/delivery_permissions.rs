@@ -1,7 +1,9 @@
-//! The stored messages that clients with grants may get. *Hot path* of their deliveries.
+//! Checks which stored messages a client with grants may receive. *Hot path* of deliveries to such
+//! clients.
 //!
-//! A pull is judged when it is sent, and a push consumer when it is created. Both can outlast the
-//! grant, and a consumer's filter can change. So each delivery is judged too, where it arrives.
+//! A pull request is authorized when it is sent, and a push consumer when it is created. Both can
+//! outlive the grant, and a consumer's filter can change. So each delivery is also checked on the
+//! receiving shard.
 
 use crate::auth::{AckStem, Permissions, Scope};
 use std::cell::RefCell;
@@ -9,10 +11,10 @@ use std::sync::Arc;
 use trunkline_base::ids::Slot;
 use trunkline_configuration::model::Right;
 
-/// Consumers of which a connection remembers the verdict.
+/// Maximum number of consumers whose scope is cached per connection.
 const REMEMBERED_MAX: usize = 8;
 
-/// By slot. It is empty on a shard without such clients.
+/// Indexed by slot. Empty on a shard without clients that have grants.
 #[derive(Debug, Default)]
 pub(super) struct DeliveryPermissions(Vec<Option<Box<GrantedStreams>>>);
 
@@ -23,7 +25,7 @@ struct GrantedStreams {
 }
 
 impl DeliveryPermissions {
-    /// Whether a client may use any consumer that another user has made.
+    /// Whether a client may use any consumer that another user created.
     pub(super) fn may_share_consumers(&self, slot: Slot) -> bool {
         let granted = self.0.get(slot.index()).and_then(Option::as_deref);
         let grants = granted.and_then(|it| it.permissions.grants());
@@ -35,7 +37,7 @@ impl DeliveryPermissions {
         self.0.is_empty()
     }
 
-    /// `None` for a connection without grants.
+    /// `permissions` is `None` for a connection without grants.
     pub(super) fn set(&mut self, slot: Slot, permissions: Option<Arc<Permissions>>) {
         if self.0.len() <= slot.index() && permissions.is_some() {
             self.0.resize_with(slot.index() + 1, || None);
@@ -51,7 +53,7 @@ impl DeliveryPermissions {
         while self.0.pop_if(|last| last.is_none()).is_some() {}
     }
 
-    /// Whether a connection must not get the delivery with this subject and this reply subject.
+    /// Whether a delivery with this subject and reply subject must be withheld from the connection.
     #[inline]
     pub(super) fn withholds(&self, slot: Slot, shown: &[u8], reply: &[u8]) -> bool {
         let Some(Some(granted)) = self.0.get(slot.index()) else {

@@ -1,18 +1,17 @@
-//! What the links of other shards want, as hashes. *Off the hot path.*
+//! The interest of other shards' links, stored as hashes. *Off the hot path.*
 //!
-//! Only the shard of a link needs the patterns of the other server. Every other shard needs to know
-//! where to send a message. A hash does for that, and takes a tenth of the memory.
+//! Only the shard that owns a link needs the remote server's patterns. Other shards only need to
+//! know where to forward a message. A hash suffices for that, and takes a tenth of the memory.
 //!
-//! It has the patterns of which there are millions: literal ones, and those of `prefixed`. Other
-//! patterns and queue groups are in the trie of every shard (docs/decisions/0016).
+//! The digest holds the kinds of pattern that occur in millions: literals, and those of `prefixed`.
+//! Other patterns and queue groups are in every shard's trie (docs/decisions/0016).
 //!
-//! Gain: with eight shards, an inbox of another server takes nine times the memory without it and
-//! `prefixed`.
+//! Gain: without it and `prefixed`, a remote inbox takes nine times the memory on eight shards.
 //!
 //! Invariants
-//! - Equal entries are kept twice, so the end of one pattern never ends another.
-//! - A false hit sends a message to a shard that drops and counts it. With a million entries, one
-//!   of 10^11 look-ups has one. The hash is keyed, so a peer cannot cause more.
+//! - Duplicate entries are kept, so removing one pattern never removes another with the same hash.
+//! - A false positive sends a message to a shard that drops and counts it. With a million entries,
+//!   that happens once in 10^11 lookups. The hash is keyed, so a peer cannot provoke more.
 
 use super::prefixed::{Depths, Prefixed};
 use super::space::Layer;
@@ -21,7 +20,8 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::limits::SHARDS_MAX;
 
-/// The lowest bits of an entry's key are its shard. The others are more bits of its hash.
+/// The number of low bits in an entry's key that hold its shard. The remaining bits extend the
+/// hash.
 const SHARD_BITS: u32 = SHARDS_MAX.next_power_of_two().ilog2();
 
 /// Pairs of a hash and a shard, in eight bytes each.
@@ -87,13 +87,13 @@ impl Digest {
         self.entries.len()
     }
 
-    /// A shard has begun to want a pattern.
+    /// Records a shard's interest in a pattern.
     pub(super) fn add(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) {
         self.entries.add(pattern.hash(layer, &self.hasher), shard);
         self.depths.add(pattern);
     }
 
-    /// A shard has ceased to want a pattern. Returns whether it had wanted it.
+    /// Removes a shard's interest in a pattern. Returns whether it was recorded.
     pub(super) fn remove(&mut self, layer: Layer, pattern: Prefixed<'_>, shard: ShardId) -> bool {
         let was_there = self
             .entries
@@ -104,7 +104,7 @@ impl Digest {
         was_there
     }
 
-    /// The shards that want the messages of a subject.
+    /// The shards with interest in a subject.
     pub(super) fn shards_for(&self, layer: Layer, subject: &[u8]) -> ShardSet {
         if self.entries.is_empty() {
             return ShardSet::EMPTY;
@@ -122,7 +122,7 @@ impl Digest {
         !self.entries.is_empty() && !self.find(layer, Prefixed::literal(subject)).is_empty()
     }
 
-    /// The shards that want exactly this pattern.
+    /// The shards with interest in exactly this pattern.
     pub(super) fn find(&self, layer: Layer, pattern: Prefixed<'_>) -> ShardSet {
         self.entries.find(pattern.hash(layer, &self.hasher))
     }

@@ -1,22 +1,22 @@
-//! Which remembered answers a changed wildcard pattern can concern. *Hot path.*
+//! Epoch counters that invalidate cached answers when a wildcard pattern changes. *Hot path.*
 //!
-//! Every remembered answer carries a [`Stamp`] from the time when it was made. A pattern that
-//! begins or ends moves one counter on: the counter of its first two literal tokens, that of its
-//! first token, or, when it begins with a wildcard, that of its account. An answer is current while
-//! the counters of its subject's first tokens and of its account have not moved.
+//! Every cached answer carries a [`Stamp`] from when it was computed. Adding or removing a pattern
+//! advances one counter: that of its first two literal tokens, that of its first token, or, if it
+//! starts with a wildcard, that of its account. An answer is current while the counters of its
+//! subject's first tokens and of its account are unchanged.
 //!
-//! The tokens of all accounts share counters by hash, and so do the accounts. Sharing costs a
-//! needless look-up at times, but never gives a wrong answer. So an account costs nothing here.
+//! Tokens and accounts are hashed onto shared counters. A collision can cause a needless lookup,
+//! but never a wrong answer. There is therefore no per-account cost.
 //!
-//! The counters count in steps of 2^[`SCOPE_BITS`], so that a stamp has room for the scope of its
-//! answer. An answer for the same subject in another scope has another stamp, and this check costs
-//! nothing.
+//! Counters advance in steps of 2^[`SCOPE_BITS`], which leaves the low bits of a stamp for the
+//! answer's scope. An answer for the same subject in another scope has a different stamp, so
+//! checking the scope is free.
 //!
-//! nats-server drops its whole cache with every change, so a server where subscriptions change all
-//! the time has no cache.
+//! nats-server drops its whole cache on every change, so a server with constant subscription churn
+//! effectively has no cache.
 //!
-//! Gain: with one counter for each account, messages on 1,000 subjects take 2.5 times the processor
-//! time while an inbox comes and goes every 1,000 messages.
+//! Gain: with only one counter per account, messages on 1,000 subjects take 2.5 times the CPU time
+//! if an inbox is added and removed every 1,000 messages.
 
 use super::space::{SCOPE_BITS, Scope};
 use trunkline_base::ids::AccountId;
@@ -26,11 +26,11 @@ use trunkline_base::subject::{self, Pattern};
 const ACCOUNTS: usize = 1 << 10;
 const FIRST: usize = 1 << 10;
 const SECOND: usize = 1 << 12;
-/// By this a counter moves on. 42 bits are left for counting. An outdated answer would count as
-/// current if exactly 2^42 changes had followed it: a million changes a second for 50 days.
+/// The increment of a counter, which leaves 42 bits for counting. A stale answer would appear
+/// current after exactly 2^42 changes: a million changes per second for 50 days.
 const STEP: u64 = 1 << SCOPE_BITS;
 
-/// The counters.
+/// The epoch counters of accounts, first tokens, and pairs of first tokens.
 #[derive(Debug)]
 pub(super) struct Epochs {
     accounts: Counters<ACCOUNTS>,
@@ -39,7 +39,7 @@ pub(super) struct Epochs {
     hasher: Keyed,
 }
 
-/// `N` counters, where `N` is a power of two. An index is cut to size, which is cheaper than a
+/// `N` counters, where `N` is a power of two. Indices are masked, which is cheaper than a bounds
 /// check.
 #[derive(Debug)]
 struct Counters<const N: usize>(Box<[u64; N]>);
@@ -61,20 +61,20 @@ impl<const N: usize> Counters<N> {
     }
 }
 
-/// The counters of a subject's first tokens.
+/// The indices of the counters for a subject's first tokens.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Area {
     first: u16,
     second: u16,
 }
 
-/// The sum of the counters, and the scope. Counters only grow, so an equal sum means that none has
-/// moved.
+/// The sum of an answer's counters, plus its scope. Counters only grow, so an equal sum means that
+/// none has changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Stamp(u64);
 
 impl Stamp {
-    /// Older than the stamp of any answer for a scope.
+    /// A stamp that is older than that of any answer in `scope`.
     pub(super) fn outdated(scope: Scope) -> Stamp {
         Stamp(scope.bits())
     }
@@ -87,16 +87,16 @@ impl Stamp {
 impl Epochs {
     pub(super) fn new(seed: u64) -> Epochs {
         Epochs {
-            // Zeros take no memory until they change.
+            // Zeroed pages take no memory until they are written.
             accounts: Counters::new(0),
             second: Counters::new(0),
-            // So no stamp of an answer equals `Stamp::outdated`.
+            // Start above zero, so that no answer's stamp equals `Stamp::outdated`.
             first: Counters::new(STEP),
             hasher: Keyed::with_seed(seed),
         }
     }
 
-    /// Makes the answers of the account outdated that `pattern` could be part of.
+    /// Invalidates the account's answers that `pattern` could affect.
     pub(super) fn move_on(&mut self, account: AccountId, pattern: Pattern<'_>) {
         let prefix = literal_prefix(pattern);
         match subject::tokens(prefix).take(2).count() {
@@ -113,12 +113,12 @@ impl Epochs {
         }
     }
 
-    /// Makes all answers of an account outdated.
+    /// Invalidates all answers of an account.
     pub(super) fn move_account(&mut self, account: AccountId) {
         self.accounts.move_on(account.index());
     }
 
-    /// Makes all answers outdated. Each depends on one of these counters.
+    /// Invalidates all answers. Each depends on one of the `first` counters.
     pub(super) fn move_all(&mut self) {
         for counter in self.first.0.iter_mut() {
             *counter = counter.wrapping_add(STEP);
@@ -144,7 +144,7 @@ impl Epochs {
 
     fn counter_of(&self, account: AccountId, prefix: &[u8]) -> u16 {
         let hash = self.hasher.hash_bytes(prefix) ^ Scope::published(account).salt();
-        // The high bits, because the table of the cache uses the low ones of the same hash.
+        // Use the high bits, because the cache's table uses the low bits of the same hash.
         (hash >> 48) as u16
     }
 }

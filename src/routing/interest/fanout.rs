@@ -1,15 +1,16 @@
-//! The answer to "who gets this message", in the form that delivering needs. *Hot path.*
+//! The result of a subject lookup: the recipients, in a form that is ready for delivery. *Hot
+//! path.*
 //!
-//! | recipient | where the answer names it |
+//! | recipient | where the answer lists it |
 //! |---|---|
-//! | plain subscriptions of this shard | [`Recipients::One`], [`Fanout::targets`] |
+//! | local plain subscriptions | [`Recipients::One`], [`Fanout::targets`] |
 //! | queue groups, wherever their members are | [`Fanout::groups`] |
 //! | shards with plain subscriptions | [`Recipients::Shards`], [`Fanout::shards`] |
-//! | other servers with plain subscriptions, behind links of this shard | [`Fanout::links`] |
+//! | servers with plain subscriptions, behind local links | [`Fanout::links`] |
 //! | other accounts, through service imports | [`Fanout::hops`] |
 //!
-//! The head of a delivery is the same for every message of a subject to a subscription. The client
-//! dialect writes it when the answer is made, and the answer keeps it.
+//! The head of a delivery is the same for every message with a given subject and subscription. The
+//! client dialect encodes it once, when the answer is built, and the answer stores it.
 
 use super::epochs::Area;
 use super::groups::GroupId;
@@ -24,32 +25,35 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::dialect::client;
 
-/// The recipients of the messages of one subject, with the head of their deliveries.
+/// The result of a lookup: the recipients of a subject, and the pre-encoded heads of their
+/// deliveries.
 #[derive(Debug)]
 pub struct Answer {
     /// The head of a delivery to [`Recipients::One`]. For other recipients, only the subject in it
-    /// counts.
+    /// is used.
     head: Head,
     recipients: Recipients,
     subject_len: u16,
-    /// Notes of the cache. They are here because they fit between the other fields, and an entry of
-    /// the cache must not be longer than one cache line.
+    /// Cache bookkeeping. It is stored here because it fits in the padding, and a cache entry must
+    /// not exceed one cache line.
     pub(super) area: Area,
     pub(super) used: bool,
     pub(super) kind: AnswerKind,
 }
 
-/// What has decided about the recipients of an answer.
+/// What determined an answer's recipients.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum AnswerKind {
-    /// Patterns of which no wildcard pattern names the last token of the subject
+    /// No wildcard pattern matches the subject's last token literally
     /// ([`super::one_off_subjects`]).
     General,
-    /// The same, and no wildcard pattern has a `*` in that place: more tokens change nothing.
+    /// Like `General`, and no wildcard pattern has a `*` in that position, so further tokens change
+    /// nothing.
     OpenEnded,
-    /// Other patterns.
+    /// Any other set of patterns.
     Particular,
-    /// Permissions too: plain subscriptions are left out, because the subject is hidden from them.
+    /// Permissions also applied: some plain subscriptions are omitted, because the subject is
+    /// denied to them.
     Filtered,
 }
 
@@ -70,7 +74,7 @@ pub enum Recipients {
 /// Any other mixture of recipients.
 #[derive(Debug, Default)]
 pub struct Fanout {
-    /// Members of this shard in the queue groups that are too large to be listed.
+    /// The number of local members in queue groups that are too large to list.
     pub unlisted: u32,
     /// Plain subscriptions of this shard. Each gets a copy.
     pub targets: Vec<Target>,
@@ -80,33 +84,33 @@ pub struct Fanout {
     pub shards: ShardSet,
     /// Links of this shard to servers with plain subscriptions. Each gets one copy.
     pub links: Vec<Slot>,
-    /// Whether a link of this shard has plain subscriptions or members of a group behind it.
+    /// Whether any link on this shard leads to plain subscriptions or queue group members.
     pub has_links: bool,
-    /// The stream behind a link of this shard that answers requests.
+    /// The remote stream, behind a link on this shard, that responds to requests.
     pub remote_stream: RemoteStream,
-    /// The subject is hidden from a member of a queue group on this shard, or may be.
+    /// Whether the subject may be denied to a local queue group member.
     pub hides_from_members: bool,
-    /// Ways into other accounts. Few subjects have any.
+    /// Hops into other accounts. Few subjects have any.
     pub hops: Option<Arc<[Hop]>>,
     pub(super) heads: Vec<u8>,
     /// Some targets have no head in `heads` ([`Fanout::head`]).
     pub(super) lacks_heads: bool,
-    /// Finds a group by its name when there are many.
+    /// An index of `groups` by name, used when there are many.
     pub(super) names: KeyTable,
-    /// The price of delivering a message without its tail on this shard ([`Fanout::price_here`]).
+    /// The cost of the local deliveries, excluding the message's tail ([`Fanout::price_here`]).
     pub(super) price_of_heads: usize,
-    /// How many plain subscriptions the busiest other shard has, if they are many, and the price of
-    /// their heads.
+    /// The number of plain subscriptions on the busiest other shard, if it is large.
+    /// `price_of_load` is the cost of their heads.
     pub(super) load: usize,
     pub(super) price_of_load: usize,
 }
 
-/// A way into another account.
+/// A hop into another account.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hop {
     /// Through a service import of the account, as `subject` of the exporting account.
     Request {
-        /// Its number ([`crate::account::Accounts::service`]).
+        /// The import's number ([`crate::account::Accounts::service`]).
         import: usize,
         subject: Box<[u8]>,
     },
@@ -114,30 +118,30 @@ pub enum Hop {
     Response,
 }
 
-/// A queue group that wants the subject, over all patterns and shards.
+/// A queue group that matches the subject, merged across all patterns and shards.
 #[derive(Debug, Default)]
 pub struct GroupFanout {
     pub name: Box<[u8]>,
-    /// Members on this shard. Empty when they are too many to be listed.
+    /// Members on this shard. Empty if there are too many to list.
     pub members: Vec<Target>,
-    /// Where members are found that are not listed: groups, each with the number of its first
-    /// member.
+    /// Locates unlisted members: the underlying groups, each with the index of its first member.
     pub(super) parts: Vec<(GroupId, u32)>,
-    /// How many members this shard has.
+    /// The number of members on this shard.
     pub here: u32,
-    /// Whether they are listed, and belong to as many connections.
+    /// Whether the local members are listed, and each belongs to a different connection.
     pub has_one_for_each_connection: bool,
-    /// How many members each other shard has, with those behind its links.
+    /// The member count of each other shard, including members behind its links.
     pub elsewhere: Vec<(ShardId, u32)>,
-    /// How many members there are behind each link of this shard, and behind all of them.
+    /// The member count behind each link on this shard. `linked` is their sum.
     pub links: Vec<(Slot, u32)>,
     pub linked: u32,
-    /// The same for members that are [far](super::FAR), which no other number here includes.
+    /// Per link, the members that are [far](super::FAR). No other count here includes them.
     pub far: Vec<(Slot, u32)>,
-    /// The links of other shards: those whose members are in `elsewhere`, and those with far ones.
+    /// The links of other shards whose members are counted in `elsewhere`. `far_elsewhere` lists
+    /// those with far members.
     pub links_elsewhere: Vec<(LinkPlace, u32)>,
     pub far_elsewhere: Vec<(LinkPlace, u32)>,
-    /// All members. A pick is drawn from this number.
+    /// The total member count, from which a random pick is drawn.
     pub weight: u32,
 }
 
@@ -151,12 +155,11 @@ pub struct Target {
 }
 
 impl Answer {
-    /// `sid` belongs to the recipient if there is one only, and is empty otherwise. `scratch` is
-    /// for writing the head.
+    /// `sid` is the recipient's SID if there is exactly one, and empty otherwise. `scratch` is used
+    /// to encode the head.
     ///
     /// # Panics
-    /// When the subject is longer than a [`Subject`](trunkline_base::subject::Subject) can
-    /// be.
+    /// If the subject is longer than a [`Subject`](trunkline_base::subject::Subject) can be.
     pub(super) fn new(
         subject: &[u8],
         sid: &[u8],
@@ -176,7 +179,7 @@ impl Answer {
         }
     }
 
-    /// Makes it the answer for another subject. Its head keeps its memory.
+    /// Reuses this answer, and its head's allocation, for another subject.
     pub(super) fn replace(&mut self, subject: &[u8], sid: &[u8], recipients: Recipients) {
         let mut head = match &mut self.head {
             Head::Heap(bytes) => std::mem::take(bytes).into_vec(),
@@ -191,7 +194,7 @@ impl Answer {
         self.kind = AnswerKind::Particular;
     }
 
-    /// An answer for no subject, until there is a real one.
+    /// A placeholder without a subject or recipients.
     pub(super) fn empty() -> Answer {
         Answer::new(b"", b"", Recipients::None, &mut Vec::new())
     }
@@ -206,13 +209,13 @@ impl Answer {
         &self.recipients
     }
 
-    /// Whether plain subscriptions are left out because the subject is hidden from them.
+    /// Whether plain subscriptions were omitted because the subject is denied to them.
     #[inline]
     pub fn is_filtered(&self) -> bool {
         self.kind == AnswerKind::Filtered
     }
 
-    /// The ways into other accounts.
+    /// The hops into other accounts.
     #[inline]
     pub fn hops(&self) -> Option<&[Hop]> {
         match &self.recipients {
@@ -249,14 +252,13 @@ impl Answer {
         self.head.as_slice()
     }
 
-    /// The price of a delivery to [`Recipients::One`]. The head may be much longer than the
-    /// message.
+    /// The cost of a delivery to [`Recipients::One`]. The head may be much longer than the message.
     #[inline]
     pub fn price_of_one(&self) -> usize {
         price::DELIVERY + self.head_of_one().len() / price::COPIED
     }
 
-    /// How many plain subscriptions, queue groups and links of this shard it names.
+    /// The number of local plain subscriptions, queue groups and links in the answer.
     pub fn width(&self) -> usize {
         match &self.recipients {
             Recipients::None | Recipients::Shards(_) => 0,
@@ -265,7 +267,7 @@ impl Answer {
         }
     }
 
-    /// The memory that it takes beside its own size.
+    /// Heap memory owned by the answer.
     pub(super) fn heap_bytes(&self) -> usize {
         let head = match &self.head {
             Head::Inline { .. } => 0,
@@ -285,7 +287,7 @@ impl Fanout {
         self.targets.len() + self.groups.len() + self.links.len()
     }
 
-    /// The queue group, if there is one, no other recipient, and no link of this shard.
+    /// The queue group, if it is the only recipient and no local link is involved.
     pub fn only_group(&self) -> Option<&GroupFanout> {
         match &*self.groups {
             [group] if self.targets.is_empty() && self.shards.is_empty() && !self.has_links => {
@@ -295,64 +297,65 @@ impl Fanout {
         }
     }
 
-    /// The link, if there is one and no other recipient.
+    /// The link, if it is the only recipient.
     pub fn only_link(&self) -> Option<Slot> {
         let is_alone = self.width() == 1 && self.shards.is_empty() && self.hops.is_none();
         self.links.first().copied().filter(|_| is_alone)
     }
 
-    /// The price of a message for its publisher: the deliveries on this shard, and what the message
-    /// costs the busiest other shard if that is much.
+    /// The cost charged to a message's publisher: the local deliveries, plus the work on the
+    /// busiest other shard if that is significant.
     #[inline]
     pub fn price(&self, tail_len: usize) -> usize {
         self.price_here(tail_len) + self.price_elsewhere(tail_len)
     }
 
-    /// The price of all deliveries on this shard.
+    /// The cost of all local deliveries.
     #[inline]
     pub fn price_here(&self, tail_len: usize) -> usize {
         self.price_of_heads + self.width() * price_of_tail(tail_len)
     }
 
-    /// What a message costs the busiest other shard. 0 unless that is much.
+    /// The cost of a message on the busiest other shard, or 0 if it is insignificant.
     #[inline]
     pub fn price_elsewhere(&self, tail_len: usize) -> usize {
         self.price_of_load + self.load * price_of_tail(tail_len)
     }
 
-    /// Whether a message costs another shard much.
+    /// Whether a message causes significant work on another shard.
     #[inline]
     pub fn is_expensive_elsewhere(&self) -> bool {
         self.load > 0
     }
 
-    /// Notes how many plain subscriptions the busiest other shard has, and the price of the picks
-    /// that go to other shards.
+    /// Records the number of plain subscriptions on the busiest other shard, and the cost of the
+    /// queue picks that go to other shards.
     pub(super) fn set_load_elsewhere(&mut self, load: usize, subject: &[u8]) {
         self.load = load;
         self.price_of_load = load * (price::DELIVERY + subject.len() / price::COPIED);
         let is_elsewhere = |group: &&GroupFanout| !group.elsewhere.is_empty();
         let picks = self.groups.iter().filter(is_elsewhere).count();
-        // The work of few picks is bounded by the bytes of their messages.
+        // With few picks, the work is already bounded by the size of the messages.
         if picks > FEW as usize {
             self.price_of_load += picks * price::PICK;
         }
     }
 
-    /// The head of a delivery to a target or a member. Empty when all heads together would be too
-    /// large: then [`super::Subscribers::write_head`] writes it.
+    /// The head of a delivery to a target or member. Empty if storing all heads would take too much
+    /// memory, in which case [`super::Subscribers::write_head`] encodes it.
     #[inline]
     pub fn head(&self, target: &Target) -> &[u8] {
         &self.heads[target.head_start as usize..][..target.head_len as usize]
     }
 
-    /// Whether every target and member has its head here.
+    /// Whether a head is stored for every target and member.
     #[inline]
     pub fn has_all_heads(&self) -> bool {
         !self.lacks_heads
     }
 
-    /// The same recipients for another subject, if they are other servers and shards only.
+    /// Copies the recipients for use with another subject, if they are only other servers and
+    /// shards.
     pub(super) fn without_heads(&self) -> Option<Fanout> {
         let has_heads = !self.targets.is_empty() || !self.groups.is_empty() || self.hops.is_some();
         (self.has_links && !has_heads).then(|| Fanout {
@@ -385,7 +388,7 @@ impl Fanout {
 }
 
 impl GroupFanout {
-    /// How many members this shard and its links have. They have the lowest numbers.
+    /// The number of members on this shard and behind its links. They have the lowest indices.
     #[inline]
     pub fn served_here(&self) -> u32 {
         self.here.saturating_add(self.linked)
@@ -421,20 +424,21 @@ impl Target {
         }
     }
 
-    /// Whether deliveries to both targets are equal. `false` for heads that are written twice.
+    /// Whether both targets share one stored head, so that their deliveries are identical. `false`
+    /// for equal heads that are stored twice.
     #[inline]
     pub fn shares_head(&self, other: &Target) -> bool {
         self.head_start == other.head_start
     }
 }
 
-/// The price of copying a tail once, beside that of the delivery.
+/// The cost of copying a tail once, on top of the cost of the delivery.
 #[inline]
 fn price_of_tail(len: usize) -> usize {
     len.min(SHARED_TAIL_BYTES) / price::COPIED
 }
 
-/// A head, which usually fits beside the rest of a cache entry.
+/// A delivery head, usually small enough to be stored inline in a cache entry.
 #[derive(Debug)]
 enum Head {
     Inline {

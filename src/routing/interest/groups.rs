@@ -1,8 +1,9 @@
-//! Queue groups by pattern. Most patterns have none, so groups are not part of a pattern's record.
+//! Queue groups, by pattern. Most patterns have none, so groups are stored apart from the pattern's
+//! record.
 //!
-//! Joining a group, leaving it, and finding it by its name take the same time however many groups
-//! and members there are. One client may have many thousands of either, and the other clients of
-//! the shard wait while its subscriptions end.
+//! Joining, leaving and looking up a group by name take constant time. One client may have many
+//! thousands of groups or members, and the shard's other clients wait while its subscriptions are
+//! removed.
 
 use super::{LinkPlace, PatternId, SubscriptionId};
 use std::hash::BuildHasher;
@@ -12,7 +13,7 @@ use trunkline_base::key_table::KeyTable;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 
-/// Names a queue group of one pattern while it has members.
+/// Identifies one pattern's queue group. Valid while the group has members.
 pub(super) type GroupId = u32;
 
 /// Queue groups by pattern.
@@ -20,24 +21,24 @@ pub(super) type GroupId = u32;
 pub(super) struct Groups {
     all: Slab<Group>,
     of: KeyMap<PatternId, Vec<GroupId>>,
-    /// By pattern and name.
+    /// An index by pattern and group name.
     named: KeyTable,
     hasher: Keyed,
 }
 
-/// The members of a group that have the same pattern.
+/// The members of a queue group that subscribe to the same pattern.
 #[derive(Debug)]
 pub(super) struct Group {
     pub(super) name: Box<[u8]>,
     pub(super) members: Vec<SubscriptionId>,
-    /// How many members each other shard has.
+    /// The member count of each other shard.
     pub(super) elsewhere: Vec<(ShardId, u32)>,
-    /// How many members there are behind each link of this shard.
+    /// The member count behind each link on this shard.
     pub(super) links: Vec<(Slot, u32)>,
-    /// The same for the links of other shards.
+    /// The member count behind each link on other shards.
     pub(super) links_elsewhere: Vec<(LinkPlace, u32)>,
     pub(super) pattern: PatternId,
-    /// Its place in the list of the pattern's groups.
+    /// The group's index in its pattern's list of groups.
     index: usize,
 }
 
@@ -81,8 +82,7 @@ impl Groups {
         self.named.find(self.hash(pattern, name), is_it)
     }
 
-    /// Adds a member, and the group if it is new. Returns the group, and the place of the member in
-    /// it.
+    /// Adds a member, creating the group if needed. Returns the group and the member's index in it.
     pub(super) fn join(
         &mut self,
         pattern: PatternId,
@@ -95,7 +95,7 @@ impl Groups {
         (id, narrow(members.len() - 1))
     }
 
-    /// Removes a member. If another member has moved to its place, returns that one.
+    /// Removes a member. Returns the member that was moved into its index, if any.
     pub(super) fn leave(&mut self, id: GroupId, index: u32) -> Option<SubscriptionId> {
         let members = &mut self.all[id].members;
         members.swap_remove(index as usize);
@@ -103,7 +103,7 @@ impl Groups {
         members.get(index as usize).copied()
     }
 
-    /// Notes how many members another shard has.
+    /// Sets the member count of another shard.
     pub(super) fn set_elsewhere(
         &mut self,
         pattern: PatternId,
@@ -120,17 +120,17 @@ impl Groups {
         self.drop_if_empty(id);
     }
 
-    /// Notes how many members there are behind a link of this shard.
+    /// Sets the member count behind a link on this shard.
     pub(super) fn set_linked(&mut self, id: GroupId, link: Slot, weight: u32) {
         set_weight(&mut self.all[id].links, link, weight);
     }
 
-    /// The same for a link of another shard.
+    /// Sets the member count behind a link on another shard.
     pub(super) fn set_linked_elsewhere(&mut self, id: GroupId, link: LinkPlace, weight: u32) {
         set_weight(&mut self.all[id].links_elsewhere, link, weight);
     }
 
-    /// Drops a group if no shard has a member of it.
+    /// Removes a group if it has no members on any shard or link.
     pub(super) fn drop_if_empty(&mut self, id: GroupId) {
         let group = &self.all[id];
         let is_linked = !group.links.is_empty() || !group.links_elsewhere.is_empty();
@@ -154,7 +154,7 @@ impl Groups {
         }
     }
 
-    /// The group with this name. It is made if it is new.
+    /// Returns the group with this name, creating it if needed.
     pub(super) fn made(&mut self, pattern: PatternId, name: &[u8]) -> GroupId {
         if let Some(id) = self.find(pattern, name) {
             return id;
@@ -174,7 +174,7 @@ impl Groups {
         id
     }
 
-    /// A hash for tables by name.
+    /// Hashes a group name, for tables keyed by name.
     pub(super) fn name_hash(&self, name: &[u8]) -> u64 {
         self.hasher.hash_one(name)
     }
@@ -185,13 +185,13 @@ impl Groups {
 }
 
 impl Group {
-    /// How many members this shard has.
+    /// The number of members on this shard.
     pub(super) fn weight(&self) -> u32 {
         narrow(self.members.len())
     }
 }
 
-/// Replaces the entry of a shard or link in a list that has one for each.
+/// Sets the weight of a shard or link. A weight of 0 removes its entry.
 fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, of: K, weight: u32) {
     weights.retain(|(other, _)| *other != of);
     if weight > 0 {
@@ -199,13 +199,13 @@ fn set_weight<K: Copy + Eq>(weights: &mut Vec<(K, u32)>, of: K, weight: u32) {
     }
 }
 
-/// The members of all these shards or links.
+/// The total member count of these shards or links.
 pub(crate) fn sum<K>(weights: &[(K, u32)]) -> u32 {
     let weights = weights.iter().map(|(_, weight)| *weight);
     weights.fold(0, u32::saturating_add)
 }
 
-/// Adds the members of a shard or link to a list that has one entry for each.
+/// Adds `weights` to `into`, keeping one entry per shard or link.
 pub(super) fn merge<K: Copy + Ord>(
     into: &mut Vec<(K, u32)>,
     weights: impl Iterator<Item = (K, u32)>,
@@ -217,7 +217,7 @@ pub(super) fn merge<K: Copy + Ord>(
     }
 }
 
-/// Makes one entry of those that are for the same shard or link.
+/// Combines entries for the same shard or link by summing their weights.
 pub(super) fn add_up<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
     weights.sort_unstable_by_key(|(key, _)| *key);
     weights.dedup_by(|(key, weight), (first, sum)| {
@@ -226,14 +226,14 @@ pub(super) fn add_up<K: Copy + Ord>(weights: &mut Vec<(K, u32)>) {
     });
 }
 
-/// Gives back memory of a list that has become much shorter.
+/// Shrinks a list that uses little of its capacity.
 fn give_back(list: &mut Vec<u32>) {
     if list.capacity() > 64 && list.len() < list.capacity() / 8 {
         list.shrink_to(list.len() * 2);
     }
 }
 
-/// Members are subscriptions, whose numbers have 32 bits.
+/// Member counts fit in 32 bits, because subscription IDs do.
 fn narrow(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }

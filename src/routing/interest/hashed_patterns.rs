@@ -1,21 +1,23 @@
-//! Plain subscriptions of other shards' clients, known by a hash only. *Needed when an answer is
-//! made, and for each reply.*
+//! Plain client subscriptions on other shards, stored only as hashes. *Consulted when an answer is
+//! built, and for each reply.*
 //!
-//! A shard without a link announces no patterns to other servers. It needs to know where to send a
-//! message, and a hash does for that (docs/decisions/0030). These are the patterns of which there
-//! are millions: literal ones, and inboxes such as `_INBOX.abc.*`.
+//! A shard without a link never announces patterns to other servers. It only needs to know where to
+//! forward a message, and a hash suffices for that (docs/decisions/0030). This covers the kinds of
+//! pattern that occur in millions: literals, and inboxes such as `_INBOX.abc.*`.
 //!
-//! Before its first link, a shard *learns the names*: it takes no further hashes, and the other
-//! shards announce their patterns again. Such an announcement changes nothing on a third shard.
+//! Before it gets its first link, a shard *learns the names*: it stops storing hashes, and the
+//! other shards announce their patterns again. The repeated announcement has no effect on any other
+//! shard.
 //!
-//! Gain: with eight shards, an inbox takes five times the memory without it.
+//! Gain: without it, an inbox takes five times the memory on eight shards.
 //!
 //! Invariants
-//! - What a shard wants of a pattern is either here or in `patterns`, never in both.
-//! - A hash is here for one shard at most. Further shards, and any with many subscriptions of the
-//!   pattern, are in `patterns`, where one entry serves them all.
-//! - An entry ends only with the pattern that has made it, because an announcement tells whether it
-//!   is the first. So equal hashes lose no message. They cause false hits, as in `digest`.
+//! - A shard's interest in a pattern is recorded either here or in `patterns`, never in both.
+//! - A hash is stored for at most one shard. Further shards, and any shard with many subscriptions
+//!   to the pattern, go in `patterns`, where they share one entry.
+//! - An entry is removed only by the pattern that created it, because an announcement says whether
+//!   it is the first. Hash collisions therefore lose no messages. They only cause false positives,
+//!   as in `digest`.
 
 use super::digest::Hashes;
 use super::patterns::{Key, Text};
@@ -30,29 +32,30 @@ use trunkline_base::subject::INBOX_PREFIX;
 #[derive(Debug)]
 pub(super) struct HashedPatterns {
     literals: Hashes,
-    /// By the tokens before the `*`.
+    /// Hashed by the tokens before the `*`.
     inboxes: Hashes,
     hasher: Keyed,
-    /// The shard is learning the names.
+    /// Whether the shard is learning the names.
     pub(super) is_ending: bool,
 }
 
 impl Interest {
-    /// From now on, the patterns that other shards announce are kept by name.
+    /// Starts storing the full text of the patterns that other shards announce.
     pub fn begin_naming(&mut self) {
         if let Some(hashed) = &mut self.hashed {
             hashed.is_ending = true;
         }
     }
 
-    /// All other shards have announced their patterns again since [`Interest::begin_naming`].
+    /// Called once all other shards have announced their patterns again after
+    /// [`Interest::begin_naming`].
     pub fn end_naming(&mut self) {
         let left = self.hashed.take().map_or(0, |hashed| hashed.len());
         debug_assert_eq!(left, 0, "each hash has got its name, or has ended");
     }
 
-    /// Announces the pattern with this number again, if other shards may know it by its hash only.
-    /// Returns the next number, if there is one.
+    /// Announces pattern `id` again, if other shards may know it only by its hash. Returns the next
+    /// ID, if any.
     pub fn announce_again(
         &mut self,
         id: PatternId,
@@ -88,7 +91,8 @@ impl HashedPatterns {
         self.literals.len() + self.inboxes.len()
     }
 
-    /// Notes the first plain subscription of a shard, if this is the place for it.
+    /// Records a shard's first plain subscription to a pattern. Returns `false` if it cannot be
+    /// stored as a hash.
     pub(super) fn add(&mut self, key: Key<'_>, shard: ShardId) -> bool {
         match self.place_of(key) {
             Some((table, hash)) if table.find(hash).is_empty() => {
@@ -99,14 +103,14 @@ impl HashedPatterns {
         }
     }
 
-    /// Forgets what a shard has wanted. The caller has not found that in `patterns`.
+    /// Removes a shard's interest in a pattern, which the caller did not find in `patterns`.
     pub(super) fn remove(&mut self, key: Key<'_>, shard: ShardId) {
         if let Some((table, hash)) = self.place_of(key) {
             table.remove(hash, shard);
         }
     }
 
-    /// The shards that want the messages of a subject. `hash` is that of the subject.
+    /// The shards with interest in a subject. `hash` is the subject's hash.
     #[inline]
     pub(super) fn shards_for(&self, layer: Layer, subject: &[u8], hash: u64) -> ShardSet {
         let shards = self.of_literal(layer, hash);
@@ -120,7 +124,7 @@ impl HashedPatterns {
         )
     }
 
-    /// The shards that want the literal pattern with this hash.
+    /// The shards with interest in the literal pattern that has this hash.
     #[inline]
     pub(super) fn of_literal(&self, layer: Layer, hash: u64) -> ShardSet {
         if self.literals.is_empty() {
@@ -130,7 +134,7 @@ impl HashedPatterns {
         }
     }
 
-    /// The table for a pattern, and its hash there.
+    /// The table that would hold a pattern, and its hash in that table.
     fn place_of(&mut self, key: Key<'_>) -> Option<(&mut Hashes, u64)> {
         if key.layer != Layer::own(key.layer.account()) {
             return None;

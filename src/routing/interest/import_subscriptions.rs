@@ -1,13 +1,15 @@
-//! Subscriptions that a stream import makes in the exporting account. *Off the hot path*: needed
-//! when an answer is made.
+//! The subscriptions that a stream import creates in the exporting account. *Off the hot path*:
+//! used when an answer is built.
 //!
 //! nats-server calls them shadow subscriptions.
 //!
-//! A literal inbox of a user with grants has an import subscription without an import, its *alias*:
-//! the name that its client has given. A push consumer that another user has made delivers there.
+//! A literal inbox of a user with grants has an import subscription without an import, called its
+//! *alias*: the subject as the client wrote it. A push consumer created by another user delivers
+//! there.
 //!
 //! Invariants
-//! - An import subscription ends with its parent, the subscription for which it was made.
+//! - An import subscription is removed together with its parent, the subscription for which it was
+//!   created.
 //! - [`ImportSubscriptions::has_importers`] is true as long as any shard has an import subscription
 //!   in the account.
 
@@ -26,7 +28,7 @@ pub(super) struct ImportSubscriptions {
     made_by: KeyMap<SubscriptionId, Option<(AccountId, Arc<StreamImport>)>>,
     /// Import subscriptions by parent.
     children: KeyMap<SubscriptionId, Vec<SubscriptionId>>,
-    /// How many patterns have import subscriptions, on any shard, by exporting account.
+    /// Per exporting account, the number of patterns with import subscriptions on any shard.
     patterns: HashMap<AccountId, usize, Keyed>,
 }
 
@@ -65,7 +67,8 @@ impl ImportSubscriptions {
         self.children.get(parent).map_or(&[], Vec::as_slice)
     }
 
-    /// Forgets the import subscriptions of a subscription that ends. The caller ends them.
+    /// Detaches and returns the import subscriptions of a subscription that is being removed. The
+    /// caller removes them.
     pub(super) fn take_of(&mut self, parent: SubscriptionId) -> Vec<SubscriptionId> {
         if self.children.is_empty() {
             return Vec::new();
@@ -81,7 +84,7 @@ impl ImportSubscriptions {
         self.made_by.contains(id)
     }
 
-    /// The importing account and the import that has made an import subscription. `None` for other
+    /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub(super) fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         let (importer, import) = self.made_by.get(id)?.as_ref()?;
@@ -92,12 +95,12 @@ impl ImportSubscriptions {
         matches!(self.made_by.get(id), Some(None))
     }
 
-    /// A pattern has its first import subscription.
+    /// Records that a pattern got its first import subscription.
     pub(super) fn pattern_added(&mut self, exporter: AccountId) {
         *self.patterns.entry(exporter).or_default() += 1;
     }
 
-    /// A pattern has no import subscription any more.
+    /// Records that a pattern lost its last import subscription.
     pub(super) fn pattern_removed(&mut self, exporter: AccountId) {
         if let Some(count) = self.patterns.get_mut(&exporter) {
             *count -= 1;

@@ -1,28 +1,28 @@
-//! The members of queue groups behind the links of other shards. *Off the hot path.*
+//! Tracks queue group members behind the links of other shards. *Off the hot path.*
 //!
-//! A link gets one line for a message, which names all groups that were picked behind it. So the
-//! publisher's shard must pick a shard whose link takes the message, and not every link takes every
-//! message. For queue groups, each shard therefore knows the weight of each link.
+//! A message is sent on a link once, with the names of all groups that were picked behind it. The
+//! publisher's shard must therefore pick a shard whose link accepts the message, and not every link
+//! accepts every message. For queue groups, each shard thus knows the weight of every link.
 
 use super::{Interest, InterestUpdate, Layer, LinkLayer, OwnedSubscription};
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::subject::Pattern;
 
-/// Where a link is.
+/// The shard and slot of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct LinkPlace {
     pub shard: ShardId,
     pub slot: Slot,
 }
 
-/// Stands for the queue group in an announcement of a link, so that those of two links are not
-/// merged.
+/// The queue group name used in a link's announcement. Appending the slot keeps the announcements
+/// of two links from being coalesced.
 pub(super) fn group_of_link(queue: &[u8], link: Slot) -> Vec<u8> {
     [queue, &link.0.to_le_bytes()].concat()
 }
 
 impl Interest {
-    /// Notes an announcement with a [`group_of_link`].
+    /// Applies an announcement whose group name is a [`group_of_link`].
     #[inline(never)]
     pub(super) fn peer_link_wants(&mut self, shard: ShardId, wants: &InterestUpdate<'_>) {
         let parts = wants.queue.split_last_chunk();
@@ -32,8 +32,8 @@ impl Interest {
         self.set_linked_elsewhere(group, LinkPlace { shard, slot }, wants.weight);
     }
 
-    /// Announces to the new shard of a link that this group is behind its old `link` no more. That
-    /// shard may have got the link before the last announcements about it.
+    /// Tells a migrated link's new shard that this group is no longer behind the old `link`. That
+    /// shard may have received the link before the last announcements about it.
     pub fn announce_moved_group(
         wish: &OwnedSubscription,
         (link, to): (Slot, ShardId),
@@ -49,7 +49,8 @@ impl Interest {
         ));
     }
 
-    /// Notes what [`Interest::announce_moved_group`] has said, if it is for `this_shard`.
+    /// Applies an update from [`Interest::announce_moved_group`], if it is addressed to
+    /// `this_shard`.
     pub fn note_moved_group(
         &mut self,
         peer: ShardId,
@@ -67,7 +68,8 @@ impl Interest {
         }
     }
 
-    /// Notes how many members of a group, given by layer, pattern and name, are behind a link.
+    /// Sets the member count behind another shard's link, for the group with this layer, pattern
+    /// and name.
     pub fn set_linked_elsewhere(
         &mut self,
         (layer, pattern, queue): (Layer, &[u8], &[u8]),

@@ -1,6 +1,6 @@
-//! Descriptions of subscriptions, for the monitor and the system account. *Control path.*
+//! Subscription listings for monitoring and the system account. *Control path.*
 //!
-//! The caller chooses the subscriptions, and so how long it takes.
+//! The caller selects the subscriptions, and so bounds the work.
 
 use super::{Interest, SubscriptionId};
 use std::ops::Range;
@@ -10,36 +10,36 @@ use trunkline_base::ids::{AccountId, Slot};
 #[derive(Debug)]
 pub struct Listed<'a> {
     pub id: SubscriptionId,
-    /// Of the connection that made it.
+    /// The slot of the subscribing connection.
     pub slot: Slot,
     pub subject: &'a [u8],
-    /// Empty for a plain one.
+    /// Empty for a plain subscription.
     pub queue: &'a [u8],
     pub sid: &'a [u8],
     pub delivered: u64,
-    /// Messages that stream imports have brought. `delivered` does not count them.
+    /// Messages delivered through stream imports. Not included in `delivered`.
     pub imported: u64,
-    /// The delivery with which it ends.
+    /// The number of deliveries after which the subscription ends.
     pub limit: Option<u64>,
 }
 
-/// Counts of subscriptions and look-ups.
+/// Subscription and lookup statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Usage {
     pub inserts: u64,
     pub removes: u64,
-    /// Look-ups for which the answer had to be made.
+    /// Lookups that missed the cache.
     pub misses: u64,
-    /// The most plain subscriptions and queue groups that one remembered answer ever named.
+    /// The largest number of plain subscriptions and queue groups that a cached answer has had.
     pub widest: usize,
-    /// How many all remembered answers name.
+    /// The total number of plain subscriptions and queue groups in all cached answers.
     pub named: usize,
     /// Patterns and queue groups that other servers have announced on the links of this shard.
     pub remote: usize,
 }
 
 impl Interest {
-    /// All subscriptions have numbers below this one.
+    /// An exclusive upper bound on subscription IDs.
     pub fn subscription_bound(&self) -> SubscriptionId {
         self.own.subscriptions.bound()
     }
@@ -54,7 +54,7 @@ impl Interest {
         all.filter(|(id, _)| !self.own.imported.contains(*id))
     }
 
-    /// Bytes of the subject, the queue group and the identifier of a subscription.
+    /// The combined length of a subscription's subject, queue group and SID.
     pub fn text_bytes(&self, id: SubscriptionId) -> usize {
         let sid = &self.own.subscriptions[id].sid;
         self.pattern_of_subscription(id).1.len()
@@ -62,13 +62,13 @@ impl Interest {
             + sid.as_slice().len()
     }
 
-    /// How many subscriptions the clients of an account have.
+    /// The number of subscriptions held by an account's clients.
     pub fn subscriptions_of(&self, account: AccountId) -> usize {
         self.by_account.get(account).copied().unwrap_or_default()
     }
 
-    /// How many patterns and queue groups of an account other servers have announced on the links
-    /// of this shard.
+    /// The number of an account's patterns and queue groups that other servers have announced on
+    /// this shard's links.
     pub fn remote_subscriptions_of(&self, account: AccountId) -> usize {
         let count = self.remote.by_account.get(account);
         count.copied().unwrap_or_default()
@@ -92,8 +92,7 @@ impl Interest {
         }
     }
 
-    /// Describes subscriptions, in the order of their numbers. Leaves out numbers without a
-    /// subscription.
+    /// Describes the subscriptions in order of ID. Skips IDs that are not in use.
     pub fn list(&self, mut ids: Vec<SubscriptionId>) -> Vec<Listed<'_>> {
         ids.retain(|id| self.own.subscriptions.get(*id).is_some());
         ids.sort_unstable();
@@ -113,7 +112,8 @@ impl Interest {
         listed.collect()
     }
 
-    /// How many messages stream imports have brought since the imports were last configured.
+    /// The number of messages delivered through stream imports since the imports were last
+    /// configured.
     fn imported(&self, id: SubscriptionId) -> u64 {
         let imported = self.own.imported.of(id).iter();
         imported

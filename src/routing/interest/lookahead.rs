@@ -1,31 +1,31 @@
-//! Looks up the answers for the next messages while a message is being delivered. *Hot path.*
+//! Prefetches the answers for upcoming messages. *Hot path.*
 //!
-//! With a hundred thousand subjects, a look-up has several cache misses, one after the other, and
-//! the next look-up begins only after a delivery. When some messages are looked up together, step
-//! by step, their misses overlap.
+//! With a hundred thousand subjects, a lookup incurs several dependent cache misses, and the next
+//! lookup starts only after the delivery. Looking up several messages together, one step at a time,
+//! lets their misses overlap.
 //!
-//! The results are hints. A wrong one costs a comparison.
+//! The results are only hints. A wrong one costs a comparison.
 //!
-//! Gain: `subjects-100k-each` takes 85 % more processor time without it.
+//! Gain: without it, `subjects-100k-each` takes 85 % more CPU time.
 
 use super::cache::Tag;
 use super::{Interest, Memo, Recipients, Scope};
 
-/// Where the answers for the next few messages are.
+/// The cache positions of the answers for the next few messages.
 #[derive(Debug, Default)]
 pub struct Lookahead {
     memos: [Memo; AHEAD],
     next: usize,
     count: usize,
-    /// Where the answer for the last message was.
+    /// The cache position of the previous message's answer.
     last: Memo,
 }
 
-/// So many messages are looked up together. More would not help, because a core waits for some ten
-/// cache lines at a time.
+/// The number of messages looked up together. More would not help, because a core can only have
+/// about ten cache misses outstanding.
 const AHEAD: usize = 16;
 
-/// With so many remembered answers it pays off. They take 256 KiB.
+/// Minimum number of cached answers at which lookahead pays off. That many take 256 KiB.
 const WORTH_IT_FROM: usize = 4096;
 
 impl Lookahead {
@@ -38,9 +38,9 @@ impl Lookahead {
         }
     }
 
-    /// Looks ahead if that is likely to pay off: there are many answers, and the last two messages
-    /// had different ones. `memo` is where the last one was found. `subjects` are those of the next
-    /// messages.
+    /// Looks ahead if that is likely to pay off: the cache is large, and the last two messages had
+    /// different answers. `memo` is the last answer's position. `subjects` yields the subjects of
+    /// the upcoming messages.
     #[inline]
     pub fn look_ahead<'s, I: Iterator<Item = (Scope, &'s [u8])>>(
         &mut self,
@@ -70,7 +70,8 @@ impl Lookahead {
             *tag = interest.cache.tag(scope, subject);
             self.count += 1;
         }
-        // One short loop for each step, so that a core works on several messages at the same time.
+        // One short loop per step, so that the CPU overlaps the memory accesses of several
+        // messages.
         for (memo, tag) in self.memos.iter_mut().zip(&tags[..self.count]) {
             *memo = interest.cache.place(*tag).unwrap_or_default();
         }

@@ -1,8 +1,7 @@
-//! From a subject to its recipients. *Hot path: [`Interest::answer`] when the answer is
-//! remembered.*
+//! Resolves a subject to its recipients. *Hot path: [`Interest::answer`] on a cache hit.*
 //!
-//! Invariant: an answer is made from patterns, and names the subscriptions and import subscriptions
-//! of its account that are in the audience, and nothing else.
+//! Invariant: an answer is built from patterns, and contains exactly those subscriptions and import
+//! subscriptions of its account that are in the audience.
 
 use super::cache::Found;
 use super::delivery_counts::DeliveryCounts;
@@ -22,36 +21,35 @@ use trunkline_base::limits::{SCRATCH_KEPT, SHARDS_MAX};
 use trunkline_base::subject::Subject;
 use trunkline_configuration::config::mqtt::{PRIVATE_PREFIX, is_copy};
 
-/// An answer, with what delivering needs beside it.
+/// An answer, together with the state needed to deliver to its recipients.
 #[derive(Debug)]
 pub struct Known<'a> {
     pub answer: &'a Answer,
-    /// To count the deliveries.
     pub delivery_counts: &'a mut DeliveryCounts,
     pub subscribers: &'a Subscribers,
-    /// To pay for the deliveries.
+    /// The budget to which deliveries are charged.
     pub budget: &'a mut Budget,
 }
 
-/// Lists that are filled anew for each answer. They are kept because they have memory.
+/// Buffers that are reused for each answer, to avoid allocation.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
     pub(super) patterns: Vec<PatternId>,
     pub(super) plain: Vec<SubscriptionId>,
-    /// The plain subscriptions from which the subject is hidden.
+    /// The plain subscriptions to which the subject is denied.
     left_out: Vec<SubscriptionId>,
     pub(super) links: Vec<Slot>,
     pub(super) walk: Walk,
     pub(super) head: Vec<u8>,
-    /// For a subject that stands for others ([`super::one_off_subjects`]), and where its answer was
-    /// found last.
+    /// A buffer for a subject that stands in for others ([`super::one_off_subjects`]).
+    /// `general_memo` is the last position of its answer.
     pub(super) general: Vec<u8>,
     pub(super) general_memo: Memo,
-    /// Counts the replies that had no answer in the cache.
+    /// Counts replies that missed the cache, for sampling.
     pub(super) replies: u8,
 }
 
-/// Where an answer is that has just been made.
+/// Where a newly built answer is stored.
 enum Made {
     Remembered(Memo),
     /// In [`Interest::once`].
@@ -59,8 +57,9 @@ enum Made {
 }
 
 impl Interest {
-    /// The recipients of messages of `subject`. `None` for a subject with an empty token, which has
-    /// no recipients. `memo` is where the caller found its last answer.
+    /// Looks up the recipients of `subject`. Returns `None` for a subject with an empty token,
+    /// which has no recipients. `memo` is the position of the caller's previous answer, and is
+    /// updated.
     #[inline(always)]
     pub fn answer(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Known<'_>> {
         match self.cache.look_up(scope, subject, *memo, &self.epochs) {
@@ -78,8 +77,8 @@ impl Interest {
         })
     }
 
-    /// The connection that the answer at `memo` names, if it names nothing else. The answer may be
-    /// outdated, or by now that of another subject.
+    /// The connection in the answer at `memo`, if it is the only recipient. The answer may be
+    /// stale, or belong to another subject by now.
     pub fn only_recipient(&self, memo: Memo) -> Option<Slot> {
         match self.cache.get(memo)?.recipients() {
             Recipients::One { slot, .. } => Some(*slot),
@@ -87,8 +86,8 @@ impl Interest {
         }
     }
 
-    /// The subscriptions that an answer leaves out ([`Answer::is_filtered`]), with what delivering
-    /// needs.
+    /// The subscriptions omitted from a filtered answer ([`Answer::is_filtered`]), with the state
+    /// needed to deliver to them.
     #[cold]
     pub fn left_out(
         &mut self,
@@ -137,8 +136,8 @@ impl Interest {
         Some(Made::Once)
     }
 
-    /// Makes an answer that the cache remembers. Returns the answer itself if the cache has no room
-    /// for it, and `None` if the subject is not worth an entry.
+    /// Builds an answer and caches it. Returns the answer as the error if it does not fit, and
+    /// `None` if the cache does not admit the subject.
     pub(super) fn make_remembered(
         &mut self,
         scope: Scope,
@@ -157,8 +156,8 @@ impl Interest {
         Some(self.cache.remember(scope, answer, hash, &self.epochs))
     }
 
-    /// Makes the answer for a subject from the patterns that it matches. `hash` is that of the
-    /// subject.
+    /// Builds the answer for a subject from the patterns that match it. `hash` is the subject's
+    /// hash.
     pub(super) fn resolve(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> Answer {
         debug_assert!(!self.is_incomplete, "a shard that stands by routes nothing");
         let Interest {
@@ -315,7 +314,7 @@ impl Scratch {
         self.patterns.capacity().max(self.plain.capacity()) > SCRATCH_KEPT
     }
 
-    /// Gives back memory that a large answer has needed.
+    /// Frees buffers that grew for a large answer.
     pub(super) fn give_back(&mut self) {
         if self.is_large() {
             let visited = self.walk.visited;
@@ -331,8 +330,8 @@ fn parts_of(group: &GroupFanout) -> u64 {
     (group.members.len() + group.elsewhere.len() + links + links_elsewhere + 1) as u64
 }
 
-/// Roughly how many plain subscriptions the busiest other shard has of these patterns. 0 when they
-/// are few.
+/// The approximate number of plain subscriptions to these patterns on the busiest other shard, or 0
+/// if it is small.
 fn load_elsewhere(
     patterns: &Patterns,
     subscription_counts: &SubscriptionCounts,
@@ -355,8 +354,8 @@ fn load_elsewhere(
     if most > few { most } else { 0 }
 }
 
-/// The ways into other accounts for messages of a subject. `responses` is what the subjects of
-/// responses begin with that this shard waits for.
+/// The hops into other accounts for a subject. `responses` is the subject prefix of the responses
+/// that this shard expects.
 pub(super) fn hops(
     accounts: &Accounts,
     responses: &[u8],

@@ -1,34 +1,36 @@
-//! The subscriptions that one shard knows, and which of them get a message. *Hot path:
-//! [`Interest::answer`]. The rest runs when a subscription begins or ends.*
+//! One shard's subscription index, which finds the recipients of a message. *Hot path:
+//! [`Interest::answer`]. The rest runs when a subscription is added or removed.*
 //!
-//! It knows each subscription of this shard's own connections. Of every other shard, it knows the
-//! patterns that have subscriptions there, and the number of members of each queue group. To a
-//! shard, another shard is what a routed server is to a NATS cluster.
+//! The index holds every subscription of this shard's own connections. For each other shard, it
+//! holds the subscribed patterns and the member count of each queue group. Shards relate to each
+//! other like the routed servers of a NATS cluster.
 //!
-//! | file | what |
+//! The result of a lookup is called an *answer*: the recipients of one subject.
+//!
+//! | file | contents |
 //! |---|---|
 //! | `space` | accounts, kinds of recipients, audiences |
-//! | `changes`, `reload` | subscriptions that begin and end, and new accounts |
-//! | `patterns`, `trie`, `prefixed` | all patterns, and those that match a subject |
+//! | `changes`, `reload` | adding and removing subscriptions, and applying new accounts |
+//! | `patterns`, `trie`, `prefixed` | storing patterns, and matching them against a subject |
 //! | `hashed_patterns` | the most numerous patterns of other shards, as hashes |
-//! | `subscribers`, `groups` | subscriptions, and their queue groups |
-//! | `import_subscriptions` | the subscriptions that stream imports make |
+//! | `subscribers`, `groups` | subscriptions and their queue groups |
+//! | `import_subscriptions` | the subscriptions that stream imports create |
 //! | `remote`, `digest` | the interest of other servers |
-//! | `server_interest` | the interest that other servers are told of |
-//! | `stream_leaders` | which patterns of other servers are those of streams |
-//! | `linked_groups` | the members of queue groups behind the links of other shards |
-//! | `reply_routes` | replies that go to a link which has not asked for them |
-//! | `delivery_counts`, `subscription_counts` | counts of deliveries and of equal subscriptions |
-//! | `matching`, `fanout` | from a subject to its recipients |
-//! | `cache`, `epochs`, `admission_filter`, `lookahead` | answers that are used again |
+//! | `server_interest` | the interest that is announced to other servers |
+//! | `stream_leaders` | which patterns of other servers belong to streams |
+//! | `linked_groups` | queue group members behind the links of other shards |
+//! | `reply_routes` | replies sent to a link that has not announced interest |
+//! | `delivery_counts`, `subscription_counts` | counts of deliveries and equal subscriptions |
+//! | `matching`, `fanout` | resolving a subject to its recipients |
+//! | `cache`, `epochs`, `admission_filter`, `lookahead` | caching answers |
 //! | `one_off_subjects`, `stems` | one answer for many reply subjects |
-//! | `queries` | questions about recipients, without a message |
+//! | `queries` | recipient queries without a message |
 //! | `branches` | subjects that have the same recipients |
-//! | `delivery_permissions` | the stored messages that clients with grants may get |
-//! | `listing` | descriptions for the monitor |
-//! | `watches` | accounts whose changes are noted |
+//! | `delivery_permissions` | the stored messages that clients with grants may receive |
+//! | `listing` | listings for monitoring |
+//! | `watches` | tracking interest changes in watched accounts |
 //!
-//! Invariant: it knows no sockets, sessions or messages.
+//! Invariant: this module knows nothing of sockets, sessions or messages.
 
 mod admission_filter;
 mod branches;
@@ -101,7 +103,7 @@ pub use stream_leaders::{RemoteStream, led_subject};
 pub use subscribers::{Subscribers, Subscription};
 pub use watches::Watches;
 
-/// The number of a subscription of this shard. Another one may get it later.
+/// Identifies a subscription on this shard. IDs are reused.
 pub type SubscriptionId = u32;
 type PatternId = u32;
 
@@ -110,11 +112,11 @@ const NONE: u32 = u32::MAX;
 /// The queue group of the server's own subscriptions. Clients cannot join it.
 pub const SYSTEM_QUEUE: &[u8] = b"_sys_";
 
-/// The subscriptions of one shard, and what it knows of those on other shards.
+/// One shard's subscriptions, and its view of those on other shards.
 #[derive(Debug)]
 pub struct Interest {
     patterns: Patterns,
-    /// Until the shard prepares for its first link.
+    /// `Some` until the shard prepares for its first link.
     hashed: Option<HashedPatterns>,
     hashed_depths: HashedDepths,
     own: Subscribers,
@@ -124,26 +126,27 @@ pub struct Interest {
     delivery_counts: DeliveryCounts,
     epochs: Epochs,
     cache: Cache,
-    /// The last answer that was not remembered.
+    /// The most recent uncached answer.
     once: Answer,
     usage: Usage,
-    /// Pays for look-ups. It is here so that a remembered answer need not touch it.
+    /// The budget to which lookups are charged. It lives here so that a cache hit need not touch
+    /// it.
     pub budget: Budget,
-    /// How many subscriptions the clients of each account have.
+    /// The number of client subscriptions in each account.
     by_account: KeyMap<AccountId, usize>,
-    /// What the subjects of responses for this shard begin with. Empty until one is expected.
+    /// The subject prefix of responses for this shard. Empty until one is expected.
     responses: Box<[u8]>,
-    /// The accounts in which the other shards know that.
+    /// The accounts in which the `responses` prefix has been announced to other shards.
     responding: Vec<AccountId>,
     scratch: Scratch,
     hasher: Keyed,
     pub watches: Watches,
-    /// The shard stands by, and lacks patterns of the other shards (`router::standby`).
+    /// Whether the shard is on standby, and so lacks patterns of other shards (`router::standby`).
     pub(crate) is_incomplete: bool,
 }
 
 impl Interest {
-    /// `seed` is a secret. With it, clients cannot choose subjects that share a place in a table.
+    /// `seed` must be secret, so that clients cannot choose subjects that collide in hash tables.
     pub fn new(accounts: Arc<Accounts>, seed: u64) -> Interest {
         let hasher = Keyed::with_seed(seed);
         Interest {
@@ -170,26 +173,27 @@ impl Interest {
         }
     }
 
-    /// Lets a new shard know most patterns of other shards by a hash only. It has no ledger then,
-    /// and gets no link before [`Interest::end_naming`].
+    /// Makes a new shard store most patterns of other shards only as hashes. It then has no ledger,
+    /// and must not get a link before [`Interest::end_naming`].
     pub fn do_without_names(&mut self) {
         self.hashed = Some(HashedPatterns::new(self.hasher.clone()));
     }
 
-    /// Whether another shard wants the literal pattern with this hash, and it has no name here.
+    /// Whether another shard has interest in the literal pattern with this hash, stored only as a
+    /// hash.
     #[inline]
     fn has_hashed(&self, account: AccountId, hash: u64) -> bool {
         let has_it = |all: &HashedPatterns| !all.of_literal(Layer::own(account), hash).is_empty();
         self.hashed.as_ref().is_some_and(has_it)
     }
 
-    /// Sets the memory for cached answers.
+    /// Sets the memory limit of the answer cache.
     pub fn limit_cache(&mut self, bytes: usize) {
         self.cache.bytes_max = bytes;
     }
 
-    /// Gives back some memory that is not needed any more. The shard calls it every
-    /// [`GIVE_BACK_EVERY`] while [`Interest::has_to_give_back`].
+    /// Frees some unused memory. The shard calls this every [`GIVE_BACK_EVERY`] while
+    /// [`Interest::has_to_give_back`] is true.
     ///
     /// [`GIVE_BACK_EVERY`]: trunkline_base::limits::GIVE_BACK_EVERY
     pub fn give_back(&mut self) {
@@ -201,7 +205,7 @@ impl Interest {
         self.own.give_back();
     }
 
-    /// Whether it holds answers, or memory, that may not be needed later.
+    /// Whether there are cached answers or buffers that may later be freed.
     pub fn has_to_give_back(&self) -> bool {
         let has_old_tallies = self.own.subscriptions.is_empty() && self.delivery_counts.len() > 0;
         let has_answers = self.cache.len() > 0 || self.once.heap_bytes() > 0;
@@ -212,16 +216,16 @@ impl Interest {
         &self.own.accounts
     }
 
-    /// From now on, messages whose subjects begin with `prefix` are responses for this shard
-    /// ([`Hop::Response`]). This holds in every account, and is announced in `account`. `services`
-    /// knows the request of each response.
+    /// Treats subjects that start with `prefix` as responses for this shard ([`Hop::Response`]).
+    /// This applies in every account, and is announced in `account`. `services` maps each response
+    /// to its request.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.responding.push(account);
         self.responses = prefix.into();
     }
 
-    /// From now on, new answers leave a connection out for these subjects. If the connection has
-    /// subscriptions, the caller also calls [`Interest::outdate_all`].
+    /// Omits a connection from new answers for these subjects. If the connection has subscriptions,
+    /// the caller must also call [`Interest::outdate_all`].
     pub fn hide(&mut self, slot: Slot, hidden: Option<Arc<PatternSet>>) {
         match hidden {
             Some(subjects) => self.own.hidden.insert(
@@ -235,16 +239,16 @@ impl Interest {
         };
     }
 
-    /// Until the next [`Interest::hide`], what is hidden from a connection also counts for the
-    /// subjects that deliveries of JetStream show.
+    /// Also applies a connection's denied subjects to the subjects shown in JetStream deliveries,
+    /// until the next [`Interest::hide`].
     pub fn hide_shown(&mut self, slot: Slot) {
         if let Some(hidden) = self.own.hidden.get_mut(&slot) {
             hidden.applies_to_shown = true;
         }
     }
 
-    /// From now on, a connection gets only the stored messages that the grants in these permissions
-    /// cover. `None` for a connection without grants.
+    /// Restricts a connection to the stored messages that the grants in `permissions` cover. Pass
+    /// `None` for a connection without grants.
     pub fn set_delivery_permissions(
         &mut self,
         slot: Slot,
@@ -264,7 +268,7 @@ impl Interest {
         self.budget.charge(self.own.meter.take());
     }
 
-    /// The keyed hash of the shard, for tables of its sessions whose keys clients choose.
+    /// The shard's keyed hash, for session tables with client-chosen keys.
     #[inline]
     pub fn hash(&self, bytes: &[u8]) -> u64 {
         self.hasher.hash_bytes(bytes)
@@ -281,7 +285,7 @@ impl Interest {
         (wanted.layer().account(), wanted.text())
     }
 
-    /// Whether another server wants any messages.
+    /// Whether any other server has announced interest.
     pub fn has_remote_interest(&self) -> bool {
         self.remote.has_patterns()
     }
@@ -291,13 +295,14 @@ impl Interest {
         self.own.imported.has_importers(exporter)
     }
 
-    /// The importing account and the import that has made an import subscription. `None` for other
+    /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         self.own.import_of(id)
     }
 
-    /// Whether a delivery must not show this subject to a subscription. Pays for the search.
+    /// Whether a delivery that shows this subject must be withheld from a subscription. Charges the
+    /// search to the budget.
     #[inline]
     pub fn withholds(&mut self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
         self.own.is_beyond_grants(id, shown, reply)
@@ -308,20 +313,20 @@ impl Interest {
             }
     }
 
-    /// Counts deliveries to a subscription that has no last one.
+    /// Counts deliveries to a subscription without a delivery limit.
     #[inline]
     pub fn count_deliveries(&mut self, id: SubscriptionId, count: usize) {
         self.delivery_counts.count_many(id, count);
     }
 
-    /// How many messages a subscription has got. Those that stream imports bring are not counted,
-    /// as in nats-server, where each import subscription has its own count.
+    /// The number of messages delivered to a subscription, excluding those through stream imports.
+    /// That matches nats-server, where each import subscription has its own count.
     pub fn delivered(&self, id: SubscriptionId) -> u64 {
         self.delivery_counts.delivered(id)
     }
 
-    /// Counts messages that a subscription of a connection got on another shard. Does nothing if
-    /// the subscription has ended.
+    /// Adds deliveries that a connection's subscription received on another shard. Does nothing if
+    /// the subscription was removed.
     pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
         let subscription = self.own.subscriptions.get(id);
         if subscription.is_some_and(|subscription| subscription.slot == slot) {
@@ -329,7 +334,7 @@ impl Interest {
         }
     }
 
-    /// Whether a subscription has had its last delivery. `false` for one that has ended.
+    /// Whether a subscription has reached its delivery limit. `false` if it was removed.
     pub fn is_spent(&self, id: SubscriptionId) -> bool {
         self.delivery_counts.is_spent(id)
     }
@@ -339,12 +344,12 @@ impl Interest {
         self.delivery_counts.is_user_inbox(id)
     }
 
-    /// Whether a subscription ends by itself after some deliveries.
+    /// Whether a subscription has a delivery limit.
     pub fn is_limited(&self, id: SubscriptionId) -> bool {
         self.delivery_counts.is_limited(id)
     }
 
-    /// How many more messages a subscription with a limit gets.
+    /// The remaining deliveries of a subscription with a limit.
     pub fn deliveries_left(&self, id: SubscriptionId) -> Option<u64> {
         Some(
             self.delivery_counts
@@ -353,30 +358,30 @@ impl Interest {
         )
     }
 
-    /// Lets a subscription end with its `max`-th delivery. It has had fewer.
+    /// Makes a subscription end after `max` deliveries. It must have had fewer so far.
     pub fn limit_deliveries(&mut self, id: SubscriptionId, max: u64) {
         self.delivery_counts.limit(id, max);
     }
 
-    /// The work of look-ups since the last call: nodes visited and recipients found. One takes some
-    /// tens of nanoseconds.
+    /// Returns the lookup work since the last call: nodes visited plus recipients found. One unit
+    /// takes some tens of nanoseconds.
     pub fn take_work(&mut self) -> u64 {
         std::mem::take(&mut self.scratch.walk.visited)
     }
 
-    /// How many subscriptions this shard has, without import subscriptions.
+    /// The number of subscriptions on this shard, excluding import subscriptions.
     pub fn subscription_count(&self) -> usize {
         self.own.subscriptions.len() - self.own.imported.len()
     }
 
-    /// How many patterns have subscriptions, here or on other shards.
+    /// The number of patterns with subscriptions on any shard.
     #[inline]
     pub fn pattern_count(&self) -> usize {
         let hashed = self.hashed.as_ref().map_or(0, HashedPatterns::len);
         self.patterns.len() + hashed + self.remote.digest.len()
     }
 
-    /// How many answers are remembered.
+    /// The number of cached answers.
     pub fn cached_count(&self) -> usize {
         self.cache.len()
     }

@@ -32,12 +32,12 @@ const ACK: &[u8] = b"$JS.ACK.";
 /// The name of a bucket or of its stream follows these, and then a key.
 const BEFORE_KEYS: [&[u8]; 2] = [b"$KV.", b"$JS.API.DIRECT.GET."];
 
-/// Of so many replies, the cache considers one. An inbox that gets many messages is soon in it.
+/// Only one in this many replies is offered to the cache. A busy inbox is still cached soon.
 const REPLIES_A_SAMPLE: u8 = 31;
 
 impl Interest {
-    /// Whether a subject without an entry is so unlikely to come again that the cache is not asked
-    /// to take it: its sketch would cost each such subject a miss of the processor's cache.
+    /// Whether an uncached subject is so unlikely to recur that it is not offered to the cache. The
+    /// admission filter would cost each such subject a CPU cache miss.
     #[inline]
     pub(super) fn is_used_once(&mut self, subject: &[u8]) -> bool {
         if subject.starts_with(INBOX_PREFIX) && self.cache.is_selective() {
@@ -47,8 +47,8 @@ impl Interest {
         subject.starts_with(ACK)
     }
 
-    /// Makes [`Interest::once`] the answer for a subject, if another subject's answer gives it.
-    /// Returns whether it does. `hash` is that of the subject.
+    /// Tries to derive [`Interest::once`] for a subject from a shared answer. Returns whether it
+    /// succeeded. `hash` is the subject's hash.
     pub(super) fn answer_once(&mut self, scope: Scope, subject: Subject<'_>, hash: u64) -> bool {
         let bytes = subject.as_bytes();
         let Some(recipients) = self.general_recipients(scope, bytes, hash) else {
@@ -58,11 +58,11 @@ impl Interest {
         true
     }
 
-    /// [`Interest::answer_once`] for a put or a get of a key, if the cache has many entries and the
-    /// bucket's answer is as cheap to use as one of them.
+    /// Like [`Interest::answer_once`], for a put or get of a key. Applies only if the cache is
+    /// large and the bucket's shared answer is as cheap to use as an entry.
     #[inline]
     pub(super) fn answer_for_key(&mut self, scope: Scope, subject: &[u8], hash: u64) -> bool {
-        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        // Some link patterns are not in the trie, so the walk cannot tell how deep they reach.
         if !subject.starts_with(b"$") || !self.cache.is_selective() || self.remote.has_patterns() {
             return false;
         }
@@ -127,7 +127,7 @@ impl Interest {
         if self.may_be_named(scope, subject, hash) {
             return None;
         }
-        // Some patterns of links are not in the trie, and no walk has seen how far they reach.
+        // Some link patterns are not in the trie, so the walk cannot tell how deep they reach.
         let is_ack = subject.starts_with(ACK) && !self.remote.has_patterns();
         let dot = if is_ack {
             ACK.len() + subject[ACK.len()..].iter().position(|byte| *byte == b'.')?
@@ -162,8 +162,8 @@ impl Interest {
             || self.routed_replies.of(scope, subject).is_some()
     }
 
-    /// Where the answer is for `stem` with a `*` behind it. `None` when it is not remembered.
-    /// Unless it `may_be_new`, the cache is not asked to take it.
+    /// The cache position of the answer for `stem` followed by `*`, or `None` if it is not cached.
+    /// It is offered to the cache only if `may_be_new` is set.
     #[inline]
     pub(super) fn general_answer(
         &mut self,

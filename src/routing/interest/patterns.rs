@@ -1,7 +1,7 @@
-//! The patterns that have subscriptions, here or on other shards. *Off the hot path*: needed when a
-//! subscription begins or ends, and when an answer is made.
+//! The patterns that have subscriptions on any shard. *Off the hot path*: used when a subscription
+//! is added or removed, and when an answer is built.
 //!
-//! Invariant: a pattern is here exactly as long as it has a subscription.
+//! Invariant: a pattern is stored exactly as long as it has a subscription.
 
 use super::branches::Depth;
 use super::prefixed::{Depths, Prefixed};
@@ -23,7 +23,7 @@ pub(super) struct Patterns {
     all: Slab<PatternEntry>,
     literals: KeyTable,
     wildcards: Trie,
-    /// The wildcard patterns of links that need no trie. This takes a third of the memory.
+    /// Wildcard patterns of links that can be found by hash, at a third of the trie's memory.
     prefixed: KeyTable,
     depths: Depths,
     hasher: Keyed,
@@ -35,14 +35,14 @@ pub(super) struct PatternEntry {
     text: SmallBytes<22>,
     /// The other shards that have plain subscriptions.
     pub(super) shards: ShardSet,
-    /// The first plain subscription of this shard. Its `ListPosition` leads to the next.
-    /// In the layer of links, the first entry of `remote`.
+    /// The head of the list of local plain subscriptions, linked through `ListPosition`. In a link
+    /// layer, the head of a list in `remote`.
     pub(super) plain: SubscriptionId,
-    /// The number of the layer, and [`WILDCARD`].
+    /// The layer number, combined with the [`WILDCARD`] flag.
     layer: u32,
 }
 
-// There may be millions, and as many on every shard.
+// There may be millions of entries on every shard.
 const _: () = assert!(size_of::<PatternEntry>() <= 40);
 
 /// Marks a pattern that is not literal.
@@ -112,7 +112,7 @@ impl Patterns {
         self.all.len()
     }
 
-    /// All patterns have numbers below this one.
+    /// An exclusive upper bound on pattern IDs.
     pub(super) fn bound(&self) -> PatternId {
         self.all.bound()
     }
@@ -162,7 +162,7 @@ impl Patterns {
         self.prefixed.find(pattern.hash(layer, &self.hasher), is_it)
     }
 
-    /// The literal pattern that a subject matches. `hash` is that of the subject.
+    /// Finds the literal pattern that equals a subject. `hash` is the subject's hash.
     pub(super) fn find_literal(&self, layer: Layer, bytes: &[u8], hash: u64) -> Option<PatternId> {
         let is_it = |id: u32| {
             let wanted = &self.all[id];
@@ -171,7 +171,7 @@ impl Patterns {
         self.literals.find(hash ^ layer.salt(), is_it)
     }
 
-    /// Adds a pattern that is not here.
+    /// Adds a pattern, which must not exist yet.
     pub(super) fn add(&mut self, key: Key<'_>) -> PatternId {
         let mark = match key.text {
             Text::Literal { .. } => 0,
@@ -241,7 +241,7 @@ impl Patterns {
         }
     }
 
-    /// How many nodes of the trie a look-up visits at most, now and with one more wildcard pattern.
+    /// The worst-case number of trie nodes that a lookup visits, before and after adding `pattern`.
     pub(super) fn visits_with(&mut self, layer: Layer, pattern: Pattern<'_>) -> (usize, usize) {
         let before = self.wildcards.visits_max(layer);
         if as_prefixed(layer, pattern).is_some() {
@@ -253,7 +253,7 @@ impl Patterns {
         (before, after)
     }
 
-    /// How many nodes of the trie a look-up visits at most.
+    /// The worst-case number of trie nodes that a lookup visits.
     pub(super) fn visits_max(&self, layer: Layer) -> usize {
         self.wildcards.visits_max(layer)
     }
@@ -265,8 +265,8 @@ impl Patterns {
     }
 }
 
-/// A wildcard pattern, if it is kept by hash. Patterns of clients are not: their look-ups are
-/// frequent, and one walk of the trie is cheaper than several hashes.
+/// Returns the pattern if it is stored by hash. Client patterns never are: they are looked up
+/// often, and one trie walk is cheaper than several hashes.
 #[inline]
 fn as_prefixed(layer: Layer, pattern: Pattern<'_>) -> Option<Prefixed<'_>> {
     layer.is_links().then(|| Prefixed::new(pattern))?

@@ -1,17 +1,18 @@
-//! Patterns that are found by hash although they have a wildcard. *Off the hot path.*
+//! Wildcard patterns that can be found by hash. *Off the hot path.*
 //!
 //! Other servers announce millions of patterns such as `_INBOX.abc.*`. A subject can match only a
-//! few patterns of this kind, so a look-up tries these, and no trie is needed.
+//! few patterns of this shape, so a lookup tries each candidate and needs no trie.
 
 use super::space::Layer;
 use std::hash::BuildHasher;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::Pattern;
 
-/// Literal tokens before a `>`. A look-up tries each length that some pattern has.
+/// Maximum number of literal tokens before a `>`. A lookup tries every prefix length that is in
+/// use.
 const DEPTH_MAX: usize = 8;
 
-/// How many patterns of a table end with a `>`, by the number of their other tokens, from 1.
+/// Counts a table's patterns that end in `>`. Index 0 is for those with one literal token.
 #[derive(Debug, Default)]
 pub(super) struct Depths([usize; DEPTH_MAX]);
 
@@ -64,7 +65,7 @@ impl<'a> Prefixed<'a> {
         text.strip_prefix(self.prefix) == Some(end)
     }
 
-    /// The dots of the prefix before a `>`. 0 for other ends.
+    /// The number of dots in the prefix of a `>` pattern. 0 for other patterns.
     fn dots(self) -> usize {
         match self.end {
             End::Rest => memchr::memchr_iter(b'.', self.prefix).count(),
@@ -82,7 +83,7 @@ impl Depths {
         self.0[pattern.dots()] -= usize::from(pattern.end == End::Rest);
     }
 
-    /// The patterns with a wildcard that match a subject, and that the table may have.
+    /// The candidate wildcard patterns that match a subject and may be in the table.
     pub(super) fn wildcards_for<'s>(
         &self,
         subject: &'s [u8],

@@ -1,16 +1,16 @@
-//! Questions about the recipients of a subject, without a message to deliver.
+//! Queries about a subject's recipients that do not deliver a message.
 
 use super::{Hop, Interest, Memo, Recipients, Scope, SubscriptionId};
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
 impl Interest {
-    /// Whether messages of a subject have a recipient.
+    /// Whether a subject has any recipient.
     pub fn is_heard(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> bool {
         let answer = self.answer(scope, subject, memo);
         answer.is_some_and(|known| !matches!(known.answer.recipients(), Recipients::None))
     }
 
-    /// Whether messages of a subject may have several recipients, or one on another shard.
+    /// Whether a subject may have several recipients, or one on another shard.
     pub fn is_heard_widely(&mut self, scope: Scope, subject: &[u8]) -> bool {
         let known = self.answer(scope, subject, &mut Memo::default());
         known.is_some_and(|known| {
@@ -21,7 +21,7 @@ impl Interest {
         })
     }
 
-    /// Whether a member of a queue group gets messages of a subject.
+    /// Whether the queue group `name` has a member that matches the subject.
     pub fn is_heard_in_group(&mut self, scope: Scope, subject: &[u8], name: &[u8]) -> bool {
         let known = self.answer(scope, subject, &mut Memo::default());
         known.is_some_and(|known| match known.answer.recipients() {
@@ -30,7 +30,7 @@ impl Interest {
         })
     }
 
-    /// The ways into other accounts for messages of a subject. `None` if it is no valid subject.
+    /// The hops into other accounts for a subject. Returns `None` if the subject is invalid.
     pub fn hops(&mut self, scope: Scope, subject: &[u8], memo: &mut Memo) -> Option<Vec<Hop>> {
         let known = self.answer(scope, subject, memo)?;
         Some(known.answer.hops().map_or_else(Vec::new, <[Hop]>::to_vec))
@@ -56,7 +56,7 @@ impl Interest {
         shards
     }
 
-    /// The plain subscription of a connection that gets messages of `subject` in its account.
+    /// Finds a connection's plain subscription that matches `subject` in its account.
     pub fn subscription_for(
         &mut self,
         account: AccountId,

@@ -1,11 +1,11 @@
-//! New accounts for subscriptions that stay. *Off the hot path.*
+//! Applies reloaded accounts to existing subscriptions. *Off the hot path.*
 //!
 //! Invariants
-//! - An import that both configurations have is not interrupted. New import subscriptions begin
-//!   before old ones end, and nothing is announced for a pattern that both have.
-//! - A subscription has the import subscriptions of one configuration: those of the old one until
-//!   [`Interest::renew`], and those of the new one then.
-//! - All answers from before are outdated that the new accounts could change.
+//! - An import present in both configurations is not interrupted. New import subscriptions are
+//!   added before old ones are removed, so nothing is announced for a pattern that both have.
+//! - A subscription has the import subscriptions of exactly one configuration: the old one until
+//!   [`Interest::renew`], and the new one afterwards.
+//! - Every cached answer that the new accounts could change is invalidated.
 
 use super::{Interest, InterestUpdate, NewSubscription, SubscriptionId};
 use crate::account::Accounts;
@@ -16,8 +16,8 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
 impl Interest {
-    /// Takes new accounts. Returns those that have other stream imports than before. The caller
-    /// calls [`Interest::renew`] for their subscriptions.
+    /// Switches to new accounts. Returns those whose stream imports changed. The caller must call
+    /// [`Interest::renew`] for their subscriptions.
     pub fn reload(&mut self, accounts: &Arc<Accounts>) -> BTreeSet<AccountId> {
         let before = std::mem::replace(&mut self.own.accounts, Arc::clone(accounts));
         let changed = accounts.changed_since(&before);
@@ -34,8 +34,8 @@ impl Interest {
             .collect()
     }
 
-    /// Gives a subscription the import subscriptions of the new accounts, unless the subscription
-    /// has ended.
+    /// Rebuilds a subscription's import subscriptions for the new accounts. Does nothing if the
+    /// subscription was removed.
     pub fn renew(&mut self, id: SubscriptionId, announce: &mut impl FnMut(&InterestUpdate<'_>)) {
         self.budget.charge(price::SUBSCRIPTION);
         if self.own.subscriptions.get(id).is_some() && !self.own.imported.contains(id) {
@@ -43,7 +43,7 @@ impl Interest {
         }
     }
 
-    /// Makes all remembered answers outdated.
+    /// Invalidates all cached answers.
     pub fn outdate_all(&mut self) {
         self.epochs.move_all();
     }

@@ -1,14 +1,13 @@
-//! What other servers want, on the shard that has the link to them. *Off the hot path.*
+//! The interest of other servers, kept on the shard that owns the link to them. *Off the hot path.*
 //!
-//! Their patterns are in the layers of links. To the other shards, such a pattern is one more that
-//! this shard wants: they send it one copy, and this shard knows the links. Most of these patterns
-//! they know by a hash only (`digest`). Queue groups are announced for each link
-//! (`linked_groups`).
+//! Their patterns are stored in the link layers. Other shards see such a pattern as this shard's
+//! interest: they forward one copy, and this shard sends it on to the links. They store most of
+//! these patterns only as hashes (`digest`). Queue groups are announced per link (`linked_groups`).
 //!
 //! Invariants
-//! - A link is listed once for a pattern or a queue group, with the weight that it has announced
-//!   last. A weight is a number, and is never expanded into members.
-//! - The limits on queue groups and wildcards hold as they do for clients.
+//! - A link is listed once per pattern or queue group, with the weight that it last announced. A
+//!   weight is only a count, and is never expanded into members.
+//! - The limits on queue groups and wildcards are the same as for clients.
 
 use super::digest::Digest;
 use super::groups::{Group, GroupId};
@@ -25,26 +24,27 @@ use trunkline_base::keyed::Keyed;
 use trunkline_base::slab::Slab;
 use trunkline_base::subject::Pattern;
 
-/// In the weight of a link: its members are leaf nodes or in other clusters. They get a message
+/// Flag in a link's weight: its members are on leaf nodes or in other clusters. They get a message
 /// only if no member in this cluster does.
 pub const FAR: u32 = 1 << 31;
 
-/// The links that want each pattern, apart from queue groups.
+/// The links with plain interest in each pattern.
 #[derive(Debug)]
 pub(super) struct Remote {
-    /// Lists, each of which begins at its pattern. A list is as long as the shard has links.
+    /// The nodes of linked lists, one list per pattern. A list has at most one node per link on
+    /// this shard.
     entries: Slab<(Slot, u32)>,
-    /// For the links of other shards.
+    /// The interest of other shards' links.
     pub(super) digest: Digest,
     pub(super) leaders: Leaders,
-    /// How many patterns each layer of links has, with those of the digest, and all of them.
+    /// The pattern count of each link layer, including the digest. `patterns` is the total.
     of_layers: [usize; LinkLayer::ALL.len()],
     patterns: usize,
-    /// For each layer, the shards whose last link of it has ended. They take its patterns back one
-    /// by one, and none of these counts meanwhile.
+    /// Per layer, the shards whose last link of that layer has closed. They withdraw their patterns
+    /// incrementally, and those patterns are ignored in the meantime.
     deserted: [ShardSet; LinkLayer::ALL.len()],
-    /// How many patterns and queue groups the links of this shard have announced, in each account
-    /// and in all.
+    /// The number of patterns and queue groups announced by this shard's links, per account.
+    /// `announced` is the total.
     pub(super) by_account: KeyMap<AccountId, usize>,
     pub(super) announced: usize,
 }
@@ -56,22 +56,23 @@ pub struct LinkInterest {
     layer: LinkLayer,
     plain: KeyTable,
     groups: KeyTable,
-    /// Stands for `plain` while very many patterns end.
+    /// Replaces `plain` while a very large number of patterns is being removed.
     sweep: Sweep,
 }
 
-/// Ends the patterns of a link in the order of their numbers, which is that of their memory. In the
-/// order of a hash table, each would cost several cache misses.
+/// Removes a link's patterns in order of ID, which is their order in memory. In hash table order,
+/// each would cost several cache misses.
 #[derive(Debug, Default)]
 struct Sweep {
     next: PatternId,
     left: usize,
 }
 
-/// A sweep visits all patterns. It begins for a link that has at least this part of them.
+/// A sweep visits all patterns, so it is used only for a link that has at least `1 / SWEPT_PART` of
+/// them.
 const SWEPT_PART: usize = 8;
 
-/// Subscriptions of one kind on another server.
+/// A pattern, with an optional queue group, to which another server subscribes.
 #[derive(Clone, Copy, Debug)]
 pub struct RemoteSubscription<'a> {
     pub account: AccountId,
@@ -80,7 +81,7 @@ pub struct RemoteSubscription<'a> {
     pub queue: &'a [u8],
 }
 
-/// A [`RemoteSubscription`] with its weight, on its way to another shard.
+/// A [`RemoteSubscription`] and its weight, in transit to another shard.
 #[derive(Clone, Debug)]
 pub struct OwnedSubscription {
     pub layer: Layer,
@@ -115,7 +116,7 @@ impl Remote {
         all.filter_map(|(layer, count)| (count > 0).then_some(layer))
     }
 
-    /// Those of the shards that want a pattern of a layer whose wish counts.
+    /// Filters out of `shards` those that no longer have links in `layer`.
     #[inline]
     pub(super) fn counting(&self, layer: Layer, shards: ShardSet) -> ShardSet {
         let deserted = layer.place_among_links().map(|place| self.deserted[place]);
@@ -153,7 +154,7 @@ impl Remote {
         }
     }
 
-    /// Appends the links of the list that begins at `at`.
+    /// Appends the links of the list that starts at `at`.
     pub(super) fn add_links(&self, at: u32, links: &mut Vec<Slot>) {
         links.extend(self.links(at));
     }
@@ -164,7 +165,7 @@ impl Remote {
         listed.map(|(link, _)| *link)
     }
 
-    /// Takes a link out of the list that begins at `first`. Returns the new beginning.
+    /// Removes a link from the list that starts at `first`. Returns the new head.
     fn unlist(&mut self, first: u32, link: Slot) -> u32 {
         let mut before = NONE;
         let mut at = first;
@@ -185,7 +186,7 @@ impl Remote {
 }
 
 impl Interest {
-    /// Says whether another shard has links of a layer.
+    /// Records whether another shard has any links of a layer.
     pub fn set_has_links(&mut self, shard: ShardId, layer: LinkLayer, has_links: bool) {
         let deserted = &mut self.remote.deserted[layer as usize];
         if deserted.contains(shard) == has_links {
@@ -206,7 +207,7 @@ impl LinkInterest {
         }
     }
 
-    /// How many patterns and queue groups it has.
+    /// The number of patterns and queue groups.
     pub fn len(&self) -> usize {
         self.plain.len() + self.groups.len() + self.sweep.left
     }
@@ -215,7 +216,7 @@ impl LinkInterest {
         self.len() == 0
     }
 
-    /// The weight that the link has announced last. 0 if it has none.
+    /// The weight that the link last announced, or 0 if none.
     pub fn weight(&self, interest: &Interest, wish: &RemoteSubscription<'_>) -> u32 {
         let Some(pattern) = interest.patterns.find(self.key_of(interest, wish)) else {
             return 0;
@@ -227,11 +228,11 @@ impl LinkInterest {
         group.map_or(0, |group| self.weight_in(interest, group) & !FAR)
     }
 
-    /// Notes a weight, and calls `announce` with what the other shards must know. Returns whether
-    /// the link had one before.
+    /// Sets a weight, and calls `announce` with the updates for other shards. Returns whether the
+    /// link had a weight before.
     ///
     /// # Errors
-    /// If the pattern or the group is one too many. Nothing has changed then.
+    /// If the pattern or group would exceed a limit. Nothing is changed in that case.
     pub fn set(
         &mut self,
         interest: &mut Interest,
@@ -246,7 +247,7 @@ impl LinkInterest {
         Ok(self.set_checked(interest, (key, wish.queue), weight, announce))
     }
 
-    /// All that it has, for [`LinkInterest::adopt`] on another shard.
+    /// Exports all of the link's interest, for [`LinkInterest::adopt`] on another shard.
     pub fn wishes(&self, interest: &Interest) -> Vec<OwnedSubscription> {
         let wish = |pattern: PatternId, queue: &[u8], weight| OwnedSubscription {
             layer: interest.patterns[pattern].layer(),
@@ -262,8 +263,8 @@ impl LinkInterest {
         plain.chain(groups).collect()
     }
 
-    /// Adds what comes with its link from another shard. It is not refused: that shard has checked
-    /// it.
+    /// Adds interest that migrated with its link from another shard. Limits are not checked,
+    /// because that shard already checked them.
     pub fn adopt(
         &mut self,
         interest: &mut Interest,
@@ -320,8 +321,8 @@ impl LinkInterest {
         was_listed
     }
 
-    /// Does one step of ending all that it has. Returns whether there was something left. Once this
-    /// has begun, the link must announce nothing more.
+    /// Performs one step of removing all of the link's interest. Returns `false` if nothing was
+    /// left. The link must not announce anything after the first call.
     pub fn end_one(
         &mut self,
         interest: &mut Interest,
@@ -366,9 +367,9 @@ impl LinkInterest {
         true
     }
 
-    /// Calls `found` with the account, the pattern and the queue group of what the link
-    /// wants among the patterns from the number `from` on: `count` of them, or fewer if they have
-    /// that many groups. Returns the number to go on with.
+    /// Calls `found` with the account, pattern and queue group of the link's interest, scanning
+    /// pattern IDs from `from`. Scans `count` patterns, or stops early after that many groups.
+    /// Returns the ID to resume from.
     pub fn describe(
         &self,
         interest: &Interest,
@@ -401,14 +402,14 @@ impl LinkInterest {
         (end < bound).then_some(end)
     }
 
-    /// With [`FAR`], if the members are.
+    /// The link's weight in a group, including the [`FAR`] flag.
     fn weight_in(&self, interest: &Interest, group: GroupId) -> u32 {
         let mut links = interest.own.groups.get(group).links.iter();
         let own = links.find(|(link, _)| *link == self.link);
         own.map_or(0, |(_, weight)| *weight)
     }
 
-    /// Puts the link into the list of a pattern, or takes it out.
+    /// Adds the link to a pattern's list, or removes it.
     fn list(
         &self,
         interest: &mut Interest,

@@ -1,8 +1,8 @@
-//! Reply subjects that go to a link for a moment, although it has not told of their subscription
-//! (`router::relay::reply_routes`). *When an answer is made.*
+//! Reply subjects that are temporarily routed to a link that has not announced interest in them
+//! (`router::relay::reply_routes`). *Consulted when an answer is built.*
 //!
-//! Invariant: a detour holds only for messages that may go to a gateway. So it does not hold for
-//! the copy that comes back.
+//! Invariant: a detour applies only to messages that may be sent to a gateway, so it does not apply
+//! to the copy that comes back.
 
 use super::Interest;
 use super::space::{Audience, Scope};
@@ -13,15 +13,16 @@ use trunkline_base::ids::{AccountId, ShardSet, Slot};
 /// The links that get the messages of a subject.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ReplyRoute {
-    /// Those of this shard.
+    /// The links on this shard.
     pub links: Vec<Slot>,
-    /// The shards that have the others.
+    /// The shards that own the other links.
     pub shards: ShardSet,
-    /// They are the only recipients. The message comes back from there for all others.
+    /// Whether these links are the only recipients. The message then comes back from there to reach
+    /// all others.
     pub is_detour: bool,
 }
 
-/// The router limits their number.
+/// Reply routes by account and subject. The router limits their number.
 #[derive(Debug, Default)]
 pub(super) struct RoutedReplies(BTreeMap<AccountId, BTreeMap<Box<[u8]>, ReplyRoute>>);
 
@@ -40,7 +41,7 @@ impl RoutedReplies {
 }
 
 impl Interest {
-    /// Sets the reply route of a subject, or with `None`, ends it.
+    /// Sets a subject's reply route, or removes it if `route` is `None`.
     pub fn set_reply_route(
         &mut self,
         account: AccountId,

@@ -1,14 +1,15 @@
-//! What other servers are told of this one: the subscriptions of its clients, summed over all
-//! shards and over both layers of clients. *Off the hot path.*
+//! The *ledger*: the interest that this server announces to other servers. It is the sum of client
+//! subscriptions over all shards and both client layers. *Off the hot path.*
 //!
-//! A shard with links knows what all shards want. So the ledger is a view, and takes no memory.
+//! A shard with links already knows the interest of all shards, so the ledger is only a view and
+//! takes no memory.
 
 use super::groups::sum;
 use super::{Interest, Layer, NONE, PatternId};
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::Pattern;
 
-/// Subscriptions of one kind.
+/// A pattern, with an optional queue group, in an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Entry<'a> {
     pub account: AccountId,
@@ -17,23 +18,23 @@ pub struct Entry<'a> {
     pub queue: &'a [u8],
 }
 
-/// How far a walk over all entries has come. An entry that begins meanwhile may be missed.
+/// The position of a walk over the ledger. An entry added during the walk may be missed.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Cursor {
     responding: usize,
     pattern: PatternId,
-    /// The queue groups of `pattern` before this place are still to come. They are taken from the
-    /// end, because the last one takes the place of one that goes.
+    /// The queue groups of `pattern` below this index are still to be visited. The walk goes
+    /// backwards, because removing a group moves the last one into its index.
     groups_left: Option<usize>,
 }
 
-/// Bytes of names in one step, and what each entry counts beside its names.
+/// Maximum bytes of names per step. Each entry is charged `ENTRY_BYTES` on top of its names.
 const STEP_BYTES: usize = 64 * 1024;
 const ENTRY_BYTES: usize = 256;
 
 impl Interest {
-    /// The members of a queue group. For plain subscriptions: in how many shards and layers there
-    /// are any.
+    /// For a queue group, its member count. For plain subscriptions, the number of shards and
+    /// layers that have any.
     pub fn ledger_weight(&self, entry: Entry<'_>) -> u32 {
         let Interest { patterns, own, .. } = self;
         let Some(pattern) = Pattern::new(entry.pattern) else {
@@ -52,7 +53,8 @@ impl Interest {
         weights.fold(0, u32::saturating_add)
     }
 
-    /// Whether these are the responses that this shard expects. They have no [`ledger_weight`].
+    /// Whether `entry` is the pattern for the responses that this shard expects. It has no
+    /// [`ledger_weight`].
     ///
     /// [`ledger_weight`]: Interest::ledger_weight
     pub fn is_for_responses(&self, entry: Entry<'_>) -> bool {
@@ -61,8 +63,8 @@ impl Interest {
             && self.responding.contains(&entry.account)
     }
 
-    /// Calls `found` with the next entries, which are of one pattern, and their weights. Returns
-    /// `false` at the end.
+    /// Calls `found` with the next entries, all of one pattern, and their weights. Returns `false`
+    /// at the end.
     pub fn walk_ledger(&self, cursor: &mut Cursor, mut found: impl FnMut(Entry<'_>, u32)) -> bool {
         debug_assert!(self.hashed.is_none(), "a shard with links keeps all names");
         if let Some(account) = self.responding.get(cursor.responding) {

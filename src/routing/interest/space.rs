@@ -1,24 +1,25 @@
-//! The subject space of an account: its patterns, and the audience of a message. *Hot path.*
+//! An account's subject space: the layers of its patterns, and the audience of a message. *Hot
+//! path.*
 //!
-//! Every account has a space of its own. `account` decides what goes from one to another.
+//! Every account has its own space. `account` decides what crosses from one to another.
 //!
-//! The patterns of a space are in layers, one for each kind of recipient:
+//! The patterns of a space are divided into layers, one for each kind of recipient:
 //!
-//! | layer | whose patterns | left out of |
+//! | layer | whose patterns | excluded from |
 //! |---|---|---|
-//! | [`Layer::own`] | the clients of the account | |
+//! | [`Layer::own`] | the account's clients | |
 //! | [`Layer::importers`] | clients of accounts that import its streams | [`Audience::SERVED`] |
-//! | [`Layer::links`] | routes, and the hubs of this server | [`Audience::ROUTED`] |
-//! | [`LinkLayer::Gateways`] | other clusters | that, and [`Audience::RELAYED`] |
-//! | [`LinkLayer::Spokes`] | the leaf nodes whose hub this server is | [`Audience::CLIENTS`] |
+//! | [`Layer::links`] | routes, and this server's hubs | [`Audience::ROUTED`] |
+//! | [`LinkLayer::Gateways`] | other clusters | the above, and [`Audience::RELAYED`] |
+//! | [`LinkLayer::Spokes`] | leaf nodes that have this server as hub | [`Audience::CLIENTS`] |
 //!
-//! A message has an [`Audience`]: the layers in which its recipients are looked for. Not every kind
-//! of recipient may get every message. For instance, a message that a service import has brought to
-//! an account may have come from one that imports its streams. So the importers are not in its
-//! audience, and `services` gives the message to the right ones.
+//! A message's [`Audience`] is the set of layers that are searched for its recipients. For example,
+//! a message that entered an account through a service import may have come from an account that
+//! imports its streams. Importers are therefore not in its audience, and `services` delivers the
+//! message to the right ones.
 //!
-//! Whether a link gets a message is decided on the link's shard (`router::relay`). The three layers
-//! of links keep a message from going to a shard whose links could only refuse it.
+//! Whether a link gets a message is decided on the link's shard (`router::relay`). The three link
+//! layers avoid forwarding a message to a shard whose links would all reject it.
 
 use trunkline_base::ids::AccountId;
 
@@ -34,8 +35,8 @@ pub enum LinkLayer {
     Spokes = 2,
 }
 
-/// Which kinds of recipients may get a message. It holds a bit for each kind that may not, so that
-/// the usual audience is 0.
+/// The kinds of recipients that may get a message. Each bit excludes one kind, so the usual
+/// audience is 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Audience(u8);
 
@@ -44,20 +45,21 @@ pub struct Audience(u8);
 pub struct Scope(u32);
 
 const ACCOUNT_BITS: u32 = AccountId::BITS;
-/// The bits of a [`Scope`] that are in use.
+/// The number of bits that a [`Scope`] uses.
 pub(super) const SCOPE_BITS: u32 = ACCOUNT_BITS + Audience::BITS;
 
-/// How many kinds of layers there are.
+/// The number of layer kinds.
 pub(super) const LAYERS: usize = 5;
 const IMPORTERS: u8 = 1;
-/// The first of the layers of links.
+/// The first link layer.
 const LINKS: u8 = 2;
-// These name announcements only. They have no patterns, and so are not among the `LAYERS`.
+// Pseudo layers that only tag announcements. They have no patterns, and are not counted in
+// `LAYERS`.
 const PULLS: u8 = 5;
 const REPLY_ROUTES: u8 = 6;
 const BOOK: u8 = 7;
 const MOVED_GROUPS: u8 = 8;
-/// A bit of an [`Audience`] that names no layer.
+/// An [`Audience`] bit that does not correspond to a layer.
 const NO_IMPORTS: u8 = 4;
 
 impl LinkLayer {
@@ -86,28 +88,28 @@ impl Layer {
         LinkLayer::RoutesAndHubs.of(account)
     }
 
-    /// For announcements of the pulls that an account has sent through service imports. The router
-    /// keeps them itself.
+    /// Tags announcements of the pull requests that an account sent through service imports. The
+    /// router stores them itself.
     pub const fn pulls(account: AccountId) -> Layer {
         Layer(account.0 | (PULLS as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of the subjects of an account that take a [`super::ReplyRoute`].
+    /// Tags announcements of an account's subjects that have a [`super::ReplyRoute`].
     pub const fn reply_routes(account: AccountId) -> Layer {
         Layer(account.0 | (REPLY_ROUTES as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of what a link has put into the interest table of an account.
+    /// Tags announcements of a link's entries in an account's interest table.
     pub const fn interest_table(account: AccountId) -> Layer {
         Layer(account.0 | (BOOK as u32) << ACCOUNT_BITS)
     }
 
-    /// For announcements of the queue groups of a link that has moved to another shard.
+    /// Tags announcements of the queue groups of a link that migrated to another shard.
     pub const fn moved_groups(account: AccountId) -> Layer {
         Layer(account.0 | (MOVED_GROUPS as u32) << ACCOUNT_BITS)
     }
 
-    /// Whether it names patterns, and not just a kind of announcement.
+    /// Whether this is a real layer with patterns, rather than a tag for announcements.
     #[inline]
     pub fn has_patterns(self) -> bool {
         self.kind() < LAYERS
@@ -118,7 +120,7 @@ impl Layer {
         account_of(self.0)
     }
 
-    /// Below [`LAYERS`].
+    /// Less than [`LAYERS`] for a layer with patterns.
     #[inline]
     pub(super) fn kind(self) -> usize {
         (self.0 >> ACCOUNT_BITS) as usize
@@ -134,23 +136,23 @@ impl Layer {
         (usize::from(LINKS)..LAYERS).contains(&self.kind())
     }
 
-    /// The place of a layer of links in [`LinkLayer::ALL`].
+    /// The index of a link layer in [`LinkLayer::ALL`].
     #[inline]
     pub(super) fn place_among_links(self) -> Option<usize> {
         self.is_links().then(|| self.kind() - usize::from(LINKS))
     }
 
-    /// For a lane.
+    /// The encoding used on lanes.
     pub fn number(self) -> u32 {
         self.0
     }
 
-    /// The layer with that [`Layer::number`].
+    /// The inverse of [`Layer::number`].
     pub fn from_number(number: u32) -> Layer {
         Layer(number)
     }
 
-    /// Different for each layer, to be mixed into a hash.
+    /// A per-layer value to mix into a hash.
     pub(super) fn salt(self) -> u64 {
         salt(self.0)
     }
@@ -159,20 +161,21 @@ impl Layer {
 impl Audience {
     /// All kinds of recipients.
     pub const ALL: Audience = Audience(0);
-    /// For a message that a service import has brought: the clients of the account, on any server.
+    /// For a message that arrived through a service import: the account's clients, on any server.
     pub const SERVED: Audience = Audience(IMPORTERS);
-    /// For a message of another server. It makes one hop only, and has passed the service imports
-    /// of its account there.
+    /// For a message from another server. It travels only one hop, and has already passed its
+    /// account's service imports there.
     pub const ROUTED: Audience = Audience(LINKS);
     /// The clients of the account on this server.
     pub const CLIENTS: Audience = Audience(IMPORTERS | LINKS);
 
-    /// For a message of another cluster. It has passed the service imports of its account there.
+    /// For a message from another cluster. It has already passed its account's service imports
+    /// there.
     pub const RELAYED: Audience = Audience(NO_IMPORTS);
 
     const BITS: u32 = 3;
 
-    /// Whether the message has come from a server of this system, which has the same accounts.
+    /// Whether the message came from another server of this system, which has the same accounts.
     pub fn is_of_peer(self) -> bool {
         self == Audience::ROUTED || self == Audience::RELAYED
     }
@@ -192,13 +195,13 @@ impl Audience {
         self.0 & IMPORTERS == 0
     }
 
-    /// For a lane.
+    /// The encoding used on lanes.
     #[inline]
     pub fn bits(self) -> u8 {
         self.0
     }
 
-    /// The audience with those [`Audience::bits`].
+    /// The inverse of [`Audience::bits`].
     #[inline]
     pub fn from_bits(bits: u8) -> Audience {
         Audience(bits)
@@ -217,7 +220,7 @@ impl Scope {
         Scope::new(account, Audience::ALL)
     }
 
-    /// For a request or a response that a service import has brought to the account.
+    /// For a request or response that entered the account through a service import.
     pub const fn served(account: AccountId) -> Scope {
         Scope::new(account, Audience::SERVED)
     }
@@ -246,8 +249,8 @@ impl Scope {
         Scope(u32::try_from(number).expect("it was cut to size"))
     }
 
-    /// Different for each scope, to be mixed into the upper half of a hash. 0 for the only scope
-    /// that most servers have.
+    /// A per-scope value to mix into the upper half of a hash. 0 for the only scope that most
+    /// servers use.
     #[inline]
     pub(super) fn salt(self) -> u64 {
         salt(self.0)

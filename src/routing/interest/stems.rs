@@ -1,10 +1,10 @@
-//! The recipients of all subjects that differ in their last token only, for a sender that keeps
-//! them from one message to the next. *Hot path of the answers of streams.*
+//! The shared recipients of subjects that differ only in their last token, for senders that cache
+//! them between messages. *Hot path of stream responses.*
 //!
-//! The *stem* of a subject ends with its last dot. [`super::one_off_subjects`] explains when the
-//! answer for the stem with a `*` behind it is that of the subject.
+//! A subject's *stem* is its prefix through the last dot. [`super::one_off_subjects`] explains when
+//! the answer for the stem followed by `*` is also the subject's answer.
 //!
-//! Gain: `stream-publish-window` takes 13 % more processor time without it.
+//! Gain: without it, `stream-publish-window` takes 13 % more CPU time.
 
 use super::Interest;
 use super::fanout::{AnswerKind, Recipients};
@@ -13,14 +13,13 @@ use super::space::Scope;
 use trunkline_base::budget::price;
 
 impl Interest {
-    /// Whether permissions hide some subjects from some connection. No stem stands for its subjects
-    /// then.
+    /// Whether any connection has denied subjects. If so, a stem cannot stand in for its subjects.
     #[inline]
     pub fn hides_subjects(&self) -> bool {
         self.own.hides_some()
     }
 
-    /// Whether a subject may have other recipients than its stem.
+    /// Whether a subject's recipients may differ from those of its stem.
     #[inline]
     pub fn names(&mut self, scope: Scope, subject: &[u8]) -> bool {
         self.budget.charge(price::NODE);
@@ -28,9 +27,9 @@ impl Interest {
             || hops(&self.own.accounts, &self.responses, scope, subject).is_some()
     }
 
-    /// The recipients of the subjects with this stem, except those that [`Interest::names`]. `None`
-    /// if they differ, or if the cache does not have them. A full cache is asked to take them only
-    /// if the stem `is_repeated`.
+    /// The recipients of all subjects with this stem, except subjects for which [`Interest::names`]
+    /// is true. Returns `None` if the recipients vary or are not cached. A full cache is offered
+    /// the answer only if the stem `is_repeated`.
     pub fn recipients_below(
         &mut self,
         scope: Scope,

@@ -1,8 +1,8 @@
-//! Which patterns of other servers are those of streams. *Off the hot path:* an answer keeps what
-//! is found here.
+//! Identifies the patterns of other servers that belong to streams. *Off the hot path:* the result
+//! is stored in the answer.
 //!
-//! A leader names the subjects of its stream with badges ([`leaders`]). The patterns for
-//! acks and direct gets are known by their form.
+//! A stream's leader advertises the stream's subjects with marker subscriptions, called badges
+//! ([`leaders`]). Patterns for acks and direct gets are recognized by their shape.
 
 use super::{Interest, Layer, SYSTEM_QUEUE};
 use hashbrown::HashMap;
@@ -12,18 +12,18 @@ use trunkline_base::key_map::KeyMap;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::subject::{Pattern, leaders};
 
-/// The stream on another server that answers the requests to a subject.
+/// The stream on another server that responds to requests on a subject.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum RemoteStream {
     #[default]
     None,
-    /// It stores them, and its leader is behind this link.
+    /// The stream stores the messages, and its leader is behind this link.
     Stores(Slot),
-    /// They are acks, and its leader is behind this link.
+    /// The messages are acks, and the stream's leader is behind this link.
     TakesAcks(Slot),
-    /// They are direct gets, and its replicas are in [`SYSTEM_QUEUE`].
+    /// The messages are direct gets, and the stream's replicas are in [`SYSTEM_QUEUE`].
     Reads,
-    /// Several servers claim to lead it, and either may answer.
+    /// Several servers claim to lead the stream, and any of them may respond.
     Disputed,
 }
 
@@ -39,7 +39,8 @@ impl Leaders {
         Leaders(KeyMap::new())
     }
 
-    /// The stream among the plain subscriptions that `links` have for a pattern.
+    /// Finds a stream among the plain subscriptions that `links` have to `pattern`, and merges it
+    /// into `found`.
     pub(super) fn find(
         &self,
         account: AccountId,
@@ -69,7 +70,7 @@ impl Leaders {
 }
 
 impl Interest {
-    /// Notes that the server behind a link has begun or ceased to lead a stream with this subject.
+    /// Records whether the server behind `link` leads a stream with this subject.
     pub fn set_leader(&mut self, account: AccountId, pattern: &[u8], link: Slot, leads: bool) {
         self.budget.charge(price::SUBSCRIPTION);
         let all = &mut self.remote.leaders.0;
@@ -92,7 +93,7 @@ impl Interest {
     }
 }
 
-/// The subject of a stream, if a subscription is its badge.
+/// The stream subject that a subscription advertises, if it is a badge.
 pub fn led_subject<'a>(pattern: &'a [u8], queue: &[u8]) -> Option<&'a [u8]> {
     leaders::led_by(pattern).filter(|_| queue == SYSTEM_QUEUE)
 }
@@ -105,7 +106,8 @@ pub(crate) fn is_for_replicas(subject: &[u8], queue: &[u8]) -> bool {
         && (subject.windows(DIRECT_GET.len())).any(|part| part == DIRECT_GET)
 }
 
-/// Whether a pattern is for the acks of one stream. A client that watches acks takes those of all.
+/// Whether a pattern is for the acks of a single stream. A client that monitors acks subscribes to
+/// those of all streams.
 fn is_for_acks(pattern: &[u8]) -> bool {
     let rest = pattern.strip_prefix(b"$JS.ACK.");
     rest.is_some_and(|rest| !rest.starts_with(b"*") && rest.ends_with(b".>"))

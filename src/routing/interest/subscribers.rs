@@ -1,5 +1,5 @@
-//! The subscriptions of one shard. *Hot path: finding a member of a large queue group. The rest
-//! runs when an answer is made.*
+//! A shard's local subscriptions. *Hot path: finding a member of a large queue group. The rest runs
+//! when an answer is built.*
 
 use super::delivery_permissions::DeliveryPermissions;
 use super::fanout::{Answer, Fanout, GroupFanout, Recipients, Target};
@@ -27,27 +27,27 @@ pub struct Subscribers {
     pub(super) groups: Groups,
     pub(super) imported: ImportSubscriptions,
     pub(super) accounts: Arc<Accounts>,
-    /// Subjects whose messages a connection must not get. Few connections have any.
+    /// The denied subjects of each connection. Few connections have any.
     pub(super) hidden: HashMap<Slot, Hidden, Keyed>,
     pub(super) delivery_permissions: DeliveryPermissions,
-    /// The work of making answers, beyond that for each recipient.
+    /// Measures the work of building answers, beyond the per-recipient cost.
     pub(super) meter: Meter,
 }
 
-/// What a connection must not get.
+/// The subjects that a connection must not receive.
 #[derive(Debug)]
 pub(super) struct Hidden {
     pub(super) subjects: Arc<PatternSet>,
-    /// They count for the subject that a delivery of JetStream shows, too.
+    /// Whether they also apply to the subject shown in a JetStream delivery.
     pub(super) applies_to_shown: bool,
 }
 
-/// One subscription of a connection of this shard.
+/// A subscription of a connection on this shard.
 #[derive(Debug)]
 pub struct Subscription {
-    /// Of the connection.
+    /// The connection's slot.
     pub slot: Slot,
-    /// What its client calls it.
+    /// The ID that the client gave the subscription.
     pub sid: SmallBytes<14>,
     pub(super) pattern: PatternId,
     pub(super) position: PackedListPosition,
@@ -64,11 +64,12 @@ pub(super) enum ListPosition {
 
 const _: () = assert!(size_of::<Subscription>() <= 32, "there may be millions");
 
-/// A [`ListPosition`] in eight bytes. Numbers of subscriptions and members are below [`MEMBER`].
+/// A [`ListPosition`] packed into eight bytes. Subscription IDs and member indices are below
+/// [`MEMBER`].
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PackedListPosition(u32, u32);
 
-/// Marks the index of a member.
+/// Flag that marks the second word as a member index.
 const MEMBER: u32 = 1 << 31;
 
 impl ListPosition {
@@ -93,17 +94,17 @@ impl PackedListPosition {
         }
     }
 
-    /// The subscription after a plain one.
+    /// The next subscription in the list. Only valid for a plain subscription.
     pub(super) fn next(self) -> u32 {
         self.0
     }
 
-    /// For a plain subscription.
+    /// Only valid for a plain subscription.
     pub(super) fn set_next(&mut self, id: u32) {
         self.0 = id;
     }
 
-    /// For a plain subscription.
+    /// Only valid for a plain subscription.
     pub(super) fn set_previous(&mut self, id: u32) {
         self.1 = id;
     }
@@ -126,23 +127,24 @@ impl Subscribers {
         &self.accounts
     }
 
-    /// Writes the head of a delivery of `subject`, for targets whose head the answer does not hold.
+    /// Encodes the head of a delivery of `subject`, for a target whose head is not stored in the
+    /// answer.
     pub fn write_head(&self, id: SubscriptionId, subject: &[u8], into: &mut Vec<u8>) {
         into.clear();
         let sid = self.subscriptions[id].sid.as_slice();
         client::write_head(&self.name_for(id, subject), sid, into);
     }
 
-    /// The same for a delivery that shows another subject than that by which it is routed.
+    /// Encodes the head of a delivery that shows a subject other than the one it was routed by.
     pub fn write_shown_head(&self, id: SubscriptionId, shown: &[u8], into: &mut Vec<u8>) {
         into.clear();
         client::write_head(shown, self.subscriptions[id].sid.as_slice(), into);
     }
 
-    /// A member of a group whose members the answer does not list. `number` is below
-    /// [`GroupFanout::here`]. `None` when the subject is hidden from the member.
+    /// Looks up a member of a group that is too large for the answer to list. `number` is below
+    /// [`GroupFanout::here`]. Returns `None` if the subject is denied to that member.
     ///
-    /// The answer is current, so the numbers still mean the same members.
+    /// The answer must be current, so that the numbers still refer to the same members.
     pub fn member(
         &self,
         group: &GroupFanout,
@@ -157,18 +159,18 @@ impl Subscribers {
         is_shown.then(|| (self.subscriptions[id].slot, id))
     }
 
-    /// Whether some connection must not get the messages of some subjects.
+    /// Whether any connection has denied subjects.
     pub fn hides_some(&self) -> bool {
         !self.hidden.is_empty()
     }
 
-    /// The group of an answer with that name.
+    /// Finds a queue group in an answer by name.
     pub fn group_named<'f>(&self, fanout: &'f Fanout, name: &[u8]) -> Option<&'f GroupFanout> {
         let index = self.index_of_group(fanout, name)?;
         fanout.groups.get(index)
     }
 
-    /// The place of the group with that name among the groups of an answer.
+    /// The index of the named queue group among an answer's groups.
     pub fn index_of_group_in(&self, answer: &Answer, name: &[u8]) -> Option<usize> {
         match answer.recipients() {
             Recipients::Many(fanout) => self.index_of_group(fanout, name),
@@ -176,7 +178,7 @@ impl Subscribers {
         }
     }
 
-    /// Gives back memory that is not needed any more.
+    /// Frees unused memory.
     pub(super) fn give_back(&mut self) {
         if self.hidden.capacity() / 8 > self.hidden.len() {
             self.hidden.shrink_to(self.hidden.len() * 2);
@@ -191,14 +193,14 @@ impl Subscribers {
         }
     }
 
-    /// The importing account and the import that has made an import subscription. `None` for other
+    /// The importing account and the import that created an import subscription. `None` for other
     /// subscriptions.
     pub fn import_of(&self, id: SubscriptionId) -> Option<(AccountId, &StreamImport)> {
         self.imported.import_of(id)
     }
 
-    /// Whether a subscription must not get messages of a subject. The client's permissions name
-    /// subjects as the client sees them.
+    /// Whether a subject is denied to a subscription. Permissions apply to the subject as the
+    /// client sees it.
     pub(super) fn is_hidden(&self, id: SubscriptionId, subject: &[u8], queue: &[u8]) -> bool {
         let Some(hidden) = self.hidden.get(&self.subscriptions[id].slot) else {
             return false;
@@ -218,7 +220,7 @@ impl Subscribers {
         })
     }
 
-    /// Whether no grant of a subscription's user covers a delivery.
+    /// Whether a delivery falls outside the grants of the subscription's user.
     #[inline]
     pub fn is_beyond_grants(&self, id: SubscriptionId, shown: &[u8], reply: &[u8]) -> bool {
         !self.delivery_permissions.is_empty()
@@ -228,7 +230,7 @@ impl Subscribers {
                 || !reply.starts_with(b"$JS.ACK.") && self.is_alias(id))
     }
 
-    /// Whether a subscription stands for the name that a client with grants has given its inbox.
+    /// Whether a subscription is an alias: the inbox subject as a client with grants wrote it.
     pub fn is_alias(&self, id: SubscriptionId) -> bool {
         self.imported.is_alias(id)
     }
@@ -237,8 +239,8 @@ impl Subscribers {
         self.subscriptions[id].slot
     }
 
-    /// Moves the plain subscriptions from which a subject is hidden to `left_out`. A connection may
-    /// have thousands of them, so its rules are asked once.
+    /// Moves the plain subscriptions to which a subject is denied into `left_out`. A connection may
+    /// have thousands, so its rules are evaluated only once.
     pub(super) fn keep_shown(
         &self,
         plain: &mut Vec<SubscriptionId>,
@@ -268,8 +270,8 @@ impl Subscribers {
         }
     }
 
-    /// The recipients of a subject: the plain subscriptions, the links and the groups of the
-    /// patterns in `scratch`, and `shards`.
+    /// Builds the fanout for a subject from `shards` and from the plain subscriptions, links and
+    /// patterns in `scratch`.
     pub(super) fn fan_out(&self, subject: &[u8], scratch: &Scratch, shards: ShardSet) -> Fanout {
         let mut fanout = Fanout {
             shards,
@@ -326,7 +328,7 @@ impl Subscribers {
             group.weight > 0 || !group.far.is_empty() || !group.far_elsewhere.is_empty()
         };
         if !groups.iter().all(has_members) {
-            // The subject is hidden from all of their members.
+            // The subject is denied to all members of some groups.
             groups.retain(has_members);
             fanout.names = self.names_of(&groups);
         }
@@ -338,7 +340,7 @@ impl Subscribers {
         fanout
     }
 
-    /// Lists the members of a group.
+    /// Lists a group's local members in the answer.
     fn list_members(&self, fanout: &mut Fanout, group: &mut GroupFanout, subject: &[u8]) {
         let parts = std::mem::take(&mut group.parts);
         group.members.reserve_exact(group.here as usize);
@@ -359,8 +361,8 @@ impl Subscribers {
         group.has_one_for_each_connection = slots.windows(2).all(|pair| pair[0] != pair[1]);
     }
 
-    /// A subscription as a target. Its head is written as long as there is room for heads, unless
-    /// it equals that of the target `before`.
+    /// Builds the target for a subscription. Its head is stored if the size limit allows, and is
+    /// shared with the target `before` if they are equal.
     fn target(
         &self,
         fanout: &mut Fanout,
@@ -401,8 +403,8 @@ impl Subscribers {
         index
     }
 
-    /// The places of groups by name. Empty while the groups are few: then names are compared one by
-    /// one.
+    /// Indexes groups by name. Returns an empty table for a few groups, which are searched
+    /// linearly.
     fn names_of(&self, groups: &[GroupFanout]) -> KeyTable {
         let mut names = KeyTable::new();
         if groups.len() > GROUPS_COMPARED {
@@ -432,11 +434,11 @@ fn near<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
         .filter(|(_, weight)| weight & FAR == 0)
 }
 
-/// The other links, with the number of their members.
+/// The links whose members are outside this cluster, with their member counts.
 fn far<K: Copy>(links: &[(K, u32)]) -> impl Iterator<Item = (K, u32)> {
     let far = links.iter().filter(|(_, weight)| weight & FAR != 0);
     far.map(|(link, weight)| (*link, weight & !FAR))
 }
 
-/// So many groups of an answer are searched by comparing names one by one.
+/// Maximum number of groups in an answer that are searched linearly.
 const GROUPS_COMPARED: usize = 8;

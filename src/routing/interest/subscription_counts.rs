@@ -1,53 +1,53 @@
-//! How many subscriptions have the same pattern, where they are many. *Off the hot path*: needed
-//! when a subscription begins or ends, and when an answer is made.
+//! Counts subscriptions that share a pattern. *Off the hot path*: used when a subscription is added
+//! or removed, and when an answer is built.
 //!
-//! A message costs a shard one delivery for each of them, and this work cannot be split. So:
-//! - The publisher pays for all deliveries, also for those on other shards. Therefore every shard
+//! A message costs a shard one delivery per subscription, and that work cannot be split. Therefore:
+//! - The publisher is charged for all deliveries, including those on other shards. So every shard
 //!   knows roughly how many subscriptions the others have.
-//! - A connection may have a limited number of *twins*: subscriptions whose pattern another
-//!   subscription of the connection has, too. Without twins, a message reaches a connection once
-//!   for each pattern that matches, and the trie bounds the number of those.
+//! - A connection may have only a limited number of *twins*: subscriptions that duplicate the
+//!   pattern of another of its subscriptions. Without twins, a message reaches a connection once
+//!   per matching pattern, and the trie bounds the number of those.
 //!
-//! Plain subscriptions and queue subscriptions are counted apart. Queue subscriptions of a literal
-//! pattern are not counted: it is the only literal pattern that its subject matches, and the number
-//! of its groups is limited.
+//! Plain and queue subscriptions are counted separately. Queue subscriptions to a literal pattern
+//! are not counted, because a subject matches only one literal pattern, and its number of groups is
+//! limited.
 //!
 //! Invariants
 //! - A pattern with more than [`FEW`] plain subscriptions has an entry in `here`, and its
-//!   subscriptions are counted by connection. With fewer, they are compared one by one.
-//! - The number of a connection's twins is exact.
+//!   subscriptions are counted per connection. With fewer, they are scanned linearly.
+//! - A connection's twin count is exact.
 
 use super::PatternId;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::key_map::KeyMap;
 
-/// So many plain subscriptions of a pattern are compared one by one, and count as one for other
-/// shards.
+/// Up to this many plain subscriptions to a pattern are scanned linearly, and are announced to
+/// other shards as one.
 pub(super) const FEW: u32 = 16;
 
-/// The numbers of subscriptions by pattern.
+/// Subscription counts by pattern.
 #[derive(Debug, Default)]
 pub(super) struct SubscriptionCounts {
     /// Plain subscriptions on this shard.
     here: KeyMap<PatternId, u32>,
-    /// Of those, the ones of a connection.
+    /// The counts in `here`, broken down by connection.
     of_connections: KeyMap<(PatternId, Slot), u32>,
-    /// Queue subscriptions that a connection has of a wildcard pattern.
+    /// Each connection's queue subscriptions to a wildcard pattern.
     queued: KeyMap<(PatternId, Slot), u32>,
-    /// Plain subscriptions on other shards, roughly.
+    /// Approximate counts of plain subscriptions on other shards.
     elsewhere: KeyMap<PatternId, Vec<(ShardId, u32)>>,
-    /// Twins by slot.
+    /// Twin counts, indexed by slot.
     twins: Vec<u32>,
 }
 
 impl SubscriptionCounts {
-    /// The plain subscriptions of a pattern on this shard. It may be 0 if they are few.
+    /// The number of local plain subscriptions to a pattern. May be 0 if there are only a few.
     pub(super) fn count_here(&self, pattern: PatternId) -> u32 {
         self.here.get(pattern).copied().unwrap_or(0)
     }
 
-    /// Counts a new plain subscription. `others` are the connections of the pattern's other plain
-    /// subscriptions. Returns how many there are now.
+    /// Counts a new plain subscription. `others` yields the connections of the pattern's other
+    /// plain subscriptions. Returns the new count.
     pub(super) fn join(
         &mut self,
         pattern: PatternId,
@@ -77,8 +77,8 @@ impl SubscriptionCounts {
         count
     }
 
-    /// Counts a plain subscription that has ended. `others` are the connections of those that are
-    /// left, at least one. Returns how many these are.
+    /// Counts the removal of a plain subscription. `others` yields the connections of the remaining
+    /// ones, of which there is at least one. Returns the new count.
     pub(super) fn leave(
         &mut self,
         pattern: PatternId,
@@ -119,7 +119,7 @@ impl SubscriptionCounts {
         }
     }
 
-    /// Counts a queue subscription that has ended. The pattern may be a literal one.
+    /// Counts the removal of a queue subscription. The pattern may be literal.
     pub(super) fn leave_group(&mut self, pattern: PatternId, slot: Slot) {
         let Some(count) = self.queued.get_mut((pattern, slot)) else {
             return;
@@ -157,7 +157,7 @@ impl SubscriptionCounts {
         twins.map_or(0, |twins| *twins as usize)
     }
 
-    /// Notes how many plain subscriptions another shard has, roughly.
+    /// Records another shard's approximate count of plain subscriptions.
     pub(super) fn set_elsewhere(&mut self, pattern: PatternId, peer: ShardId, count: u32) {
         if count <= 1 && !self.elsewhere.contains(pattern) {
             return;
@@ -171,12 +171,13 @@ impl SubscriptionCounts {
         }
     }
 
-    /// Whether no other shard has more than a few of any pattern.
+    /// Whether no other shard has more than a few subscriptions to any pattern.
     pub(super) fn is_here_only(&self) -> bool {
         self.elsewhere.is_empty()
     }
 
-    /// The other shards that have more than a few, and roughly how many.
+    /// The other shards with more than a few subscriptions to `pattern`, and their approximate
+    /// counts.
     pub(super) fn elsewhere(&self, pattern: PatternId) -> &[(ShardId, u32)] {
         self.elsewhere.get(pattern).map_or(&[], Vec::as_slice)
     }
@@ -211,8 +212,8 @@ impl SubscriptionCounts {
     }
 }
 
-/// The number that other shards are told of so many plain subscriptions. It is 1 for a few, and
-/// changes only when their number has doubled, so that most subscriptions need no announcement.
+/// The weight to announce for `count` plain subscriptions. It is 1 for a few, and then changes only
+/// when the count doubles, so most subscriptions need no announcement.
 pub(super) fn announced(count: u32) -> u32 {
     if count > FEW {
         count.next_power_of_two()

@@ -1,4 +1,4 @@
-//! Accounts in which a part of the server wants to know when subscriptions begin or end, on any
+//! Change notifications for accounts in which a server component watches subscriptions, on any
 //! shard or behind a link. *Off the hot path.*
 
 use super::prefixed::Prefixed;
@@ -11,13 +11,13 @@ use trunkline_base::subject::Pattern;
 #[derive(Debug, Default)]
 pub struct Watches {
     watched: BTreeSet<AccountId>,
-    /// The watched accounts that have changed since they were last taken, each with the
-    /// [`fnv_1a_64`] of the patterns. The next chores of the shard take them.
+    /// Watched accounts with unreported changes, each with the [`fnv_1a_64`] hashes of the changed
+    /// patterns. Drained by the shard's next chores.
     changed: BTreeMap<AccountId, Vec<u64>>,
 }
 
 impl Watches {
-    /// Sets whether [`Watches::next_changed`] names an account.
+    /// Sets whether [`Watches::next_changed`] reports an account.
     pub fn set(&mut self, account: AccountId, is_watched: bool) {
         if is_watched {
             self.watched.insert(account);
@@ -37,22 +37,22 @@ impl Watches {
         }
     }
 
-    /// Whether [`Watches::next_changed`] has one.
+    /// Whether [`Watches::next_changed`] would return an account.
     pub fn has_changed(&self) -> bool {
         !self.changed.is_empty()
     }
 
-    /// A watched account in which subscriptions have begun or ended since the last call, with the
-    /// hashes of their patterns.
+    /// Takes the next watched account whose subscriptions have changed, with the hashes of the
+    /// changed patterns.
     pub fn next_changed(&mut self) -> Option<(AccountId, Vec<u64>)> {
         self.changed.pop_first()
     }
 }
 
 impl Interest {
-    /// Whether exactly this subject has a subscription in an account, on any shard or server. It
-    /// may be one of another account that imports the stream. Plain ones only, or those of queue
-    /// groups too.
+    /// Whether exactly this subject has a subscription in an account, on any shard or server.
+    /// Subscriptions of accounts that import the stream count too. With `is_plain`, queue
+    /// subscriptions do not count.
     pub fn has_subscription(&self, account: AccountId, subject: &[u8], is_plain: bool) -> bool {
         let hash = self.hash(subject);
         let of_links = || self.remote.layers().map(|layer| layer.of(account));

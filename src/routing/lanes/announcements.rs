@@ -1,9 +1,9 @@
-//! Announcements for all other shards that have not been pushed. For each pattern and queue group
-//! there is one: the latest.
+//! Pending announcements to all other shards, coalesced to the latest one per pattern and queue
+//! group.
 //!
-//! An announcement tells a state, not a change, so a later one replaces an earlier one. A client
-//! may subscribe and unsubscribe as fast as it can: what the other shards pay for it depends on the
-//! number of pushes and patterns, not on the number of operations.
+//! An announcement carries a state, not a delta, so a later one replaces an earlier one. However
+//! fast a client subscribes and unsubscribes, the cost to other shards depends on the number of
+//! pushes and patterns, not of operations.
 
 use super::Parcel;
 use crate::interest::InterestUpdate;
@@ -13,19 +13,19 @@ use std::sync::Arc;
 use trunkline_base::clock::Now;
 use trunkline_base::keyed::Keyed;
 
-/// A table with room for more than twice as many entries is given back after a push.
+/// After a push, the index is freed if its capacity exceeds twice this many entries.
 const KEPT: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Announcements {
     parcel: Parcel,
-    /// Where in the parcel each pattern and group is. The hash has a secret key, because clients
+    /// The offset in the parcel of each pattern and group. The hash is keyed, because clients
     /// choose the patterns.
     places: HashTable<usize>,
     secret: Keyed,
 }
 
-/// The announcements of one push. All lanes share them.
+/// The announcements of one push, shared by all lanes.
 #[derive(Debug)]
 pub(super) struct Announced {
     packed: Vec<u8>,
@@ -37,7 +37,7 @@ impl Announced {
         self.packed.len()
     }
 
-    /// A parcel for one reader. The last reader needs no copy.
+    /// Converts to a parcel for one reader. The last reader avoids the copy.
     pub(super) fn into_parcel(self: Arc<Self>) -> Parcel {
         let stamp = self.stamp;
         let packed = Arc::try_unwrap(self).map_or_else(|it| it.packed.clone(), |it| it.packed);
@@ -63,7 +63,7 @@ impl Announcements {
         });
     }
 
-    /// Adds one that replaces no other, and is never replaced.
+    /// Appends an announcement that is never coalesced with another.
     pub(super) fn append(&mut self, wants: &InterestUpdate<'_>) {
         self.parcel.put_wants(wants);
     }

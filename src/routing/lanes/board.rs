@@ -1,10 +1,10 @@
-//! The board of a shard: which other shards have touched their lanes to it. *Hot path.*
+//! A shard's board: a bitmap of the other shards that have used their lanes to it. *Hot path.*
 //!
-//! With it, a turn looks at the lanes in use, and not at those of all shards.
+//! It lets a turn poll only the active lanes, instead of the lanes of all shards.
 //!
-//! Invariant: a sender posts after each parcel and each new debt, before it does anything else. The
-//! reader then watches that lane until it has seen no debt and, after that, no parcel. So a lane
-//! that is neither posted nor watched has no parcel that any shard or client has acted on.
+//! Invariant: a sender posts its bit after each parcel and each new debt, before it does anything
+//! else. The reader then polls that lane until it sees no debt and, after that, no parcel. So a
+//! lane that is neither posted nor watched holds no parcel that any shard or client has acted on.
 
 use super::atomic::{AtomicU64, Ordering};
 use trunkline_base::ids::{ShardId, ShardSet};
@@ -15,11 +15,11 @@ use trunkline_base::ids::{ShardId, ShardSet};
 pub(super) struct Board(AtomicU64);
 
 impl Board {
-    /// A shard with a single peer always watches it, which costs less.
+    /// With a single peer, always polling its lane is cheaper than a board.
     pub(super) fn is_needed(shards: usize) -> bool {
         shards != 2
     }
-    /// A reader that finds the sender here also sees what it has done before.
+    /// Sets the sender's bit. A reader that sees the bit also sees the sender's earlier writes.
     #[inline]
     pub(super) fn post(&self, sender: ShardId) {
         self.0.fetch_or(1 << sender.0, Ordering::Release);

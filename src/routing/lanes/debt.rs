@@ -1,8 +1,8 @@
-//! The debt of a lane: the oldest parcel that is stamped and not on the lane yet, although its
-//! effects may be visible. *Hot path.*
+//! A lane's debt: the oldest parcel that is stamped but not yet on the lane, although its effects
+//! may already be visible. *Hot path.*
 //!
-//! A debt is one atomic number per lane. No shard waits for it. The sender writes it when a push
-//! goes to several shards, and when a lane is full. The receiver reads it once per drain.
+//! A debt is one atomic per lane, and no shard blocks on it. The sender writes it when a push goes
+//! to several shards, and when a lane is full. The receiver reads it once per drain.
 
 use super::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -32,10 +32,11 @@ impl Debt {
         self.0.store(oldest.nanos(), Ordering::Release);
     }
 
-    /// Notes that no parcel is owed.
+    /// Records that no parcel is owed.
     #[inline]
     pub(super) fn pay(&self) {
-        // Mostly no parcel was owed, and a store would take the cache line from the receiver.
+        // Usually nothing was owed, and a needless store would steal the cache line from the
+        // receiver.
         if self.0.load(Ordering::Relaxed) != Now::NEVER.nanos() {
             self.set(Now::NEVER);
         }

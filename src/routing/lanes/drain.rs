@@ -1,25 +1,27 @@
-//! A drain: which of the parcels on the lanes are taken in now, and in which order. *Hot path.*
+//! The receiving side of the lanes: decides which parcels a drain consumes, and in which order.
+//! *Hot path.*
 //!
 //! Invariants
-//! - A drain reads the clock, then the debts, then the lanes of messages, then the lanes of
-//!   announcements (`lanes` says why). What is pushed later waits for the next drain.
-//! - All noted announcements are taken before the first message.
-//! - Starting another drain loses nothing: what the last one left is still on its lane.
-//! - A drain that a debt has held is repeated with its old clock. Later debts cannot hold it again.
+//! - A drain reads the clock, then the debts, then the message lanes, then the announcement lanes
+//!   (`lanes` explains why). Anything pushed later waits for the next drain.
+//! - All announcements in the drain's snapshot are consumed before its first message.
+//! - Restarting a drain loses nothing, because unconsumed parcels are still on their lanes.
+//! - A drain that was held back by a debt is repeated with its old clock reading, so later debts
+//!   cannot hold it back again.
 
 use super::{Board, Incoming, Lanes, Parcel};
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 
-/// What the current drain has noted and not taken yet.
+/// A snapshot of the parcels that the current drain has yet to consume.
 #[derive(Debug)]
 pub(super) struct Drain {
     began: Now,
-    /// The peers whose lanes may have something, beside those on the board.
+    /// The peers whose lanes may be non-empty, in addition to those on the board.
     watched: ShardSet,
-    /// Those that stay watched: a single peer, for which a board would only cost time.
+    /// The peer that is always polled if it is the only one, in which case no board is used.
     always_watched: ShardSet,
-    /// How many announcement parcels, by shard.
+    /// The number of announcement parcels from each shard.
     announcements: Vec<(ShardId, usize)>,
     /// Lanes with messages that may be taken.
     due: Vec<Due>,
@@ -28,18 +30,18 @@ pub(super) struct Drain {
     /// The shard with the oldest debt, and the stamp of that debt. Parcels that are on other lanes
     /// may have to wait for it.
     held_by: Option<(ShardId, Now)>,
-    /// By shard: parcels that are on the lane and must not be taken because of a debt.
+    /// Per shard, the number of parcels on the lane that a debt holds back.
     left: Vec<usize>,
-    /// The shard that last had messages for this one.
+    /// The shard that most recently sent messages to this one.
     feeder: Option<ShardId>,
     fed: Fed,
 }
 
-/// Where a shard's messages from other shards have come from, since the start.
+/// Cumulative statistics on the messages received from other shards.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Fed {
     pub parcels: u64,
-    /// How often another shard had messages than the time before. While this stays the same, at
+    /// How often the sending shard differed from the previous one. While this stays constant, at
     /// most one shard feeds this one.
     pub changes: u64,
 }
@@ -84,7 +86,7 @@ impl Drain {
 }
 
 impl Incoming {
-    /// The debt is read first: it is paid only when its parcel is on the lane.
+    /// Reads the debt first, because it is cleared only after its parcel is on the lane.
     #[inline]
     fn is_quiet(&self) -> bool {
         self.debt.oldest() == Now::NEVER
@@ -94,10 +96,10 @@ impl Incoming {
 }
 
 impl Lanes {
-    /// Notes what is on the lanes now, for [`Lanes::next_arrival`]. Later parcels wait for the next
-    /// drain; otherwise a busy peer could keep this shard from ever sending.
+    /// Takes a snapshot of the lanes for [`Lanes::next_arrival`]. Later parcels wait for the next
+    /// drain. Otherwise a busy peer could keep this shard from ever sending.
     ///
-    /// The clock must be the one that the other shards give to [`Lanes::push`].
+    /// `clock` must be the same clock that the other shards pass to [`Lanes::push`].
     pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
         if self.is_quiet() {
             self.drain.clear();
@@ -107,8 +109,7 @@ impl Lanes {
         self.note_announcements();
     }
 
-    /// Whether no parcel is on a lane to this shard, and none is owed. Quiet lanes are watched no
-    /// longer.
+    /// Whether no parcel is queued for or owed to this shard. Stops watching idle lanes.
     #[inline]
     fn is_quiet(&mut self) -> bool {
         let Lanes { peers, drain, .. } = self;
@@ -164,8 +165,8 @@ impl Lanes {
         }
     }
 
-    /// The second step of [`Lanes::begin_drain`]. It comes after the first: whatever was announced
-    /// before a noted message was published is on its lane now.
+    /// The second step of [`Lanes::begin_drain`]. The order matters: anything announced before a
+    /// message in the snapshot was published is on its lane by now.
     pub fn note_announcements(&mut self) {
         let Lanes { peers, drain, .. } = self;
         self.board.take(&mut drain.watched);
@@ -177,7 +178,7 @@ impl Lanes {
         }
     }
 
-    /// Counts of the noted messages.
+    /// Statistics on the messages that drains have found.
     pub fn fed(&self) -> Fed {
         self.drain.fed
     }
@@ -193,7 +194,7 @@ impl Lanes {
         !self.drain.due.is_empty() || !self.drain.announcements.is_empty()
     }
 
-    /// The next of the noted parcels, with the shard that sent it.
+    /// Takes the next parcel of the snapshot, with its sender.
     #[inline]
     pub fn next_arrival(&mut self) -> Option<(ShardId, Parcel)> {
         self.next_announcement().or_else(|| self.next_message())
@@ -233,8 +234,8 @@ impl Lanes {
         Some((from, parcel))
     }
 
-    /// Whether a debt of another shard limits the last drain. Bytes of clients must wait then: the
-    /// owed parcel may have caused them.
+    /// Whether another shard's debt held back the last drain. Client input must then wait, because
+    /// it may have been caused by the owed parcel.
     #[inline]
     pub fn is_held(&self) -> bool {
         self.drain.held_by.is_some()

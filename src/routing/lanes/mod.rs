@@ -1,72 +1,75 @@
 //! One shard's ends of the lanes to and from all other shards. *Hot path.*
 //!
-//! A lane is a bounded queue of parcels with one writer and one reader. A parcel holds what a whole
-//! turn has for one shard, so a turn pays for one push per shard. Announcements of interest have
-//! lanes of their own, beside those for messages.
+//! A lane is a bounded single-producer, single-consumer queue of parcels. A parcel holds everything
+//! that one turn has for one shard, so a turn costs one push per destination. Interest
+//! announcements travel on lanes of their own, separate from messages.
 //!
-//! Invariants (they give promise 1 of docs/internals/architecture.md: after the `PONG` that follows
-//! a `SUB`, a publish on any shard reaches the subscription)
+//! Invariants (these provide promise 1 of docs/internals/architecture.md: after the `PONG` that
+//! follows a `SUB`, a publish on any shard reaches the subscription)
 //! - [`Lanes::push`] puts announcements on *every* lane before it puts a message on *any* lane. A
-//!   drain first notes which messages are there, then takes in all announcements, then the noted
-//!   messages. So a shard that takes in a message knows every subscription that was announced
-//!   before the message was published, also if the message came through a third shard.
-//! - While an announcement waits for room on a lane ([`Lanes::announcements_wait`]), no later
-//!   message leaves, and the shard sends nothing to any client. To hold back only the session that
-//!   has subscribed would not be enough: a message that it published in the same turn may be in
-//!   another session's outbox, and tells its reader about the subscription.
-//! - A lane is first in, first out, and so is the queue of parcels that wait for room on it. No
-//!   parcel is dropped.
-//! - No shard waits for another shard. If a lane is full, the parcels stay here, and the shard
-//!   stops reading publishers ([`Lanes::is_congested`]). It goes on draining its own lanes.
+//!   drain first takes a snapshot of the queued messages, then applies all announcements, and then
+//!   delivers the snapshot. A shard that receives a message therefore knows every subscription that
+//!   was announced before the message was published, even if the message came through a third
+//!   shard.
+//! - While an announcement is blocked on a full lane ([`Lanes::announcements_wait`]), no later
+//!   message is pushed, and the shard sends nothing to any client. Holding back only the
+//!   subscribing session would not be enough: a message that it published in the same turn may be
+//!   in another session's outbox, and would reveal the subscription to that client.
+//! - Lanes are FIFO, and so is the backlog of parcels that are blocked on a full lane. No parcel is
+//!   dropped.
+//! - No shard blocks on another. If a lane is full, the parcels stay in the sender's backlog, and
+//!   the sender stops reading from publishers ([`Lanes::is_congested`]). It keeps draining its own
+//!   lanes.
 //!
-//! **Cause before effect** (promise 3). Say that parcel `p` of one shard tells a client something,
-//! or a line that the shard sent after it had pushed `p` does. If a parcel `q` is packed because of
-//! that, then every shard takes in `p` before `q`. Lanes alone do not give this, because two lanes
-//! race. Three rules do:
-//! 1. *The stamp.* A push reads the clock when everything is packed, and before any of its parcels
-//!    is visible. So the cause of `q` was visible before `q` was stamped. The time of the turn
+//! **Causal order** (promise 3). Suppose that a client learns something from parcel `p`, or from
+//! output that its shard sent after pushing `p`. If a parcel `q` is packed as a consequence, every
+//! shard processes `p` before `q`. Lanes alone do not guarantee this, because two lanes race. Three
+//! rules do:
+//! 1. *The stamp.* A push reads the clock after everything is packed, and before any of its parcels
+//!    is visible. So the cause of `q` was visible before `q` was stamped. The turn's start time
 //!    would be too early, because a cause may become visible during the turn.
-//! 2. *The debt.* A shard owes a parcel (`Debt`) from before another parcel of the same push is
-//!    visible until the parcel is on its lane. The debt also begins before the shard sends anything
-//!    to its clients. A parcel that finds its lane full remains owed, with the stamp of its first
-//!    try: its publisher may have its `PONG` meanwhile, and a new stamp would be later than the
-//!    effects of that `PONG`.
-//! 3. *The drain.* A drain reads the clock, then the debt of each lane, then the lanes. It takes
-//!    the parcels whose stamp is before that time and before every debt, in the order of the
-//!    stamps.
+//! 2. *The debt.* A shard owes a parcel (`Debt`) from before any other parcel of the same push is
+//!    visible until that parcel is on its lane. The debt is also recorded before the shard sends
+//!    anything to its clients. A parcel that finds its lane full remains owed, with its original
+//!    stamp: its publisher may receive a `PONG` in the meantime, and a new stamp would be later
+//!    than the effects of that `PONG`.
+//! 3. *The drain.* A drain reads the clock, then each lane's debt, then the lanes. It consumes, in
+//!    stamp order, the parcels that were stamped before that time and before every debt.
 //!
-//! Why this suffices: say that `q` is taken, and that shard `a` pushed `p` at the event `e` from
-//! which `q` follows. Then stamp(p) ≤ e ≤ stamp(q) < the drain's clock, so the drain reads `a`'s
-//! debt after `e`. If `p` is still owed at that moment, the debt is not later than stamp(p), and
-//! `q` is not taken: a contradiction. So `p` is on its lane. The drain reads the lanes after the
-//! debts, so it sees `p`, and `p` has the earlier stamp. The order of stamps is an order of causes
-//! because the monotonic clock is one clock for all cores, and ticks between `e` and `q`. News that
-//! takes a lane waits for a tick, by rule 3. News that passes a client takes several system calls,
-//! which is longer than a tick (40 ns on many ARM processors) and than a core reorders its loads.
+//! Proof: suppose that `q` is consumed, and that shard `a` pushed `p` at the event `e` that caused
+//! `q`. Then stamp(p) ≤ e ≤ stamp(q) < the drain's clock, so the drain reads `a`'s debt after `e`.
+//! If `p` were still owed at that moment, the debt would be no later than stamp(p), and `q` would
+//! not be consumed: a contradiction. So `p` is on its lane. The drain reads the lanes after the
+//! debts, so it sees `p`, which has the earlier stamp. Stamp order is causal order because all
+//! cores share one monotonic clock, which ticks between `e` and `q`. Information that travels on a
+//! lane waits for a tick, by rule 3. Information that passes through a client takes several system
+//! calls, which is longer than a tick (40 ns on many ARM processors) and longer than a core can
+//! reorder its loads.
 //!
-//! Bytes of clients are like parcels that are stamped when they are reaped. A driver reaps, reads
-//! the clock for the drain, drains, and ingests. While a debt holds a drain back
+//! Client input behaves like a parcel that is stamped when it is reaped. A driver reaps, reads the
+//! clock for the drain, drains, and then ingests. While a debt holds a drain back
 //! ([`Lanes::is_held`]), the driver ingests nothing.
 //!
-//! A drain may take several turns. What it has noted remains as it is, in its order, and the next
-//! drain begins only when all of it has been taken ([`Lanes::has_noted`]). So the argument above
-//! holds as if the drain had taken one turn. But bytes that are reaped after the drain began are
-//! later than its clock, and wait for the next drain. They do not wait long: the capacity of the
-//! lanes limits what a drain notes, and a turn that ingests follows each drain.
+//! A drain may span several turns. Its snapshot and order stay fixed, and the next drain starts
+//! only once the snapshot is consumed ([`Lanes::has_noted`]), so the argument above holds as if it
+//! had taken one turn. Input that is reaped after the drain began is later than its clock, and
+//! waits for the next drain. That wait is short: the capacity of the lanes bounds the snapshot, and
+//! each drain is followed by a turn that ingests.
 //!
-//! A drain that a debt has held is not over either. It reads the debts and the lanes again, but
-//! keeps its clock, and bytes that are reaped meanwhile wait for the next drain. Only a limited
-//! number of parcels is older than that clock, so the drain ends. With a new clock each time, a
-//! peer that keeps its lane full would always owe a parcel, and no client would be read.
+//! A drain that a debt held back is not finished either. It rereads the debts and the lanes but
+//! keeps its clock, and input reaped in the meantime waits for the next drain. Only a bounded
+//! number of parcels is older than that clock, so the drain terminates. If it read a new clock each
+//! time, a peer that keeps its lane full would always owe a parcel, and clients would starve.
 //!
-//! Two shards cannot wait for each other. Everything on the lane with the oldest debt is older than
-//! that debt, so the reader can take it. Then the lane is empty and has room for any parcel, and
-//! the debt is paid.
+//! Two shards cannot deadlock. Everything on the lane with the oldest debt is older than that debt,
+//! so the reader can consume it. The lane is then empty, the owed parcel fits, and the debt is
+//! cleared.
 //!
-//! With more than two shards, "the lanes" of a drain are those that `board` names. It is read after
-//! the clock, and again before the announcements.
+//! With more than two shards, a drain only reads the lanes that are marked on its `board`. The
+//! board is read after the clock, and again before the announcements.
 //!
-//! `board` and `debt` take their atomics from here, so that `tests/atomics` can give them loom's.
+//! `board` and `debt` import their atomics from here, so that `tests/atomics` can substitute
+//! loom's.
 
 mod announcements;
 mod board;
@@ -98,11 +101,11 @@ pub use parcel::{
 };
 pub use sender::{Origin, Sender};
 
-/// A server's lane of announcements has room for so many pushes while they are small. A shard
-/// without sessions may sleep through half of them.
+/// Capacity of a server's announcement lane, in pushes, as long as they are small. A shard without
+/// sessions may sleep through half of them.
 const SMALL_ANNOUNCEMENTS: usize = 128;
 
-/// The lane ends of one shard. The sets of peers keep the cost of a turn independent of the number
+/// One shard's lane ends. The `ShardSet` fields keep the cost of a turn independent of the number
 /// of shards.
 #[derive(Debug)]
 pub struct Lanes {
@@ -110,35 +113,35 @@ pub struct Lanes {
     peers: Peers,
     /// The peers with an open parcel.
     open: ShardSet,
-    /// The peers for which messages wait for room.
+    /// The peers with a backlog of messages, because their lane is full.
     behind: ShardSet,
-    /// The peers for which `unannounced` waits for room. Later announcements stay in the open
-    /// parcel until it is on every lane.
+    /// The peers whose lane has had no room for `unannounced` yet. Later announcements stay in the
+    /// open parcel until `unannounced` is on every lane.
     uninformed: ShardSet,
     unannounced: Option<Arc<Announced>>,
-    /// The peers that [`Lanes::is_burdening`] has to look at.
+    /// The peers that [`Lanes::is_burdening`] must check.
     burdened: ShardSet,
-    /// The peers that have got messages since the last [`Lanes::give_back`].
+    /// The peers that were sent messages since the last [`Lanes::give_back`].
     stocked: ShardSet,
     /// See [`Lanes::unhurried`].
     unhurried: ShardSet,
     board: Arc<Board>,
-    /// Every other shard gets the same.
+    /// Pending announcements, which are the same for all peers.
     announcements: Announcements,
     /// See [`Lanes::set_passing`].
     passing: Vec<u8>,
-    /// The peers that may have been told something else.
+    /// The peers that may not have the current value of `passing`.
     to_tell_passing: ShardSet,
     last_stamp: Now,
     drain: Drain,
 }
 
-/// Makes the lanes of a server. Returns each shard's ends.
+/// Creates the lanes of a server. Returns each shard's ends.
 pub fn build_for_server(shards: u8) -> Vec<Lanes> {
     build_with(shards, LANE_PARCELS, SMALL_ANNOUNCEMENTS)
 }
 
-/// Makes the lanes between `shards` shards, each with room for `parcels`, however small they are.
+/// Creates the lanes between `shards` shards. Each holds `parcels` parcels, whatever their size.
 pub fn build(shards: u8, parcels: usize) -> Vec<Lanes> {
     build_with(shards, parcels, parcels)
 }
@@ -177,23 +180,24 @@ impl Lanes {
         (0..count).map(ShardId).filter(move |shard| *shard != own)
     }
 
-    /// Announces to every other shard what this one wants. For one pattern and group, only the last
-    /// state before a push is sent.
+    /// Announces this shard's interest to all other shards. Only the last state of a pattern and
+    /// group before a push is sent.
     pub fn announce(&mut self, wants: &InterestUpdate<'_>) {
         if self.peers.shards() > 1 {
             self.announcements.put(wants);
         }
     }
 
-    /// Announces a change. It is not merged with others, and keeps its order among them.
+    /// Announces a delta. It is never coalesced, and keeps its order relative to other
+    /// announcements.
     pub fn announce_change(&mut self, wants: &InterestUpdate<'_>) {
         if self.peers.shards() > 1 {
             self.announcements.append(wants);
         }
     }
 
-    /// Says what holds for all items that are packed from now on, beside what they say themselves.
-    /// A shard is told when it gets such an item, and only if that is news to it.
+    /// Sets context that applies to all items packed from now on. A shard is sent the context along
+    /// with its next item, and only if it has changed.
     pub fn set_passing(&mut self, write: impl FnOnce(&mut Vec<u8>)) {
         self.passing.clear();
         write(&mut self.passing);
@@ -218,7 +222,8 @@ impl Lanes {
         self.open(to).put_publish_batch(batch, routing);
     }
 
-    /// Notes how much work a message causes on another shard, if that is much for its size.
+    /// Records the work that a message causes on another shard, for messages that are expensive for
+    /// their size.
     #[cold]
     pub fn burden(&mut self, shard: ShardId, steps: usize) {
         if shard != self.shard && shard.index() < self.peers.shards() {
@@ -240,7 +245,7 @@ impl Lanes {
             .put_traced(ticket, uniform, shared, routing, picks);
     }
 
-    /// Packs a message that shows the subject `shown`.
+    /// Packs a message that subscribers receive with the subject `shown`.
     pub fn send_shown<'p>(
         &mut self,
         to: ShardId,
@@ -254,7 +259,8 @@ impl Lanes {
             .put_shown(shown, uniform, shared, routing, picks);
     }
 
-    /// Packs a message of a delivery batch, with its subject and the one that it shows.
+    /// Packs a message of a delivery batch, with its routing subject and the subject that
+    /// subscribers see.
     #[inline]
     pub fn send_in_delivery_batch(
         &mut self,
@@ -266,12 +272,12 @@ impl Lanes {
         self.open(to).put_in_delivery_batch(subjects, tail, routing);
     }
 
-    /// Reports to the publisher's shard what became of a traced message here.
+    /// Reports a traced message's local outcome to the publisher's shard.
     pub fn report(&mut self, to: ShardId, report: Report<'_>) {
         self.open(to).put_report(report);
     }
 
-    /// Says to another shard who publishes the response that comes next.
+    /// Sends another shard the identity of the responder whose response follows.
     pub fn introduce(&mut self, shard: ShardId, account: AccountId, subject: &[u8], info: &[u8]) {
         self.open(shard).put_responder(account, subject, info);
     }
@@ -291,33 +297,34 @@ impl Lanes {
         self.open(to).put_host_message(account, value);
     }
 
-    /// Lets a publisher of another shard go on.
+    /// Asks another shard to resume one of its publishers.
     pub fn resume(&mut self, shard: ShardId, publisher: ConnectionId) {
         self.open(shard).put_resume(publisher);
     }
 
-    /// Tells another shard where in the stream of messages to it a connection has moved.
+    /// Marks the point in the lane to `shard` at which a connection migrated.
     pub fn tell_move(&mut self, shard: ShardId, moved: Move) {
         self.open(shard).put_move(moved);
     }
 
-    /// Whether an open parcel is so large that it should leave before the turn ends.
+    /// Whether an open parcel is large enough to be pushed before the turn ends.
     #[inline]
     pub fn is_heavy(&self) -> bool {
         let is_heavy = |shard| self.peers[shard].messages.weight() >= PARCEL_BYTES;
         self.open.iter().any(is_heavy) || self.announcements.weight() >= PARCEL_BYTES
     }
 
-    /// Whether a parcel waits for room on a lane. The shard should not read publishers then.
+    /// Whether a parcel is blocked on a full lane. The shard should then stop reading from
+    /// publishers.
     #[inline]
     pub fn is_congested(&self) -> bool {
         !self.behind.union(self.uninformed).is_empty()
     }
 
-    /// Whether the parcels on a lane cause much work for their reader ([`PARCEL_STEPS`]). The shard
-    /// should not publish more then: the reader takes in all that it finds before it reads its
-    /// clients again. To pack more messages and let them wait would be no better, because a reader
-    /// that is owed a parcel does not read its clients either.
+    /// Whether the parcels on some lane add up to heavy work for their reader ([`PARCEL_STEPS`]).
+    /// The shard should then stop publishing, because the reader consumes everything it finds
+    /// before it reads from its clients again. Packing more messages into the backlog would be no
+    /// better: a reader that is owed a parcel does not read from its clients either.
     ///
     /// [`PARCEL_STEPS`]: trunkline_base::limits::PARCEL_STEPS
     #[inline]
@@ -327,25 +334,26 @@ impl Lanes {
             .any(|shard| self.peers[shard].is_busy())
     }
 
-    /// How many parcels wait for room.
+    /// The number of parcels that are blocked on full lanes.
     pub fn waiting(&self) -> usize {
         let peers = self.behind.union(self.uninformed).iter();
         peers.map(|shard| self.waiting_for(shard)).sum()
     }
 
-    /// Whether an announcement waits for room. The shard may not send to any client then.
+    /// Whether an announcement is blocked on a full lane. The shard must not send to any client
+    /// until it is pushed.
     #[inline]
     pub fn announcements_wait(&self) -> bool {
         !self.uninformed.is_empty()
     }
 
-    /// Whether something is packed that [`Lanes::push`] has not taken yet.
+    /// Whether there are packed items that [`Lanes::push`] has not taken yet.
     #[inline]
     pub fn has_open_parcels(&self) -> bool {
         !self.open.is_empty() || !self.announcements.is_empty()
     }
 
-    /// How many parcels from `shard` are on the lanes and have not been taken in.
+    /// The number of unconsumed parcels on the lanes from `shard`.
     #[inline]
     pub fn arrived(&self, shard: ShardId) -> usize {
         self.peers.get(shard).map_or(0, |peer| {
@@ -353,7 +361,7 @@ impl Lanes {
         })
     }
 
-    /// How many parcels for `shard` wait for room.
+    /// The number of parcels for `shard` that are blocked on a full lane.
     pub fn waiting_for(&self, shard: ShardId) -> usize {
         let messages = self.peers.get(shard).map_or(0, |peer| peer.waiting.len());
         messages + usize::from(self.uninformed.contains(shard))
@@ -369,14 +377,14 @@ impl Lanes {
         }
     }
 
-    /// Whether [`Lanes::give_back`] may find buffers.
+    /// Whether [`Lanes::give_back`] may find buffers to free.
     #[inline]
     pub fn has_to_give_back(&self) -> bool {
         !self.stocked.is_empty()
     }
 
-    /// Frees the empty buffers that have come back. After a burst, each pair of shards would keep
-    /// megabytes of them.
+    /// Frees the recycled buffers. Otherwise each pair of shards would keep megabytes of them after
+    /// a burst.
     pub fn give_back(&mut self) {
         for shard in std::mem::take(&mut self.stocked).iter() {
             let peer = &mut self.peers[shard];
@@ -385,7 +393,7 @@ impl Lanes {
         }
     }
 
-    /// The open parcel for another shard. The caller packs something into it.
+    /// Returns the open parcel for a shard. The caller must pack something into it.
     #[inline]
     fn open(&mut self, shard: ShardId) -> &mut Parcel {
         if self.to_tell_passing.contains(shard) {

@@ -1,9 +1,11 @@
-//! The lanes between two shards, which are made when the first of the two needs them. *Hot path:
+//! The lanes between pairs of shards, created lazily when either shard first needs them. *Hot path:
 //! indexing.*
 //!
-//! Gain: the lanes of all pairs of 64 shards take 17 MiB, and an idle server uses a few of them.
+//! Gain: the lanes for all pairs of 64 shards take 17 MiB, and an idle server uses only a few of
+//! them.
 //!
-//! Invariant: the second shard of a pair gets the other ends of the lanes that the first has made.
+//! Invariant: the second shard of a pair gets the opposite ends of the lanes that the first one
+//! created.
 #![allow(
     clippy::disallowed_types,
     reason = "a shard takes the lock once for each peer, and holds it for some microseconds"
@@ -19,7 +21,7 @@ use std::ops::{Index, IndexMut};
 use std::sync::{Arc, Mutex, PoisonError};
 use trunkline_base::ids::ShardId;
 
-/// The other shards, by their numbers.
+/// The other shards, indexed by ID.
 #[derive(Debug)]
 pub(super) struct Peers {
     own: ShardId,
@@ -27,31 +29,31 @@ pub(super) struct Peers {
     mesh: Arc<Mesh>,
 }
 
-/// The plan of all lanes of a server.
+/// The state shared by all shards for creating lanes on demand.
 #[derive(Debug)]
 pub(super) struct Mesh {
-    /// The room on a lane of messages, and on one of announcements.
+    /// The capacity of a message lane. `announcements` is that of an announcement lane.
     parcels: usize,
     announcements: usize,
     boards: Vec<Arc<Board>>,
-    /// Ends that their shard has not needed yet, by that shard and its peer.
+    /// Lane ends that their owner has not claimed yet, keyed by owner and peer.
     unclaimed: Mutex<BTreeMap<(ShardId, ShardId), Box<Peer>>>,
 }
 
-/// Another shard, as this one sees it.
+/// This shard's lane state for one other shard.
 #[derive(Debug)]
 pub(super) struct Peer {
     pub(super) outgoing: Outgoing,
     pub(super) incoming: Incoming,
     /// The open parcel.
     pub(super) messages: Parcel,
-    /// How much work the messages in the open parcel cause there, if it is much.
+    /// The work that the open parcel causes on the peer, counting only expensive messages.
     pub(super) steps: usize,
-    /// That work for all parcels since the lane was last seen empty.
+    /// The same work, summed over all parcels since the lane was last seen empty.
     pub(super) steps_before: usize,
     /// Parcels of messages that found the lane full, oldest first.
     pub(super) waiting: VecDeque<Parcel>,
-    /// The content of the last [`super::Item::Passing`] for it.
+    /// The content of the last [`super::Item::Passing`] sent to the peer.
     pub(super) passing: Vec<u8>,
 }
 
@@ -62,10 +64,10 @@ pub(super) struct Outgoing {
     pub(super) announcements: rtrb::Producer<Arc<Announced>>,
     /// Bytes of announcements since their lane was last seen empty.
     pub(super) announced_bytes: usize,
-    /// Empty buffers come back to the shard that made them, so that it uses the same few again.
+    /// Buffers returned by the peer, so that this shard keeps reusing the same few.
     pub(super) emptied: rtrb::Consumer<Vec<u8>>,
     pub(super) debt: Arc<Debt>,
-    /// The peer's board, and this shard. `None` if the peer always watches these lanes.
+    /// The peer's board, and this shard's ID. `None` if the peer always polls these lanes.
     pub(super) board: Option<(Arc<Board>, ShardId)>,
 }
 
@@ -92,7 +94,7 @@ impl Mesh {
         Arc::clone(&self.boards[shard.index()])
     }
 
-    /// The ends of `own`. Each shard asks once for each peer.
+    /// Returns `own`'s ends of the lanes to `peer`. Each shard calls this once per peer.
     #[cold]
     fn connect(&self, own: ShardId, peer: ShardId) -> Box<Peer> {
         assert_ne!(own, peer, "lanes lead to other shards only");
@@ -143,13 +145,13 @@ impl Peers {
         }
     }
 
-    /// The number of all shards, with this one.
+    /// The total number of shards, including this one.
     #[inline]
     pub(super) fn shards(&self) -> usize {
         self.connected.len()
     }
 
-    /// `None` if this shard has not used the lanes to and from that one.
+    /// Returns `None` if this shard has not yet used the lanes to and from `shard`.
     pub(super) fn get(&self, shard: ShardId) -> Option<&Peer> {
         self.connected.get(shard.index())?.get().map(Box::as_ref)
     }

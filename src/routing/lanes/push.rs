@@ -1,7 +1,7 @@
-//! Pushing parcels onto the lanes, and what waits for room there. *Hot path.*
+//! The sending side of the lanes: pushes parcels, and keeps a backlog for full lanes. *Hot path.*
 //!
-//! The order of a push is an invariant (`lanes`): parcels that have waited, then announcements for
-//! all shards, then messages.
+//! The order within a push is an invariant (`lanes`): first the backlog, then announcements to all
+//! shards, then messages.
 
 use super::{Announced, Incoming, Lanes, Outgoing, Parcel, Peer};
 use std::collections::VecDeque;
@@ -11,13 +11,13 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{ShardId, ShardSet};
 use trunkline_base::limits::{PARCEL_BYTES, PARCEL_STEPS};
 
-/// Announcements of fewer bytes may stay on their lane while its reader sleeps.
+/// A sleeping reader need not be woken for announcements that total fewer bytes than this.
 const UNHURRIED_BYTES: usize = PARCEL_BYTES / 4;
 
 impl Lanes {
-    /// Puts on the lanes what has room there. Returns the shards that must be woken.
+    /// Pushes whatever fits onto the lanes. Returns the shards that must be woken.
     ///
-    /// The parcels are stamped with `clock`, which is read at most once. All shards must have the
+    /// The parcels are stamped with `clock`, which is read at most once. All shards must use the
     /// same clock.
     pub fn push(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
         let mut pushed = if self.is_congested() {
@@ -49,16 +49,16 @@ impl Lanes {
         pushed
     }
 
-    /// Those of the shards of the last [`Lanes::push`] that have got only a few announcements, and
-    /// have room for many more. One that has no session need not be woken: it drains before it does
+    /// The shards that the last [`Lanes::push`] sent only a few announcements, with room for many
+    /// more. Such a shard need not be woken if it has no sessions, because it drains before it does
     /// anything else.
     #[inline]
     pub fn unhurried(&self) -> ShardSet {
         self.unhurried
     }
 
-    /// Pushes parcels that found their lane full earlier. Waiting messages may leave although an
-    /// announcement waits: they are older than the announcement.
+    /// Pushes the backlog. Its messages may be pushed even while an announcement is blocked,
+    /// because they are older than the announcement.
     #[inline(never)]
     fn push_waiting(&mut self) -> ShardSet {
         self.unhurried = ShardSet::EMPTY;
@@ -73,7 +73,8 @@ impl Lanes {
         pushed
     }
 
-    /// Begins to push the open announcements. Returns `pushed` with the shards that have got them.
+    /// Starts pushing the pending announcements. Returns `pushed` plus the shards that received
+    /// them.
     #[inline(never)]
     fn announce_to_all(&mut self, stamp: Now, pushed: ShardSet) -> ShardSet {
         self.unannounced = self.announcements.take(stamp);
@@ -104,8 +105,8 @@ impl Lanes {
         pushed
     }
 
-    /// Notes the debts of this push, before its first parcel is visible. A single parcel needs no
-    /// debt: the receiver sees the parcel itself.
+    /// Records the debts of this push before its first parcel is visible. A single parcel needs no
+    /// debt, because the receiver sees the parcel itself.
     #[inline]
     pub(super) fn owe_messages(&mut self, stamp: Now) {
         if self.open.iter().nth(1).is_some() {
@@ -115,7 +116,7 @@ impl Lanes {
         }
     }
 
-    /// Pushes the open parcel for a shard; says whether it is on the lane.
+    /// Pushes the open parcel for a shard. Returns `false` if it went to the backlog.
     #[inline]
     pub(super) fn push_messages(&mut self, shard: ShardId, stamp: Now) -> bool {
         self.open.remove(shard);
@@ -142,8 +143,8 @@ impl Outgoing {
         Ok(())
     }
 
-    /// Puts announcements on their lane; says whether there was room. The lane holds as many
-    /// parcels as that of messages, and more while all together are smaller than one.
+    /// Pushes announcements. Returns `false` if the lane is full. The lane holds as many parcels as
+    /// the message lane, or more while their total size is below that of one full parcel.
     fn push_announced(&mut self, announced: &Arc<Announced>) -> bool {
         let unread = self.unread_announcements();
         if unread == 0 {
@@ -169,7 +170,7 @@ impl Outgoing {
         self.announcements.buffer().capacity() - self.announcements.slots()
     }
 
-    /// Makes the peer look at these lanes.
+    /// Marks these lanes on the peer's board.
     #[inline]
     fn post(&self) {
         if let Some((board, sender)) = &self.board {
@@ -196,7 +197,7 @@ impl Peer {
         }
     }
 
-    /// Whether the peer has not taken all messages that were pushed or wait for room.
+    /// Whether the peer has unconsumed messages, on the lane or in the backlog.
     pub(super) fn is_busy(&self) -> bool {
         !self.waiting.is_empty() || !self.outgoing.is_empty()
     }
@@ -226,7 +227,7 @@ impl Peer {
         pushed
     }
 
-    /// Notes a debt for a parcel that is stamped now, unless an older parcel is owed.
+    /// Records a debt for a newly stamped parcel, unless an older parcel is already owed.
     fn owe(&mut self, stamp: Now) {
         if self.waiting.is_empty() {
             self.outgoing.debt.set(stamp);
@@ -234,7 +235,7 @@ impl Peer {
         }
     }
 
-    /// Pushes the open parcel; says whether it is on the lane.
+    /// Pushes the open parcel. Returns `false` if it went to the backlog.
     #[inline]
     fn push_messages(&mut self, stamp: Now) -> bool {
         let mut parcel = std::mem::take(&mut self.messages);

@@ -1,4 +1,4 @@
-//! Who has published a message. *Hot path.*
+//! The identity of a message's publisher. *Hot path.*
 
 use std::cmp::Ordering;
 use trunkline_base::ids::{ConnectionId, ShardId, Slot};
@@ -7,12 +7,12 @@ use trunkline_base::ids::{ConnectionId, ShardId, Slot};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Sender {
     pub shard: ShardId,
-    /// The highest bits of its slot are the [`Origin`]. A field of its own would take room and time
-    /// in every message on a lane.
+    /// The top bits of the slot hold the [`Origin`]. A separate field would cost space and time in
+    /// every message on a lane.
     pub(super) connection: ConnectionId,
 }
 
-/// The kind of a publisher. It stays with a message across lanes and imports.
+/// The kind of publisher. It is preserved across lanes and imports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
     Client = 0,
@@ -20,14 +20,15 @@ pub enum Origin {
     Link = 1,
     /// A stream or a consumer of this server.
     Stream = 2,
-    /// An event or an answer of the server itself.
+    /// An event or response from the server itself.
     Server = 3,
-    /// Another server, with a response that this one alone has awaited and taken to the account of
-    /// its requester. It goes on like a message of a client, and its link can still be paused.
+    /// Another server, for a response that only this server awaited and has mapped into the
+    /// requester's account. It is routed on like a client's message, but its link can still be
+    /// paused.
     Response = 4,
 }
 
-/// Bits of a slot. A shard has far fewer connections.
+/// The number of bits for the slot. A shard has far fewer connections.
 const SLOT_BITS: u32 = 29;
 const SLOT_MAX: u32 = (1 << SLOT_BITS) - 1;
 
@@ -38,13 +39,13 @@ impl Sender {
         Sender { shard, connection }
     }
 
-    /// The link on which another server has sent the message.
+    /// Another server, identified by the link on which the message arrived.
     #[inline]
     pub const fn link(shard: ShardId, connection: ConnectionId) -> Sender {
         Sender::of(Origin::Link, shard, connection)
     }
 
-    /// A session that speaks for streams.
+    /// A session that publishes on behalf of streams.
     #[inline]
     pub const fn stream(shard: ShardId, connection: ConnectionId) -> Sender {
         Sender::of(Origin::Stream, shard, connection)
@@ -74,7 +75,7 @@ impl Sender {
         }
     }
 
-    /// The sender of its response in the account of the requester.
+    /// The sender to use when this sender's response enters the requester's account.
     pub fn responding(self) -> Sender {
         match self.connection() {
             Some(link) if self.origin() == Origin::Link => {
@@ -91,7 +92,7 @@ impl Sender {
         (self.origin() != Origin::Server).then_some(ConnectionId { slot, reuse })
     }
 
-    /// The slot of its connection. No connection has the slot of the server.
+    /// The connection's slot. The server's slot never belongs to a connection.
     #[inline]
     pub fn slot(self) -> Slot {
         Slot(self.connection.slot.0 & SLOT_MAX)

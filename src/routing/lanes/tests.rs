@@ -1,4 +1,4 @@
-//! Lanes: what arrives, in which order, and what waits for what.
+//! Tests of delivery, ordering and backpressure on lanes.
 
 use super::*;
 use crate::interest::{Layer, Scope};
@@ -79,9 +79,8 @@ fn operation() -> impl Strategy<Value = Operation> {
 }
 
 proptest! {
-    /// Compared with counters. Messages arrive once and in order, also if lanes are full. The
-    /// latest announcement for each pattern arrives, and no message overtakes an earlier
-    /// announcement.
+    /// Messages arrive exactly once and in order, even if lanes are full. The latest announcement
+    /// for each pattern arrives, and no message overtakes an earlier announcement.
     #[test]
     fn everything_arrives_once_and_in_order(
         shards in 2u8..4,
@@ -168,7 +167,7 @@ fn a_push_has_only_the_latest_announcement_for_a_pattern() {
         left.announce(&wants_of(&b'b', round));
     }
     assert_eq!(told(&mut left, 1), [(b'a', 1), (b'b', 999)]);
-    // Also while the lane is full, there is one announcement per pattern.
+    // Announcements are also coalesced while the lane is full.
     left.announce(&wants_of(&b'a', 1));
     left.push(|| at(3));
     for round in 0..1_000 {
@@ -306,7 +305,7 @@ fn a_lane_that_stays_full_does_not_hold_a_drain_for_ever() {
     }
     assert_eq!(drain(right, 3), [b"first"]);
     assert!(right.is_held());
-    // The sender pays its debt, and has a new one before the reader looks again.
+    // The sender clears its debt, and incurs a new one before the reader polls again.
     send(left, right.shard(), b"later");
     left.push(|| at(4));
     assert_eq!(left.waiting_for(right.shard()), 1);
@@ -325,7 +324,7 @@ fn an_unfinished_push_to_several_shards_holds_back_its_effects() {
     };
     send(left, middle.shard(), b"request");
     send(left, right.shard(), b"request");
-    // The thread loses its core between two lanes.
+    // The thread is preempted between two lanes.
     left.owe_messages(at(1));
     let push = |lanes: &mut Lanes, to: &Lanes| {
         assert!(lanes.push_messages(to.shard(), at(1)));

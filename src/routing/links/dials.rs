@@ -1,13 +1,13 @@
-//! Which address to dial next, and when. *Control path.*
+//! Schedules outbound route connections: which address to dial next, and when. *Control path.*
 //!
-//! A target is an address at which a server is expected. It is dialled while that server lacks a
-//! link. Each dial makes one link, whose slot is chosen when the server has said who it is.
+//! A target is an address at which a server is expected. It is dialled while that server is missing
+//! a link. Each dial creates one link, whose slot is chosen once the server has identified itself.
 //!
 //! Invariants
-//! - A server is dialled once at a time. So wrong credentials cost one connection, not one for each
-//!   slot.
-//! - A configured target is dialled for ever. Other targets are given up, and their number is
-//!   limited.
+//! - At most one dial per server is in flight, so wrong credentials cost one connection rather than
+//!   one per slot.
+//! - A configured target is retried forever. Other targets are eventually dropped, and their number
+//!   is limited.
 
 use super::link::RouteSlot;
 use std::net::{IpAddr, SocketAddr};
@@ -18,26 +18,28 @@ use trunkline_base::rng::Rng;
 use trunkline_configuration::config::cluster::{Cluster, Login, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::GossipMode;
 
-/// Targets that are not configured. Other servers name them.
+/// Maximum number of targets that are learnt from other servers rather than configured.
 pub(super) const LEARNT_MAX: usize = 1024;
-/// Dials under way.
+/// Maximum number of dials in flight.
 const DIALS_MAX: usize = 16;
 const PAUSE_MIN: Duration = Duration::from_millis(100);
-/// The longest pause for a configured target, as in nats-server.
+/// Maximum backoff for a configured target, as in nats-server.
 const PAUSE_CONFIGURED: Duration = Duration::from_secs(1);
-/// The longest pause for other targets in their first minute, and the shortest after a refusal.
+/// Maximum backoff for other targets during their first minute of failures, and the minimum after a
+/// rejection.
 const PAUSE_EARLY: Duration = Duration::from_secs(5);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const MINUTE: Duration = Duration::from_secs(60);
-/// How long a learnt target is dialled in vain, unless `connect_retries` says how often.
+/// How long a failing learnt target is retried, unless `connect_retries` sets a count.
 pub(super) const LEARNT_FOR: Duration = Duration::from_secs(600);
-/// How long a server that has never answered may be away before that is an error. The servers of a
-/// cluster do not start at the same moment.
+/// How long a server that has never responded may be unreachable before that is logged as an error.
+/// The servers of a cluster do not start at the same moment.
 pub(super) const START_WITHIN: Duration = Duration::from_secs(10);
-/// How long a server that has dialled has for its other links. Then this server dials them.
+/// How long to wait for a server that dialled in to open its remaining links, before dialling them
+/// from here.
 pub(super) const PATIENCE: Duration = Duration::from_secs(2);
 
-/// Names a target.
+/// Identifies a target.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DialId(u64);
 
@@ -46,20 +48,20 @@ pub struct DialId(u64);
 pub struct Dial {
     pub id: DialId,
     pub url: RouteUrl,
-    /// The address that has led to the server before. Without one, the host is looked up.
+    /// The address at which the server was last reached. If `None`, the host is resolved.
     pub address: Option<SocketAddr>,
 }
 
-/// Why a dial has made no link.
+/// Why a dial did not produce a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DialFailure {
-    /// The address is that of this server.
+    /// The address is this server's own.
     Itself,
-    /// Another server has the address now.
+    /// A different server now has the address.
     Stranger,
-    /// The server has all its links, or has made this one itself.
+    /// The server already has all its links, or opened this one itself.
     NotNeeded,
-    /// One of the two servers does not accept the other.
+    /// One of the two servers rejected the other.
     Refused(String),
     Broken(String),
 }
@@ -73,7 +75,7 @@ pub(super) enum Origin {
     Accepted,
 }
 
-/// How many of its links a server has.
+/// Whether a server has none, some or all of its links.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Presence {
     None,
@@ -86,14 +88,14 @@ pub(super) struct Target {
     pub(super) id: DialId,
     pub(super) url: RouteUrl,
     pub(super) origin: Origin,
-    /// The id of the server that is expected, or that has answered last.
+    /// The ID of the expected server, or of the one that last responded.
     pub(super) server: Option<String>,
     pub(super) address: Option<SocketAddr>,
     pub(super) state: State,
     failures: Option<Failures>,
-    /// The last of these failures.
+    /// The most recent failure.
     pub(super) last_failure: Option<DialFailure>,
-    /// The last dial has reached this server itself.
+    /// Whether the last dial reached this server itself.
     pub(super) leads_here: bool,
 }
 
@@ -101,11 +103,11 @@ pub(super) struct Target {
 pub(super) enum State {
     Idle,
     Due(Now),
-    /// With the slot that the dial has asked for.
+    /// In flight, with the slot that the dial requested, once it has chosen one.
     Dialling(Option<RouteSlot>),
 }
 
-/// Failures in a row.
+/// A run of consecutive failures.
 #[derive(Clone, Copy, Debug)]
 struct Failures {
     count: u32,
@@ -130,7 +132,7 @@ impl Dials {
         }
     }
 
-    /// Adds a configured target, unless it is there. A target that has failed is dialled at once.
+    /// Adds a configured target unless it exists. A target that is backing off is dialled at once.
     pub(super) fn configure(&mut self, url: &RouteUrl, now: Now) {
         let is_it = |one: &&mut Target| one.origin == Origin::Configured && one.url == *url;
         match self.targets.iter_mut().find(is_it) {
@@ -140,7 +142,8 @@ impl Dials {
         }
     }
 
-    /// Notes where a server is. Gossip says that it is alive, so it is dialled at once.
+    /// Records a server's address. Gossip implies that the server is alive, so it is dialled at
+    /// once.
     pub(super) fn learn(&mut self, server: &str, url: RouteUrl, origin: Origin, now: Now) {
         let state = match origin {
             Origin::Accepted => State::Idle,
@@ -159,7 +162,7 @@ impl Dials {
         }
     }
 
-    /// Gives the learnt targets another login. Those that have failed are dialled at once.
+    /// Replaces the login of the learnt targets. Those that are backing off are dialled at once.
     pub(super) fn log_in_with(&mut self, login: Option<&Login>, now: Now) {
         let all = self.targets.iter_mut();
         for target in all.filter(|target| target.origin != Origin::Configured) {
@@ -199,21 +202,21 @@ impl Dials {
         all.any(|target| target.origin == Origin::Configured && target.is_for(server))
     }
 
-    /// The dial that has asked a server for a slot.
+    /// The dial in flight that has requested `slot` from `server`.
     pub(super) fn asking_for(&mut self, server: &str, slot: &RouteSlot) -> Option<&mut Target> {
         let asks = |one: &Target| matches!(&one.state, State::Dialling(Some(own)) if own == slot);
         let mut all = self.targets.iter_mut();
         all.find(|target| target.is_for(server) && asks(target))
     }
 
-    /// Forgets those learnt targets of a server for which `is_over` says so.
+    /// Removes a server's learnt targets whose origin satisfies `is_over`.
     pub(super) fn forget(&mut self, server: &str, is_over: impl Fn(Origin) -> bool) {
         self.targets.retain(|target| {
             target.origin == Origin::Configured || !target.is_for(server) || !is_over(target.origin)
         });
     }
 
-    /// Plans a dial for each target whose server lacks a link, and none for the others.
+    /// Schedules a dial for each target whose server is missing a link, and cancels the others.
     pub(super) fn plan(&mut self, presence_of: impl Fn(&str) -> Presence, now: Now) {
         for target in &mut self.targets {
             let presence = target.server.as_deref().map(&presence_of);
@@ -237,7 +240,7 @@ impl Dials {
         }
     }
 
-    /// The targets that could be dialled, with their times.
+    /// The targets that are eligible to be dialled, with their due times.
     fn waiting(&self) -> impl Iterator<Item = (Now, usize)> {
         let is_dialling = |target: &&Target| matches!(target.state, State::Dialling(_));
         let dialling: Vec<&Target> = self.targets.iter().filter(is_dialling).collect();
@@ -256,7 +259,7 @@ impl Dials {
         self.waiting().min().map(|(at, _)| at)
     }
 
-    /// Begins the dial that has been due for the longest time.
+    /// Starts the most overdue dial.
     pub(super) fn begin_next(&mut self, now: Now) -> Option<Dial> {
         let (_, index) = self.waiting().min().filter(|(at, _)| *at <= now)?;
         let target = &mut self.targets[index];
@@ -268,7 +271,7 @@ impl Dials {
         })
     }
 
-    /// A dial has made a link. The next one follows at once.
+    /// Records a successful dial. The next one is due at once.
     pub(super) fn succeeded(&mut self, id: DialId, address: SocketAddr, now: Now) {
         if let Some(target) = self.get(id) {
             target.address = Some(address);
@@ -277,7 +280,7 @@ impl Dials {
         }
     }
 
-    /// A dial has failed. Returns a line for the log.
+    /// Records a failed dial and schedules the retry. Returns a log record.
     pub(super) fn failed(
         &mut self,
         id: DialId,
@@ -296,7 +299,7 @@ impl Dials {
                 return None;
             }
             DialFailure::Itself => {
-                // A name may get further addresses.
+                // A host name may resolve to further addresses later.
                 let is_name = target.url.host.parse::<IpAddr>().is_err();
                 let again = is_name.then(|| State::Due(now.after(PAUSE_MAX)));
                 target.server = None;
@@ -323,7 +326,7 @@ impl Dials {
             false if failing_for < MINUTE => PAUSE_EARLY,
             _ => PAUSE_MAX,
         };
-        // Decorrelated jitter: servers that have failed together do not come back together.
+        // Decorrelated jitter, so that servers that failed together do not retry together.
         failures.pause = between(&mut self.rng, PAUSE_MIN, failures.pause * 3).min(pause_max);
         let is_refused = matches!(failure, DialFailure::Refused(_));
         let pause = failures.pause.max(PAUSE_EARLY * u32::from(is_refused));
@@ -357,18 +360,18 @@ impl Target {
         self.server.as_deref() == Some(server)
     }
 
-    /// Whether it has yet to lead to a server with all its links.
+    /// Whether the target has yet to lead to a fully linked server.
     pub(super) fn is_awaited(&self) -> bool {
         self.state != State::Idle && !self.leads_here
     }
 
-    /// Whether its last dial has failed.
+    /// Whether the last dial failed.
     pub(super) fn is_failing(&self) -> bool {
         self.failures.is_some()
     }
 }
 
-/// A random time, in whole milliseconds.
+/// A random duration between `min` and `max`, in whole milliseconds.
 pub(super) fn between(rng: &mut Rng, min: Duration, max: Duration) -> Duration {
     let span = u32::try_from(max.saturating_sub(min).as_millis()).unwrap_or(u32::MAX);
     min + Duration::from_millis(u64::from(rng.below(span.max(1))))

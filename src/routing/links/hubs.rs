@@ -1,12 +1,12 @@
-//! The remotes that this server dials as a leaf node: which URL comes next, and when. *Control
-//! path.*
+//! Schedules this server's outbound leaf node connections: which URL to dial next, and when.
+//! *Control path.*
 //!
 //! Invariants
-//! - A remote has one dial or one link at a time.
-//! - Two dials of a remote begin at least `reconnect` apart, and a random time more, so that leaf
-//!   nodes which have lost their hub together do not come back together.
-//! - While servers answer and give no lasting link, the pause grows with each round over the URLs.
-//!   While none is reached, it shrinks: such dials cost no hub any work.
+//! - A remote has at most one dial in flight or one link.
+//! - Dials of a remote start at least `reconnect` apart, plus jitter, so that leaf nodes that lost
+//!   their hub together do not reconnect together.
+//! - While servers respond but give no lasting link, the backoff grows with each round over the
+//!   URLs. While no server is reachable, it shrinks, because such dials cost no hub any work.
 
 use super::dials::between;
 use super::link::{Dismissal, EdgeFacts, FIRST_HUB_NUMBER, Link, LinkFacts};
@@ -26,13 +26,14 @@ use trunkline_configuration::config::leafnodes::{LeafRemote, LeafUrl, Leafnodes}
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The longest pause is so many times the shortest, if that is less than [`PAUSE_MAX`].
+/// The maximum backoff as a multiple of the minimum, capped at [`PAUSE_MAX`].
 const GROWTH_MAX: u32 = 30;
-/// A dial that fails so soon without a connection has found no server there.
+/// A dial that fails this quickly without connecting is taken to mean that no server is listening.
 const REFUSED_WITHIN: Duration = Duration::from_millis(500);
-/// URLs that one dial tries.
+/// Maximum number of URLs that one dial tries.
 const CANDIDATES_MAX: usize = 16;
-/// Refusals that a hub will repeat until an operator acts, each with the time to wait.
+/// Rejections that a hub will repeat until an operator intervenes, each with the time to wait
+/// before retrying.
 const LASTING_REFUSALS: [(&str, Duration); 3] = [
     ("Loop detected", PAUSE_MAX),
     ("same cluster name", PAUSE_MAX),
@@ -43,16 +44,16 @@ const LASTING_REFUSALS: [(&str, Duration); 3] = [
 #[derive(Clone, Debug)]
 pub struct HubDial {
     id: u64,
-    /// The place of the remote in the options.
+    /// The remote's index in the options.
     pub index: usize,
     pub remote: Arc<LeafRemote>,
-    /// The login goes to the first of these that accepts a connection.
+    /// The login is sent to the first of these that accepts a connection.
     pub candidates: Vec<LeafUrl>,
-    /// The chosen candidate. At first it is the first one.
+    /// The chosen candidate, initially the first.
     pub url: LeafUrl,
-    /// Candidates before the chosen one.
+    /// The number of candidates before the chosen one.
     passed: usize,
-    /// The chosen candidate has accepted the connection.
+    /// Whether the chosen candidate accepted the connection.
     pub has_connected: bool,
     began: Now,
     /// The name of this server's cluster.
@@ -60,14 +61,14 @@ pub struct HubDial {
 }
 
 impl HubDial {
-    /// Goes on with one of the candidates.
+    /// Continues the dial with the candidate at `index`.
     pub fn choose(&mut self, index: usize) {
         self.url = self.candidates[index].clone();
         self.passed = index;
     }
 }
 
-/// All remotes of the block `leafnodes`.
+/// The dial state of all remotes in the `leafnodes` block.
 #[derive(Debug)]
 pub struct Hubs {
     /// In the order of the options.
@@ -83,20 +84,20 @@ pub struct Hubs {
 #[derive(Debug)]
 struct Remote {
     options: Arc<LeafRemote>,
-    /// The configured and the discovered ones. The first one is dialled next.
+    /// The configured and discovered URLs. The first is dialled next.
     urls: Vec<LeafUrl>,
-    /// URLs that dials have passed in this round.
+    /// The number of URLs tried in this round.
     tried: usize,
-    /// The hosts and ports that have accepted a connection and given no link. They are left out
-    /// until the others have had their try, or a near one would win each race.
+    /// The hosts and ports that accepted a connection but gave no link. They are skipped until the
+    /// others have been tried, because otherwise a nearby one would win every race.
     useless: Vec<(String, u16)>,
     retries: Retries,
-    /// What the hub of the last link has shown.
+    /// The credentials that the hub presented for the last link.
     credentials: ServerCredentials,
 }
 
 impl Hubs {
-    /// Without remotes, until [`Hubs::configure`]. `seed` decides the pauses between dials.
+    /// There are no remotes until [`Hubs::configure`] is called. `seed` randomizes the backoff.
     pub fn new(cluster: String, seed: u64) -> Hubs {
         Hubs {
             remotes: Vec::new(),
@@ -109,7 +110,8 @@ impl Hubs {
         }
     }
 
-    /// Takes over the options, at the start and after a reload. A link stays if its terms do.
+    /// Applies the options, at startup and after a reload. A link stays open if its settings are
+    /// unchanged.
     pub fn configure(&mut self, options: &Leafnodes, now: Now) {
         self.pause_min = options.reconnect;
         let mut before = std::mem::take(&mut self.remotes);
@@ -133,7 +135,8 @@ impl Hubs {
         }
     }
 
-    /// The hubs know this server by the name of its cluster. With a new name it dials again.
+    /// Updates the cluster name. Hubs identify this server by it, so a change closes and redials
+    /// all links.
     pub fn follow_cluster(&mut self, name: &str, now: Now) {
         if self.cluster == name {
             return;
@@ -150,8 +153,8 @@ impl Hubs {
         }
     }
 
-    /// Closes the links whose certificates are revoked. `is_revoked` also gets the place of the
-    /// remote in the options.
+    /// Closes the links whose certificates are revoked. `is_revoked` also receives the remote's
+    /// index in the options.
     pub fn close_revoked(&mut self, is_revoked: impl Fn(usize, &ServerCredentials) -> bool) {
         for (index, remote) in self.remotes.iter().enumerate() {
             if let Some(link) = remote.retries.link()
@@ -163,7 +166,7 @@ impl Hubs {
         }
     }
 
-    /// The links stay, and no new one is dialled.
+    /// Stops dialling. Existing links stay open.
     pub fn enter_lame_duck(&mut self) {
         self.is_lame_duck = true;
     }
@@ -172,14 +175,14 @@ impl Hubs {
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`Hubs::next_dial`] has one.
+    /// When the next dial is due ([`Hubs::next_dial`]).
     pub fn deadline(&self) -> Option<Now> {
         let all = self.remotes.iter().filter(|_| !self.is_lame_duck);
         all.filter_map(|remote| remote.retries.due_at()).min()
     }
 
-    /// A connection to open now. [`Hubs::dialled`], [`Hubs::dial_failed`] or
-    /// [`Hubs::dial_unanswered`] follows.
+    /// Takes a dial that is due. The caller must follow up with [`Hubs::dialled`],
+    /// [`Hubs::dial_failed`] or [`Hubs::dial_unanswered`].
     pub fn next_dial(&mut self, now: Now) -> Option<HubDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut all = self.remotes.iter_mut().enumerate();
@@ -201,7 +204,8 @@ impl Hubs {
         })
     }
 
-    /// The hub has let this server in with the `INFO` in `met`. `None` if the dial is outdated.
+    /// Handles a successful handshake, in which the hub sent the `INFO` in `met`. Returns `None` if
+    /// the dial is stale.
     pub fn dialled(&mut self, dial: &HubDial, met: Introduction, now: Now) -> Option<LinkFacts> {
         let remote = dialling(&mut self.remotes, dial)?;
         let link = Link::numbered(FIRST_HUB_NUMBER + dial.id);
@@ -245,7 +249,7 @@ impl Hubs {
         })
     }
 
-    /// The dial has failed, and may have cost a server work.
+    /// Handles a failed dial that may have cost a server some work.
     pub fn dial_failed(&mut self, dial: &HubDial, why: &str, now: Now) {
         let Some(remote) = dialling(&mut self.remotes, dial) else {
             return;
@@ -263,7 +267,7 @@ impl Hubs {
         self.effects.push(remote.report(dial, level, &why, now));
     }
 
-    /// The dial has reached no server.
+    /// Handles a dial that reached no server.
     pub fn dial_unanswered(&mut self, dial: &HubDial, why: &str, now: Now) {
         let Some(remote) = dialling(&mut self.remotes, dial) else {
             return;
@@ -274,8 +278,8 @@ impl Hubs {
         if dial.candidates.len() < remote.urls.len() {
             remote.pass(dial.candidates.len() - 1);
         }
-        // An overloaded hub drops connections or lets them wait, so a long pause shrinks only step
-        // by step. It does not refuse them at once.
+        // An overloaded hub drops or stalls connections rather than refusing them at once, so in
+        // that case a long backoff only shrinks gradually.
         let is_absent = !dial.has_connected && now.since(dial.began) < REFUSED_WITHIN;
         remote.retries.pause = match is_absent {
             _ if has_left_out => remote.retries.pause,
@@ -284,12 +288,12 @@ impl Hubs {
         };
         let most = remote.retries.pause.max(self.pause_min.saturating_mul(2));
         let pause = between(&mut self.rng, self.pause_min, most);
-        // The time that the dial has waited for an answer is a part of the pause.
+        // The time already spent waiting for a response counts towards the backoff.
         (remote.retries).plan(pause.saturating_sub(now.since(dial.began)), now);
         self.effects.push(remote.report(dial, level, &why, now));
     }
 
-    /// Takes in what the shard reports of a link.
+    /// Handles an event that a shard reported for a link.
     pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
         let mut all = self.remotes.iter_mut();
         let Some(remote) = all.find(|one| one.retries.has_link(number)) else {
@@ -306,7 +310,7 @@ impl Hubs {
         }
     }
 
-    /// In the order of the options.
+    /// The dial status of each remote, in the order of the options.
     pub fn status(&self) -> Vec<DialStatus> {
         let status = |remote: &Remote| {
             let configured = &remote.options.urls;
@@ -347,7 +351,7 @@ impl Remote {
         }
     }
 
-    /// Replaces the discovered URLs by those of an `INFO`, if it has any.
+    /// Replaces the discovered URLs with those in an `INFO`, if it has any.
     fn discover(&mut self, info: &RouteInfo, rng: &mut Rng) {
         let (scheme, told) = if self.options.urls[0].is_websocket {
             ("ws", &info.ws_connect_urls)
@@ -364,7 +368,8 @@ impl Remote {
         let configured = &self.options.urls;
         self.urls
             .retain(|url| configured.contains(url) || told.contains(url));
-        // The last URL is that of the link. Its server is tried last when the link ends.
+        // The last URL is the current link's. Keep it last, so that its server is tried last when
+        // the link ends.
         let current = self.urls.pop();
         for url in told {
             let is_it = |known: &LeafUrl| (&known.host, known.port) == (&url.host, url.port);
@@ -375,13 +380,13 @@ impl Remote {
         self.urls.extend(current);
     }
 
-    /// The next URLs. After a failure these are several, because most of them may be down.
+    /// The URLs for the next dial. After a failure there are several, because most may be down.
     fn candidates(&self) -> Vec<LeafUrl> {
         let count = match self.retries.attempts {
             0 => 1,
             _ => CANDIDATES_MAX,
         };
-        // The login and the scheme of one configured URL hold for all others.
+        // The login and scheme of any one configured URL apply to all others.
         let configured = &self.options.urls;
         let is_secure = configured.iter().any(|url| url.is_secure);
         let login = configured.iter().find_map(|url| url.login.as_ref());
@@ -408,12 +413,12 @@ impl Remote {
         }
     }
 
-    /// Moves the next URLs to the end.
+    /// Moves the next `count` URLs to the end of the list.
     fn pass(&mut self, count: usize) {
         self.urls.rotate_left(count);
     }
 
-    /// The line in the log for a dial that has failed.
+    /// Builds the log record for a failed dial.
     fn report(&self, dial: &HubDial, level: Level, why: &str, now: Now) -> Effect {
         let url = &dial.url;
         let attempts = self.retries.attempts;
@@ -426,7 +431,8 @@ impl Remote {
         Effect::Log(Record::new(level, text))
     }
 
-    /// Plans the next dial after a server has answered. The pause grows when a round begins.
+    /// Schedules the next dial after a server responded. The backoff grows at the start of each
+    /// round.
     fn plan(&mut self, min: Duration, rng: &mut Rng, now: Now) {
         let retries = &mut self.retries;
         let max = min.saturating_mul(GROWTH_MAX).min(PAUSE_MAX).max(min);
@@ -441,7 +447,7 @@ impl Remote {
     }
 }
 
-/// Whether a link that was made for `old` is right for `new`.
+/// Whether a link established with `old` remains valid under `new`.
 fn is_alike(old: &LeafRemote, new: &LeafRemote) -> bool {
     let pinned = |one: &LeafRemote| one.tls.as_ref().map(|tls| tls.pinned_certs.clone());
     let with_old_dials = LeafRemote {
@@ -485,7 +491,7 @@ mod tests {
         hubs
     }
 
-    /// The next dial, at its time.
+    /// Advances to the next dial's due time and takes it.
     fn next(hubs: &mut Hubs) -> (HubDial, Now) {
         let at = hubs.deadline().expect("a planned dial");
         (hubs.next_dial(at).expect("a dial"), at)
@@ -516,7 +522,7 @@ mod tests {
         );
     }
 
-    /// The times between the beginnings of dials that wait so long for no answer.
+    /// The intervals between the starts of dials that each time out after `waited`.
     fn outage(hubs: &mut Hubs, waited: Duration) -> Vec<Duration> {
         let gap = |_| {
             let (dial, at) = next(hubs);

@@ -1,8 +1,8 @@
-//! The kinds of links, what each is told, and which messages it gets. *Hot path* of a server with
-//! leaf nodes or gateways.
+//! The kinds of links, and which interest and messages each kind receives. *Hot path* on a server
+//! with leaf nodes or gateways.
 //!
-//! The two tables here are all that keeps messages from circling, and from coming twice. Beside
-//! them, nothing goes back to the cluster that it has come from.
+//! The two tables here prevent loops and duplicate deliveries. The only other rule is that nothing
+//! is sent back to the cluster that it came from.
 
 /// What is at the other end of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -13,13 +13,15 @@ pub enum LinkKind {
     Spoke,
     /// The hub of this server.
     Hub,
-    /// A server of another cluster that has dialled this one. It hears interest and sends messages.
+    /// An inbound link from a server in another cluster. That server receives interest and sends
+    /// messages.
     GatewayIn,
-    /// A server of another cluster that this one has dialled. It tells interest and gets messages.
+    /// An outbound link to a server in another cluster. That server sends interest and receives
+    /// messages.
     GatewayOut,
 }
 
-/// The kinds of links as the monitor counts them.
+/// The kinds of links, as grouped in monitoring.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Family {
     Routes,
@@ -27,11 +29,11 @@ pub enum Family {
     Gateways,
 }
 
-/// Where subscriptions are.
+/// The origin of subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Source {
     Clients,
-    /// The service imports and mappings of an account, and its subject that finds loops.
+    /// An account's service imports and mappings, and its loop detection subject.
     Account,
     Route,
     Gateway,
@@ -42,7 +44,7 @@ pub enum Source {
 }
 
 impl LinkKind {
-    /// Whether such a link hears of these subscriptions.
+    /// Whether subscriptions from `source` are announced on a link of this kind.
     pub fn is_told_of(self, source: Source) -> bool {
         use Source::{Account, Clients, Route, RoutedSpoke, Spoke};
         match self {
@@ -54,7 +56,7 @@ impl LinkKind {
         }
     }
 
-    /// Whether such a link gets the messages of that one. `None` stands for a client.
+    /// Whether a link of this kind receives messages from `sender`. `None` stands for a client.
     #[inline]
     pub fn gets_from(self, sender: Option<LinkKind>) -> bool {
         use LinkKind::{GatewayIn, GatewayOut, Hub, Route, Spoke};

@@ -1,4 +1,5 @@
-//! What a shard knows of a link, and what the shard and the membership tell each other about it.
+//! A shard's information about a link, and the events and commands that the shard and the
+//! membership exchange about it.
 
 use super::LinkKind;
 use std::net::SocketAddr;
@@ -13,22 +14,23 @@ use trunkline_protocols::protocol::route::greeting::{GROWTH_BYTES, RouteInfo, Ru
 /// The shard that is prepared for links from the start (docs/decisions/0026).
 pub const FIRST_LINK_SHARD: ShardId = ShardId(0);
 
-/// Routes count from 1, and an accepted leaf node keeps the number that it had as a client. The
-/// links to hubs and to other clusters count from here, beyond the reach of both.
+/// The first number for links to hubs. `FIRST_GATEWAY_NUMBER` is the first for gateways. Routes
+/// count from 1, and an accepted leaf node keeps its client number, so neither can reach these
+/// ranges.
 pub(super) const FIRST_HUB_NUMBER: u64 = 1_000_000_000_000;
 pub(super) const FIRST_GATEWAY_NUMBER: u64 = 2_000_000_000_000;
 
-/// Names a link in the whole process.
+/// Identifies a link within the process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Link {
-    /// `rid` in the log and in the monitor. It is never used again.
+    /// `rid` in logs and monitoring. Never reused.
     pub number: ClientNumber,
-    /// The shard that has the connection. Only that shard knows of its moves.
+    /// The shard that was given the connection. Only that shard knows if it has migrated since.
     pub shard: ShardId,
 }
 
 impl Link {
-    /// A link that has not been given to a shard yet.
+    /// A link that has not been assigned to a shard yet.
     pub(super) fn numbered(number: u64) -> Link {
         Link {
             number: ClientNumber(number),
@@ -37,19 +39,19 @@ impl Link {
     }
 }
 
-/// Names a link on all shards, and over its moves.
+/// Identifies a link on all shards, and across migrations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct LinkName {
     pub number: ClientNumber,
-    /// A leaf node that has dialled has the number of a client, which a route may have too.
+    /// Disambiguates `number`: an inbound leaf node has a client number, which may equal a route's.
     pub is_accepted_leaf: bool,
 }
 
-/// The place of a link among the links to one remote.
+/// A link's position among the routes to one remote.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RouteSlot {
     Pooled(u16),
-    /// For the account with this name alone.
+    /// Dedicated to the account with this name.
     Pinned(String),
 }
 
@@ -57,31 +59,31 @@ pub enum RouteSlot {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Share {
     pub slot: RouteSlot,
-    /// Among how many links the accounts are divided. At least 1.
+    /// The number of pooled links among which the accounts are divided. At least 1.
     pub pool_size: u16,
-    /// The accounts that are not among these.
+    /// The accounts that have dedicated links, and so are excluded from the pool.
     pub pinned: Arc<[String]>,
 }
 
-/// The result of a handshake.
+/// The properties of a link, as established by its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LinkFacts {
     pub link: Link,
     pub address: SocketAddr,
     pub server_id: String,
     pub server_name: String,
-    /// Otherwise the remote is a nats-server.
+    /// `false` if the remote is a nats-server.
     pub is_trunkline: bool,
-    /// Of that program.
+    /// The remote's Trunkline or nats-server version.
     pub version: String,
     pub share: Share,
-    /// Both servers understand headers.
+    /// Whether both servers support headers.
     pub has_headers: bool,
-    /// The remote reports on traced messages.
+    /// Whether the remote supports message tracing.
     pub has_traces: bool,
-    /// This server has dialled.
+    /// Whether this server dialled the link.
     pub is_dialled: bool,
-    /// The remote is in this server's list of routes.
+    /// Whether the remote is in this server's list of routes.
     pub is_configured: bool,
     pub compression: Compression,
     pub round_trip: Duration,
@@ -92,39 +94,44 @@ pub struct LinkFacts {
     pub edge: Option<Box<EdgeFacts>>,
 }
 
-/// What is known of a leaf node or a gateway beside [`LinkFacts`]. Such a link is an **edge** of
-/// the cluster. The [`Share`] of a leaf node is its local account, and that of a gateway is all.
+/// The properties of a leaf node or gateway link, in addition to [`LinkFacts`]. Such a link is an
+/// **edge** of the cluster. A leaf node's [`Share`] is its local account, and a gateway's is all
+/// accounts.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeFacts {
     pub kind: LinkKind,
-    /// The name of the remote's cluster, which is that of a gateway too. Empty if it is in none.
+    /// The name of the remote's cluster, which is also the gateway's name. Empty if it is not
+    /// clustered.
     pub cluster: String,
-    /// The account of a leaf node at the other end.
+    /// For a leaf node, the account at the other end.
     pub remote_account: String,
-    /// The JetStream domain there.
+    /// The remote's JetStream domain.
     pub domain: String,
-    /// The other server stores streams.
+    /// Whether the remote stores streams.
     pub has_jetstream: bool,
-    /// What the other end of a leaf node's link takes, if it has said that.
+    /// The message size limit at the other end of a leaf node link, if it advertised one.
     pub size_limit: Option<SizeLimit>,
-    /// It hears nothing of the subscriptions of other leaf nodes.
+    /// Whether other leaf nodes' subscriptions are withheld from this link.
     pub is_isolated: bool,
     pub is_websocket: bool,
-    /// Subjects that this server does not take from it, and does not give to it.
+    /// Subjects that this server does not accept from the remote. `deny_exports` are those that it
+    /// does not send.
     pub deny_imports: Vec<String>,
     pub deny_exports: Vec<String>,
 }
 
-/// The messages that one end of a leaf node's link takes. It closes the link for a larger one.
+/// The maximum message size at one end of a leaf node link. That end closes the link on a larger
+/// message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SizeLimit {
     pub payload_max: usize,
-    /// Headers may take [`GROWTH_BYTES`] beyond that. It holds if both ends have said so.
+    /// Whether headers may exceed `payload_max` by [`GROWTH_BYTES`]. Requires that both ends
+    /// advertised it.
     pub has_room_to_grow: bool,
 }
 
 impl SizeLimit {
-    /// By `trunkline_max_payload`. `None` if the other server has not sent that.
+    /// The limit given by `trunkline_max_payload`. `None` if the other server did not send it.
     pub fn of_trunkline(payload_max: usize) -> Option<SizeLimit> {
         (payload_max > 0).then_some(SizeLimit {
             payload_max,
@@ -140,7 +147,7 @@ impl SizeLimit {
         }
     }
 
-    /// Bytes of headers and payload together.
+    /// The maximum combined size of headers and payload.
     #[inline]
     pub fn size_max(self) -> usize {
         self.payload_max
@@ -155,24 +162,24 @@ impl SizeLimit {
     }
 }
 
-/// What a shard reports of a link.
+/// An event that a shard reports for a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkNews {
-    /// The remote has sent `INFO`, about itself or about another server.
+    /// The remote sent an `INFO`, about itself or another server.
     Info(Box<RouteInfo>),
-    /// The remote has answered the first ping, which follows the list of its subscriptions.
+    /// The remote answered the first ping, so its list of subscriptions has been received.
     Synced,
-    /// The link is about to end for this reason, and is not to be dialled again before `wait`.
+    /// The link is about to close for this reason, and must not be redialled within `wait`.
     Refused { why: String, wait: Duration },
-    /// The link is closed. `was_silent`: because the remote did not answer or read any more, so it
-    /// may not know.
+    /// The link is closed. `was_silent` means that the remote stopped responding or reading, so it
+    /// may not know yet.
     Ended { was_silent: bool },
-    /// A shard wants a replica link to the server whose name has this hash. The shards are the one
-    /// here and the one there. This news concerns no existing link.
+    /// A shard requests a replica link to the server whose name has this hash. The array holds the
+    /// local and the remote shard. This event is not about an existing link.
     ReplicaLinkWanted(u64, [ShardId; 2]),
 }
 
-/// What a shard is to do with a link.
+/// A command to the shard that owns a link.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkOrder {
     /// Send this line.
@@ -183,17 +190,17 @@ pub enum LinkOrder {
 /// Why the membership closes a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Dismissal {
-    /// A new link has taken its slot.
+    /// A new link took over its slot.
     Replaced,
-    /// A reload has removed its route, or has changed the accounts of its slot.
+    /// A reload removed its route, or changed the accounts of its slot.
     Removed,
-    /// The server has joined a cluster with another name.
+    /// The server joined a cluster with a different name.
     Renamed,
-    /// After a reload, the login of the remote does not hold any more.
+    /// The remote's login is no longer valid after a reload.
     Unauthorized,
-    /// After a reload, the key of the remote is not among the pinned ones.
+    /// The remote's key is no longer pinned after a reload.
     Unpinned,
-    /// A new revocation list names the certificate of the remote.
+    /// A new revocation list includes the remote's certificate.
     Revoked,
 }
 
@@ -227,7 +234,7 @@ impl LinkFacts {
         }
     }
 
-    /// What the remote runs, for people.
+    /// The remote's product name and version, for display.
     pub fn program(&self) -> String {
         let name = if self.is_trunkline {
             "Trunkline"
@@ -267,7 +274,7 @@ impl Share {
         }
     }
 
-    /// The account of a link whose lines name none.
+    /// The account of a dedicated link, whose protocol lines omit the account name.
     pub fn pinned_account(&self) -> Option<&str> {
         match &self.slot {
             RouteSlot::Pinned(name) => Some(name),
@@ -276,7 +283,8 @@ impl Share {
     }
 }
 
-/// The link of a pool that has an account which is not pinned (nats-server `computeRoutePoolIdx`).
+/// The index of the pooled link that carries an unpinned account (nats-server
+/// `computeRoutePoolIdx`).
 pub(super) fn pool_index(account: &str, pool_size: u16) -> u16 {
     let index = fnv_1a_32(account.as_bytes()) % u32::from(pool_size);
     u16::try_from(index).unwrap_or(0)

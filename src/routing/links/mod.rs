@@ -1,23 +1,24 @@
-//! Which servers are in the cluster, and which connections lead to them. *Control path.* Pure:
-//! `peering` drives it with handshakes, news of links, and the time.
+//! Tracks the servers in the cluster and the connections to them. *Control path.* Sans-IO:
+//! `peering` drives it with handshakes, link events and the time.
 //!
-//! A **route** is the way to another server, a **remote**. It consists of several connections, its
-//! **links**: a pool whose links share the accounts, and one link for each pinned account.
+//! A **route** leads to another server, a **remote**. It consists of several connections, its
+//! **links**: a pool among which the accounts are divided, and a dedicated link for each pinned
+//! account.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `kind` | routes, leaf nodes and gateways: what each is told, and what it gets |
-//! | `link` | what a shard knows of a link, and what it reports |
+//! | `kind` | routes, leaf nodes and gateways: which interest and messages each receives |
+//! | `link` | a shard's information about a link, and link events and commands |
 //! | `membership` | remotes and their links: names, duplicates, gossip, slots, replica links |
 //! | `dials` | which address to dial next, and when |
 //! | `gateways` | the other clusters: dials, gossip and admission |
 //! | `hubs` | the remotes that this server dials as a leaf node |
-//! | `placement` | the shard on which a new link begins |
-//! | `retries` | how far the dials of a cluster or a hub have come |
+//! | `placement` | the initial shard of a new link |
+//! | `retries` | the retry state of dials to a cluster or hub |
 //!
-//! Invariant: everything that a server announces for one account goes to a remote on one link. The
-//! remote sends that account's messages on the link on which it has heard the interest. So a
-//! message is sent once, and a request never overtakes the subscription for its reply.
+//! Invariant: all of one account's interest is announced to a remote on a single link, and the
+//! remote sends that account's messages on the link on which it received the interest. So a message
+//! is sent once, and a request never overtakes the subscription for its reply.
 
 mod dials;
 mod gateways;

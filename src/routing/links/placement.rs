@@ -1,9 +1,10 @@
-//! The shard on which a link begins that the server has dialled, or accepted from a route or a
-//! gateway. Leaf nodes that dial are placed as clients are.
+//! Chooses the initial shard for outbound links and for inbound routes and gateways. Inbound leaf
+//! nodes are placed like clients.
 //!
-//! Under `placement: pack` it is the first shard, and load moves the link later. Under `spread` it
-//! is the shard with the fewest links of the same use. One busy account keeps one link to each
-//! server busy, so counting all links alike could put all busy ones together.
+//! With `placement: pack`, a link starts on the first shard and migrates under load. With `spread`,
+//! it starts on the shard with the fewest links of the same kind and slot. One busy account keeps
+//! one link to each server busy, so counting all links alike could put all the busy ones on one
+//! shard.
 
 use super::{FIRST_LINK_SHARD, LinkFacts, LinkKind, RouteSlot};
 use std::collections::BTreeMap;
@@ -16,7 +17,7 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// It spreads links over so many shards.
+    /// Creates a placement that spreads links over `shards` shards.
     pub fn new(shards: u8) -> Placement {
         Placement {
             shards,
@@ -44,12 +45,12 @@ impl Placement {
         shard
     }
 
-    /// The shard on which a link has begun. It passes orders on if the link has moved.
+    /// The shard on which a link started. That shard forwards commands if the link has migrated.
     pub fn first_shard_of(&self, number: ClientNumber) -> Option<ShardId> {
         Some(self.placed.get(&number)?.0)
     }
 
-    /// A link has ended.
+    /// Removes a closed link.
     pub fn forget(&mut self, number: ClientNumber) {
         self.placed.remove(&number);
     }

@@ -1,4 +1,4 @@
-//! How far the dials of a hub or of another cluster have come. *Control path.*
+//! The retry state of dials to a hub or another cluster. *Control path.*
 
 use super::link::Link;
 use std::time::Duration;
@@ -6,32 +6,32 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::log::Level;
 
-/// The log repeats a failure so seldom.
+/// Minimum interval between log lines that repeat the same failure.
 const LOGGED_EVERY: Duration = Duration::from_secs(60);
-/// So many different reasons are logged in that time.
+/// Maximum number of distinct reasons logged per interval.
 const LOGGED_REASONS_MAX: usize = 4;
-/// A link that ends sooner counts as a dial that has failed.
+/// A link that closes sooner than this counts as a failed dial.
 const STABLE_AFTER: Duration = Duration::from_secs(10);
-/// Another server may have written the text of a failure.
+/// Maximum length of a failure reason, which may have been written by another server.
 const ERROR_CHARS_MAX: usize = 400;
 
-/// A remote of a leaf node, or another cluster, as the monitor shows it.
+/// The dial status of a leaf node remote or another cluster, for monitoring.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DialStatus {
     /// The local account of a remote, or the name of the cluster.
     pub name: String,
     /// As `host:port`, the configured ones first.
     pub urls: Vec<String>,
-    /// Otherwise another server has told of it.
+    /// `false` if it was discovered through another server.
     pub is_configured: bool,
     pub is_disabled: bool,
-    /// The number of the dialled link, while it is up.
+    /// The number of the outbound link, while it is up.
     pub link: Option<ClientNumber>,
-    /// Links that the other cluster has dialled.
+    /// The number of inbound links from the other cluster.
     pub inbound: usize,
-    /// Dials that have failed since the last link.
+    /// The number of failed dials since the last link.
     pub attempts: u32,
-    /// Why the last dial has failed, or the last link has ended. `None` while the link is up.
+    /// Why the last dial failed or the last link closed. `None` while the link is up.
     pub last_error: Option<String>,
     /// `None` while the link is up, during a dial, and if no dial is planned.
     pub next_try: Option<Now>,
@@ -41,7 +41,7 @@ pub struct DialStatus {
 pub(super) enum Phase {
     Idle,
     Due(Now),
-    /// With the number of the dial.
+    /// In flight, with the dial's number.
     Dialling(u64),
     Up {
         link: Link,
@@ -53,12 +53,12 @@ pub(super) enum Phase {
 pub(super) struct Retries {
     pub(super) phase: Phase,
     pub(super) attempts: u32,
-    /// The last pause between two dials. Zero after a stable link.
+    /// The last backoff between two dials. Zero after a stable link.
     pub(super) pause: Duration,
     not_before: Now,
     last_error: Option<String>,
     logged_at: Option<Now>,
-    /// The reasons that the log has had since then.
+    /// The reasons logged since `logged_at`.
     logged: Vec<String>,
 }
 
@@ -100,7 +100,7 @@ impl Retries {
         self.logged_at = None;
     }
 
-    /// Notes why there is no link. No dial follows within `wait`.
+    /// Records why there is no link, and prevents dialling for `wait`.
     pub(super) fn mark_refused(&mut self, why: &str, wait: Duration, now: Now) {
         let visible = why.chars().filter(|letter| !letter.is_control());
         self.last_error = Some(visible.take(ERROR_CHARS_MAX).collect());
@@ -128,7 +128,7 @@ impl Retries {
         (Level::Error, why)
     }
 
-    /// The link has ended. [`Retries::plan`] follows.
+    /// Records that the link closed. The caller must follow up with [`Retries::plan`].
     pub(super) fn mark_ended(&mut self, was_silent: bool, now: Now) {
         if matches!(self.phase, Phase::Up { since, .. } if now.since(since) >= STABLE_AFTER) {
             self.pause = Duration::ZERO;
@@ -145,7 +145,7 @@ impl Retries {
         self.phase = Phase::Due(now.after(pause).max(self.not_before));
     }
 
-    /// Something has changed that may let the next dial succeed.
+    /// Makes a scheduled dial due now, after a change that may let it succeed.
     pub(super) fn hasten(&mut self, now: Now) {
         if self.due_at().is_some() {
             self.phase = Phase::Due(now);

@@ -1,4 +1,4 @@
-//! Rules of the membership that real processes reach only by luck, or too slowly.
+//! Tests of membership rules that real processes would hit only by chance, or too slowly.
 
 use super::dials::{LEARNT_FOR, LEARNT_MAX, PATIENCE, START_WITHIN};
 use super::membership::slots::ADOPTED_MAX;
@@ -11,7 +11,7 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Cluster, Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-/// A Trunkline with one link to each remote.
+/// The `INFO` of a Trunkline server with a pool size of 1.
 fn info(id: &str) -> RouteInfo {
     RouteInfo {
         server_id: id.to_owned(),
@@ -368,7 +368,8 @@ fn other_servers_pin_a_limited_number_of_accounts() {
     }
 }
 
-/// Servers `a` and `b` with so many shards, and the route that `a` has dialled, as each sees it.
+/// Creates servers `a` and `b` with the given shard counts. Returns each with its end of the route
+/// that `a` dialled.
 fn with_replicas(shards: [u8; 2]) -> [(Membership, Link); 2] {
     let [(mut a, of_a), (mut b, of_b)] = [("a", 0), ("b", 1)].map(|(id, place)| {
         let mut server = server(id, &["b"][..1 - place]);

@@ -1,12 +1,13 @@
-//! Tells the links of this shard of the subscriptions that begin and end. *When one does.*
+//! Propagates interest changes to this shard's links. *Runs when a subscription is added or
+//! removed.*
 //!
 //! Invariants
-//! - New interest of any shard is written to the links before any message that is published later.
-//!   So a request never overtakes the subscription for its reply.
-//! - Interest that ends on another shard is taken back only after the drain. A connection that
-//!   moves ends its subscriptions on one shard and begins them on another, and the two lanes race.
-//! - A line of interest is written only if it changes what the other server knows. While a link
-//!   gets the list of all subscriptions, a line may come twice.
+//! - New interest from any shard is written to the links before any message that is published
+//!   later, so a request never overtakes the subscription for its reply.
+//! - Interest removed on another shard is withdrawn only after the drain. A migrating connection
+//!   unsubscribes on one shard and subscribes on another, and the two lanes race.
+//! - An interest line is written only if it changes the other server's state. While a link is
+//!   receiving the initial subscription list, a line may be duplicated.
 
 use super::links::Links;
 use super::{LinkTerms, Router};
@@ -16,26 +17,27 @@ use std::collections::{BTreeMap, BTreeSet};
 use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 
-/// Ends of interest that may wait for the end of a drain. Further ones push others out.
+/// Maximum number of withdrawals deferred to the end of a drain. Beyond it, each new one forces out
+/// another.
 const FADING_MAX: usize = 4096;
-/// For a weight that the links were told: it differs from any other.
+/// A placeholder for a weight last sent to the links, which differs from every real weight.
 const UNKNOWN: u32 = u32::MAX;
 
-/// The changes of interest that the links have not been told yet.
+/// Interest changes that have not been sent to the links yet.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
-    /// Changes of this shard's subscriptions that the links have not been told, and whether none of
-    /// these subscriptions is left.
+    /// Pending changes to local subscriptions, each with whether no such subscription remains.
     noted: Vec<(Change, bool)>,
-    /// Interest that has ended on another shard, with the weight that the links were told last.
+    /// Deferred withdrawals of interest removed on another shard, with the weight last sent to the
+    /// links.
     fading: BTreeMap<Change, u32>,
-    /// The links that have got a part of the list of all subscriptions.
+    /// The links that have received only part of the subscription list.
     listing: BTreeSet<Slot>,
-    /// A list may have told a link something else than `fading` says.
+    /// Whether a subscription list may have sent a link a weight other than the one in `fading`.
     has_listed: bool,
 }
 
-/// Subscriptions of one shard that have begun or ended.
+/// The account, pattern and queue group whose subscriptions changed on one shard.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Change {
     account: AccountId,
@@ -71,7 +73,7 @@ impl Announcer {
             noted,
             fading,
             listing,
-            // These have no rule here.
+            // No invariant applies to this field.
             has_listed: _,
         } = self;
         assert!(noted.is_empty(), "own changes are told at once");
@@ -86,8 +88,7 @@ impl Links {
         !self.announcer.fading.is_empty()
     }
 
-    /// A link is told a weight apart from the others, so it may know something else than `fading`
-    /// says.
+    /// Records that one link was sent a weight separately, so its state may differ from `fading`.
     pub(super) fn note_listed(&mut self) {
         self.announcer.has_listed = true;
     }
@@ -100,15 +101,15 @@ impl Links {
         })
     }
 
-    /// The interest whose end the links have not been told.
+    /// The interest whose withdrawal has not been sent to the links yet.
     pub(super) fn fading(&self) -> impl Iterator<Item = Entry<'_>> {
         self.announcer.fading.keys().map(Change::entry)
     }
 
-    /// Notes what this shard announces to the other shards.
+    /// Queues an update that this shard announces to other shards, for sending to the links too.
     #[inline]
     pub(super) fn note(&mut self, wants: &InterestUpdate<'_>) {
-        // That there are many plain subscriptions concerns the shards only.
+        // Counts of plain subscriptions above 1 only matter to shards.
         if self.are_concerned_by(wants) && (wants.weight <= 1 || !wants.queue.is_empty()) {
             self.announcer
                 .noted
@@ -135,8 +136,8 @@ impl Links {
     }
 }
 
-/// Tells a link of the next pattern of this server, unless `is_skipped`. Takes it back if only
-/// the permissions `before` have imported it. Returns `false` at the end.
+/// Sends a link the next pattern of this server's subscription list, unless `is_skipped`. Withdraws
+/// the pattern if only the previous permissions, `before`, imported it. Returns `false` at the end.
 pub fn tell_link_next(
     router: &mut Router,
     slot: Slot,
@@ -174,7 +175,7 @@ pub fn tell_link_next(
     has_more
 }
 
-/// Takes back some interest that has ended on another shard.
+/// Sends one deferred withdrawal of interest that was removed on another shard.
 pub fn take_back_faded(router: &mut Router) {
     if let Some((change, _)) = router.links.announcer.fading.pop_first() {
         router.links.moving.note_of_clients(change.entry());
@@ -183,7 +184,7 @@ pub fn take_back_faded(router: &mut Router) {
     }
 }
 
-/// Tells the links of the changes that [`Links::note`] has noted.
+/// Sends the links the changes queued by [`Links::note`].
 #[inline]
 pub(super) fn tell_links_noted(router: &mut Router) {
     while let Some((change, has_ended)) = router.links.announcer.noted.pop() {
@@ -200,7 +201,7 @@ fn tell_links_own(router: &mut Router, change: &Change, has_ended: bool) {
     let weight = on_link(entry, holders);
     let is_news = match router.links.take_fading(change) {
         Some(told) => told != weight,
-        // Of plain subscriptions, only the first and the last one are news.
+        // For plain subscriptions, only the first and the last change the links' state.
         None => !entry.queue.is_empty() || holders == u32::from(!has_ended),
     };
     if is_news {
@@ -208,8 +209,8 @@ fn tell_links_own(router: &mut Router, change: &Change, has_ended: bool) {
     }
 }
 
-/// The weight of the server, before it notes an announcement of another shard. `None` if that
-/// concerns no link.
+/// The server's weight before another shard's announcement is applied. `None` if no link is
+/// affected.
 #[inline]
 pub(super) fn weight_before(router: &mut Router, wants: &InterestUpdate<'_>) -> Option<u32> {
     let entry = Entry {
@@ -221,7 +222,7 @@ pub(super) fn weight_before(router: &mut Router, wants: &InterestUpdate<'_>) -> 
     is_concerned.then(|| weight_on_links(router, entry))
 }
 
-/// Tells the links what another shard has announced. `before` is [`weight_before`].
+/// Propagates another shard's announcement to the links. `before` is from [`weight_before`].
 #[inline(never)]
 pub(super) fn tell_links_of_peer(router: &mut Router, wants: &InterestUpdate<'_>, before: u32) {
     let change = Change::of(wants);
@@ -246,7 +247,7 @@ pub(super) fn weight_on_links(router: &mut Router, entry: Entry<'_>) -> u32 {
     on_link(entry, router.interest.ledger_weight(entry))
 }
 
-/// Writes one line of interest to each link that has the account.
+/// Writes one interest line to each link that carries the account.
 pub(super) fn tell_links(router: &mut Router, entry: Entry<'_>, weight: u32) {
     let Router {
         interest,
@@ -267,7 +268,8 @@ pub(super) fn tell_links(router: &mut Router, entry: Entry<'_>, weight: u32) {
     }
 }
 
-/// An [`Interest::ledger_weight`] as links are told it: any number of plain subscriptions is 1.
+/// Converts an [`Interest::ledger_weight`] to the weight sent on links, where any number of plain
+/// subscriptions is 1.
 ///
 /// [`Interest::ledger_weight`]: crate::interest::Interest::ledger_weight
 fn on_link(entry: Entry<'_>, weight: u32) -> u32 {

@@ -1,6 +1,6 @@
-//! What routing may cost until the budget is renewed. *Hot path.*
+//! Charges routing work to the budget, and limits deliveries to what it allows. *Hot path.*
 //!
-//! The budget itself is in [`crate::interest`], which pays for look-ups.
+//! The budget itself is stored in [`crate::interest`], which charges for lookups.
 
 use super::Router;
 use super::delivery::{Copy, Delivering};
@@ -23,13 +23,14 @@ impl Router {
         self.interest.budget.charge(steps);
     }
 
-    /// Whether no more work should begin.
+    /// Whether the budget is exhausted, so that no more work should start.
     #[inline]
     pub fn is_spent(&self) -> bool {
         self.interest.budget.is_spent()
     }
 
-    /// Whether the rest of a uniform batch must wait, of which `done` messages have been published.
+    /// Whether the rest of a uniform batch must be deferred, after `done` of its messages were
+    /// published.
     pub fn holds_back(&mut self, uniform: &UniformBatch<'_>, done: usize) -> bool {
         let holds = done < uniform.count && self.is_spent();
         if holds {
@@ -38,16 +39,16 @@ impl Router {
         holds
     }
 
-    /// How many messages at the end of the last uniform batch have not been published. 0 unless the
-    /// budget is spent.
+    /// Takes the number of deferred messages at the end of the last uniform batch. 0 unless the
+    /// budget is exhausted.
     pub fn take_held_back(&mut self) -> usize {
         std::mem::take(&mut self.held_back)
     }
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers to all recipients, as far as the budget suffices. Returns how many messages had
-    /// one, and how many the budget sufficed for, which is at least one.
+    /// Delivers to all recipients, as far as the budget allows. Returns the number of messages that
+    /// had a recipient, and the number processed, which is at least one.
     #[inline(never)]
     pub(super) fn route(
         &mut self,
@@ -77,8 +78,8 @@ impl<W: Watch> Delivering<'_, W> {
         self.route_by(copy, answer, budget, Fanout::price, deliver)
     }
 
-    /// What it may cost to find a member that takes a message. All may refuse it: they are the
-    /// publisher's own, or its subject is hidden from them.
+    /// The worst-case cost of finding a queue member that accepts a message. Every member may
+    /// decline it, because it is the publisher's own or is denied the subject.
     #[inline]
     pub(super) fn price_of_refusals(&self, fanout: &Fanout) -> usize {
         let may_refuse = || self.no_echo.is_some() || self.subscribers.hides_some();
@@ -159,8 +160,8 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The beginning of a uniform batch that the budget suffices for, at `each` steps a message. Pays
-/// for it.
+/// The prefix of a uniform batch that the budget allows at `each` steps per message. Charges for
+/// it.
 #[inline]
 pub(super) fn paid_part<'r>(
     uniform: &UniformBatch<'r>,

@@ -1,4 +1,4 @@
-//! Subscriptions and messages of connections that move to another shard. *Per move, not per
+//! Subscriptions and messages of connections that migrate to another shard. *Per migration, not per
 //! message.*
 
 use super::outbox::Passage;
@@ -7,7 +7,7 @@ use crate::interest::{Answer, Recipients};
 use trunkline_base::ids::Slot;
 
 impl Router {
-    /// Adds a subscription that comes with its connection from another shard.
+    /// Adds a subscription whose connection migrated from another shard.
     pub fn subscribe_moved(&mut self, wish: &NewSubscription<'_>) -> SubscriptionId {
         self.change(|interest, mut announce| interest.subscribe_moved(wish, &mut announce))
     }
@@ -20,19 +20,18 @@ impl Router {
         }
     }
 
-    /// Counts messages that a subscription of a connection got on another shard.
+    /// Adds deliveries that a connection's subscription received on another shard.
     pub fn count_earlier(&mut self, id: SubscriptionId, slot: Slot, deliveries: u64) {
         self.interest.count_earlier(id, slot, deliveries);
     }
 }
 
-/// Whether a connection that an answer names is between two shards, and gets the message from the
-/// other one.
+/// Whether a connection in the answer is migrating, and receives the message from the other shard.
 #[cold]
 pub(super) fn is_for_moving(answer: &Answer, outboxes: &Outboxes) -> bool {
     let is_elsewhere = |slot| match outboxes.passage(slot) {
         Passage::OldShard => true,
-        // If the connection has ended there, that shard may have got no copy to count.
+        // If the connection has closed there, that shard may not have received a copy to count.
         Passage::NewShard(shard) => answer.shards().contains(shard),
         Passage::Here | Passage::None => false,
     };

@@ -1,10 +1,9 @@
-//! The way of messages to their recipients. *Hot path.*
+//! Delivers messages to their recipients. *Hot path.*
 //!
-//! [`Delivering::deliver_here`] has an arm for each kind of recipient that a shard serves itself.
-//! With an arm there, a new kind gets the messages of this shard's publishers and those from other
-//! shards.
+//! [`Delivering::deliver_here`] has a match arm for each kind of local recipient. A new kind that
+//! is added there receives messages from both local publishers and other shards.
 //!
-//! Invariant: a delivery is counted once, whether it is observed or not.
+//! Invariant: a delivery is counted exactly once, whether or not it is observed.
 
 use super::delivery_hooks::{Miss, Watch};
 use super::observed_deliveries::{Asked, Observed};
@@ -29,7 +28,7 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::mqtt::window::Taken;
 use trunkline_protocols::protocol::route::delivery;
 
-/// Messages with what recipients, and other shards, must know of them.
+/// Messages being routed, with the metadata that recipients and other shards need.
 #[derive(Clone, Copy, Debug)]
 pub struct Copy<'a> {
     pub uniform: &'a UniformBatch<'a>,
@@ -39,14 +38,14 @@ pub struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Whether the messages have come from another server, and no link is among their recipients.
+    /// Whether the messages came from another server, so that no link is among their recipients.
     #[inline]
     pub(super) fn is_routed(&self) -> bool {
         self.routing.scope.audience() == Audience::ROUTED
     }
 }
 
-/// The parts of a router that deliveries need, beside the answer.
+/// The parts of a router that delivery needs, borrowed alongside the answer.
 pub(super) struct Delivering<'a, W> {
     pub(super) outboxes: &'a mut Outboxes,
     pub(super) lanes: &'a mut Lanes,
@@ -63,8 +62,8 @@ pub(super) struct Delivering<'a, W> {
     pub(super) watch: &'a mut W,
 }
 
-/// Makes a [`Delivering`] of a router. It is no function, because an answer borrows the router's
-/// interest meanwhile.
+/// Builds a [`Delivering`] from a router. A macro rather than a function, because an answer borrows
+/// the router's interest at the same time.
 macro_rules! delivering {
     ($router:ident, $delivery_counts:expr, $subscribers:expr, $no_echo:expr, $watch:expr) => {
         $crate::router::delivery::Delivering {
@@ -85,7 +84,7 @@ macro_rules! delivering {
 }
 pub(super) use delivering;
 
-/// Who gets a message for a queue group.
+/// The outcome of picking a queue group member.
 enum Picked {
     /// A member of this shard, or one behind its links.
     Here,
@@ -93,31 +92,32 @@ enum Picked {
     None,
 }
 
-/// Lists that are filled anew for each message. They are kept because they have memory.
+/// Buffers that are reused for each message, to avoid allocation.
 #[derive(Debug, Default)]
 pub(super) struct Scratch {
-    /// The shards that were picked for queue groups, which are named by their index.
+    /// The shards picked for queue groups, each with the group's index.
     picks: Vec<(ShardId, usize)>,
-    /// The same for the links of this shard.
+    /// The local links picked for queue groups, each with the group's index.
     pub(super) link_picks: Vec<(Slot, usize)>,
-    /// The members that each other shard has for one message.
+    /// Each other shard's number of eligible members for one message.
     pub(super) weights: Vec<(ShardId, u32)>,
-    /// The queue groups in which no member has taken a message of another server.
+    /// The queue groups in which no member accepted a message from another server.
     pub(super) unserved: Vec<usize>,
-    /// The beginning of a line for a link.
+    /// The start of a protocol line for a link.
     pub(super) link_head: Vec<u8>,
-    /// The tails of an MQTT message with each note that a link has needed, for the other links.
+    /// An MQTT message's tail in each annotated form that a link has needed, cached for the other
+    /// links.
     pub(super) noted: Vec<NotedTail>,
-    /// A head that the answer does not hold.
+    /// A head that is not stored in the answer.
     head: Vec<u8>,
-    /// A head with another subject than that of the answer.
+    /// A head whose subject differs from the answer's.
     shown_head: Vec<u8>,
-    /// A recipient is denied the subject that the message shows.
+    /// Whether a recipient was denied the subject that the message shows.
     pub(super) has_withheld: bool,
-    /// Tracked deliveries of which their sessions have yet to hear.
+    /// Tracked deliveries whose sessions have not been notified yet.
     pub(super) tracked: Vec<Asked>,
     pub(super) shares: Shares,
-    /// A uniform batch as several recipients get it.
+    /// A uniform batch, encoded once for several recipients.
     text: Vec<u8>,
 }
 
@@ -127,7 +127,7 @@ impl<W: Watch> Delivering<'_, W> {
         self.deliver_with_groups(copy, answer, |fanout| 0..fanout.groups.len())
     }
 
-    /// The same, but of the queue groups only those whose places `groups` gives.
+    /// Like `deliver_everywhere`, but only to the queue groups whose indices `groups` yields.
     #[inline(always)]
     pub(super) fn deliver_with_groups<G: Iterator<Item = usize>>(
         &mut self,
@@ -160,8 +160,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers to all recipients of this shard that get a copy of their own. Returns whether there
-    /// was one.
+    /// Delivers to all local plain subscriptions. Returns whether any accepted the messages.
     pub(super) fn deliver_here(&mut self, copy: &Copy<'_>, answer: &Answer) -> bool {
         match answer.recipients() {
             Recipients::None | Recipients::Shards(_) => false,
@@ -183,7 +182,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers a uniform batch. Targets with the same head get the same bytes, which are written
+    /// Delivers a uniform batch. Targets with the same head get the same bytes, which are encoded
     /// once.
     fn deliver_uniform_to_all(&mut self, copy: &Copy<'_>, fanout: &Fanout) -> bool {
         let mut text = std::mem::take(&mut self.scratch.text);
@@ -203,7 +202,7 @@ impl<W: Watch> Delivering<'_, W> {
                 reached |= self.deliver_uniform(copy, slot, id, head, rendered);
             }
         }
-        // Long heads can make a text many times as large as its uniform batch.
+        // With long heads, the buffer can grow to many times the size of the batch.
         if text.capacity() <= BATCH_BYTES * 2 {
             self.scratch.text = text;
         }
@@ -225,8 +224,8 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Whether a uniform batch can be delivered as a whole. It cannot if a recipient may reach a
-    /// limit, does not get the messages as they are, or is picked anew for each message.
+    /// Whether a uniform batch can be delivered as a whole. It cannot if a recipient may hit a
+    /// limit, needs the messages rewritten, or is picked per message.
     pub(super) fn takes_whole(&self, uniform: &UniformBatch<'_>, answer: &Answer) -> bool {
         match answer.recipients() {
             Recipients::None | Recipients::Shards(_) => true,
@@ -259,9 +258,9 @@ impl<W: Watch> Delivering<'_, W> {
             && self.outboxes.dialect(slot).keeps_tail(&uniform.first)
     }
 
-    /// Delivers to one subscription. Returns whether it has taken the messages. A uniform batch is
-    /// taken as a whole ([`Delivering::takes_whole`]), unless other subscriptions of the connection
-    /// have filled its outbox.
+    /// Delivers to one subscription. Returns whether it accepted the messages. A uniform batch is
+    /// accepted as a whole ([`Delivering::takes_whole`]), unless the connection's other
+    /// subscriptions have filled its outbox.
     pub(super) fn deliver(
         &mut self,
         copy: &Copy<'_>,
@@ -319,9 +318,9 @@ impl<W: Watch> Delivering<'_, W> {
         is_taken
     }
 
-    /// Delivers to an inbox of a user with grants, under the name that its client knows. The alias
-    /// of the inbox may be the inbox of any other client. So it gets only a consumer's statuses,
-    /// beside the deliveries that the grants cover.
+    /// Delivers to the inbox of a user with grants, under the subject that its client knows. The
+    /// inbox's alias may equal any other client's inbox, so it receives only consumer status
+    /// messages, apart from the deliveries that the grants cover.
     #[inline(never)]
     fn deliver_to_user_inbox(
         &mut self,
@@ -399,7 +398,8 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Delivers to a connection that does not get the publisher's bytes.
+    /// Delivers to a connection that needs the message in a different encoding than the
+    /// publisher's.
     #[inline(never)]
     fn deliver_rewritten(
         &mut self,
@@ -453,8 +453,8 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Gives a traced message to the streams of an account, also one that is only traced. They
-    /// report what becomes of it.
+    /// Delivers a traced message to an account's streams, even if it is trace-only. They report its
+    /// outcome.
     #[cold]
     #[inline(never)]
     fn deliver_traced_to_sink(
@@ -485,8 +485,8 @@ impl<W: Watch> Delivering<'_, W> {
         is_taken
     }
 
-    /// The outbox has not taken a message: its slot has a sink, or its connection moves or is about
-    /// to be closed.
+    /// Handles a message that the outbox did not accept, because the slot holds a sink or the
+    /// connection is migrating or closing.
     #[cold]
     #[inline(never)]
     fn refused(&mut self, copy: &Copy<'_>, slot: Slot, id: SubscriptionId, head: &[u8]) -> bool {
@@ -509,8 +509,9 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers a uniform batch. It is never traced, because traced messages come one by one.
-    /// `rendered` is what [`UniformBatch::write_behind`] writes, if that is known.
+    /// Delivers a uniform batch. It is never traced, because traced messages are routed
+    /// individually. `rendered` is the output of [`UniformBatch::write_behind`], if already
+    /// available.
     #[inline(never)]
     fn deliver_uniform(
         &mut self,
@@ -540,8 +541,8 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Picks a member of each queue group, and delivers to those of this shard. Returns whether
-    /// there was one, and all shards that get a copy.
+    /// Picks a member of each queue group, and delivers to the local ones. Returns whether there
+    /// was one, and all shards that need a copy.
     fn deliver_to_groups(
         &mut self,
         copy: &Copy<'_>,
@@ -579,8 +580,8 @@ impl<W: Watch> Delivering<'_, W> {
         (reached, shards)
     }
 
-    /// No other shard has a member in this cluster that takes a message. `number` is that of the
-    /// member that was drawn.
+    /// The fallback when no other shard has a member in this cluster that accepts the message.
+    /// `number` is the index of the randomly drawn member.
     #[inline(never)]
     fn pick_without_shard(
         &mut self,
@@ -605,8 +606,8 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Delivers to the member of a group with that number, or to the next one that takes the
-    /// message. `number` is below [`GroupFanout::here`].
+    /// Delivers to the group member at index `number`, or to the next one that accepts the message.
+    /// `number` is below [`GroupFanout::here`].
     pub(super) fn deliver_to_member(
         &mut self,
         copy: &Copy<'_>,
@@ -632,12 +633,12 @@ impl<W: Watch> Delivering<'_, W> {
             next = if next + 1 == group.here { 0 } else { next + 1 };
         }
         self.watch.enter_group(b"");
-        // Another member gets what one refuses.
+        // Do not count rejections, because another member gets the message instead.
         self.counters.refused_closing = refused;
         reached
     }
 
-    /// Delivers to a member that the answer does not list, or whose head it does not hold.
+    /// Delivers to a member that is not listed in the answer, or whose head is not stored there.
     #[inline(never)]
     fn deliver_to_unlisted(&mut self, copy: &Copy<'_>, group: &GroupFanout, number: u32) -> bool {
         let subject = copy.uniform.first.subject;
@@ -664,7 +665,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
         let mut left = &**picks;
         for shard in shards.iter() {
-            // Both are in the order of the shards.
+            // `shards` and `picks` are both sorted by shard.
             let count = left.iter().take_while(|(other, _)| *other == shard).count();
             let (here, others) = left.split_at(count);
             left = others;
@@ -689,11 +690,11 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// A subscription of a sink sees the subject by which a message is routed, unless its number has
-/// this in front.
+/// A SID prefix with which a sink's subscription receives a message's displayed subject, instead of
+/// the subject it was routed by.
 pub const SINK_SEES_SHOWN: &str = "00";
 
-/// A message for a sink.
+/// Builds the message that is queued for a sink.
 #[inline]
 fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) -> Incoming<'a> {
     let (subject, sid) = client::split_head(head);
@@ -708,14 +709,14 @@ fn incoming<'a>(copy: &Copy<'a>, head: &'a [u8], trace: Option<StreamTicket>) ->
     }
 }
 
-/// A shared copy of a large tail that several outboxes or parcels will hold.
+/// Copies a large tail into a shared buffer if several outboxes or parcels will hold it.
 #[inline]
 fn worth_sharing(copy: &Copy<'_>, answer: &Answer) -> Option<Bytes> {
     let tail = copy.uniform.first.tail;
     if tail.len() < SHARED_TAIL_BYTES || copy.shared.is_some() {
         return None;
     }
-    // On its way to another shard, a tail that is not shared is copied twice.
+    // An unshared tail is copied twice on its way to another shard.
     let holders = answer.width() + 2 * answer.shards().len() as usize;
     (holders > 1).then(|| Bytes::copy_from_slice(tail))
 }

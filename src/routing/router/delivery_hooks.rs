@@ -1,7 +1,7 @@
-//! What is special about the deliveries of few messages: a trace observes them, or they show
-//! another subject. *Hot path*, where it costs nothing: most messages are [`Unwatched`].
+//! Hooks for the few deliveries that are traced or show a different subject. *Hot path*, at no cost
+//! for most messages, which are [`Unwatched`].
 //!
-//! The code of [`super::delivery::Delivering`] is the same for all messages.
+//! All messages share the code of [`super::delivery::Delivering`].
 
 use super::{Copy, OpenLink, StreamTicket};
 use crate::interest::{Interest, SubscriptionId};
@@ -10,10 +10,10 @@ use trunkline_base::ids::{ShardId, Slot};
 
 /// Observes the deliveries of one message.
 pub trait Watch {
-    /// Whether the message is delivered. Some traces only want to know its way.
+    /// Whether the message is delivered. `false` for a trace-only message.
     fn delivers(&self) -> bool;
 
-    /// The deliveries until the next call are for this queue group. Empty for plain subscriptions.
+    /// Attributes the following deliveries to this queue group. Empty for plain subscriptions.
     fn enter_group(&mut self, name: &[u8]);
 
     fn saw(&mut self, slot: Slot, subscription: SubscriptionId, miss: Option<Miss>);
@@ -33,8 +33,9 @@ pub trait Watch {
         false
     }
 
-    /// Streams want a traced message. Calls `deliver` with what they need for their report, which
-    /// says whether the sink has taken the message. Unless they may be shown, they do not report.
+    /// Called when a traced message matches streams. Calls `deliver` with the ticket that they need
+    /// for their report, and `deliver` returns whether the sink accepted the message. Streams that
+    /// may not be shown in the trace do not report.
     fn reach_streams(
         &mut self,
         _subscription: SubscriptionId,
@@ -44,13 +45,13 @@ pub trait Watch {
         deliver(None);
     }
 
-    /// A link wants a message with these headers. Decides what the link gets.
+    /// Called when a message with these headers matches a link. Decides what is sent on it.
     #[inline(always)]
     fn reach_link(&mut self, _link: &OpenLink, _headers: &[u8]) -> Onward {
         Onward::Unchanged
     }
 
-    /// All deliveries have been made. Looks up what the trace reports about them.
+    /// Called after all deliveries. Looks up the details that the trace reports about them.
     fn conclude(&mut self, interest: &Interest, subject: &[u8]);
 
     /// The subject that subscribers see. `None` if it is the one by which the message is routed.
@@ -60,7 +61,7 @@ pub trait Watch {
     }
 }
 
-/// What a link gets of a message.
+/// What is forwarded to a link.
 #[derive(Debug)]
 pub enum Onward {
     Unchanged,
@@ -108,8 +109,8 @@ impl Watch for Unwatched {
     fn conclude(&mut self, _: &Interest, _: &[u8]) {}
 }
 
-/// For a message that shows this subject. Streams send a stored message to the inbox of a client,
-/// which sees the subject to which the message was published.
+/// For a message that is delivered with this subject. A stream routes a stored message to a
+/// client's inbox, but the client sees the subject to which it was originally published.
 #[derive(Clone, Copy, Debug)]
 pub struct Shown<'a>(pub &'a [u8]);
 

@@ -1,9 +1,10 @@
 //! Checks that a JetStream message has a subscriber, across service imports. *Control path.*
 //!
-//! A pull that passes a service import gets a reply subject of the server, `_R_.…`. All of these
-//! subjects have a recipient: the requester's shard. But a consumer must not give a message to a
-//! pull whose client has gone. So that shard announces the client's own reply subject while the
-//! pull's responses are awaited, and the consumer's shard looks for subscriptions to that one.
+//! A pull request that passes through a service import gets a server-generated reply subject,
+//! `_R_.…`. Such a subject always has a recipient: the requester's shard. But a consumer must not
+//! deliver a message to a pull whose client is gone. So that shard announces the client's original
+//! reply subject while the pull is outstanding, and the consumer's shard checks for subscriptions
+//! to that subject.
 //!
 //! Invariant: the announcement is on every lane before the pull is.
 
@@ -15,16 +16,17 @@ use trunkline_base::budget::price;
 use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::{IMPORTED_REPLY_PREFIX, has_white_space, tokens};
 
-/// Ends the third token of the reply subjects that are announced.
+/// The suffix of the third token in reply subjects that are announced.
 pub const PULL_MARK: u8 = b'_';
 
-/// The account and the reply subject of each imported pull of any shard, by [`name_of_pull`].
+/// The account and original reply subject of each imported pull on any shard, keyed by
+/// [`name_of_pull`].
 #[derive(Debug, Default)]
 pub(super) struct ImportedPulls(BTreeMap<Box<[u8]>, Requester>);
 
 type Requester = (AccountId, Box<[u8]>);
 
-/// Who gets a request beside the JetStream of its account.
+/// Who receives a request besides the account's JetStream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OtherResponders {
     None,
@@ -34,7 +36,7 @@ pub enum OtherResponders {
 }
 
 impl Router {
-    /// Whether a message would have a recipient. `false` if `subject` is no valid subject.
+    /// Whether a message would have a recipient. `false` if `subject` is invalid.
     pub fn is_wanted(&mut self, account: AccountId, subject: &[u8]) -> bool {
         if name_of_pull(subject).is_some() {
             return is_pull_wanted(self, account, subject);
@@ -44,13 +46,14 @@ impl Router {
         }
         let scope = Scope::published(account);
         let known = self.interest.answer(scope, subject, &mut Memo::default());
-        // A subscription from which the subject is hidden gets deliveries that show another one.
+        // A subscription that is denied this subject can still receive deliveries that show another
+        // one.
         known.is_some_and(|known| {
             known.answer.is_filtered() || !matches!(known.answer.recipients(), Recipients::None)
         })
     }
 
-    /// Who gets a request beside the connection in `slot`.
+    /// Who receives a request besides the connection in `slot`.
     pub fn other_responders(
         &mut self,
         account: AccountId,
@@ -80,7 +83,7 @@ impl Router {
         }
     }
 
-    /// How many of these ways out of an account are imports that lead to a recipient.
+    /// The number of `hops` that are service imports with a recipient.
     pub fn heard_imports(&mut self, account: AccountId, hops: &[Hop]) -> usize {
         let accounts = Arc::clone(self.interest.accounts());
         let is_heard = |hop: &&Hop| match hop {
@@ -108,19 +111,19 @@ fn is_pull_wanted(router: &mut Router, exporter: AccountId, subject: &[u8]) -> b
     let account = router.interest.accounts().get(importer);
     // A mapping may choose another subject for each message.
     let is_mapped = account.is_some_and(|account| account.mappings.find(&reply).is_some());
-    // In a chain of imports, `reply` is that of an earlier pull. So the recursion ends.
+    // In a chain of imports, `reply` belongs to an earlier pull, so the recursion terminates.
     is_mapped || router.is_wanted(importer, &reply)
 }
 
-/// Whether a shard of another server takes the responses to a reply subject. Only that server
-/// knows whether the requester is still there.
+/// Whether a shard of another server expects the responses to a reply subject. Only that server
+/// knows whether the requester is still connected.
 fn is_awaited_behind_link(router: &Router, exporter: AccountId, subject: &[u8]) -> bool {
     let prefix = memchr::memchr_iter(b'.', subject).nth(1);
     let pattern = prefix.map(|dot| [&subject[..=dot], b">"].concat());
     pattern.is_some_and(|pattern| router.interest.is_linked(exporter, &pattern))
 }
 
-/// Tells all shards that responses to `subject` go to `reply` in the account `importer`.
+/// Announces to all shards that responses to `subject` go to `reply` in the account `importer`.
 pub(crate) fn begin_pull(router: &mut Router, subject: &[u8], importer: AccountId, reply: &[u8]) {
     announce_pull(
         router,
@@ -128,7 +131,7 @@ pub(crate) fn begin_pull(router: &mut Router, subject: &[u8], importer: AccountI
     );
 }
 
-/// Tells all shards that responses to `subject` are awaited no more.
+/// Announces to all shards that responses to `subject` are no longer expected.
 pub(crate) fn end_pull(router: &mut Router, subject: &[u8], importer: AccountId) {
     announce_pull(
         router,
@@ -153,7 +156,7 @@ pub(super) fn note_pull(router: &mut Router, wants: &InterestUpdate<'_>) {
     }
 }
 
-/// The token that names a pull in its reply subject. `None` for any other subject.
+/// The token that identifies a pull in its reply subject. `None` for any other subject.
 fn name_of_pull(subject: &[u8]) -> Option<&[u8]> {
     let name = tokens(subject.strip_prefix(IMPORTED_REPLY_PREFIX)?).nth(1)?;
     name.ends_with(&[PULL_MARK]).then_some(name)

@@ -1,10 +1,10 @@
-//! Permissions for deliveries of JetStream, which show another subject than that by which they are
-//! routed. *Hot path* of these deliveries; for other messages it compiles to nothing.
+//! Permissions for JetStream deliveries, which show a subject other than the one they are routed
+//! by. *Hot path* of these deliveries; compiles to nothing for other messages.
 //!
-//! As in nats-server, `deny` judges the subject that a subscription sees. An answer is made
-//! for the other subject. So a delivery skips some recipients of its answer
-//! ([`Subscribers::is_shown_hidden`]), and goes to the plain subscriptions that the answer
-//! leaves out. The member of a queue group must be allowed both subjects.
+//! As in nats-server, `deny` applies to the subject that a subscription sees, but an answer is
+//! built for the routing subject. A delivery therefore skips some recipients in its answer
+//! ([`Subscribers::is_shown_hidden`]), and also goes to the plain subscriptions that the answer
+//! omits. A queue group member must be allowed both subjects.
 //!
 //! [`Subscribers::is_shown_hidden`]: crate::interest::Subscribers::is_shown_hidden
 
@@ -14,9 +14,9 @@ use super::delivery_hooks::Watch;
 use trunkline_base::ids::Slot;
 
 impl Router {
-    /// Ends the delivery of a message to the recipients of its answer. `is_filtered`: the message
-    /// is for plain subscriptions, and the answer leaves some out. Returns whether one of these has
-    /// taken it, or any recipient is denied it.
+    /// Finishes a delivery after the answer's recipients have been served. `is_filtered` means that
+    /// the message is for plain subscriptions and the answer omits some. Returns whether one of
+    /// those accepted it, or any recipient was denied it.
     #[inline(always)]
     pub(super) fn finish_shown(
         &mut self,
@@ -41,7 +41,8 @@ impl Router {
             }
         }
         self.interest.pay_for_hiding();
-        // A client that is denied a message is still there, so its consumer goes on with the next.
+        // A client that is denied a message still counts as a recipient, so that its consumer
+        // continues with the next one.
         std::mem::take(&mut self.scratch.has_withheld) || reached
     }
 }

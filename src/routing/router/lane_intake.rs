@@ -1,4 +1,4 @@
-//! Messages that other shards send. *Hot path.*
+//! Delivers messages received from other shards. *Hot path.*
 
 use super::budget::paid_part;
 use super::client_move::is_for_moving;
@@ -9,26 +9,26 @@ use crate::interest::{Answer, Fanout, GroupFanout, Hop, Known, Memo, Recipients}
 use crate::lanes::{Carried, Routing};
 use trunkline_base::budget::price;
 
-/// What became of messages from another shard.
+/// The outcome of delivering messages from another shard.
 struct Received {
-    /// How many the budget sufficed for.
+    /// The number of messages that the budget allowed.
     count: usize,
-    /// They are responses to requests from another account.
+    /// Whether they are responses to requests from another account.
     is_response: bool,
 }
 
 impl Router {
-    /// Delivers messages of another shard. Returns how many the budget sufficed for, which is at
-    /// least one. `None` if they may go on into another account: nothing has been delivered then,
-    /// and `services` is to receive them.
+    /// Delivers messages from another shard. Returns how many the budget allowed, which is at least
+    /// one. Returns `None`, without delivering anything, if they may continue into another account.
+    /// The caller must then pass them to `services`.
     #[inline]
     pub fn receive(&mut self, carried: &Carried<'_>, memo: &mut Memo) -> Option<usize> {
         let received = self.receive_in::<true, _>(carried, memo, Unwatched);
         received.map(|received| received.count)
     }
 
-    /// Delivers one message of another shard within its account, even if it may go on into others.
-    /// Returns whether it is a response to a request from another account.
+    /// Delivers one message from another shard within its account, even if it may also continue
+    /// into others. Returns whether it is a response to a request from another account.
     #[inline(never)]
     pub fn receive_here(
         &mut self,
@@ -63,7 +63,7 @@ impl Router {
         let copy = Copy {
             uniform: &carried.uniform,
             shared: carried.shared,
-            // For the next shard, if the message is handed on.
+            // The routing for the next shard, in case the message is redirected.
             routing: Routing {
                 scope: carried.scope,
                 publisher: carried.publisher,
@@ -72,7 +72,7 @@ impl Router {
                 hops: carried.hops + 1,
             },
         };
-        // A message that is handed on may come back to its publisher's shard.
+        // A redirected message may return to its publisher's shard.
         let is_own = carried.publisher.shard == self.lanes.shard();
         let no_echo = (!carried.echo && is_own).then_some(carried.publisher.slot());
         let mut delivering = delivering!(self, delivery_counts, subscribers, no_echo, &mut watch);
@@ -85,7 +85,8 @@ impl Router {
             let reached;
             (reached, count) = delivering.receive_for_links(&copy, carried, answer, budget);
             is_response = carried.plain && answer.hops().is_some_and(responds);
-            // The other shard cannot know that a link must refuse what another link has brought.
+            // The sending shard cannot know that a link must reject a message that arrived on
+            // another link.
             let is_refused = carried.publisher.origin() == Origin::Link && answer.has_plain_links();
             let is_missed = carried.plain
                 && !is_response
@@ -159,7 +160,7 @@ impl Router {
         Some(Received { count, is_response })
     }
 
-    /// No shard has a member of these groups that takes the messages.
+    /// Handles messages for groups in which no shard has a member that accepts them.
     #[cold]
     fn miss_groups(&mut self, copy: Copy<'_>, names: &[&[u8]], watch: &impl Watch) {
         if copy.is_routed() {
@@ -171,8 +172,9 @@ impl Router {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers to a member that has just come from another shard, and would get the message there.
-    /// That shard has no members any more, so the message is as good as handed on there and back.
+    /// Delivers to a member that has just migrated from another shard, which would still serve it
+    /// this message. That shard has no members left, so this is equivalent to redirecting the
+    /// message there and back.
     #[cold]
     pub(super) fn deliver_to_moved(
         &mut self,
@@ -188,9 +190,9 @@ impl<W: Watch> Delivering<'_, W> {
         is_taken
     }
 
-    /// Delivers to members of a queue group that another shard has picked here. If the group has no
-    /// member left here, hands the messages on. Returns `false` if there is no such group, or if
-    /// other servers are to get the message.
+    /// Delivers to a queue group for which another shard picked this one. If the group has no local
+    /// member left, redirects the messages. Returns `false` if there is no such group, or if the
+    /// message must go to other servers.
     fn deliver_pick(&mut self, copy: &Copy<'_>, answer: &Answer, name: &[u8]) -> bool {
         let Recipients::Many(fanout) = answer.recipients() else {
             return false;

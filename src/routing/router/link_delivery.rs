@@ -1,20 +1,20 @@
 //! Messages to and from other servers. *Hot path* in a cluster.
 //!
 //! Invariants
-//! - A link gets one line for a message, with the names of all queue groups that were picked behind
-//!   it. The other server gives every line to its plain subscriptions, so a second line would be a
-//!   second copy.
-//! - A message of a route goes to no route (`relay` has the other links). The exception is a
-//!   message for a queue group in which no member here takes it: it goes on to a server with
-//!   members, over a link of any kind. A Trunkline is told that it is for the group only
-//!   ([`Groups::repetitions`]). A nats-server cannot be told, so it is left out if it is known to
-//!   want the subject for plain subscriptions, too.
-//! - No message circles. Trunklines count its hops over all servers, up to [`QUEUE_HOPS_MAX`]. A
-//!   nats-server does not pass the count on. So it gets a message only from a server that is about
-//!   to take its interest back, and not from one whose members are denied the subject.
-//! - A link that is full loses messages, which are counted. It is not closed for them.
-//! - A leaf node or a hub gets no message beyond its `max_payload`, since it would close the link.
-//!   In place of the answer to a direct get, it gets an error.
+//! - A message is written to a link once, with the names of all queue groups that were picked
+//!   behind it. The other server delivers every line to its plain subscriptions, so a second line
+//!   would be a duplicate.
+//! - A message from a route is not forwarded to a route (`relay` handles the other kinds of link).
+//!   The exception is a queue message that no local member accepts, which is redirected to a server
+//!   with members, over any kind of link. A Trunkline server is told that it is for the group only
+//!   ([`Groups::repetitions`]). nats-server cannot be told that, so it is skipped if it is known to
+//!   also have plain interest in the subject.
+//! - No message loops. Trunkline counts hops across all servers, up to [`QUEUE_HOPS_MAX`].
+//!   nats-server does not propagate the count, so it is sent a redirected message only by a server
+//!   that is about to withdraw its interest, and not by one whose members are denied the subject.
+//! - A full link drops and counts messages. It is not closed because of them.
+//! - A leaf node or hub is never sent a message above its `max_payload`, because it would close the
+//!   link. In place of such a direct get response, it is sent an error.
 
 use super::delivery::{Copy, Delivering, delivering};
 use super::delivery_hooks::{Onward, Shown, Unwatched, Watch};
@@ -33,30 +33,31 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::reply::TOO_LARGE_FOR_LINK;
 use trunkline_protocols::protocol::route::{Groups, LINE_BYTES_MAX, delivery, writer};
 
-/// [`Routing::hops`] of a message whose first copy has been to all links with plain subscriptions.
+/// The [`Routing::hops`] of a redirected message, whose first copy already went to all links with
+/// plain subscriptions.
 pub(super) const HANDED_ON: u8 = 2;
-/// The hops that count for each server that hands a message on. It uses them for its own shards,
-/// before it considers the members on other servers too.
+/// The hops allotted to each server that redirects a message. A server spends them on its own
+/// shards before it also considers members on other servers.
 pub(super) const HOPS_PER_SERVER: u8 = 4;
-/// [`Routing::hops`] from which on a message goes to no nats-server.
+/// The [`Routing::hops`] at which a message is no longer sent to a nats-server.
 pub(super) const FOR_TRUNKLINES_ONLY: u8 = 8 * HOPS_PER_SERVER;
-/// The marker and the blanks of a line with queue groups, and the empty length of its headers.
+/// The overhead of a line with queue groups: the marker, the spaces, and an empty header length.
 const GROUPS_FRAME_BYTES: usize = 4;
 
-/// What became of messages of another server.
+/// The outcome of routing messages from another server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Routed {
-    /// How many the budget sufficed for. At least one.
+    /// The number of messages that the budget allowed. At least one.
     pub count: usize,
-    /// They go on into another account, to which `services` takes them. Only those of a leaf node
-    /// can be anything but responses that this shard awaits.
+    /// Whether they continue into another account, through `services`. Unless they came from a leaf
+    /// node, they can only be responses that this shard awaits.
     pub is_response: bool,
     pub is_reached: bool,
 }
 
 impl Router {
-    /// Routes messages of another server: to one member of each of `groups`, and with `plain` to
-    /// all plain subscriptions. A uniform batch has one message if there are groups.
+    /// Routes messages from another server to one member of each of `groups`, and to all plain
+    /// subscriptions if `plain` is set. If there are groups, the batch holds a single message.
     pub fn publish_routed(
         &mut self,
         publisher: Publisher<'_>,
@@ -148,9 +149,9 @@ impl Router {
         routed
     }
 
-    /// Gives a message of another server to members anywhere in the cluster. In these queue groups
-    /// no member here has taken it: each has left, has had its last delivery, is about to be
-    /// closed, or is denied the subject.
+    /// Redirects a message from another server to members anywhere in the cluster. No local member
+    /// of these groups accepted it: each has left, reached its delivery limit, is closing, or is
+    /// denied the subject.
     #[cold]
     pub(super) fn hand_to_other_servers(
         &mut self,
@@ -190,7 +191,7 @@ impl Router {
             Recipients::Many(fanout) if fanout.hides_from_members => FOR_TRUNKLINES_ONLY,
             _ => HANDED_ON,
         };
-        // The search among the shards begins anew, now for members behind any link.
+        // Restart the search among the shards, this time including members behind any link.
         let hops = copy.routing.hops - copy.routing.hops % HOPS_PER_SERVER;
         let routing = Routing {
             scope,
@@ -212,7 +213,8 @@ impl Router {
     }
 }
 
-/// All links, from the one on behind which the member with this number is.
+/// Iterates over all links, starting at the one that has the member with index `number` and
+/// wrapping around.
 pub(super) fn from_number<K: std::marker::Copy>(
     links: &[(K, u32)],
     number: u32,
@@ -227,20 +229,21 @@ pub(super) fn from_number<K: std::marker::Copy>(
     from.iter().chain(before).map(|(link, _)| *link)
 }
 
-/// [`Routing::hops`] of a message that other servers have handed on.
+/// The [`Routing::hops`] of a message that other servers have redirected.
 fn hops_before(groups: Groups<'_>) -> u8 {
     let servers = u8::try_from(groups.repetitions()).unwrap_or(u8::MAX);
     servers.clamp(1, QUEUE_HOPS_MAX / HOPS_PER_SERVER + 1) * HOPS_PER_SERVER
 }
 
-/// How often the name of the first group is repeated for a Trunkline ([`Groups::repetitions`]).
+/// How often to repeat the first group's name, which encodes the hop count for a Trunkline server
+/// ([`Groups::repetitions`]).
 fn repetitions(hops: u8) -> usize {
     usize::from(hops / HOPS_PER_SERVER) + 1
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Delivers messages of another shard whose answer names links of this one. Returns how many
-    /// had a recipient, and how many the budget sufficed for.
+    /// Delivers messages from another shard whose answer includes local links. Returns the number
+    /// that had a recipient, and the number that the budget allowed.
     #[inline(never)]
     pub(super) fn receive_for_links(
         &mut self,
@@ -256,7 +259,8 @@ impl<W: Watch> Delivering<'_, W> {
         self.route_by(copy, answer, budget, Fanout::price_here, deliver)
     }
 
-    /// The groups that were picked for a message of a route, and that no member here has taken.
+    /// The groups that were picked for a message from a route, but in which no local member
+    /// accepted it.
     #[inline(never)]
     pub(super) fn unserved_picks<'p>(
         &mut self,
@@ -274,8 +278,9 @@ impl<W: Watch> Delivering<'_, W> {
         names
     }
 
-    /// Gives a message to one member of each of these groups, here or behind a link, and with
-    /// `plain` to the links with plain subscriptions. Returns whether a link has got it.
+    /// Delivers a message to one member of each named group, locally or behind a link. With
+    /// `plain`, also sends it to the links with plain subscriptions. Returns whether any link got
+    /// it.
     fn deliver_picks<'p>(
         &mut self,
         copy: &Copy<'_>,
@@ -306,8 +311,7 @@ impl<W: Watch> Delivering<'_, W> {
         self.deliver_to_links(copy, fanout, plain)
     }
 
-    /// Notes a link of this shard with far members of a group. Returns whether one takes the
-    /// message.
+    /// Picks a local link with far members of a group. Returns whether one accepts the message.
     fn pick_far_here(&mut self, copy: &Copy<'_>, fanout: &Fanout, index: usize) -> bool {
         let far = self.pick_far(copy, fanout, &fanout.groups[index], LinkScope::Own);
         if let Some(RemoteMember::Link(slot)) = far {
@@ -323,8 +327,8 @@ impl<W: Watch> Delivering<'_, W> {
         self.links.awaited.miss_group(copy, name, self.watch);
     }
 
-    /// Delivers to the member of a group with this number, or notes the link behind which it is.
-    /// Any other member of this shard or its links stands in. Returns whether one does.
+    /// Delivers to the member with index `number`, or records the link that it is behind. Falls
+    /// back to any other member on this shard or its links. Returns whether a member was found.
     #[inline(never)]
     pub(super) fn pick_here(
         &mut self,
@@ -347,8 +351,7 @@ impl<W: Watch> Delivering<'_, W> {
         stand_in.is_some_and(|number| self.deliver_to_member(copy, fanout, group, number))
     }
 
-    /// The link behind which the member with this number is, or the next one that takes the
-    /// message.
+    /// The link that has the member with index `number`, or the next link that accepts the message.
     fn pick_link(
         &self,
         copy: &Copy<'_>,
@@ -360,7 +363,7 @@ impl<W: Watch> Delivering<'_, W> {
         from_number(&group.links, number).find(takes)
     }
 
-    /// The link in a slot, if it takes a message for a queue group.
+    /// The link in `slot`, if it accepts a message for a queue group.
     pub(super) fn taking_link(
         &self,
         copy: &Copy<'_>,
@@ -371,7 +374,7 @@ impl<W: Watch> Delivering<'_, W> {
         let hops = copy.routing.hops;
         let has_copy = hops >= HANDED_ON && fanout.links.contains(&slot);
         let suits_nats_server = !has_copy && hops < FOR_TRUNKLINES_ONLY;
-        // The subscriptions of a server that hangs last until its route is given up.
+        // A hung server's subscriptions persist until its route times out.
         if self.links.awaited.is_down(slot)
             && is_for_replicas(copy.uniform.first.subject, &group.name)
         {
@@ -387,8 +390,8 @@ impl<W: Watch> Delivering<'_, W> {
         })
     }
 
-    /// Writes one line to each link that [`Delivering::pick_here`] has noted, and with `plain` to
-    /// each link with plain subscriptions. Returns whether there was one.
+    /// Writes one line to each link picked by [`Delivering::pick_here`] and, with `plain`, to each
+    /// link with plain subscriptions. Returns whether there was any.
     #[inline(never)]
     pub(super) fn deliver_to_links(
         &mut self,
@@ -419,7 +422,7 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Gives messages to a link. Returns whether it wants them.
+    /// Sends messages on a link. Returns whether the link counts as a recipient.
     #[inline]
     fn deliver_to_link<'p>(
         &mut self,
@@ -440,8 +443,8 @@ impl<W: Watch> Delivering<'_, W> {
             && self.write_to_link(copy, slot, names, b"")
     }
 
-    /// Writes messages to a link, as many as it has room for. `origin` is the cluster of the leaf
-    /// node that has sent them, for a route. Returns whether there is such a link.
+    /// Writes as many of the messages to a link as fit. For a route, `origin` is the cluster of the
+    /// leaf node that sent them. Returns whether the link exists.
     pub(super) fn write_to_link<'p>(
         &mut self,
         copy: &Copy<'_>,
@@ -529,7 +532,7 @@ impl<W: Watch> Delivering<'_, W> {
         room = room.filter(|_| writer::are_words([account, message.subject, message.reply()]));
         let mut repeated = None;
         if has_groups && link.is_trunkline && copy.routing.hops >= HANDED_ON {
-            // The count of hops must arrive whole.
+            // The repetitions that encode the hop count must not be truncated.
             let times = repetitions(copy.routing.hops);
             repeated = names.clone().next().map(|name| (name, times));
             let bytes = repeated.map_or(0, |(name, _)| (name.len() + 1) * (times + 1));

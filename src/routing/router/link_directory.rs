@@ -1,11 +1,11 @@
-//! The links of the other shards. *Hot path: the link that has brought a message.*
+//! A directory of the other shards' links. *Hot path: looking up the link on which a message
+//! arrived.*
 //!
-//! Each shard has a copy of what the router knows of every link. It needs the kind and the origin
-//! of a link for the messages that have come on it, and its terms to pick a member of a queue
-//! group.
+//! Each shard has a copy of the router's state for every link. It needs a link's kind and origin to
+//! route messages that arrived on it, and its policy to pick a queue group member.
 //!
-//! Invariant: a link is in a shard's directory from before its first message until after its last
-//! one, because both travel on the same lane.
+//! Invariant: a link is in a shard's directory from before its first message until after its last,
+//! because directory updates and messages travel on the same lane.
 
 use super::{LinkMail, Links, OpenLink, Router, link_mail, relay};
 use crate::interest::{LinkLayer, LinkPlace};
@@ -23,14 +23,14 @@ use trunkline_base::slab::Slab;
 pub(super) struct Directory {
     all: Slab<(LinkPlace, Arc<OpenLink>)>,
     by_place: KeyMap<LinkPlace, u32>,
-    /// The entry that was found last. A message asks for its sender once for each link.
+    /// The most recently found entry. A message's sender is looked up once per recipient link.
     last: Cell<u32>,
     named: BTreeMap<LinkName, LinkPlace>,
     /// Routes and gateways.
     peers: BTreeSet<LinkPlace>,
     /// Leaf nodes, by account and origin.
     leafs: BTreeSet<(AccountId, Arc<[u8]>, LinkPlace)>,
-    /// How many links each shard has in each layer of patterns.
+    /// The number of links per shard and pattern layer.
     counts: KeyMap<(ShardId, LinkLayer), usize>,
 }
 
@@ -39,7 +39,7 @@ const FIRST_PLACE: LinkPlace = LinkPlace {
     slot: Slot(0),
 };
 
-/// The layer of the patterns behind a kind of link.
+/// The layer that holds the patterns behind a kind of link.
 pub fn layer_of(kind: LinkKind) -> LinkLayer {
     match kind {
         LinkKind::Route | LinkKind::Hub => LinkLayer::RoutesAndHubs,
@@ -57,7 +57,7 @@ impl OpenLink {
         }
     }
 
-    /// The layer of the patterns behind it. An inbound gateway has none.
+    /// The layer that holds this link's patterns. An inbound gateway has none.
     fn layer(&self) -> Option<LinkLayer> {
         (self.kind != LinkKind::GatewayIn).then(|| layer_of(self.kind))
     }
@@ -86,7 +86,7 @@ impl Directory {
         self.named.get(&name).copied()
     }
 
-    /// Adds a link, or replaces what is known of it.
+    /// Adds a link, or replaces its entry.
     pub(super) fn set(&mut self, shard: ShardId, link: Arc<OpenLink>) {
         let slot = link.id.slot;
         let place = LinkPlace { shard, slot };
@@ -103,7 +103,7 @@ impl Directory {
         self.by_place.insert(place, key);
     }
 
-    /// Returns the link, if there was one.
+    /// Removes and returns a link.
     pub(super) fn remove(&mut self, place: LinkPlace) -> Option<Arc<OpenLink>> {
         let (_, link) = self.all.remove(self.by_place.remove(place)?)?;
         if self.place_of(link.name()) == Some(place) {
@@ -125,7 +125,7 @@ impl Directory {
             named,
             peers,
             leafs,
-            // These have no rule here.
+            // No invariant applies to these fields.
             by_place: _,
             last: _,
             counts: _,
@@ -141,7 +141,7 @@ impl Directory {
         self.peers.iter().filter_map(|place| self.get(*place))
     }
 
-    /// The leaf nodes of an account, in the order of their origins, from `first` on.
+    /// An account's leaf nodes, sorted by origin, starting at `first`.
     pub(super) fn leafs_from(
         &self,
         account: AccountId,
@@ -154,12 +154,12 @@ impl Directory {
 }
 
 impl Links {
-    /// The link of this shard with a name.
+    /// Looks up a link on this shard by name.
     pub fn named(&self, name: LinkName) -> Option<&OpenLink> {
         self.get(*self.named.get(&name)?)
     }
 
-    /// The other shard that has a link.
+    /// The other shard that owns a link.
     pub fn shard_of(&self, name: LinkName) -> Option<ShardId> {
         Some(self.directory.place_of(name)?.shard)
     }
@@ -173,7 +173,7 @@ impl Links {
         })
     }
 
-    /// The routes and gateways of all shards. One that is moving may come twice.
+    /// The routes and gateways of all shards. A migrating link may appear twice.
     pub fn peers(&self) -> impl Iterator<Item = &OpenLink> {
         let own = self.iter().chain(self.gateways());
         own.chain(self.directory.peers())
@@ -191,14 +191,14 @@ pub fn open_link(router: &mut Router, link: OpenLink) {
     share_link(router, slot);
 }
 
-/// Gives the other shards the present terms and round trip of a link.
+/// Sends a link's current policy and round-trip time to the other shards.
 pub fn share_link(router: &mut Router, slot: Slot) {
     if let Some(link) = router.links.get(slot).map(OpenLink::for_directory) {
         link_mail::mail_all(router, || LinkMail::Open(Arc::clone(&link)));
     }
 }
 
-/// The link gets nothing more. What it has announced still has to end.
+/// Stops delivering to a link. The interest that it announced must still be removed separately.
 pub fn close_link(router: &mut Router, slot: Slot) {
     router.links.awaited.end_link(slot, router.now);
     if let Some(name) = relay::remove_link(router, slot) {
@@ -207,14 +207,14 @@ pub fn close_link(router: &mut Router, slot: Slot) {
     }
 }
 
-/// Follows [`LinkMail::Open`].
+/// Handles [`LinkMail::Open`].
 pub fn note_open_link(router: &mut Router, shard: ShardId, link: Arc<OpenLink>) {
     router.interest.budget.charge(price::SUBSCRIPTION);
     router.links.directory.set(shard, Arc::clone(&link));
     follow_directory(router, shard, &link);
 }
 
-/// Follows [`LinkMail::Closed`].
+/// Handles [`LinkMail::Closed`].
 pub fn note_closed_link(router: &mut Router, place: LinkPlace) {
     router.interest.budget.charge(price::SUBSCRIPTION);
     if let Some(link) = router.links.directory.remove(place) {
@@ -222,7 +222,7 @@ pub fn note_closed_link(router: &mut Router, place: LinkPlace) {
     }
 }
 
-/// A link has come to another shard, or is not there any more.
+/// Updates dependent state after a link was added to or removed from another shard.
 fn follow_directory(router: &mut Router, shard: ShardId, link: &OpenLink) {
     reply_routes::renew_reply_routes_on(router, link.name());
     if let Some(layer) = link.layer() {

@@ -1,4 +1,4 @@
-//! News about links, from one shard to another. It travels in order with their messages. *Control
+//! Control messages about links, sent between shards in order with the links' traffic. *Control
 //! path.*
 
 use super::{LinkMove, MarkedReply, OpenLink, Router};
@@ -9,25 +9,25 @@ use trunkline_base::ids::{AccountId, ClientNumber, ShardId, Slot};
 
 #[derive(Debug)]
 pub enum LinkMail {
-    /// The sender has this link, with these terms.
+    /// The sender has this link, with this policy.
     Open(Arc<OpenLink>),
-    /// The link in this slot of the sender has ended.
+    /// The sender's link in this slot has closed.
     Closed(Slot),
-    /// A link has come to the sender from another shard.
+    /// A link has migrated to the sender from another shard.
     Moved(Arc<LinkMove>),
     /// The sender has its first session, so the receiver is likely to get the next work.
     LeaveStandby,
-    /// The sender has a link for the receiver, which is not prepared.
+    /// The sender has a link for the receiver, which must first prepare for links.
     Prepare,
-    /// The sender is preparing, and wants all subscriptions by name.
+    /// The sender is preparing for links, and requests all subscriptions with their full patterns.
     Introduce,
-    /// The sender has announced all that it had at [`LinkMail::Introduce`].
+    /// The sender has announced everything that it had when it received [`LinkMail::Introduce`].
     Introduced,
-    /// The sender takes links from now on.
+    /// The sender now accepts links.
     Prepared,
-    /// An order for a link that has moved away from the sender.
+    /// A command for a link that has migrated away from the sender.
     Order(ClientNumber, LinkOrder),
-    /// The reply of another cluster for a route of the receiver.
+    /// A reply from another cluster, for one of the receiver's routes.
     Reply(MarkedReply),
 }
 

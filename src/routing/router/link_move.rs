@@ -1,17 +1,18 @@
-//! Links that move to another shard. *Per move, not per message.*
+//! Migration of links to another shard. *Per migration, not per message.*
 //!
-//! A link moves as a client does (`shard::connection_move`): for a moment it is on both shards, and
-//! the gates of its two outboxes decide which of them gives it a message. Three things are special.
+//! A link migrates like a client (`shard::connection_move`): it briefly exists on both shards, and
+//! the gates of its two outboxes decide which shard delivers each message. There are three
+//! differences.
 //!
-//! - **Its queue groups** change their place in one step on each shard, with the [`Move`]. So no
-//!   shard picks the link where it would not get the message.
-//! - **Lines of interest** are written by both shards meanwhile, and each of them hears of changes
-//!   in its own order. So both note the names that have changed, and when the move is over, the new
-//!   shard tells these once more. It takes a name back only if it has seen that end itself, or
-//!   the old shard has not got round to it: the old shard may have heard of a beginning first.
-//! - **The interest tables** do not change: they have no place for a link.
+//! - **Its queue groups** switch location atomically on each shard, with the [`Move`]. So no shard
+//!   picks the link at a location where it would not get the message.
+//! - **Interest lines** are written by both shards during the migration, and each sees changes in
+//!   its own order. So both record the names that changed, and the new shard sends their weights
+//!   again afterwards. It withdraws a name only if it has seen the removal itself or the old shard
+//!   has not sent it yet, because the old shard may have seen an addition first.
+//! - **The interest tables** do not change, because they do not store a link's location.
 //!
-//! Invariant: what a link wants does not change before all shards have taken in its [`Move`].
+//! Invariant: a link's interest does not change until all shards have processed its [`Move`].
 
 use super::delivery::Delivering;
 use super::lost_requests::OfLink;
@@ -30,17 +31,16 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::{AccountId, ShardSet, Slot};
 
-/// For so long after a move, other shards may still send the messages of a link to its old shard
-/// too.
+/// How long after a migration other shards may still also send a link's messages to its old shard.
 const HEARD_AFTER: Duration = Duration::from_secs(1);
-/// A link stays while more than this part of its `max_pending` waits for it.
+/// A link does not migrate while its pending bytes exceed its `max_pending` divided by this.
 const PENDING_PART: usize = 4;
 
-/// The links that are between this shard and another one.
+/// The links that are migrating to or from this shard.
 #[derive(Debug, Default)]
 pub(super) struct MovingLinks {
     all: Vec<Moving>,
-    /// The new shards of the links that have left lately, and until when that counts.
+    /// The new shards of links that left recently, and when that information expires.
     left_for: (ShardSet, Now),
 }
 
@@ -48,38 +48,40 @@ pub(super) struct MovingLinks {
 struct Moving {
     slot: Slot,
     kind: LinkKind,
-    /// That of a leaf node.
+    /// Set for a leaf node.
     account: Option<AccountId>,
     has_left: bool,
     touched: Touched,
 }
 
-/// Names of which a link may know a wrong weight, and whether each may have to be taken back.
+/// The names for which a link may have a wrong weight, each with whether it may need to be
+/// withdrawn.
 #[derive(Debug, Default)]
 pub struct Touched(BTreeMap<TouchedName, bool>);
 
-/// For a route, the subscriptions of leaf nodes have an origin too.
+/// An account and a name. On a route, leaf node subscriptions also have an origin.
 type TouchedName = (AccountId, Name, Option<Arc<[u8]>>);
 
-/// The router's state of a link, on its way to another shard.
+/// The router's state for a link, in transit to another shard.
 #[derive(Debug)]
 pub struct MovedLink {
     link: OpenLink,
     layer: LinkLayer,
     wishes: Vec<OwnedSubscription>,
     awaited: Option<OfLink>,
-    /// The patterns that the account of a leaf node has taken from it without a subscription.
+    /// The leaf node's implicit interest: patterns that its account accepts from it without a
+    /// subscription.
     implicit: BTreeSet<Name>,
 }
 
-/// The old shard's last news for a link, when all others have taken in its move.
+/// The old shard's final state for a link, sent once all other shards have processed the migration.
 #[derive(Debug, Default)]
 pub struct LinkRest {
     touched: Touched,
     dropped: u64,
 }
 
-/// The move of a link, for the other shards.
+/// Notifies the other shards of a link's migration.
 #[derive(Debug)]
 pub struct LinkMove {
     pub moved: Move,
@@ -109,13 +111,13 @@ impl MovingLinks {
         self.all.iter().any(|one| one.slot == slot)
     }
 
-    /// Whether the session of a link is on its new shard, or on the way there.
+    /// Whether a link's session is on its new shard, or in transit to it.
     #[inline]
     pub(super) fn has_left(&self, slot: Slot) -> bool {
         self.all.iter().any(|one| one.slot == slot && one.has_left)
     }
 
-    /// The clients of this server have begun or ended such subscriptions.
+    /// Records a change in this server's client subscriptions for `entry`.
     #[inline]
     pub(super) fn note_of_clients(&mut self, entry: Entry<'_>) {
         for one in &mut self.all {
@@ -125,12 +127,12 @@ impl MovingLinks {
         }
     }
 
-    /// The slots of all, for [`MovingLinks::note`].
+    /// The slots of all migrating links, for [`MovingLinks::note`].
     pub(super) fn slots(&self) -> Vec<Slot> {
         self.all.iter().map(|one| one.slot).collect()
     }
 
-    /// The interest tables have another weight for a link.
+    /// Records that the interest tables changed the weight of `name` for a link.
     pub(super) fn note(&mut self, slot: Slot, name: TouchedName) {
         if let Some(one) = self.all.iter_mut().find(|one| one.slot == slot) {
             one.touched.add(name, !one.has_left);
@@ -144,7 +146,7 @@ impl MovingLinks {
     pub(super) fn check_invariants(&self, links: &Links) {
         let Self {
             all,
-            // These have no rule here.
+            // No invariant applies to this field.
             left_for: _,
         } = self;
         for one in all {
@@ -161,7 +163,7 @@ impl MovingLinks {
 }
 
 impl Links {
-    /// Begins to note names for a link.
+    /// Starts recording changed names for a link.
     fn begin_move(&mut self, link: &OpenLink, has_left: bool) {
         let mut own = Moving {
             slot: link.id.slot,
@@ -181,7 +183,8 @@ impl Links {
         self.moving.all.push(own);
     }
 
-    /// Notes the ends that this shard has not told yet, and the other one may have.
+    /// Records the withdrawals that this shard has deferred, and that the other shard may already
+    /// have sent.
     fn touch_fading(&self, link: &mut Moving) {
         for entry in self.fading() {
             if link.hears_of_clients(entry.account) {
@@ -196,7 +199,7 @@ fn of_clients(entry: Entry<'_>) -> TouchedName {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Whether a link is between two shards, and gets this message from the other one.
+    /// Whether a link is migrating, and receives this message from the other shard.
     #[inline]
     pub(super) fn is_served_elsewhere(&self, slot: Slot) -> bool {
         self.links.moving.has(slot)
@@ -206,8 +209,8 @@ impl<W: Watch> Delivering<'_, W> {
             )
     }
 
-    /// Whether a message without a recipient here may have been for a link that has just left, and
-    /// has gone to its new shard too.
+    /// Whether a message without a local recipient may have been for a link that just left, and was
+    /// also sent to its new shard.
     #[cold]
     pub(super) fn has_link_left(&self, answer: &Answer) -> bool {
         let (shards, until) = self.links.moving.left_for;
@@ -216,7 +219,7 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 impl Router {
-    /// Whether the router lets a link move now.
+    /// Whether the router allows a link to migrate now.
     pub fn is_link_movable(&self, slot: Slot) -> bool {
         let has_room =
             |link: &OpenLink| self.outboxes.pending(slot) <= link.terms.pending_max / PENDING_PART;
@@ -224,7 +227,8 @@ impl Router {
     }
 }
 
-/// The session of a link leaves. The link stays until `finish_link_move`.
+/// Starts a migration on the old shard, as the link's session leaves. The link itself stays until
+/// `finish_link_move`.
 pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> MovedLink {
     let link = router
         .links
@@ -241,7 +245,8 @@ pub fn depart_link(router: &mut Router, slot: Slot, wanted: &LinkInterest) -> Mo
     }
 }
 
-/// All messages have come that this shard gives to a link.
+/// Completes a migration on the old shard, once all messages that it must deliver to the link have
+/// arrived.
 pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkInterest) -> LinkRest {
     let slot = moved.old_id.slot;
     let links = &mut router.links;
@@ -266,7 +271,7 @@ pub fn finish_link_move(router: &mut Router, moved: Move, mut wanted: LinkIntere
     LinkRest { touched, dropped }
 }
 
-/// Follows [`LinkMail::Moved`].
+/// Handles [`LinkMail::Moved`].
 pub fn note_link_move(router: &mut Router, news: &LinkMove) {
     let (old, new) = places_of(news.moved);
     let is_old_shard = old.shard == router.lanes.shard();
@@ -289,10 +294,10 @@ pub fn note_link_move(router: &mut Router, news: &LinkMove) {
     link_directory::note_open_link(router, new.shard, Arc::clone(&news.link));
 }
 
-/// The new shard.
+/// The new shard's side of a migration.
 impl Router {
-    /// Takes in a link, and tells all other shards of its move. `renew` gives the account of a leaf
-    /// node its implicit interest. Returns what the link wants.
+    /// Adopts a migrated link, and notifies all other shards. `renew` refreshes the implicit
+    /// interest of a leaf node's account. Returns the link's interest.
     pub fn arrive_link(
         &mut self,
         (moved, arrival): (Move, MovedLink),
@@ -342,7 +347,7 @@ impl Router {
 }
 
 impl Links {
-    /// The move of a link is over. Returns the names for `tell_again`.
+    /// Completes a migration on the new shard. Returns the names to pass to `tell_again`.
     pub fn settle_link(&mut self, slot: Slot, mut rest: LinkRest) -> Touched {
         if let Some(link) = self.get_mut(slot) {
             link.dropped += rest.dropped;
@@ -354,7 +359,7 @@ impl Links {
     }
 }
 
-/// Tells a link the present weight of one of these names.
+/// Sends a link the current weight of the next name in `touched`.
 pub fn tell_again(router: &mut Router, slot: Slot, touched: &mut Touched) {
     if let Some(((account, name, origin), may_be_stale)) = touched.0.pop_first() {
         interest_updates::tell_weight(
@@ -366,7 +371,7 @@ pub fn tell_again(router: &mut Router, slot: Slot, touched: &mut Touched) {
     }
 }
 
-/// The old and the new place of a link.
+/// A link's old and new location.
 fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
     let place = |shard, slot| LinkPlace { shard, slot };
     (
@@ -375,7 +380,7 @@ fn places_of(moved: Move) -> (LinkPlace, LinkPlace) {
     )
 }
 
-/// Leaves out the announcements of queue groups, which move with the [`LinkMove`].
+/// Filters out queue group announcements, because groups migrate with the [`LinkMove`].
 fn plain_only(mut announce: impl FnMut(&InterestUpdate<'_>)) -> impl FnMut(&InterestUpdate<'_>) {
     move |wants| {
         if wants.queue.is_empty() {

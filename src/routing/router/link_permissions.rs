@@ -11,61 +11,65 @@ use trunkline_base::subject::{
 use trunkline_configuration::model::SubjectRules;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
-/// Begins the subjects of requests to JetStream that name no domain.
+/// The prefix of JetStream requests without a domain.
 const API: &[u8] = b"$JS.API.";
-/// Each side of a leaf node's link has a JetStream of its own, and reaches the other one by its
-/// domain only.
+/// Prefixes that do not cross a leaf node link. Each side has its own JetStream, and reaches the
+/// other only by its domain.
 const OF_JETSTREAM: [&[u8]; 4] = [API, b"$KV.", b"$OBJ.", b"$MQTT.TL.keeper"];
 const OF_JETSTREAM_SERVERS: [&[u8]; 2] = [b"$JSC.", b"$NRG."];
-/// Mirrors and sources of both brands await the answers of their origins here.
+/// The prefix on which mirrors and sources receive their origins' responses, in both Trunkline and
+/// nats-server.
 const REPLIES_FOR_MIRRORS: &[u8] = b"$JSC.R.";
 
-/// What the configuration says about a link.
+/// A link's configured policy.
 #[derive(Clone, Debug)]
 pub struct LinkTerms {
-    /// What may be published is imported, and what may be subscribed to is exported.
+    /// Publish permissions govern imports, and subscribe permissions govern exports.
     pub permissions: Option<Arc<Permissions>>,
     /// The system account, if the server replicates streams.
     pub replicates_in: Option<AccountId>,
-    /// Bytes of messages that may wait. Other lines may take as many again.
+    /// Maximum pending bytes of messages. Other protocol lines may use as much again.
     pub pending_max: usize,
-    /// For a leaf node.
+    /// Set for a leaf node.
     pub border: Option<LeafPolicy>,
 }
 
-/// What holds for a leaf node beside its permissions.
+/// The rules for a leaf node link, in addition to its permissions.
 #[derive(Clone, Debug)]
 pub struct LeafPolicy {
     /// An empty `default_js_domain` lets the account use the JetStream of the other side.
     pub shares_jetstream: bool,
     pub system_api: SystemApi,
-    /// With [`SystemApi::Asks`], the accounts with a remote. The hub may give them other names.
+    /// With [`SystemApi::Asks`], the accounts that have a remote. The hub may know them by other
+    /// names.
     pub bound_accounts: Box<[String]>,
-    /// `$JS.<domain>.API.`, if this server answers for a domain. Otherwise empty.
+    /// `$JS.<domain>.API.`, if this server serves a domain. Otherwise empty.
     pub own_api: Box<[u8]>,
-    /// The permissions are those that the other server has given to this one.
+    /// Whether this server dialled the link, in which case the permissions are those that the other
+    /// server granted it.
     pub is_dialled: bool,
-    /// What the other server takes.
+    /// The other server's message size limit.
     pub size_limit: SizeLimit,
 }
 
-/// Which way requests to JetStream pass a link of the system account. They name their own accounts.
+/// The direction in which JetStream requests cross a system account link. Such requests carry their
+/// own account name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SystemApi {
-    /// They do not pass, or the link is of another account.
+    /// Requests do not cross, or the link belongs to another account.
     Closed,
-    /// This server has no JetStream, and sends them to its hub.
+    /// This server has no JetStream, and sends requests to its hub.
     Asks,
-    /// This server is the hub, and answers them.
+    /// This server is the hub, and serves the requests.
     Answers,
 }
 
-/// The server has chosen such a subject, so no permission can name it.
+/// Whether a subject is a server-generated reply subject, which permissions cannot name in advance.
 fn is_response(subject: &[u8]) -> bool {
     is_imported_reply(subject) || is_ack(subject)
 }
 
-/// Whether rules allow some subject of a pattern.
+/// Whether `rules` allow at least some subjects of a pattern.
 fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
     let overlaps = |entry: &String| {
         let subject = entry.split_ascii_whitespace().next().unwrap_or_default();
@@ -77,7 +81,8 @@ fn allows_part(rules: &SubjectRules, pattern: &[u8]) -> bool {
 }
 
 impl LeafPolicy {
-    /// Whether a subject is that of a request which passes through the system account in this way.
+    /// Whether `subject` is a JetStream request that crosses this system account link in the
+    /// direction `way`.
     #[inline]
     pub fn carries(&self, way: SystemApi, subject: &[u8]) -> bool {
         self.system_api == way && subject.starts_with(API)
@@ -116,13 +121,14 @@ impl LinkTerms {
                 || self.is_replication(account, pattern))
     }
 
-    /// Whether a leaf node or a gateway is told of a pattern: if it may send a part of it.
+    /// Whether a pattern is announced to a leaf node or gateway, which is the case if it may send
+    /// any part of it.
     pub(super) fn asks_for(&self, account: AccountId, pattern: &[u8]) -> bool {
         let may_respond = |own: &Permissions| own.responses().is_some();
         let is_withheld = self.border.as_ref().is_some_and(|it| it.withholds(pattern));
         let permissions = self.permissions.as_deref().filter(|_| !is_withheld);
-        // A hub of nats-server closes the link for a literal subject that it has not allowed, even
-        // for that of a response.
+        // A nats-server hub closes the link on a literal subject that it has not allowed, even a
+        // reply subject.
         let is_refused = self.border.as_ref().is_some_and(|it| it.is_dialled)
             && is_response(pattern)
             && Pattern::new(pattern).is_some_and(Pattern::is_literal)
@@ -149,7 +155,7 @@ impl LinkTerms {
                 || self.is_replication(account, pattern))
     }
 
-    /// Whether a subscription of a leaf node counts. Each message is judged again.
+    /// Whether a leaf node's subscription is accepted. Each message is checked again.
     pub fn admits(&self, account: AccountId, pattern: Pattern<'_>, queue: &[u8]) -> bool {
         let text = pattern.as_bytes();
         let is_kept = self
@@ -163,7 +169,7 @@ impl LinkTerms {
                 && self.export().is_none_or(|rules| allows_part(rules, text))
     }
 
-    /// The permissions of routes do not apply to the subjects of replication.
+    /// Whether a pattern is for replication, which route permissions do not restrict.
     fn is_replication(&self, account: AccountId, pattern: &[u8]) -> bool {
         self.replicates_in == Some(account) && is_for_replication(pattern)
     }

@@ -1,16 +1,22 @@
-//! A shard prepares for its first link. *Once for each shard.*
+//! Prepares a shard for its first link. *Once per shard.*
 //!
-//! A link is told of subscriptions by name, and before any message that is published later. Only
-//! its own shard can write both in that order, so that shard needs the names. The first shard has
-//! them from the start. Any other one knows most subscriptions by a hash, until it gets a link:
+//! A link must receive each subscription's full pattern before any message that is published later.
+//! Only the link's own shard can write both in that order, so that shard needs the patterns. The
+//! first shard has them from the start. Any other shard stores most subscriptions only as hashes
+//! until it gets a link:
 //!
-//! 1. It keeps names from now on, and asks the other shards to introduce themselves.
-//! 2. Each announces the subscriptions of its clients again (`interest::hashed_patterns`), and what
-//!    its links have put into the interest tables (`relay::remote_subscriptions`). From then on it
-//!    announces each change.
-//! 3. When all have answered, the shard puts the clients into its interest tables, and takes links.
+//! 1. It starts storing full patterns, and asks the other shards for an *introduction*.
+//! 2. Each of them announces its clients' subscriptions again (`interest::hashed_patterns`), and
+//!    its links' entries in the interest tables (`relay::remote_subscriptions`). From then on it
+//!    announces every change.
+//! 3. When all have responded, the shard adds the client subscriptions to its interest tables, and
+//!    accepts links.
 //!
-//! Invariant: a shard that is prepared stays so.
+//! ```text
+//! Unprepared --prepare--> Asking --all introduced--> Filling --tables filled--> Prepared
+//! ```
+//!
+//! Invariant: a prepared shard stays prepared.
 
 use super::{LinkMail, Links, Router, link_mail, relay, standby};
 use crate::interest::Cursor;
@@ -20,10 +26,9 @@ use trunkline_base::ids::{ShardId, ShardSet};
 #[derive(Debug)]
 pub(super) struct Preparation {
     stage: Stage,
-    /// The shards that keep names and interest tables, as far as this one has heard. It may be
-    /// among them.
+    /// The shards that are known to store full patterns and interest tables. May include this one.
     readers: ShardSet,
-    /// Those of them that take links.
+    /// The subset of `readers` that accepts links.
     prepared: ShardSet,
     /// The shards that this one has asked to prepare.
     asked: ShardSet,
@@ -32,9 +37,9 @@ pub(super) struct Preparation {
 #[derive(Clone, Copy, Debug)]
 enum Stage {
     Unprepared,
-    /// It waits for the introductions of these shards.
+    /// Waiting for the introductions of these shards.
     Asking(ShardSet),
-    /// It puts the clients into its interest tables.
+    /// Adding the client subscriptions to the interest tables.
     Filling(Cursor),
     Prepared,
 }
@@ -48,7 +53,7 @@ impl Preparation {
         let Self {
             readers,
             prepared,
-            // These have no rule here.
+            // No invariant applies to these fields.
             stage: _,
             asked: _,
         } = self;
@@ -81,12 +86,12 @@ impl Links {
         (self.preparation.readers).without(ShardSet::only(self.shard))
     }
 
-    /// Whether another shard takes links.
+    /// Whether another shard accepts links.
     pub fn is_prepared(&self, shard: ShardId) -> bool {
         self.preparation.prepared.contains(shard)
     }
 
-    /// Whether another shard has been asked to prepare, and does not take links yet.
+    /// Whether another shard was asked to prepare, and does not accept links yet.
     pub fn awaits(&self, shard: ShardId) -> bool {
         self.preparation.asked.contains(shard) && !self.is_prepared(shard)
     }
@@ -96,23 +101,23 @@ impl Links {
         matches!(self.preparation.stage, Stage::Filling(_))
     }
 
-    /// Whether this shard takes links.
+    /// Whether this shard accepts links.
     pub fn takes_links(&self) -> bool {
         matches!(self.preparation.stage, Stage::Prepared)
     }
 
-    /// Follows [`LinkMail::Introduce`]. The caller then makes the introduction.
+    /// Handles [`LinkMail::Introduce`]. The caller then sends the introduction.
     pub fn note_reader(&mut self, shard: ShardId) {
         self.preparation.readers.insert(shard);
     }
 
-    /// Follows [`LinkMail::Prepared`].
+    /// Handles [`LinkMail::Prepared`].
     pub fn note_prepared(&mut self, shard: ShardId) {
         self.preparation.prepared.insert(shard);
     }
 }
 
-/// Lets a new shard do without the names of most subscriptions, until it prepares for a link.
+/// Makes a new shard store most subscriptions only as hashes, until it prepares for a link.
 pub fn do_without_names(router: &mut Router) {
     router.interest.do_without_names();
     let own = router.links.shard;
@@ -122,7 +127,7 @@ pub fn do_without_names(router: &mut Router) {
     preparation.prepared.remove(own);
 }
 
-/// Begins to prepare this shard, unless it has.
+/// Starts preparing this shard, unless it has already started.
 pub fn prepare(router: &mut Router) {
     standby::leave(router);
     let own = router.links.shard;
@@ -137,7 +142,7 @@ pub fn prepare(router: &mut Router) {
     link_mail::mail_all(router, || LinkMail::Introduce);
 }
 
-/// Has another shard prepare.
+/// Asks another shard to prepare.
 pub fn ask_to_prepare(router: &mut Router, shard: ShardId) {
     router.links.preparation.asked.insert(shard);
     link_mail::mail(router, shard, LinkMail::Prepare);
@@ -153,7 +158,7 @@ pub fn announce_again(router: &mut Router, pattern: u32) -> Option<u32> {
         .announce_again(pattern, &mut |wants| lanes.announce(wants))
 }
 
-/// Follows [`LinkMail::Introduced`].
+/// Handles [`LinkMail::Introduced`].
 pub fn note_introduced(router: &mut Router, shard: ShardId) {
     let stage = &mut router.links.preparation.stage;
     let Stage::Asking(awaited) = stage else {
@@ -166,7 +171,8 @@ pub fn note_introduced(router: &mut Router, shard: ShardId) {
     }
 }
 
-/// Puts some more clients into the interest tables, if it is time for that.
+/// In the `Filling` stage, adds more client subscriptions to the interest tables, as far as the
+/// budget allows.
 pub fn go_on_preparing(router: &mut Router) {
     let Stage::Filling(mut cursor) = router.links.preparation.stage else {
         return;

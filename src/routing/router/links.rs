@@ -1,5 +1,5 @@
-//! The links of this shard to other servers. `announcer` tells them of subscriptions, and
-//! `link_delivery` has their messages.
+//! This shard's links to other servers. `announcer` sends them interest, and `link_delivery`
+//! handles their messages.
 
 use super::announcer::Announcer;
 use super::link_directory::Directory;
@@ -18,9 +18,9 @@ use trunkline_base::key_map::KeyMap;
 use trunkline_protocols::protocol::route::marks::NameHash;
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
-/// The verb, the blanks, the weight and the end of a line of interest.
+/// The overhead of an interest line: the verb, the spaces, the weight and the line ending.
 const INTEREST_FRAME_BYTES: usize = 20;
-/// Each server answers these requests to the system account itself.
+/// System account requests that each server handles locally, so their interest is not propagated.
 const LOCAL_ONLY: [&[u8]; 4] = [
     b"$SYS.REQ.FLUSH.*",
     b"$SYS.REQ.SILENCE.*",
@@ -28,18 +28,18 @@ const LOCAL_ONLY: [&[u8]; 4] = [
     b"$SYS.DEBUG.SUBSCRIBERS",
 ];
 
-/// Each nats-server with JetStream subscribes to it, for the election of its meta leader.
+/// The subject to which every nats-server with JetStream subscribes, for electing its meta leader.
 pub const FOREIGN_VOTES: &[u8] = b"$NRG.V._meta_";
 
 /// The links of a shard.
 #[derive(Debug)]
 pub struct Links {
     pub(super) shard: ShardId,
-    /// The routes, in the order of their slots.
+    /// The routes, sorted by slot.
     pub(super) all: Vec<OpenLink>,
-    /// Leaf nodes and gateways, by slot. There may be very many.
+    /// Leaf nodes and gateways, indexed by slot. There may be very many.
     edges: Vec<Option<Box<OpenLink>>>,
-    /// The slots of both.
+    /// The slots of all links in `all` and `edges`.
     pub(super) named: BTreeMap<LinkName, Slot>,
     /// The links of the other shards.
     pub(super) directory: Directory,
@@ -49,16 +49,16 @@ pub struct Links {
     pub(super) holds: RemoteHolds,
     pub(super) awaited: OpenRequests,
     pub(super) announcer: Announcer,
-    /// Since the start. Accounts without any are not here.
+    /// Cumulative traffic per account and link family. Accounts without traffic have no entry.
     traffic: KeyMap<AccountId, [LinkTraffic; 3]>,
-    /// The last one that the log has not had.
+    /// The most recent oversized message that has not been logged yet.
     pub oversized: Option<Box<Oversized>>,
 }
 
 /// A message that was too large for the other end of a link.
 #[derive(Debug)]
 pub struct Oversized {
-    /// It stands for so many, since the last one that was reported.
+    /// The number of oversized messages since the last report.
     pub count: u64,
     pub link: ConnectionId,
     pub subject: Box<[u8]>,
@@ -66,7 +66,7 @@ pub struct Oversized {
     pub payload_max: usize,
 }
 
-/// The messages of one account that have passed links.
+/// One account's message traffic over links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LinkTraffic {
     pub received: Traffic,
@@ -87,15 +87,15 @@ pub struct OpenLink {
     pub number: ClientNumber,
     pub kind: LinkKind,
     pub edge: Option<Edge>,
-    /// Of the id of a route's server, or of the name of a gateway.
+    /// The hash of a route's server ID, or of a gateway's name.
     pub hash: NameHash,
     pub share: Share,
     pub has_headers: bool,
-    /// It understands what only Trunklines say.
+    /// Whether the remote understands Trunkline's protocol extensions.
     pub is_trunkline: bool,
     pub has_traces: bool,
     pub terms: LinkTerms,
-    /// Messages for which the link had no room.
+    /// Messages dropped because the link was full.
     pub dropped: u64,
 }
 
@@ -132,7 +132,7 @@ impl Links {
         }
     }
 
-    /// The leaf nodes and gateways from a slot on.
+    /// The leaf nodes and gateways, starting at slot `first`.
     pub fn edges_from(&self, first: Slot) -> impl Iterator<Item = &OpenLink> {
         self.edges
             .iter()
@@ -180,7 +180,7 @@ impl Links {
         &mut self.traffic.get_or_default(account)[family as usize]
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each turn.
+    /// Panics if the state is inconsistent. The simulators call this after each turn.
     pub fn check_invariants(&self) {
         let Self {
             all,
@@ -190,7 +190,7 @@ impl Links {
             moving,
             relay,
             announcer,
-            // These have no rule here.
+            // No invariant applies to these fields.
             shard: _,
             edges: _,
             holds: _,
@@ -225,7 +225,7 @@ impl Router {
         self.interest.is_linked(system, FOREIGN_VOTES)
     }
 
-    /// Appends something other than a message.
+    /// Appends a protocol line that is not a message to a link's outbox.
     pub fn write_to_link(&mut self, slot: Slot, line: &[u8]) {
         if let Some(link) = self.links.get(slot) {
             link.write(&mut self.outboxes, |into| into.extend_from_slice(line));
@@ -234,7 +234,7 @@ impl Router {
 }
 
 impl OpenLink {
-    /// The account as the lines of this link name it.
+    /// The account name as written in this link's protocol lines. Empty on a dedicated link.
     #[inline]
     pub(super) fn name_of<'a>(&self, account: AccountId, accounts: &'a Accounts) -> &'a [u8] {
         match self.share.pinned_account() {
@@ -243,7 +243,7 @@ impl OpenLink {
         }
     }
 
-    /// Lets `act` use the outbox of the link, with the limit of links.
+    /// Runs `act` on the outboxes with this link's size limit in effect.
     #[inline]
     pub(super) fn fill<T>(
         &self,
@@ -253,7 +253,7 @@ impl OpenLink {
         outboxes.with_limit(self.terms.pending_max * 2, act)
     }
 
-    /// The same for messages, which the link may get while it moves.
+    /// Like `fill`, but for messages, which the link may receive while it migrates.
     #[inline]
     pub(super) fn deliver<T>(
         &self,
@@ -267,8 +267,8 @@ impl OpenLink {
         self.fill(outboxes, |outboxes| outboxes.write(self.id.slot, say));
     }
 
-    /// Writes a line of interest, if it belongs on this link. `origin` is that of a leaf node, for
-    /// a route.
+    /// Writes an interest line, if it belongs on this link. For a route, `origin` is that of the
+    /// subscribing leaf node.
     pub(super) fn tell(
         &self,
         entry: Entry<'_>,

@@ -1,46 +1,48 @@
-//! From a publish to its deliveries, for one shard. *Hot path.*
+//! One shard's router, which turns publishes into deliveries. *Hot path.*
 //!
-//! It owns what a delivery touches: the interest of the shard, the outboxes of its connections, and
+//! It owns everything that a delivery touches: the shard's interest, its connections' outboxes, and
 //! its ends of the lanes.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `publish` | messages that are published on this shard |
-//! | `lane_intake` | messages that other shards send |
-//! | `delivery` | the way to each kind of recipient |
-//! | `publish_batch` | messages that differ and go the same way: windows of publishes, and acks |
+//! | `publish` | messages published on this shard |
+//! | `lane_intake` | messages received from other shards |
+//! | `delivery` | delivery to each kind of recipient |
+//! | `publish_batch` | differing messages with the same recipients: publish windows, acks |
 //! | `queue_batch` | uniform batches for a queue group |
-//! | `delivery_batch` | consecutive messages of streams for one recipient |
-//! | `links`, `announcer`, `link_delivery` | interest and messages between this server and others |
-//! | `remote_queue_choice` | the shard or the link that gets a message for a queue group |
-//! | `link_directory`, `link_mail` | the links of other shards, and what shards say about links |
-//! | `link_preparation` | a shard learns what it needs for its first link |
-//! | `standby` | shards without sessions share one table of subscriptions |
-//! | `remote_backpressure` | holds publishers for the streams of other servers |
+//! | `delivery_batch` | consecutive stream messages for one recipient |
+//! | `links`, `announcer`, `link_delivery` | interest and messages to and from other servers |
+//! | `remote_queue_choice` | picking the shard or link for a queue group message |
+//! | `link_directory`, `link_mail` | other shards' links, and control messages about links |
+//! | `link_preparation` | preparing a shard for its first link |
+//! | `standby` | shards without sessions share one subscription table |
+//! | `remote_backpressure` | pausing publishers for streams on other servers |
 //! | `link_permissions` | which subjects may pass a link |
-//! | `relay` | from link to link, with leaf nodes and gateways |
-//! | `outbox`, `send_batch` | bytes for each connection; sinks for sessions without a socket |
-//! | `imported_pulls` | whether a message of JetStream would reach a subscriber |
-//! | `orphaned_requests` | requests that have come for a stream which no longer leads here |
-//! | `lost_requests` | requests for streams that a lost server has taken with it |
-//! | `jetstream_permissions` | permissions for deliveries of JetStream |
-//! | `client_move` | subscriptions and messages of connections that move to another shard |
+//! | `relay` | forwarding between links, with leaf nodes and gateways |
+//! | `outbox`, `send_batch` | per-connection output; sinks for sessions without a socket |
+//! | `imported_pulls` | whether a JetStream message would reach a subscriber |
+//! | `orphaned_requests` | requests for a stream that is no longer led here |
+//! | `lost_requests` | stream requests that were in flight to a failed server |
+//! | `jetstream_permissions` | permissions for JetStream deliveries |
+//! | `client_move` | subscriptions and messages of connections that change shard |
 //! | `link_move` | the same for links |
-//! | `budget` | what routing may cost |
-//! | `observed_deliveries`, `delivery_hooks` | deliveries that the log, clients or traces observe |
+//! | `budget` | charging routing work to the budget |
+//! | `observed_deliveries`, `delivery_hooks` | deliveries observed by logs, sessions, traces |
 //!
-//! Each file about links owns one type with private fields, such as `Directory` or `ReplyRoutes`.
-//! Its steps that also need the interest, the lanes or the outboxes are functions of the router.
+//! Each link-related file owns one type with private fields, such as `Directory` or `ReplyRoutes`.
+//! Operations that also need the interest, lanes or outboxes are functions that take the router.
 //!
 //! Invariants
-//! - A message goes to every plain subscription once, and to one member of each queue group in the
-//!   whole server. The publisher's shard picks the shard of the member, and that shard picks the
+//! - A message goes to every plain subscription once, and to one member of each queue group across
+//!   the whole server. The publisher's shard picks the member's shard, and that shard picks the
 //!   member.
-//! - Another shard gets one copy for all of its recipients, and does not forward it. But if a queue
-//!   group has no member left there, it hands the message on, [`QUEUE_HOPS_MAX`] times at most.
-//! - It routes within one account. If a message may go on into another one, it says so before it
-//!   delivers anything ([`Published::Imported`], [`Router::receive`]), and `services` goes on.
-//! - Each message that is dropped is counted, by reason ([`Counters`]).
+//! - Another shard gets one copy for all its recipients, and does not forward it. The exception is
+//!   a queue group with no member left there, for which the message is redirected, at most
+//!   [`QUEUE_HOPS_MAX`] times.
+//! - The router works within one account. If a message may continue into another, it reports that
+//!   before delivering anything ([`Published::Imported`], [`Router::receive`]), and `services`
+//!   takes over.
+//! - Every dropped message is counted, by reason ([`Counters`]).
 //!
 //! [`QUEUE_HOPS_MAX`]: trunkline_base::limits::QUEUE_HOPS_MAX
 
@@ -129,28 +131,28 @@ pub struct Router {
     pub links: Links,
     pub counters: Counters,
     rng: Rng,
-    /// Subscriptions that have had their last delivery. Their sessions end them.
+    /// Subscriptions that have reached their delivery limit. Their sessions remove them.
     spent: Vec<SubscriptionId>,
-    /// `None` unless deliveries are logged, or a client may answer what it gets.
+    /// `None` unless deliveries are logged, or a client may respond to the messages it receives.
     observed: Option<Observed>,
     scratch: Scratch,
-    /// For the publish batch that is being read. It is kept because it has memory.
+    /// A reusable buffer for the offsets of the publish batch being read.
     places: Vec<Place>,
     pulls: ImportedPulls,
     orphans: WaitingOrphans,
     standby: standby::Standby,
-    /// How many messages at the end of the last uniform batch were not published, because the
-    /// budget was spent.
+    /// The number of messages at the end of the last uniform batch that were deferred because the
+    /// budget ran out.
     held_back: usize,
     now: Now,
-    /// When it last gave back memory.
+    /// When unused memory was last freed.
     given_back: Now,
 }
 
-/// What this shard has routed, and what it has dropped and why.
+/// Counters of this shard's routed and dropped messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Counters {
-    /// Messages that clients of this shard have published.
+    /// Messages published by this shard's clients.
     pub published: Traffic,
     /// Messages put into outboxes of this shard.
     pub delivered: Traffic,
@@ -164,21 +166,24 @@ pub struct Counters {
     /// Deliveries to connections that are about to be closed. Other recipients may have got the
     /// message.
     pub refused_closing: u64,
-    /// Messages that no member of a queue group took: each is about to be closed, has had its last
-    /// delivery, or is the publisher without echo. Other recipients may have got the message.
+    /// Messages that no queue group member accepted, because each was closing, at its delivery
+    /// limit, or the publisher without echo. Other recipients may have received the message.
     pub refused_by_group: u64,
-    /// Messages handed on to another shard because the picked group had no member left here.
+    /// Messages redirected to another shard because the picked group had no local member left.
     pub handed_on: u64,
-    /// Messages that other servers have sent to this shard, and those put into its links.
+    /// Messages received from other servers on this shard. `to_links` counts those written to its
+    /// links.
     pub from_links: Traffic,
     pub to_links: Traffic,
-    /// Messages for which a link had no room, or whose control line cannot go on a link.
+    /// Messages dropped because a link was full, or because their control line cannot be sent on a
+    /// link.
     pub dropped_link_full: u64,
-    /// Messages that are larger than a leaf node or a hub takes.
+    /// Messages that exceed the size limit of a leaf node or hub.
     pub dropped_link_payload: u64,
-    /// Messages for MQTT clients whose subject is no topic, or that are larger than they allow.
+    /// Messages for MQTT clients whose subject is not a valid topic, or that exceed the client's
+    /// size limit.
     pub dropped_unfit: u64,
-    /// Deliveries that the policy of a slow consumer has dropped or replaced.
+    /// Deliveries dropped or replaced by a slow consumer policy.
     pub dropped_slow: u64,
 }
 
@@ -212,9 +217,8 @@ impl Router {
         }
     }
 
-    /// Takes new accounts and options. They hold for the next message. Returns the accounts that
-    /// have other stream imports than before. The caller calls [`Router::renew`] for their
-    /// subscriptions.
+    /// Applies new accounts and options, from the next message on. Returns the accounts whose
+    /// stream imports changed. The caller must call [`Router::renew`] for their subscriptions.
     pub fn reload(
         &mut self,
         accounts: &Arc<Accounts>,
@@ -226,12 +230,13 @@ impl Router {
         self.interest.reload(accounts)
     }
 
-    /// From now on, a subscription gets what the new stream imports of its account bring.
+    /// Applies the account's new stream imports to a subscription.
     pub fn renew(&mut self, id: SubscriptionId) {
         self.change(|interest, mut announce| interest.renew(id, &mut announce));
     }
 
-    /// Changes this shard's subscriptions, and announces that to the other shards and servers.
+    /// Runs `act` on this shard's interest, and announces the resulting updates to other shards and
+    /// servers.
     #[inline(always)]
     fn change<T>(
         &mut self,
@@ -262,7 +267,7 @@ impl Router {
         (self.lanes.has_to_give_back() || self.interest.has_to_give_back()).then_some(next)
     }
 
-    /// Gives back memory that is not needed any more, if it is time.
+    /// Frees unused memory, if that is due.
     pub fn give_back(&mut self) {
         if self.give_back_at().is_some_and(|at| at <= self.now) {
             self.interest.give_back();
@@ -284,14 +289,14 @@ impl Router {
         self.change(|interest, mut announce| interest.subscribe(wish, &mut announce))
     }
 
-    /// Ends a subscription, and announces that to the other shards. Sessions end theirs through
-    /// `services`, which may await responses for it.
+    /// Removes a subscription, and announces that to the other shards. Sessions unsubscribe through
+    /// `services`, which may have pending responses for the subscription.
     pub fn unsubscribe(&mut self, id: SubscriptionId) {
         let lanes = &mut self.lanes;
         let links = &mut self.links;
         self.interest.unsubscribe(id, &mut |wants| {
             lanes.announce(wants);
-            // That fewer plain subscriptions are left concerns the shards only.
+            // A lower count of plain subscriptions only matters to shards.
             if wants.weight == 0 || !wants.queue.is_empty() {
                 links.note(wants);
             }
@@ -299,15 +304,15 @@ impl Router {
         announcer::tell_links_noted(self);
     }
 
-    /// A subscription that has had its last delivery. Its session ends it.
+    /// Takes a subscription that has reached its delivery limit. Its session must remove it.
     pub fn next_spent(&mut self) -> Option<SubscriptionId> {
-        // A subscription may have ended meanwhile, and another one may have its number now.
+        // The subscription may have been removed in the meantime, and its ID reused.
         let is_spent = |id: &SubscriptionId| self.interest.is_spent(*id);
         std::iter::from_fn(|| self.spent.pop()).find(is_spent)
     }
 
-    /// The subscriptions of one connection that [`Router::next_spent`] has yet to return. One may
-    /// be there twice.
+    /// A connection's subscriptions that [`Router::next_spent`] has yet to return. May contain
+    /// duplicates.
     pub fn spent_of(&mut self, slot: Slot) -> Vec<SubscriptionId> {
         self.charge(price::LOOK_UP_EACH * self.spent.len());
         let interest = &self.interest;
@@ -316,7 +321,7 @@ impl Router {
         self.spent.iter().copied().filter(is_own).collect()
     }
 
-    /// Whether [`Router::next_spent`] may have one.
+    /// Whether [`Router::next_spent`] may return a subscription.
     pub fn has_spent(&self) -> bool {
         !self.spent.is_empty()
     }
@@ -327,12 +332,12 @@ impl Router {
         observed.map(Observed::take_traced).unwrap_or_default()
     }
 
-    /// Sets whether [`Router::take_asked`] returns the reply subjects of what a connection gets.
+    /// Sets whether [`Router::take_asked`] reports the reply subjects of a connection's deliveries.
     pub fn watch_replies(&mut self, slot: Slot, watch: bool) {
         Observed::watch_replies(&mut self.observed, slot, watch);
     }
 
-    /// The messages since the last call that clients may answer.
+    /// Takes the deliveries since the last call to which clients may respond.
     pub fn take_asked(&mut self) -> Vec<Asked> {
         let observed = self.observed.as_mut();
         let mut asked = observed.map(Observed::take_asked).unwrap_or_default();
@@ -349,8 +354,8 @@ impl Router {
             || !self.scratch.tracked.is_empty()
     }
 
-    /// Announces to the other shards and servers that messages of an account whose subjects begin
-    /// with `prefix` are responses for this shard.
+    /// Announces to other shards and servers that subjects starting with `prefix` in `account` are
+    /// responses for this shard.
     pub fn expect_responses(&mut self, account: AccountId, prefix: &[u8]) {
         self.interest.expect_responses(account, prefix);
         let pattern = &[prefix, b">"].concat();
@@ -365,7 +370,7 @@ impl Router {
         announcer::tell_links(self, entry, 1);
     }
 
-    /// Notes what another shard has announced.
+    /// Applies an announcement from another shard.
     pub fn peer_wants(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         if !wants.layer.has_patterns() {
             return self.note_special(peer, wants);
@@ -379,7 +384,7 @@ impl Router {
         }
     }
 
-    /// Notes an announcement that is of no subscription.
+    /// Applies an announcement that is not about a subscription.
     #[inline(never)]
     fn note_special(&mut self, peer: ShardId, wants: &InterestUpdate<'_>) {
         let layer = wants.layer;

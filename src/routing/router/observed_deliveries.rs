@@ -1,5 +1,5 @@
-//! Deliveries that are reported: to the log with `-V`, and to sessions whose clients may answer
-//! what they get. *Hot path* for these deliveries. A shard without them keeps nothing.
+//! Records deliveries for the `-V` log, and for sessions whose clients may respond to what they
+//! receive. *Hot path* for such deliveries. A shard without any keeps no state.
 
 use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
@@ -10,7 +10,7 @@ use trunkline_protocols::protocol::message::Message;
 pub(super) struct Observed {
     traces: bool,
     traced: Vec<Delivery>,
-    /// By slot: whether the session needs the reply subjects of what its client gets.
+    /// Per slot, whether the session needs the reply subjects of its client's deliveries.
     answerers: Vec<bool>,
     asked: Vec<Asked>,
 }
@@ -18,7 +18,7 @@ pub(super) struct Observed {
 /// A message that was put into an outbox, for the log.
 #[derive(Debug)]
 pub struct Delivery {
-    /// Of the connection that gets it.
+    /// The receiving connection.
     pub slot: Slot,
     /// The control line as it is sent.
     pub line: Vec<u8>,
@@ -26,18 +26,18 @@ pub struct Delivery {
     pub body: Vec<u8>,
 }
 
-/// A message with a reply subject that was put into the outbox of a client that may answer.
+/// A message with a reply subject that was delivered to a client that may respond.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Asked {
-    /// Of the client's connection.
+    /// The client's connection.
     pub slot: Slot,
     pub reply: Box<[u8]>,
-    /// Its consumer must be told if the connection ends before the answer.
+    /// Whether the consumer must be notified if the connection closes before it responds.
     pub is_tracked: bool,
 }
 
 impl Observed {
-    /// With `traces`, the log shows every delivery.
+    /// Returns an observer that logs every delivery if `traces` is set, and `None` otherwise.
     pub(super) fn traces(traces: bool) -> Option<Observed> {
         traces.then(|| Observed {
             traces,
@@ -45,7 +45,7 @@ impl Observed {
         })
     }
 
-    /// Changes whether the log shows every delivery.
+    /// Sets whether every delivery is logged.
     pub(super) fn watch_all(observed: &mut Option<Observed>, traces: bool) {
         match observed {
             Some(all) => {
@@ -57,7 +57,7 @@ impl Observed {
         }
     }
 
-    /// Changes whether a session gets reply subjects.
+    /// Sets whether a session is given the reply subjects of its deliveries.
     pub(super) fn watch_replies(observed: &mut Option<Observed>, slot: Slot, watch: bool) {
         if !watch && observed.is_none() {
             return;
@@ -78,12 +78,12 @@ impl Observed {
         observed.take_if(is_idle);
     }
 
-    /// Whether the deliveries to a connection are noted.
+    /// Whether deliveries to a connection are recorded.
     pub(super) fn observes(&self, slot: Slot) -> bool {
         self.traces || self.answerers.get(slot.index()) == Some(&true)
     }
 
-    /// Notes one message, or a run of messages with the same reply.
+    /// Records the reply subject of one message, or of a run of messages that share it.
     #[cold]
     pub(super) fn note_reply(&mut self, slot: Slot, reply: &[u8]) {
         let is_answerer = self.answerers.get(slot.index()) == Some(&true);

@@ -1,4 +1,4 @@
-//! Messages that are published on this shard. *Hot path.*
+//! Routes messages that are published on this shard. *Hot path.*
 
 use super::delivery::{Copy, delivering};
 use super::delivery_hooks::{Shown, Unwatched, Watch};
@@ -16,27 +16,27 @@ pub struct Publisher<'a> {
     pub scope: Scope,
     /// Whether the publisher's own subscriptions get its messages.
     pub echo: bool,
-    /// Where the answer for its last subject was found.
+    /// The cache position of the answer for the publisher's last subject.
     pub memo: &'a mut Memo,
 }
 
-/// What became of a publish.
+/// The outcome of a publish.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Published {
-    /// No recipient has got a message.
+    /// No recipient received a message.
     Undelivered,
     Delivered,
-    /// Nothing has been delivered. The account imports services for the subject, so `services` is
-    /// to publish the messages.
+    /// Nothing was delivered. The account has a service import for the subject, so `services` must
+    /// publish the messages.
     Imported,
 }
 
 impl Router {
-    /// Routes messages of a session. `shared` is the tail as a shared buffer, if it is in one. The
-    /// uniform batch has one message then. When the budget does not suffice for all messages, the
-    /// rest is held back ([`Router::take_held_back`]).
+    /// Routes a session's messages. `shared` is the tail as a shared buffer, if it is in one, in
+    /// which case the batch has a single message. Messages beyond the budget are deferred
+    /// ([`Router::take_held_back`]).
     ///
-    /// Always inlined: it is called from one place, for every uniform batch that comes in.
+    /// Always inlined, because it has one call site and runs for every incoming uniform batch.
     #[inline(always)]
     pub fn publish(
         &mut self,
@@ -47,8 +47,8 @@ impl Router {
         self.publish_in::<true, _>(publisher, uniform, shared, Unwatched)
     }
 
-    /// Routes one message within its account, even if it may go on into others. Returns whether a
-    /// recipient has got it.
+    /// Routes one message within its account, even if it may also continue into others. Returns
+    /// whether any recipient received it.
     #[inline(never)]
     pub fn publish_here(
         &mut self,
@@ -58,16 +58,16 @@ impl Router {
         watch: impl Watch,
     ) -> bool {
         let uniform = UniformBatch::of_one(message);
-        // This may follow from a message of another shard.
+        // This publish may have been triggered by a message from another shard.
         let source = self.outboxes.set_source(self.lanes.shard());
         let published = self.publish_in::<false, _>(publisher, &uniform, shared, watch);
         self.outboxes.set_source(source);
         published == Published::Delivered
     }
 
-    /// Routes one message that the server says for a stream. With `shown`, subscribers see that
-    /// subject instead. No client has published the message, so it is not counted as dropped if it
-    /// has no recipient.
+    /// Routes one message that the server sends on behalf of a stream. With `shown`, subscribers
+    /// see that subject instead. No client published the message, so it is not counted as dropped
+    /// if it has no recipient.
     #[inline(never)]
     pub fn publish_unasked(
         &mut self,

@@ -1,12 +1,12 @@
-//! Uniform batches for a queue group. *Hot path.*
+//! Distributes a uniform batch among the members of a queue group. *Hot path.*
 //!
-//! A member is drawn for each message, as if the message had come alone. Then the messages are
-//! sorted by member, and each member gets its share as a uniform batch of its own. All members of
-//! another shard have one share, which that shard divides in the same way.
+//! A member is drawn for each message, just as for a single message. The messages are then sorted
+//! by member, and each member gets its share as a uniform batch. All members on another shard get
+//! one combined share, which that shard divides in the same way.
 //!
-//! Gain: `queue-4` takes 19 % more processor time without it.
+//! Gain: without it, `queue-4` takes 19 % more CPU time.
 //!
-//! Invariant: a connection gets the messages in their order. So a uniform batch is not divided if a
+//! Invariant: a connection receives messages in order. A batch is therefore not divided if a
 //! connection may have several members.
 
 use super::delivery::{Copy, Delivering};
@@ -20,13 +20,13 @@ use trunkline_base::limits::QUEUE_HOPS_MAX;
 use trunkline_base::rng::Rng;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
-/// The messages of a uniform batch, sorted by their shares: one for each member here, then one for
-/// each other shard.
+/// The messages of a uniform batch, sorted into shares: one per local member, then one per other
+/// shard.
 #[derive(Debug, Default)]
 pub(super) struct Shares {
     drawn: Vec<usize>,
     tails: Vec<u8>,
-    /// How many messages come before the end of each share.
+    /// The exclusive end of each share, as a message index.
     ends: Vec<usize>,
 }
 
@@ -46,7 +46,8 @@ impl Shares {
         for end in &mut self.ends {
             before += std::mem::replace(end, before);
         }
-        // Until all messages are sorted, a share ends where its next message goes.
+        // Counting sort: until all messages are placed, `ends` holds each share's next write
+        // position.
         let len = uniform.first.tail.len();
         self.tails.resize(uniform.count * len, 0);
         let ends = &mut self.ends[..];
@@ -74,8 +75,8 @@ impl Shares {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Gives each message to a member of the group, drawn from the first `among` ones. Those of
-    /// this shard come first. Returns how many messages have a recipient.
+    /// Delivers each message to a random member among the group's first `among`. Local members come
+    /// first. Returns the number of messages that have a recipient.
     pub(super) fn share_out(
         &mut self,
         copy: &Copy<'_>,
@@ -102,8 +103,8 @@ impl<W: Watch> Delivering<'_, W> {
         reached
     }
 
-    /// Whether each member of this shard takes its share as a whole. What one refuses would reach
-    /// another one out of order.
+    /// Whether every local member accepts its whole share. Messages that one rejected would reach
+    /// another out of order.
     fn takes_shares(
         &self,
         shares: &Shares,
@@ -198,10 +199,10 @@ impl<W: Watch> Delivering<'_, W> {
         self.watch.send(self.lanes, shard, copy, name);
     }
 
-    /// No member of this shard takes the messages: gives them to another shard that has members.
-    /// Returns whether there is one. `number` is that of the member that was drawn.
+    /// Redirects messages that no local member accepts to another shard with members. Returns
+    /// whether there is one. `number` is the index of the member that was drawn.
     ///
-    /// Without one, a message of another server is not lost yet: the caller gives it to
+    /// If there is none, a message from another server is not lost yet: the caller passes it to
     /// [`Router::hand_to_other_servers`](super::Router::hand_to_other_servers).
     pub(super) fn hand_on(
         &mut self,
@@ -238,8 +239,8 @@ impl<W: Watch> Delivering<'_, W> {
         next.is_some()
     }
 
-    /// Another shard with a far member. That one does not know either which links are full, so the
-    /// search ends after a few shards.
+    /// Picks another shard with a far member. No shard knows which of another's links are full, so
+    /// the search stops after a few shards.
     #[cold]
     fn pick_far_shard(
         &mut self,
@@ -257,12 +258,12 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// Whether a message has had all hops that count for one server.
+/// Whether a message has used up the hops allotted to one server.
 fn is_last_hop_here(hops: u8) -> bool {
     hops % HOPS_PER_SERVER == HOPS_PER_SERVER - 1
 }
 
-/// The share for the member with that number, over all shards.
+/// The share for the member with index `number`, counted across all shards.
 fn share_of(number: u32, group: &GroupFanout) -> usize {
     let Some(mut left) = number.checked_sub(group.here) else {
         return number as usize;

@@ -1,10 +1,11 @@
-//! Holds the clients of this server that publish to a stream on another one that is behind. *Off
-//! the hot path:* a link looks here only while some stream has asked for it.
+//! Pauses local clients that publish to a lagging stream on another server. *Off the hot path:*
+//! links check here only while some stream has requested a hold.
 //!
-//! The stream's server cannot stop reading its route, which has the messages of many clients. It
-//! names the stream's subjects in a [`HoldNotice`] instead, and the publishers wait at home.
+//! The stream's server cannot stop reading from the route, which carries many clients' messages.
+//! Instead it sends the stream's subjects in a [`HoldNotice`], and the publishers are paused on
+//! their own server.
 //!
-//! Invariant: a hold ends by itself unless a further notice renews it.
+//! Invariant: a hold expires unless another notice renews it.
 
 use super::{Feeders, Outboxes, Router, Sender};
 use crate::lanes::Pause;
@@ -13,21 +14,21 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 use trunkline_base::subject::{matches, tokens};
 
-/// A stream's notice about the publishers to one of its subjects.
+/// A stream's backpressure notice for the publishers to one of its subjects.
 #[derive(Clone, Debug)]
 pub struct HoldNotice {
     pub account: AccountId,
     pub pattern: Box<[u8]>,
-    /// The bytes that they may send before they are held again. `None` ends the hold.
+    /// The bytes that the publishers may send before they are held again. `None` ends the hold.
     pub credit: Option<usize>,
 }
 
 /// The subjects whose streams on other servers are behind.
 #[derive(Debug, Default)]
 pub(super) struct RemoteHolds {
-    /// In the order of their keys.
+    /// Sorted by key.
     all: Vec<RemoteHold>,
-    /// When the last one ends.
+    /// When the last hold expires.
     until: Now,
 }
 
@@ -35,16 +36,17 @@ pub(super) struct RemoteHolds {
 struct RemoteHold {
     account: AccountId,
     pattern: Box<[u8]>,
-    /// The bytes of the pattern before its first wildcard.
+    /// The length of the pattern's prefix before its first wildcard.
     literal: usize,
     credit: usize,
     until: Now,
     feeders: Feeders,
 }
 
-/// Further subjects are not held, so their streams refuse messages at their limits.
+/// Maximum number of holds. Further subjects are not held, so their streams reject messages at
+/// their limits.
 const HOLDS_MAX: usize = 4096;
-/// Holds that are passed in one step of a budget.
+/// The number of holds scanned per budget step.
 const HOLDS_A_STEP: usize = 4;
 
 impl RemoteHold {
@@ -67,7 +69,7 @@ impl RemoteHold {
 }
 
 impl Router {
-    /// Begins, renews or ends a hold.
+    /// Starts, renews or ends a hold.
     pub fn hold_for_far_stream(&mut self, notice: HoldNotice) {
         self.charge(price::LOOK_UP + self.links.holds.all.len() / HOLDS_A_STEP);
         let holds = &mut self.links.holds;
@@ -87,7 +89,7 @@ impl Router {
         if credit > 0 {
             hold.feeders.release(credit, lift);
         }
-        // Notices with credit come far more often than a pause needs to be renewed.
+        // Notices with credit arrive far more often than a pause needs renewing.
         if credit == 0 || hold.until < now.after(duration / 4 * 3) {
             let held = hold.feeders.paused();
             held.for_each(|sender| outboxes.pause(sender, Pause::Held));
@@ -106,7 +108,8 @@ impl RemoteHolds {
         self.all.is_empty()
     }
 
-    /// Counts the bytes that a link has taken of a publisher, which is held if a stream has asked.
+    /// Counts bytes that a publisher wrote to a link, and pauses it if a stream has requested a
+    /// hold.
     #[cold]
     #[inline(never)]
     pub(super) fn note(

@@ -1,10 +1,10 @@
-//! The shard or the link that gets a message for a queue group, if no member of this shard does.
-//! *Hot path.*
+//! Picks the shard or link for a queue group message that no local member receives. *Hot path.*
 //!
-//! Members in this cluster come first, then leaf nodes, then the nearest gateway.
+//! Members in this cluster are preferred, then leaf nodes, then the nearest gateway.
 //!
-//! Invariant: a shard is picked for the members behind a link only if the rules of the relay let
-//! the message go there. Otherwise it would be handed on, and reach a link in a second line.
+//! Invariant: a shard is picked for the members behind a link only if the relay rules allow the
+//! message on that link. Otherwise the message would be redirected, and reach a link in a second
+//! line.
 
 use super::delivery::{Copy, Delivering};
 use super::link_delivery::{FOR_TRUNKLINES_ONLY, from_number};
@@ -15,14 +15,14 @@ use std::time::Duration;
 use trunkline_base::ids::{ShardId, Slot};
 use trunkline_base::rng::Rng;
 
-/// The way to a far member.
+/// The link or shard through which a far member is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RemoteMember {
     Link(Slot),
     Shard(ShardId),
 }
 
-/// The links that a pick of a far member considers.
+/// Which links to consider when picking a far member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum LinkScope {
     All,
@@ -31,7 +31,7 @@ pub(super) enum LinkScope {
 }
 
 impl Copy<'_> {
-    /// Whether some routes of other shards may have to refuse it.
+    /// Whether some routes on other shards may have to reject this message.
     #[inline]
     pub(super) fn may_be_refused(&self, group: &GroupFanout) -> bool {
         !group.links_elsewhere.is_empty() && self.routing.publisher.origin() == Origin::Link
@@ -39,7 +39,7 @@ impl Copy<'_> {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Picks one of the other shards that have members in this cluster, by the number of these.
+    /// Picks another shard with members in this cluster, weighted by member count.
     #[inline]
     pub(super) fn pick_shard(&mut self, copy: &Copy<'_>, group: &GroupFanout) -> Option<ShardId> {
         if copy.may_be_refused(group) {
@@ -100,8 +100,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// The link of another shard, if it takes a message for a queue group, as far as that is known
-    /// here.
+    /// Another shard's link, if it accepts a queue group message as far as this shard can tell.
     fn taking_link_elsewhere(
         &self,
         copy: &Copy<'_>,
@@ -116,7 +115,7 @@ impl<W: Watch> Delivering<'_, W> {
     }
 }
 
-/// The first link that takes a message and is no gateway, or else the nearest gateway.
+/// The first accepting link that is not a gateway, or else the nearest gateway.
 fn first_or_nearest<'l>(
     links: impl Iterator<Item = (RemoteMember, Option<&'l OpenLink>)>,
 ) -> Option<RemoteMember> {
@@ -132,7 +131,7 @@ fn first_or_nearest<'l>(
     Some(nearest?.1)
 }
 
-/// One of these shards, by their weights.
+/// Picks a shard at random, in proportion to `weights`.
 pub(super) fn draw(weights: &[(ShardId, u32)], rng: &mut Rng) -> Option<ShardId> {
     let sum = sum_of_weights(weights);
     if sum == 0 {

@@ -1,29 +1,30 @@
-//! The bytes of one send: copied bytes, with shared tails between them. *Hot path.*
+//! The bytes of one send: a copied buffer, with shared tails spliced in. *Hot path.*
 
 use bytes::Bytes;
 use trunkline_base::limits::{BATCH_BYTES, BATCH_SPLICES};
 
-/// One send. The runtime owns it until the kernel has taken the last byte.
+/// The data of one send. The runtime owns it until the kernel has accepted the last byte.
 #[derive(Debug, Default)]
 pub struct SendBatch {
     copied: Vec<u8>,
     splices: Vec<Splice>,
     spliced_bytes: usize,
-    /// It is sent as it is, and goes to no lossy backlog: it may begin or end within a message.
+    /// Whether the batch must be sent unchanged and never enter a lossy backlog, because it may
+    /// start or end in the middle of a message.
     pub(super) is_fixed: bool,
 }
 
 #[derive(Debug)]
 struct Splice {
-    /// The number of bytes of `copied` that come before it.
+    /// The offset in `copied` at which the tail is inserted.
     at: usize,
     tail: Bytes,
-    /// It is in a receive buffer.
+    /// Whether the tail points into a receive buffer.
     is_borrowed: bool,
 }
 
 impl SendBatch {
-    /// Gives a buffer to a new batch.
+    /// Sets the buffer of a new batch.
     pub(super) fn begin_with(&mut self, buffer: Vec<u8>) {
         debug_assert!(self.is_empty() && buffer.is_empty());
         self.copied = buffer;
@@ -39,13 +40,13 @@ impl SendBatch {
         self.copied.len() + self.spliced_bytes
     }
 
-    /// The bytes that were not copied into it.
+    /// The total size of the shared tails.
     #[inline]
     pub fn spliced_bytes(&self) -> usize {
         self.spliced_bytes
     }
 
-    /// Equal for batches that share their last tail.
+    /// The address of the last tail, which is equal for batches that share it.
     pub(super) fn last_tail_address(&self) -> Option<usize> {
         Some(self.splices.last()?.tail.as_ptr().addr())
     }
@@ -59,7 +60,7 @@ impl SendBatch {
         self.len() >= BATCH_BYTES || self.splices.len() >= BATCH_SPLICES
     }
 
-    /// How many pieces of `bytes` each fit until the batch is full. It is not full yet.
+    /// The number of items of `bytes` each that will fill the batch. It must not be full yet.
     pub(super) fn room_for(&self, bytes: usize) -> usize {
         (BATCH_BYTES - self.len()).div_ceil(bytes)
     }
@@ -74,8 +75,8 @@ impl SendBatch {
         &mut self.copied
     }
 
-    /// Makes room for `bytes` more copied bytes. Buffers have few sizes, so that the next batches
-    /// can use freed ones, and memory does not fragment.
+    /// Reserves space for `bytes` more copied bytes. Capacities are powers of two, so that later
+    /// batches can reuse freed buffers and memory does not fragment.
     pub(super) fn reserve(&mut self, bytes: usize) {
         let len = self.copied.len();
         if self.copied.capacity() - len < bytes {
@@ -103,7 +104,7 @@ impl SendBatch {
         });
     }
 
-    /// Copies tails that are in receive buffers, so that these are free again.
+    /// Copies borrowed tails, which releases their receive buffers.
     pub fn keep(&mut self) {
         for splice in &mut self.splices {
             if std::mem::take(&mut splice.is_borrowed) {
@@ -112,7 +113,7 @@ impl SendBatch {
         }
     }
 
-    /// Frees shared tails and receive buffers. Only the length of the batch is needed any more.
+    /// Releases shared tails and receive buffers, once only the batch's length is still needed.
     pub fn forget_tails(&mut self) {
         self.splices.clear();
     }
@@ -174,7 +175,7 @@ mod tests {
     use proptest::prelude::*;
 
     proptest! {
-        /// Compared with one flat buffer, from every offset.
+        /// Checks against a flat buffer, from every offset.
         #[test]
         fn slices_are_the_bytes_in_order(parts in prop::collection::vec((any::<bool>(), "[a-z]{0,9}"), 0..12)) {
             let mut batch = SendBatch::default();

@@ -1,5 +1,5 @@
-//! Routers without shards around them: queue groups on several shards, and runs for outboxes that
-//! are nearly full.
+//! Tests of routers without shards: queue groups across shards, and batches for nearly full
+//! outboxes.
 
 use super::link_directory;
 use super::remote_queue_choice::draw;
@@ -182,8 +182,8 @@ fn picks_are_proportional_to_members_across_shards_and_follow_them() {
             about(count, here, here + u64::from(there)).contains(&share),
             "{share}"
         );
-        // The answer is remembered now. A member that joins on any shard counts from the next
-        // message on.
+        // The answer is cached now. A member that joins on any shard counts from the next message
+        // on.
         for _ in 0..2 {
             join(&mut router, "a", "q");
         }
@@ -270,7 +270,7 @@ fn each_shard_hears_of_the_groups_picked_on_it_and_of_no_other() {
     }
 }
 
-/// Each of two shards has been told that the other one has a member.
+/// Each of two shards believes that the other has a member.
 #[test]
 fn a_message_for_members_that_have_gone_is_not_handed_on_for_ever() {
     let mut all = routers(2, 1 << 30);
@@ -399,7 +399,7 @@ fn a_run_stops_where_an_outbox_is_full() {
     assert_eq!(router.outboxes.next_overflowed(), Some(OTHER));
 }
 
-/// One message ends many limited subscriptions. Their client has ended some of them itself.
+/// One message exhausts many limited subscriptions, some of which their client then removes itself.
 #[test]
 fn spent_subscriptions_are_told_once_and_only_while_they_live() {
     let mut router = routers(1, 1 << 30).swap_remove(0);
@@ -411,7 +411,7 @@ fn spent_subscriptions_are_told_once_and_only_while_they_live() {
     for id in ids.iter().step_by(2) {
         router.unsubscribe(*id);
     }
-    // The new subscription has the number of a spent one.
+    // The new subscription reuses the ID of an exhausted one.
     let fresh = join(&mut router, "b", "");
     let mut spent = Vec::new();
     while let Some(id) = router.next_spent() {

@@ -10,7 +10,7 @@ use trunkline_base::clock::Now;
 /// Maximum number of subjects. A full set keeps its entries, because replacing them at a high
 /// request rate would evict every subject before its response arrives.
 const CAPACITY: usize = 1024;
-/// A full set is cleared once its oldest entry has this age.
+/// A full set is cleared once its oldest entry reaches this age.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Debug, Default)]

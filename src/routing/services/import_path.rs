@@ -1,4 +1,4 @@
-//! The way of one message through accounts. *Off the hot path.*
+//! The path of one message through accounts. *Off the hot path.*
 
 use crate::account::ExportId;
 use crate::lanes::Sender;
@@ -9,44 +9,45 @@ use trunkline_base::ids::{AccountId, ShardId};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::headers;
 
-/// A message, and the accounts that it has come through.
+/// A message's state as it passes through service imports.
 pub(super) struct ImportPath<'a> {
-    /// The account in which it was published.
+    /// The account in which the message was published.
     origin: AccountId,
     pub(super) sender: Sender,
     pub(super) echo: bool,
-    /// It has come from another server.
+    /// Whether the message came from another server.
     pub(super) is_routed: bool,
-    /// It has been delivered in its first account, and whether a subscription has got it there.
+    /// `Some` if the message was already delivered in its first account, with whether any
+    /// subscription received it.
     pub(super) delivered: Option<bool>,
-    /// It is a response, or the server or a stream has produced it. No permission was checked for
-    /// its subject, so it must not be executed as a request.
+    /// Whether the message is a response, or was produced by the server or a stream. No permission
+    /// was checked for its subject, so it must not be executed as a request.
     pub(super) is_answer: bool,
-    /// The ways that it takes from its present account: through imports that lead to a subscriber,
-    /// and one for all subscribers in the account.
+    /// The number of paths that the message takes from its current account: one per import that
+    /// leads to a subscriber, plus one for all subscribers in the account itself.
     pub(super) responders: usize,
     /// The subject that subscribers see, if it is not the one by which the message is routed.
     pub(super) shown: Option<&'a [u8]>,
     pub(super) describe: Describe<'a>,
-    /// The exports that it has come through.
+    /// The exports that the message has passed through.
     pub(super) passed: Vec<ExportId>,
-    /// What services are told of the requester. The first service import sets it.
+    /// The requester's details as given to services. Set by the first service import.
     pub(super) requester: Option<ClientInfo>,
-    /// Whether the last service import shares what the server knows of the requester.
+    /// Whether the last service import shares the requester's details.
     pub(super) shares_requester: bool,
-    /// Where the steps of a traced message are noted.
+    /// The journal that records the steps of a traced message.
     pub(super) journal: Option<&'a mut Journal>,
 }
 
-/// How a message goes on into another account.
+/// How a message crosses into another account.
 pub(super) struct Crossing<'a> {
-    /// Whether it goes on at all. A message that is only traced stops at an export that allows no
-    /// trace.
+    /// Whether it crosses at all. A trace-only message stops at an export that does not allow
+    /// tracing.
     pub(super) goes_on: bool,
     /// Whether it is delivered to a service, which may respond.
     pub(super) is_delivered: bool,
     is_traced: bool,
-    /// The journal, while the steps in the other account are not noted.
+    /// Holds the journal while the steps in the other account must not be recorded.
     set_aside: Option<&'a mut Journal>,
 }
 
@@ -91,8 +92,8 @@ impl<'a> ImportPath<'a> {
         account == self.origin || self.passed.iter().any(is_there)
     }
 
-    /// Notes that the message goes to another account, where its subject is `to`. Decides whether
-    /// its steps there are noted too.
+    /// Records that the message crosses into another account, where its subject is `to`. Decides
+    /// whether its steps there are traced too.
     pub(super) fn cross(
         &mut self,
         account: AccountId,
@@ -124,7 +125,7 @@ impl<'a> ImportPath<'a> {
         crossing
     }
 
-    /// Ends a crossing: from here on steps are noted as before it.
+    /// Ends a crossing, and restores the journal if it was set aside.
     pub(super) fn come_back(&mut self, crossing: Crossing<'a>) {
         if crossing.set_aside.is_some() {
             self.journal = crossing.set_aside;
@@ -133,11 +134,11 @@ impl<'a> ImportPath<'a> {
 }
 
 impl Crossing<'_> {
-    /// The headers of the message in the other account; `None` if they stay as they are. Other
-    /// servers send the events of its trace to `reply_route`. Without one, they do not trace it.
+    /// The message's headers in the other account, or `None` if they are unchanged. Other servers
+    /// send their trace events to `reply_route`. Without one, they do not trace the message.
     ///
-    /// A destination that was not read here must not cross either: another server may read it, and
-    /// publish there in the other account.
+    /// A trace destination that was not parsed here must not cross either, because another server
+    /// might parse it and publish to it in the other account.
     pub(super) fn headers(&self, block: &[u8], reply_route: Option<&[u8]>) -> Option<Vec<u8>> {
         let destination = reply_route.unwrap_or(DISABLED.as_bytes());
         let changes = self.is_traced || headers::has(block, DESTINATION);

@@ -1,8 +1,8 @@
-//! Measurements of services. *Off the hot path.* `services` publishes them in the exporting
-//! account.
+//! Service latency tracking. *Off the hot path.* `services` publishes the measurements in the
+//! exporting account.
 //!
-//! As in nats-server (`accounts.go`): which requests are measured, which of their headers a
-//! measurement repeats, and the JSON.
+//! The sampling, the headers that a measurement includes, and the JSON follow nats-server
+//! (`accounts.go`).
 
 use super::remote_latency::Responder;
 use crate::account::ServiceExport;
@@ -20,33 +20,33 @@ use trunkline_protocols::protocol::headers;
 /// A request that is being measured.
 #[derive(Debug)]
 pub(super) struct Measured {
-    /// Where the measurement goes, in the exporting account.
+    /// The subject for the measurement, in the exporting account.
     pub(super) subject: String,
     requestor: ClientInfo,
     headers: Headers,
     started: Now,
-    /// The responder, if it is a client of another shard. That shard sends this before the
-    /// response. Another server sends it before or after the response.
+    /// The responder, if it is not a client of this shard. Another shard sends it before the
+    /// response. Another server may send it before or after.
     pub(super) responder: Option<Responder>,
 }
 
 /// How a request ended.
 #[derive(Debug)]
 pub(super) enum Outcome {
-    /// With the time at which the response came.
+    /// Includes the time at which the response arrived.
     Answered(Box<Responder>, Now),
     Failed(Failure),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Failure {
-    /// The request wanted no response.
+    /// The request had no reply subject.
     BadRequest,
-    /// The requester has lost interest.
+    /// The requester unsubscribed from the reply subject.
     InterestLost,
     /// The service has no subscriber.
     Unavailable,
-    /// No response came in time.
+    /// No response arrived in time.
     Timeout,
 }
 
@@ -75,7 +75,7 @@ struct Metric<'a> {
 
 const KIND: &str = "io.nats.server.metric.v1.service_latency";
 
-/// Decides whether a request is measured.
+/// Starts a measurement if the request is sampled.
 pub(super) fn begin(
     export: &ServiceExport,
     (describe, share): (Describe<'_>, bool),
@@ -96,14 +96,14 @@ pub(super) fn begin(
 }
 
 impl Measured {
-    /// About how much memory the request takes.
+    /// Approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         let texts = serde_json::to_vec(&(&self.subject, &self.requestor, &self.headers));
         let values: usize = self.headers.values().map(|values| 2 + values.len()).sum();
         size_of::<Measured>() + values * size_of::<String>() + texts.map_or(0, |texts| texts.len())
     }
 
-    /// The JSON of how the request has ended.
+    /// Encodes the measurement as JSON.
     pub(super) fn metric(&self, id: &str, outcome: &Outcome, now: Now, wall: WallClock) -> Vec<u8> {
         let way = self.requestor.round_trip_nanos;
         let start = wall.at(self.started) - Duration::from_nanos(way);
@@ -147,7 +147,8 @@ impl Outcome {
     }
 }
 
-/// The headers because of which a request is measured; `None` if it is not measured.
+/// Decides whether to sample a request. Returns the headers to include in its measurement, or
+/// `None` if it is not sampled.
 fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Headers> {
     // nats-server draws from 0 to 99 and compares with "less or equal".
     if let Sampling::Percent(percent) = latency.sampling
@@ -166,8 +167,8 @@ fn sampled(latency: &ServiceLatency, block: &[u8], rng: &mut Rng) -> Option<Head
     traced(&all)
 }
 
-/// The headers of a trace context, if that asks for a measurement. Each system of tracing has its
-/// own headers.
+/// The headers of a trace context, if it requests sampling. Each tracing system has its own
+/// headers.
 fn traced(all: &Headers) -> Option<Headers> {
     let first = |name: &str| all.get(name).and_then(|values| values.first());
     let only = |wanted: &dyn Fn(&str) -> bool| {
@@ -210,7 +211,7 @@ fn traced(all: &Headers) -> Option<Headers> {
     is_on.then(|| only(&|name| name == "Traceparent" || name == "Tracestate"))
 }
 
-/// The name of a header as Go spells it: each word begins with a capital letter.
+/// Canonicalizes a header name as Go does, with each word capitalized.
 fn canonical(name: &[u8]) -> String {
     let mut begins = true;
     let name = String::from_utf8_lossy(name);

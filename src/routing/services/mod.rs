@@ -1,42 +1,43 @@
-//! Messages that go on into another account: requests through service imports, and their responses.
-//! *Off the hot path.* The router hands a message over when its account imports a service for it.
+//! Messages that cross into another account: requests through service imports, and their responses.
+//! *Off the hot path.* The router hands a message over if it matches one of its account's service
+//! imports.
 //!
 //! ```text
 //! importing account       exporting account
-//!   PUB ask inbox  ──────►  MSG help _R_.<shard>.<number>   request, with another reply subject
-//!   MSG inbox      ◄──────  PUB _R_.<shard>.<number>        response, by the requester's shard
+//!   PUB ask inbox  ──────►  MSG help _R_.<shard>.<number>   request, with a new reply subject
+//!   MSG inbox      ◄──────  PUB _R_.<shard>.<number>        response, via the requester's shard
 //! ```
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | this one | the way of a message from account to account |
+//! | this one | routing a message from account to account |
 //! | `requests` | one request through one service import |
-//! | `responses` | one response back to the account of its requester |
-//! | `named_accounts` | requests to JetStream that a leaf node sends through the system account |
-//! | `import_path` | the accounts that a message has come through |
-//! | `replies` | the responses that a shard awaits |
+//! | `responses` | one response back to its requester's account |
+//! | `named_accounts` | JetStream requests that a leaf node sends through the system account |
+//! | `import_path` | the accounts that a message has passed through |
+//! | `replies` | a shard's pending responses |
 //! | `expired_replies` | recognises a response that arrives too late |
-//! | `refusals` | "no responders" for requests to JetStream |
-//! | `latency` | measurements of services |
-//! | `remote_latency`, `recent` | measurements whose responder is on another server |
-//! | `server_quota` | how much accounts may ask the server's own services |
-//! | `requesters` | who has made a request to JetStream |
+//! | `refusals` | "no responders" for JetStream requests |
+//! | `latency` | service latency tracking |
+//! | `remote_latency`, `recent` | latency tracking with a responder on another server |
+//! | `server_quota` | rate limits on requests to the server's own services |
+//! | `requesters` | the identity of clients that make JetStream requests |
 //!
 //! Invariants
 //! - The publisher's shard takes a request through every account of a chain. Other shards only
 //!   deliver it.
-//! - The requester's shard publishes the response. When the reply is wanted on a third shard, the
-//!   response takes a second lane. When too much waits on full lanes, it is dropped and counted
-//!   ([`RELAYED_PARCELS_MAX`]). Apart from it, a shard passes on only messages whose picked queue
-//!   member has left.
-//! - A shard announces its response subjects in an account before the first request goes there. The
-//!   announcement is on every lane before any message, so a responder cannot be quicker.
-//! - A message passes each export once. A chain that comes to the same export again ends there.
-//! - Whatever the imports are, one message causes a limited amount of work and recursion
-//!   ([`CROSSINGS_STEPS_MAX`], [`CROSSINGS_NESTED_MAX`]).
-//! - No response, and nothing that a stream says, becomes a request to JetStream in any account.
-//! - Accounts that import streams of the exporting account get the message too, but not the
-//!   accounts that it has come from.
+//! - The requester's shard publishes the response. If the reply's subscriber is on a third shard,
+//!   the response takes a second lane. If too much is blocked on full lanes, it is dropped and
+//!   counted ([`RELAYED_PARCELS_MAX`]). Apart from responses, a shard forwards only messages whose
+//!   picked queue member has left.
+//! - A shard announces its response subjects in an account before it sends the first request there.
+//!   The announcement is on every lane before any message, so no response can overtake it.
+//! - A message passes each export once. A chain that returns to the same export ends there.
+//! - Whatever the imports, one message causes bounded work and recursion ([`CROSSINGS_STEPS_MAX`],
+//!   [`CROSSINGS_NESTED_MAX`]).
+//! - Neither a response nor a stream's output ever becomes a JetStream request in any account.
+//! - Accounts that import streams from the exporting account also receive the message, except for
+//!   those that it came through.
 //!
 //! [`RELAYED_PARCELS_MAX`]: trunkline_base::limits::RELAYED_PARCELS_MAX
 
@@ -86,25 +87,26 @@ use trunkline_base::subject::{self, Mapped, Pattern};
 use trunkline_protocols::events::client_info::{ClientInfo, Describe};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 
-/// The service imports of one shard.
+/// One shard's state for service imports.
 #[derive(Debug)]
 pub struct Services {
     pub counters: ServiceCounters,
-    /// The responses that requests of this shard await.
+    /// The pending responses to this shard's requests.
     replies: Replies,
-    /// The reply subject of the last pull that has had the one response of a singleton export.
+    /// The reply subject of the last pull that was ended by a singleton export's only response.
     cut_pull: Vec<u8>,
     refusals: Recent<Refusals>,
-    /// The clients whose requests to JetStream may be reported.
+    /// The clients whose JetStream requests may be reported.
     requesters: Recent<ClientInfo>,
     remote: RemoteLatency,
     server_quota: ServerQuota,
-    /// The accounts in which the other shards know that responses of this shard go to it.
+    /// The accounts in which this shard has announced its response subjects.
     announced: HashSet<AccountId, Keyed>,
-    /// For the times in measurements.
+    /// The clock for timestamps in measurements.
     wall: WallClock,
     rng: Rng,
-    /// The calls of [`Services::travel`] that are under way, and what their crossings have cost.
+    /// The recursion depth of [`Services::travel`]. `crossings_steps` is the cost of the current
+    /// message's crossings so far.
     nested: usize,
     crossings_steps: usize,
 }
@@ -112,12 +114,12 @@ pub struct Services {
 /// Messages that did not reach another account, by reason.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ServiceCounters {
-    /// Requests that were refused: too many responses are awaited, the account has asked the server
-    /// too much, or one message has caused too many.
+    /// Rejected requests: too many responses were pending, the account exceeded its quota for the
+    /// server's services, or one message caused too many requests.
     pub requests_refused: u64,
-    /// Responses that were dropped, because too much waits on full lanes.
+    /// Responses dropped because too much was blocked on full lanes.
     pub responses_congested: u64,
-    /// Deliveries for a pull that were dropped, because its export allows only one response.
+    /// Deliveries for a pull that were dropped because its export allows only one response.
     pub deliveries_cut_off: u64,
     /// Responses that were dropped, because they arrived after the export's `response_threshold`.
     pub responses_late: u64,
@@ -145,8 +147,8 @@ impl Services {
         self.wall = wall;
     }
 
-    /// Publishes messages for which [`Router::publish`] said [`Published::Imported`]. Returns
-    /// whether a subscription got one.
+    /// Publishes messages for which [`Router::publish`] returned [`Published::Imported`]. Returns
+    /// whether any subscription received one.
     ///
     /// [`Published::Imported`]: crate::router::Published::Imported
     #[cold]
@@ -198,8 +200,9 @@ impl Services {
         router.counters.dropped_no_interest += u64::from(!reached);
     }
 
-    /// Publishes what a stream says, if [`Router::publish_unasked`] said [`Published::Imported`].
-    /// Subscribers see the subject `shown`. Returns whether one got it.
+    /// Publishes a stream's message for which [`Router::publish_unasked`] returned
+    /// [`Published::Imported`]. Subscribers see the subject `shown`. Returns whether any received
+    /// it.
     ///
     /// [`Published::Imported`]: crate::router::Published::Imported
     #[cold]
@@ -220,7 +223,7 @@ impl Services {
         self.travel(router, scope, message, None, &mut import_path)
     }
 
-    /// Takes a message of a leaf node on into other accounts, after [`Router::publish_routed`] has
+    /// Routes a leaf node's message into other accounts, after [`Router::publish_routed`] has
     /// delivered it in its own.
     #[cold]
     pub fn cross_from_leaf(
@@ -261,8 +264,8 @@ impl Services {
         );
     }
 
-    /// Publishes a traced message. Returns whether a subscription got it. For a message that
-    /// is only traced, returns whether one would have got it.
+    /// Publishes a traced message. Returns whether any subscription received it or, for a
+    /// trace-only message, would have.
     pub fn publish_traced(
         &mut self,
         router: &mut Router,
@@ -281,8 +284,8 @@ impl Services {
         reached
     }
 
-    /// Delivers messages of another shard that [`Router::receive`] has not taken. Returns how many
-    /// the budget sufficed for.
+    /// Delivers messages from another shard that [`Router::receive`] declined. Returns how many the
+    /// budget allowed.
     #[cold]
     pub fn receive(
         &mut self,
@@ -310,7 +313,7 @@ impl Services {
         }
     }
 
-    /// Delivers a traced message of another shard.
+    /// Delivers a traced message from another shard.
     pub fn receive_traced(
         &mut self,
         router: &mut Router,
@@ -323,7 +326,7 @@ impl Services {
         }
     }
 
-    /// Delivers a message of another shard that shows the subject `shown`.
+    /// Delivers a message from another shard with the displayed subject `shown`.
     pub fn receive_shown(
         &mut self,
         router: &mut Router,
@@ -336,7 +339,7 @@ impl Services {
         }
     }
 
-    /// Publishes the event of a traced message.
+    /// Publishes a trace event.
     pub fn say_event(&mut self, router: &mut Router, event: &TraceEvent) {
         let TraceEvent {
             account,
@@ -372,7 +375,7 @@ impl Services {
         self.replies.event_id()
     }
 
-    /// Ends a subscription. Stops awaiting the responses that only this subscription would get.
+    /// Removes a subscription, and cancels the pending responses that only it would have received.
     pub fn unsubscribe(&mut self, router: &mut Router, id: SubscriptionId) {
         let awaited = self.awaited_by(router, id);
         router.unsubscribe(id);
@@ -382,7 +385,7 @@ impl Services {
         self.end_pulls(router);
     }
 
-    /// Stops awaiting the responses whose time is over, as many as the budget allows.
+    /// Expires timed-out pending responses, as far as the budget allows.
     pub fn expire(&mut self, router: &mut Router) {
         while !router.is_spent()
             && let Some(awaited) = self.replies.expired(router.now())
@@ -393,7 +396,7 @@ impl Services {
         }
     }
 
-    /// Tells all shards of the pulls whose responses are awaited no more.
+    /// Announces to all shards the pulls that no longer await responses.
     #[inline]
     fn end_pulls(&mut self, router: &mut Router) {
         while let Some((subject, importer)) = self.replies.next_ended_pull() {
@@ -406,13 +409,13 @@ impl Services {
         self.replies.deadline()
     }
 
-    /// How many responses the requests of this shard await.
+    /// The number of pending responses on this shard.
     pub fn responses_awaited(&self) -> usize {
         self.replies.len()
     }
 
-    /// Publishes a message in the account of `scope`, and takes it on into the accounts that this
-    /// one imports services from. Returns whether a subscription got it.
+    /// Publishes a message in the account of `scope`, and routes it on through that account's
+    /// service imports. Returns whether any subscription received it.
     fn travel(
         &mut self,
         router: &mut Router,
@@ -434,7 +437,7 @@ impl Services {
         reached
     }
 
-    /// Pays for taking a message to another account. Returns `false` at the limits.
+    /// Charges for routing a message into another account. Returns `false` if a limit is reached.
     fn pay_crossing(&mut self, router: &mut Router, message: &Message<'_>) -> bool {
         if self.nested > CROSSINGS_NESTED_MAX || self.crossings_steps >= CROSSINGS_STEPS_MAX {
             self.counters.requests_refused += 1;
@@ -465,8 +468,8 @@ impl Services {
         let publisher = Publisher {
             sender: import_path.sender,
             scope,
-            // The publisher has no subscriptions in another account. Its slot may also be that of
-            // another connection here, if it is a connection of another shard.
+            // The publisher has no subscriptions in another account. And if it is on another shard,
+            // its slot may belong to a different connection here.
             echo: import_path.echo || scope.audience() == Audience::SERVED,
             memo: &mut memo,
         };
@@ -478,7 +481,7 @@ impl Services {
             (None, None) => router.publish_here(publisher, *message, shared, Unwatched),
         };
         let imports = match hops.len() {
-            // If the only import leads to no subscriber, nothing is awaited.
+            // No need to check: if the only import has no subscriber, no response stays pending.
             ..=1 => 1,
             _ => router.heard_imports(account, &hops),
         };
@@ -506,11 +509,11 @@ impl Services {
         reached
     }
 
-    /// Delivers a message that came through a service import to the accounts that import streams of
-    /// `exporter`, except for those that it has come through: they would get it twice.
+    /// Delivers a message that arrived through a service import to the accounts that import streams
+    /// from `exporter`. Skips the accounts that it came through, which would get it twice.
     ///
-    /// No subscriber there can answer a request. So whether one gets the message does not count,
-    /// and a queue group there gets a copy of its own.
+    /// No subscriber there can respond to a request. So these deliveries do not count as reaching a
+    /// recipient, and a queue group there gets its own copy.
     fn feed_streams(
         &mut self,
         router: &mut Router,
@@ -552,7 +555,7 @@ impl Services {
                 Some(journal) if import.allow_trace => {
                     router.publish_here(publisher, message, shared, &mut **journal);
                 }
-                // The message is only traced.
+                // The message is trace-only.
                 Some(journal) if !journal.delivers() => {}
                 _ => {
                     router.publish_here(publisher, message, shared, Unwatched);
@@ -561,7 +564,7 @@ impl Services {
         }
     }
 
-    /// The subject after the account's mappings; `None` if they drop the message.
+    /// Applies the account's subject mappings. Returns `None` if they drop the message.
     fn mapped<'s>(
         &mut self,
         router: &mut Router,
@@ -584,7 +587,7 @@ impl Services {
         subject::is_short_enough(&subject).then_some(subject)
     }
 
-    /// The awaited responses that a subscription may be for.
+    /// The pending responses whose reply subject matches a subscription.
     fn awaited_by(&self, router: &Router, id: SubscriptionId) -> Vec<u32> {
         if self.replies.len() == 0 {
             return Vec::new();
@@ -593,7 +596,7 @@ impl Services {
         Pattern::new(pattern).map_or_else(Vec::new, |pattern| self.replies.of(account, pattern))
     }
 
-    /// Stops awaiting a response if no subscription would get it.
+    /// Cancels a pending response if no subscription would receive it.
     fn forget_if_unwanted(&mut self, router: &mut Router, key: u32) {
         let Some((importer, reply)) = self.replies.get(key).map(Awaited::requester) else {
             return;
@@ -606,7 +609,7 @@ impl Services {
         }
     }
 
-    /// Publishes how a measured request has ended, in the exporting account.
+    /// Publishes a measured request's outcome in the exporting account.
     fn report(
         &mut self,
         router: &mut Router,
@@ -619,7 +622,7 @@ impl Services {
         self.say(router, exporter, measured.subject.as_bytes(), b"", &json);
     }
 
-    /// Publishes why a response will not come, if its request is measured.
+    /// Publishes why a response will not arrive, if its request is measured.
     fn report_failure(&mut self, router: &mut Router, awaited: &Awaited, failure: Failure) {
         if let Some(measured) = &awaited.measured {
             let outcome = Outcome::Failed(failure);
@@ -628,7 +631,7 @@ impl Services {
     }
 }
 
-/// Lengths of messages, whose limits fit in 32 bits.
+/// Narrows a message length, whose limit fits in 32 bits.
 fn narrow(len: usize) -> u32 {
     u32::try_from(len).unwrap_or(u32::MAX)
 }

@@ -1,9 +1,9 @@
-//! Requests to JetStream that a leaf node sends through the system account. *Control path.*
+//! JetStream requests that a leaf node sends through the system account. *Control path.*
 //!
-//! A leaf node without JetStream imports the API from its system account, and so writes the account
-//! of each requester into `Nats-Request-Info`. The hub takes the request back into that account.
+//! A leaf node without JetStream imports the API from its system account, and so writes each
+//! requester's account into `Nats-Request-Info`. The hub moves the request back into that account.
 //!
-//! Invariant: only the header that the leaf node has written names an account.
+//! Invariant: only a header written by the leaf node itself can select an account.
 
 use super::Services;
 use super::import_path::ImportPath;
@@ -20,17 +20,18 @@ use trunkline_protocols::protocol::message::Message;
 /// The account that a request in the system account is for.
 #[derive(Debug, PartialEq, Eq)]
 pub enum NamedAccount {
-    /// A client of the system account asks.
+    /// The request comes from a client of the system account itself.
     None,
-    /// The last account that the request has passed.
+    /// The last account that the request passed through.
     Name(String),
-    /// The header cannot be read, or a client may have written it.
+    /// The header cannot be parsed, or may have been written by a client.
     Unclear,
 }
 
 impl NamedAccount {
-    /// Reads a header block. A server adds its header to whatever a client has sent, and may read
-    /// the lines of that in another way. So the header counts only if its name is there just once.
+    /// Parses a header block. A server appends its header to whatever the client sent, and may
+    /// split those lines differently. So the header is trusted only if its name occurs exactly
+    /// once.
     pub fn of(block: &[u8]) -> NamedAccount {
         let name = REQUEST_INFO.as_bytes();
         match memchr::memmem::find_iter(block, name).count() {
@@ -46,8 +47,9 @@ impl NamedAccount {
 }
 
 impl Services {
-    /// Gives a request from the system account to the streams of `account`, and awaits the answer.
-    /// It passes no import there: the leaf node has done that. Returns whether it was delivered.
+    /// Delivers a request from the system account to the streams of `account`, and registers the
+    /// pending response. It passes through no import there, because the leaf node has already
+    /// applied them. Returns whether it was delivered.
     #[cold]
     pub fn request_in_named(
         &mut self,

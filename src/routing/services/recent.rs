@@ -1,17 +1,16 @@
-//! What a shard remembers of requests while it waits for news that may never come. *Off the hot
-//! path.*
+//! A bounded map of request state that waits for an event that may never come. *Off the hot path.*
 //!
-//! Invariant: there are two generations of at most [`GENERATION_BYTES_MAX`] and one entry. When the
-//! young one is full, the old one is dropped. So entries that are never taken need no timer.
+//! Invariant: there are two generations, each of at most [`GENERATION_BYTES_MAX`] plus one entry.
+//! When the young one is full, the old one is dropped, so abandoned entries need no timer.
 
 use std::collections::BTreeMap;
 use trunkline_base::ids::AccountId;
 
 const GENERATION_BYTES_MAX: usize = 2 << 20;
-/// Bytes that an entry counts beside its subject and what its value refers to.
+/// The overhead charged per entry, on top of its subject and its value's heap memory.
 const ENTRY_BYTES: usize = 128;
 
-/// Values by the account and the subject of a response, or another name.
+/// Values keyed by account and by a response subject or other name.
 #[derive(Debug)]
 pub(super) struct Recent<T> {
     young: Generation<T>,
@@ -19,7 +18,7 @@ pub(super) struct Recent<T> {
     young_bytes: usize,
 }
 
-/// Each value has its bytes.
+/// Each value is stored with its size in bytes.
 type Generation<T> = BTreeMap<(AccountId, Box<[u8]>), (T, usize)>;
 
 impl<T> Recent<T> {
@@ -31,7 +30,7 @@ impl<T> Recent<T> {
         }
     }
 
-    /// Remembers a value that refers to so many bytes.
+    /// Inserts a value that owns `bytes` of heap memory.
     pub(super) fn insert(&mut self, account: AccountId, subject: &[u8], value: T, bytes: usize) {
         self.take(account, subject);
         if self.young_bytes >= GENERATION_BYTES_MAX {

@@ -1,11 +1,12 @@
-//! "No responders" for requests to JetStream that pass service imports. *Off the hot path.*
+//! "No responders" for JetStream requests that pass through service imports. *Off the hot path.*
 //!
-//! The JetStream of an account subscribes to all its requests and acks. If it lacks the stream or
-//! the consumer, it *refuses*: it answers with status 503, as if nothing had subscribed. But
-//! through imports a request may reach the JetStream of several accounts, and other subscribers.
+//! An account's JetStream subscribes to all its requests and acks. If it lacks the stream or
+//! consumer, it *refuses* the request: it responds with status 503, as if nothing had subscribed.
+//! Through imports, however, a request may reach the JetStream of several accounts, as well as
+//! other subscribers.
 //!
-//! Invariant: the requester gets one 503, with the subject that it has used, and only if all that
-//! got the request have refused it. The requester's shard counts the refusals.
+//! Invariant: the requester gets a single 503, with the subject that it used, and only if every
+//! recipient refused the request. The requester's shard counts the refusals.
 
 use super::Services;
 use crate::interest::Scope;
@@ -16,28 +17,29 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::reply::{no_responders_headers, unanswered_subject};
 
-/// A request to JetStream, as the importing account has made it.
+/// A JetStream request, as it was made in the importing account.
 #[derive(Debug)]
 pub(super) struct Asked {
     pub(super) subject: Box<[u8]>,
-    /// The number of the import that it has passed.
+    /// The number of the import that it passed through.
     pub(super) import: usize,
-    /// The imports that lead to a subscriber, and one more if the account itself has any.
+    /// The number of imports that lead to a subscriber, plus one if the account itself has any.
     pub(super) responders: usize,
 }
 
 /// The refusals of one request.
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
-    /// Numbers of imports. `None` stands for the account's own JetStream.
+    /// The imports through which refusals came. `None` stands for the account's own JetStream.
     from: Vec<Option<usize>>,
     /// [`Asked::responders`], once a refusal has come through an import.
     responders: Option<usize>,
 }
 
 impl Services {
-    /// Looks at what the JetStream in `slot` is about to say to `reply`. Returns `true` for a
-    /// refusal of a request that others have got too. The caller must not publish that.
+    /// Inspects a response that the JetStream in `slot` is about to send to `reply`. Returns `true`
+    /// if it refuses a request that others also received, in which case the caller must not publish
+    /// it.
     #[inline]
     pub fn takes_refusal(
         &mut self,
@@ -75,7 +77,8 @@ impl Services {
         self.count_refusal(router, (account, reply), subject, None);
     }
 
-    /// Counts a refusal, which may have come `through` an import. Answers if it is the last one.
+    /// Counts a refusal, which may have come `through` an import. Sends the 503 if it is the last
+    /// one.
     pub(super) fn count_refusal(
         &mut self,
         router: &mut Router,

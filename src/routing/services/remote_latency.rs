@@ -1,14 +1,15 @@
-//! Measurements of a service whose responder is on another server. *Off the hot path.*
+//! Latency tracking for a service whose responder is on another server. *Off the hot path.*
 //!
 //! ```text
 //! requester's server                         responder's server
-//!   request, reply _R_.….<hash>.T  ───────►  the link's shard notes the time
-//!   the time of the service        ◄───────  $SYS.LATENCY.M2.<hash>, with the response
+//!   request, reply _R_.….<hash>.T  ───────►  the link's shard records the arrival time
+//!   the service time               ◄───────  $SYS.LATENCY.M2.<hash>, with the response
 //!   the total time                 ◄───────  the response
 //! ```
 //!
-//! The two halves come over different links, in any order. The requester's shard publishes the
-//! measurement when it has both. Subjects and JSON are nats-server's (`remoteLatency`).
+//! The two halves of a measurement arrive on different links, in either order. The requester's
+//! shard publishes the measurement once it has both. The subjects and JSON are nats-server's
+//! (`remoteLatency`).
 
 use super::latency::{Measured, Outcome, nanos};
 use super::recent::Recent;
@@ -23,31 +24,33 @@ use trunkline_base::ids::AccountId;
 use trunkline_protocols::events::client_info::ClientInfo;
 use trunkline_protocols::events::{MEASUREMENTS, rfc3339, server_hash};
 
-/// Of a reply subject. Those of both kinds of servers have less than 50 bytes.
+/// Maximum length of a tracked reply subject. Both Trunkline's and nats-server's are under 50
+/// bytes.
 const REPLY_BYTES_MAX: usize = 128;
-/// Of the half that another server sends. It may hold the token of a user.
+/// Maximum size of the half that another server sends. It may contain a user's token.
 const HALF_BYTES_MAX: usize = 64 << 10;
 
-/// The measurements of one shard that concern other servers.
+/// One shard's measurements that involve other servers.
 #[derive(Debug)]
 pub(super) struct RemoteLatency {
-    /// Where this server gets halves. Empty outside a cluster.
+    /// The subject on which this server receives halves. Empty outside a cluster.
     subject: Box<[u8]>,
-    /// When requests of other servers came.
+    /// The arrival times of other servers' requests.
     arrivals: Recent<Now>,
-    /// Requests of this shard whose response has come before the other half, and when.
+    /// This shard's requests whose response arrived before the other half, with the response's
+    /// arrival time.
     answered: Recent<(Box<Measured>, Now)>,
 }
 
-/// Who has responded, as one shard tells another.
+/// The identity of a responder, as sent between shards.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct Responder {
     pub(super) responder: ClientInfo,
-    /// Nanoseconds that the service took, if another server has measured them.
+    /// The service time in nanoseconds, if another server measured it.
     pub(super) service: Option<u64>,
 }
 
-/// What the responder's server sends.
+/// The half of a measurement that the responder's server sends.
 #[derive(Serialize, Deserialize)]
 struct Half<M> {
     account: String,
@@ -78,7 +81,7 @@ impl RemoteLatency {
         !self.subject.is_empty()
     }
 
-    /// Keeps a request whose response has come, until the other half comes.
+    /// Holds a request whose response has arrived, until the other half does.
     pub(super) fn keep(
         &mut self,
         account: AccountId,
@@ -93,7 +96,7 @@ impl RemoteLatency {
 }
 
 impl Services {
-    /// The server has this name in a cluster, and has a system account.
+    /// Enables remote latency tracking, for a clustered server that has a system account.
     pub fn join_cluster(&mut self, server_name: &str) {
         let hash = server_hash(server_name);
         self.remote.subject = format!("{MEASUREMENTS}{hash}").into_bytes().into();
@@ -106,7 +109,7 @@ impl Services {
         *self.remote.subject == *subject
     }
 
-    /// Notes the time of a request that another server measures.
+    /// Records the arrival time of a request that another server measures.
     #[cold]
     pub fn note_arrival(&mut self, router: &mut Router, account: AccountId, reply: &[u8]) {
         router.charge(price::LOOK_UP);
@@ -115,8 +118,7 @@ impl Services {
         }
     }
 
-    /// Takes the half of another server to the shard of the requester. Ignores one that is not
-    /// valid.
+    /// Forwards another server's half to the requester's shard. Ignores an invalid one.
     #[cold]
     pub fn take_half(&mut self, router: &mut Router, json: &[u8]) {
         let json = if json.len() <= HALF_BYTES_MAX {
@@ -136,8 +138,9 @@ impl Services {
         }
     }
 
-    /// Tells the shards that get a response who publishes it. A gateway brings the request on
-    /// another link than the response takes, so the shards of those links are told too.
+    /// Sends a responder's identity to the shards that will receive its response. With gateways,
+    /// the request and the response use different links, so the shards with inbound gateways are
+    /// notified too.
     pub(super) fn spread_responder(
         &mut self,
         router: &mut Router,
@@ -158,7 +161,7 @@ impl Services {
         self.take_responder(router, account, subject, responder);
     }
 
-    /// Uses the responder for the request that this shard has made, or has got over a link.
+    /// Attaches a responder to the request that this shard made, or received on a link.
     pub(super) fn take_responder(
         &mut self,
         router: &mut Router,
@@ -213,7 +216,7 @@ impl Services {
     }
 }
 
-/// The token of a measured reply subject that names the requester's server.
+/// The token in a measured reply subject that identifies the requester's server.
 fn hash_in(reply: &[u8]) -> Option<&[u8]> {
     let hash = reply.rsplit(|byte| *byte == b'.').nth(1)?;
     (!hash.is_empty() && hash.iter().all(u8::is_ascii_alphanumeric)).then_some(hash)

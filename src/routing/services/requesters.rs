@@ -1,7 +1,8 @@
-//! Who has made a request to JetStream, for the report about it. *Control path.*
+//! Tracks which client made a JetStream request, for reports about the request. *Control path.*
 //!
-//! A message names its publisher by a [`Sender`], and only the publisher's shard knows more. That
-//! shard tells the others before the request leaves, so the request itself stays as it is.
+//! A message identifies its publisher only by a [`Sender`], and only the publisher's shard has the
+//! details. That shard sends them to the others ahead of the request, so the request itself is
+//! unchanged.
 
 use super::Services;
 use crate::interest::Scope;
@@ -18,7 +19,7 @@ pub struct Requester {
 }
 
 impl Services {
-    /// Tells the shards that will get a request to `subject` who makes it.
+    /// Sends the requester's details to the shards that will receive a request to `subject`.
     pub fn introduce_requester(
         &mut self,
         router: &mut Router,
@@ -42,7 +43,7 @@ impl Services {
         self.note_requester(account, requester);
     }
 
-    /// Remembers a requester of any shard.
+    /// Stores the details of a requester on any shard.
     pub fn note_requester(&mut self, account: AccountId, requester: Requester) {
         let name = name_of(requester.sender);
         let bytes = bytes_of(&requester.info);
@@ -50,7 +51,7 @@ impl Services {
             .insert(account, &name, requester.info, bytes);
     }
 
-    /// What is known of a publisher. Thousands of later requesters push it out.
+    /// A publisher's stored details. They are evicted after thousands of later requesters.
     pub fn requester(&self, account: AccountId, sender: Sender) -> Option<&ClientInfo> {
         self.requesters.get(account, &name_of(sender))
     }
@@ -65,7 +66,7 @@ fn name_of(sender: Sender) -> Vec<u8> {
     name
 }
 
-/// About the memory that it takes, with the texts that the client chooses.
+/// Approximate memory usage, including the strings that the client chooses.
 fn bytes_of(info: &ClientInfo) -> usize {
     let texts = [&info.user, &info.name, &info.lang, &info.version, &info.jwt];
     let texts = texts.into_iter().chain(&info.tags);

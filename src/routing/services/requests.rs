@@ -1,4 +1,4 @@
-//! One request through one service import. *Off the hot path.*
+//! Routes one request through one service import. *Off the hot path.*
 
 use super::import_path::ImportPath;
 use super::latency::{self, Failure, Outcome};
@@ -23,24 +23,24 @@ use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::message::{Message, write_tail};
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
-/// A request is refused, because the responses that are awaited have reached a limit of `replies`.
+/// A request was rejected because the pending responses reached a limit of `replies`.
 #[derive(Debug)]
 pub(super) struct TooManyAwaited;
 
-/// How long other servers have for the events of a trace.
+/// How long trace events from other servers are accepted.
 const EVENTS_WITHIN: Duration = Duration::from_secs(10);
 
-/// The description of a requester up to this length is in the price of each request.
+/// The size of requester details that is included in the base cost of a request.
 const USUAL_REQUESTER_BYTES: usize = 1024;
 
 const PULL_CALL: &[u8] = b"CONSUMER.MSG.NEXT.";
 
-/// The beginning of the subjects of the server's own services.
+/// The subject prefix of the server's own services.
 const SYSTEM_PREFIX: &[u8] = b"$SYS.";
 
 impl Services {
-    /// Takes a request through the service import `number` of `importer`. `subject` is its subject
-    /// in the exporting account. Returns whether a service got it.
+    /// Routes a request through `importer`'s service import `number`. `subject` is its subject in
+    /// the exporting account. Returns whether a service received it.
     pub(super) fn request(
         &mut self,
         router: &mut Router,
@@ -66,7 +66,7 @@ impl Services {
         }
         let asks_server = import.from == accounts.system() && subject.starts_with(SYSTEM_PREFIX);
         if asks_server && is_ack(message.reply()) {
-            // This reply subject would stay as it is, like that of an operator's request.
+            // An ack subject is not rewritten, so this would look like an operator's request.
             return false;
         }
         let bytes = message.tail.len() + subject.len();
@@ -90,14 +90,15 @@ impl Services {
         };
         let reply = match awaited {
             Some(key) => self.replies.subject(key),
-            // The subject of an ack says which message it is for, so it stays as it is in all
-            // accounts. The operator imports the service `$JS.ACK.>` for it.
+            // An ack subject identifies its message, so it is kept unchanged in all accounts. The
+            // operator imports the service `$JS.ACK.>` for it.
             None if is_ack(message.reply()) => message.reply().to_vec(),
             None => Vec::new(),
         };
         let before = (import_path.requester.clone(), import_path.shares_requester);
         let requester = introduce(router, importer, import, message.reply(), import_path);
-        // A client chooses its name and other texts in it.
+        // The client controls its name and other strings in these details, so charge for their
+        // size.
         let unusual_bytes = requester.len().saturating_sub(USUAL_REQUESTER_BYTES);
         router.charge(unusual_bytes * price::JSON_BYTE);
         if asks_server {
@@ -126,7 +127,8 @@ impl Services {
             };
             let scope = Scope::served(import.from);
             import_path.passed.push(import.export);
-            // The exporter must see the subject that it has exported, whatever a stream shows.
+            // The exporter must see the subject that it exported, whatever subject a stream
+            // displays.
             let shown = import_path.shown.take();
             if needs_turn {
                 message_origin::set_api_turn(router, ApiTurn::Taken);
@@ -149,8 +151,8 @@ impl Services {
         reached
     }
 
-    /// Begins to await the response to a request, whose subject in the exporting account is
-    /// `there`. Returns `None` if the request wants none.
+    /// Registers the pending response to a request whose subject in the exporting account is
+    /// `there`. Returns `None` if no response is expected.
     fn await_response(
         &mut self,
         router: &mut Router,
@@ -205,8 +207,8 @@ impl Services {
         Ok(Some(key))
     }
 
-    /// Begins to await the events that other servers send about a traced request. Returns their
-    /// destination in the exporting account.
+    /// Registers a pending response for the trace events that other servers send about a request.
+    /// Returns their destination in the exporting account.
     #[cold]
     fn await_events(
         &mut self,
@@ -230,7 +232,7 @@ impl Services {
         Some(self.replies.subject(key))
     }
 
-    /// Begins to await a response, unless too many are awaited.
+    /// Registers a pending response, unless there are too many.
     pub(super) fn wait_for(
         &mut self,
         router: &mut Router,
@@ -250,8 +252,9 @@ impl Services {
     }
 }
 
-/// Whether a subject is that of a request or an ack, with or without a domain. Clients choose where
-/// answers and deliveries go, and could so ask for what they may not publish.
+/// Whether a subject is a JetStream request or ack, with or without a domain. Clients choose where
+/// responses and deliveries go, and could otherwise use that to make requests that they may not
+/// publish.
 pub fn is_for_jetstream(subject: &[u8]) -> bool {
     subject.strip_prefix(b"$JS.").is_some_and(|rest| {
         let mut tokens = tokens(rest);
@@ -269,7 +272,7 @@ pub fn is_server_request(subject: &[u8]) -> bool {
             || subject.starts_with(b"$SYS.ACCOUNT.") && subject.ends_with(b".CLAIMS.UPDATE"))
 }
 
-/// What follows `API.` in a request to JetStream, with or without a domain.
+/// The part of a JetStream request's subject after `API.`, with or without a domain.
 fn call_of(subject: &[u8]) -> Option<&[u8]> {
     let rest = subject.strip_prefix(b"$JS.")?;
     let after_domain = || rest.get(memchr::memchr(b'.', rest)? + 1..);
@@ -283,13 +286,13 @@ fn is_pull(subject: &[u8], payload: &[u8]) -> bool {
         || is_ack(subject) && payload.starts_with(b"+NXT")
 }
 
-/// Whether a stream or a consumer itself answers a request to JetStream.
+/// Whether a JetStream request is handled by a stream or consumer itself.
 fn is_for_asset(subject: &[u8]) -> bool {
     call_of(subject)
         .is_some_and(|call| call.starts_with(PULL_CALL) || call.starts_with(b"DIRECT.GET."))
 }
 
-/// What a service is told of its requester, as JSON.
+/// The requester's details for a service, as JSON.
 fn introduce(
     router: &Router,
     importer: AccountId,
@@ -314,7 +317,7 @@ fn introduce(
         requester.reply = String::from_utf8_lossy(reply).into_owned();
     }
     if !is_first {
-        // A further step is taken in the name of the account that took the first one.
+        // A later hop is made on behalf of the account that made the first one.
         accounts.name(importer).clone_into(&mut requester.service);
     }
     if !shares && (for_system || !is_first && import.share) {

@@ -1,4 +1,4 @@
-//! One response, on its way back to the account of its requester. *Off the hot path.*
+//! Routes one response back to its requester's account. *Off the hot path.*
 
 use super::Services;
 use super::import_path::ImportPath;
@@ -20,8 +20,8 @@ use trunkline_protocols::protocol::reply::unanswered_subject;
 use trunkline_protocols::protocol::route::delivery::is_ack;
 
 impl Services {
-    /// Tells the other shards who publishes the response that comes next: the shard of the
-    /// requester measures the service. [`Services::note_responder`] takes that in there.
+    /// Sends other shards the identity of the next response's publisher, because the requester's
+    /// shard measures the service. [`Services::note_responder`] handles it there.
     #[cold]
     pub fn introduce_responder(
         &mut self,
@@ -37,7 +37,7 @@ impl Services {
         self.spread_responder(router, account, subject, responder);
     }
 
-    /// Notes who publishes a response, or that the JetStream of an account refuses a request.
+    /// Handles a responder's identity, or the report that an account's JetStream refused a request.
     pub fn note_responder(
         &mut self,
         router: &mut Router,
@@ -52,7 +52,7 @@ impl Services {
         }
     }
 
-    /// Takes a response that came over a lane. This shard knows the account of its publisher only.
+    /// Handles a response received on a lane. This shard knows only its publisher's account.
     #[cold]
     pub(super) fn respond_from_lane(
         &mut self,
@@ -71,7 +71,7 @@ impl Services {
         self.take_response(router, account, message, carried.shared, &mut import_path);
     }
 
-    /// Takes a response that came from another server.
+    /// Handles a response from another server.
     #[cold]
     pub fn respond_from_link(
         &mut self,
@@ -90,7 +90,7 @@ impl Services {
         self.take_response(router, account, message, shared, &mut import_path);
     }
 
-    /// Takes a response that came from another server, and shows the subject `shown`.
+    /// Handles a response from another server, with the displayed subject `shown`.
     #[cold]
     pub fn respond_shown_from_link(
         &mut self,
@@ -108,7 +108,7 @@ impl Services {
         self.take_response(router, account, message, None, &mut import_path);
     }
 
-    /// Gives a response to its requester, or counts why the requester does not get it.
+    /// Delivers a response to its requester, or counts why it was dropped.
     pub(super) fn take_response(
         &mut self,
         router: &mut Router,
@@ -125,8 +125,8 @@ impl Services {
         self.end_pulls(router);
     }
 
-    /// Gives a response to its requester, if a request awaits it. Returns whether the requester got
-    /// it.
+    /// Delivers a response to its requester, if it is pending. Returns whether the requester
+    /// received it.
     fn respond(
         &mut self,
         router: &mut Router,
@@ -163,7 +163,8 @@ impl Services {
         let reply = awaited.reply.clone();
         let threshold = awaited.threshold;
         let measured = awaited.measured.take();
-        // A response may want an answer itself. The requester answers in the same way.
+        // A response may itself have a reply subject, which is then mapped in the opposite
+        // direction.
         let wants_answer = message.reply_len > 0 && !is_ack(message.reply());
         let answer = wants_answer.then(|| {
             let awaited = Awaited {
@@ -179,7 +180,7 @@ impl Services {
             };
             self.wait_for(router, awaited)
         });
-        // When too many responses are awaited, this one goes on without a reply subject.
+        // If too many responses are pending, forward this one without a reply subject.
         let answer = answer.and_then(Result::ok);
         if let Some(measured) = measured {
             self.end_measurement(router, exporter, message.subject, measured, import_path);
@@ -219,13 +220,14 @@ impl Services {
             reached
         });
         import_path.come_back(crossing);
-        // An empty response ends several, but a consumer may deliver an empty message.
+        // An empty response ends a response stream, unless it is an empty message that a consumer
+        // delivers.
         let is_end = message.size() == 0 && !is_ack(message.reply());
         let is_last = kind == ResponseKind::Singleton || is_end;
         if reached && is_last && is_ack(message.reply()) {
             message.subject.clone_into(&mut self.cut_pull);
         }
-        // Found again by its subject: the key may name another entry by now.
+        // Look the entry up again by subject, because its key may have been reused by now.
         if !reached || is_last {
             self.replies.take(exporter, message.subject);
         } else if let Some(key) = self.replies.find(exporter, message.subject) {
@@ -237,7 +239,7 @@ impl Services {
         reached
     }
 
-    /// Publishes the measurement of a request whose response has come. If the responder is on
+    /// Publishes the measurement of a request whose response has arrived. If the responder is on
     /// another server, that server's half may still be missing.
     fn end_measurement(
         &mut self,
@@ -261,7 +263,8 @@ impl Services {
         self.report(router, exporter, &measured, &outcome);
     }
 
-    /// Whether a message that came over a lane may go over another one. Counts the message if not.
+    /// Whether a message received on one lane may be forwarded on another. Counts it as dropped if
+    /// not.
     fn admit_relay(&mut self, router: &Router) -> bool {
         let may = router.lanes.waiting() <= RELAYED_PARCELS_MAX;
         self.counters.responses_congested += u64::from(!may);

@@ -1,12 +1,12 @@
-//! How much accounts may ask the server's own services. *Off the hot path.*
+//! Rate limits on accounts' requests to the server's own services. *Off the hot path.*
 //!
-//! One connection serves all of these requests. The quota leaves room on it for the requests of the
-//! system account, however busy the machine is.
+//! One connection serves all these requests. The quota reserves capacity on it for the system
+//! account's requests, however busy the machine is.
 //!
 //! Invariants
-//! - There is a quota for each account and one for all accounts together. Both are rates in bytes
-//!   with a burst of one second.
-//! - The requester's own shard refuses a request beyond the quota at once.
+//! - There is a quota for each account, and one for all accounts together. Both are byte rates with
+//!   a burst of one second.
+//! - The requester's own shard immediately rejects a request that exceeds the quota.
 
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
@@ -14,15 +14,15 @@ use trunkline_base::limits::{
     SYSTEM_REQUEST_BYTES, SYSTEM_REQUESTS_BYTES_MAX, SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX,
 };
 
-/// What the clients of one shard may still ask.
+/// The remaining quotas of one shard's clients.
 #[derive(Debug)]
 pub(super) struct ServerQuota {
-    /// By account, up to the last one that has asked.
+    /// Indexed by account, up to the highest one that has made a request.
     of_accounts: Vec<Allowance>,
     of_all: Allowance,
 }
 
-/// Bytes that are left. They are full again after a second.
+/// A token bucket of bytes, which refills completely in one second.
 #[derive(Clone, Copy, Debug)]
 struct Allowance {
     left: u64,
@@ -37,7 +37,7 @@ impl ServerQuota {
         }
     }
 
-    /// Whether an account may ask a request of so many bytes now. Takes the bytes if it may.
+    /// Whether an account may make a request of `bytes` now. Deducts the bytes if so.
     pub(super) fn admit_request(&mut self, account: AccountId, bytes: usize, now: Now) -> bool {
         let index = account.index();
         if self.of_accounts.len() <= index {
@@ -47,7 +47,7 @@ impl ServerQuota {
         let of_account = &mut self.of_accounts[index];
         of_account.refill(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX, now);
         self.of_all.refill(SYSTEM_REQUESTS_BYTES_MAX, now);
-        // A request larger than the quota may be asked when the quota is full.
+        // A request larger than the whole quota is allowed when the bucket is full.
         let bytes = (bytes as u64 + SYSTEM_REQUEST_BYTES).min(SYSTEM_REQUESTS_OF_ACCOUNT_BYTES_MAX);
         if of_account.left < bytes || self.of_all.left < bytes {
             return false;
@@ -57,7 +57,7 @@ impl ServerQuota {
         true
     }
 
-    /// Takes more bytes for the request that was just allowed, as far as there are any.
+    /// Deducts more bytes for the request that was just admitted, saturating at zero.
     pub(super) fn take_more(&mut self, account: AccountId, bytes: usize) {
         let of_account = self.of_accounts.get_mut(account.index());
         for allowance in of_account.into_iter().chain([&mut self.of_all]) {
@@ -77,7 +77,7 @@ impl Allowance {
     fn refill(&mut self, bytes_max: u64, now: Now) {
         let micros = u64::try_from(now.since(self.at).as_micros()).unwrap_or(u64::MAX);
         let earned = bytes_max.saturating_mul(micros) / 1_000_000;
-        // With less than a byte earned, the time goes on counting from `at`.
+        // If less than one byte was earned, keep `at` so that the elapsed time accumulates.
         if earned > 0 {
             self.left = self.left.saturating_add(earned).min(bytes_max);
             self.at = now;
@@ -93,7 +93,7 @@ mod tests {
     const A: AccountId = AccountId(2);
     const B: AccountId = AccountId(3);
 
-    /// How many requests of so many bytes are allowed in a row.
+    /// The number of consecutive requests of `bytes` that are admitted.
     fn allowed(requests: &mut ServerQuota, account: AccountId, bytes: usize, now: Now) -> u64 {
         (0..1_000_000)
             .take_while(|_| requests.admit_request(account, bytes, now))

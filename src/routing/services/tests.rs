@@ -1,4 +1,4 @@
-//! What bounds the traffic between accounts, each at its limit.
+//! Tests of the limits on traffic between accounts.
 
 use super::*;
 use crate::account::Accounts;
@@ -18,7 +18,7 @@ use trunkline_protocols::protocol::dialect::Dialect;
 const REQUESTER: Slot = Slot(0);
 const RESPONDER: Slot = Slot(1);
 
-/// Accounts of which each asks the next one the service `a`.
+/// A chain of accounts, each of which imports the service `a` from the next.
 fn chain(length: usize) -> Arc<Accounts> {
     chain_with(length, ResponseKind::Singleton)
 }
@@ -66,7 +66,7 @@ fn account_id(index: usize) -> AccountId {
     AccountId(u32::try_from(index).expect("few"))
 }
 
-/// What routes between accounts, without a shard around it.
+/// The cross-account routing state of a shard, without the rest of it.
 struct Shard {
     router: Router,
     services: Services,
@@ -107,7 +107,7 @@ fn subscribe(shard: &mut Shard, slot: Slot, account: AccountId, pattern: &str) -
         .expect("not too much")
 }
 
-/// Publishes as a client of this shard. Returns whether a subscription got the message.
+/// Publishes as a client of this shard. Returns whether any subscription received the message.
 fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) -> bool {
     let mut tail = Vec::new();
     let message = Message::write(subject.as_bytes(), reply.as_bytes(), b"", b"hi", &mut tail);
@@ -134,7 +134,7 @@ fn publish(shard: &mut Shard, account: AccountId, subject: &str, reply: &str) ->
     }
 }
 
-/// The reply subject of what a connection was sent last.
+/// The reply subject of the last message sent to a connection.
 fn reply_of(shard: &mut Shard, slot: Slot) -> String {
     let outboxes = &mut shard.router.outboxes;
     let batch = outboxes.take(slot).expect("something was sent");
@@ -163,7 +163,7 @@ fn a_request_goes_through_as_many_accounts_as_it_may() {
             arrives,
             "{length}"
         );
-        // Nothing is waited for that cannot come.
+        // No response stays pending if none can arrive.
         assert_eq!(
             shard.services.responses_awaited(),
             if arrives { length } else { 0 }
@@ -198,7 +198,7 @@ fn one_message_crosses_only_so_often() {
         }
         let accounts = Arc::new(Accounts::compile(&list, AccountId::GLOBAL).expect("valid"));
         let mut shard = shard(lanes::build(1, 1).remove(0), &accounts);
-        // The count begins again with each message.
+        // The count restarts with each message.
         for round in 1..=2 {
             publish(&mut shard, AccountId::GLOBAL, "a", "");
             assert_eq!(shard.services.counters.requests_refused, round * refused);
@@ -284,7 +284,7 @@ fn a_response_is_not_passed_on_behind_too_much() {
         let mut there = ends.pop().expect("two");
         let mut shard = shard(ends.pop().expect("two"), &chain(1));
         subscribe(&mut shard, RESPONDER, account_id(1), "a");
-        // The requester's reply is wanted on the other shard only.
+        // Only the other shard has interest in the requester's reply subject.
         let layer = Layer::own(AccountId::GLOBAL);
         shard
             .router

@@ -1,7 +1,7 @@
-//! The JSON of the event that tells where a traced message went. *Control path.*
+//! The JSON of a trace event, which reports where a traced message went. *Control path.*
 //!
-//! Field names, order and omissions are those of nats-server (`msgtrace.go`, `events.go`). Each
-//! shard writes the steps that happen there. The publisher's shard puts them together.
+//! Field names, order and omissions follow nats-server (`msgtrace.go`, `events.go`). Each shard
+//! writes its own steps, and the publisher's shard combines them.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use trunkline_protocols::events::EventServer;
 #[derive(Clone, Copy, Debug, Serialize)]
 #[serde(tag = "type")]
 pub(super) enum TraceStep<'a> {
-    /// The message came in.
+    /// The message was received.
     #[serde(rename = "in")]
     Ingress {
         ts: &'a str,
@@ -26,10 +26,10 @@ pub(super) enum TraceStep<'a> {
         #[serde(skip_serializing_if = "str::is_empty")]
         error: &'a str,
     },
-    /// A mapping gave the message another subject.
+    /// A mapping changed the message's subject.
     #[serde(rename = "sm")]
     Mapping { ts: &'a str, to: &'a str },
-    /// Another account got the message through a stream import.
+    /// Another account received the message through a stream import.
     #[serde(rename = "se")]
     StreamExport {
         ts: &'a str,
@@ -58,7 +58,7 @@ pub(super) enum TraceStep<'a> {
         #[serde(skip_serializing_if = "str::is_empty")]
         error: &'a str,
     },
-    /// The message went to a subscription; `error` says why it did not.
+    /// The message went to a subscription, or `error` says why it did not.
     #[serde(rename = "eg")]
     Egress {
         ts: &'a str,
@@ -66,7 +66,7 @@ pub(super) enum TraceStep<'a> {
         cid: u64,
         #[serde(skip_serializing_if = "str::is_empty")]
         name: &'a str,
-        /// For a link: the header `Nats-Trace-Hop` in the event of the other server.
+        /// For a link, the value of the `Nats-Trace-Hop` header in the other server's event.
         #[serde(skip_serializing_if = "str::is_empty")]
         hop: &'a str,
         /// Empty for the account in which the message was published.
@@ -81,7 +81,7 @@ pub(super) enum TraceStep<'a> {
     },
 }
 
-/// The numbers of nats-server.
+/// The discriminants match nats-server's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ConnectionKind {
     Client = 0,
@@ -105,7 +105,7 @@ struct Request<'a> {
 }
 
 impl TraceStep<'_> {
-    /// Adds the step to others; they are separated by commas.
+    /// Appends the step to a comma-separated list.
     pub(super) fn write(&self, into: &mut Vec<u8>) {
         if !into.is_empty() {
             into.push(b',');
@@ -114,12 +114,12 @@ impl TraceStep<'_> {
     }
 }
 
-/// The whole event about a message of `size` bytes. [`TraceStep::write`] has written `steps`.
+/// Renders the event for a message of `size` bytes. `steps` was written by [`TraceStep::write`].
 ///
-/// `hops` is the number of other servers that send an event because of this one.
+/// `hops` is the number of other servers that will send an event because of this one.
 ///
-/// `omitted` is the number of steps that are missing. nats-server has no such field, because it has
-/// no limit. Readers ignore fields that they do not know.
+/// `omitted` is the number of missing steps. nats-server has no such field, because it has no
+/// limit. Readers ignore unknown fields.
 pub(super) fn render(
     server: &EventServer<'_>,
     header: &BTreeMap<String, Vec<String>>,

@@ -1,11 +1,11 @@
 //! The steps of one traced message on one shard. *Off the hot path.*
 //!
-//! The journal notes the subscription of each delivery while the router delivers. Directly
-//! afterwards it looks the subscriptions up, while all of them are still there. Connections get
-//! their names when the journal is written up.
+//! While the router delivers, the journal records each delivery's subscription ID. It resolves the
+//! subscriptions immediately afterwards, while they all still exist. Connection names are added
+//! when the journal is rendered.
 //!
-//! Invariant: the notes and the JSON made of them each take at most [`TRACE_PART_BYTES_MAX`] and
-//! one step. The journal counts the steps that there is no room for.
+//! Invariant: the records and their JSON each take at most [`TRACE_PART_BYTES_MAX`] plus one step.
+//! The journal counts the steps that do not fit.
 
 use super::StreamStep;
 use super::event::{ConnectionKind, TraceStep};
@@ -30,35 +30,35 @@ pub struct Journal {
     at: Duration,
     /// The queue group of the next deliveries.
     group: Vec<u8>,
-    /// Deliveries whose subscription is not looked up yet.
+    /// Deliveries whose subscriptions have not been resolved yet.
     deliveries: Vec<Delivery>,
     entries: Vec<Entry>,
-    /// Bytes that further deliveries may take.
+    /// The bytes remaining for `deliveries`.
     room_for_deliveries: usize,
-    /// Bytes that further entries may take.
+    /// The bytes remaining for `entries`.
     room: usize,
-    /// Steps that there was no room for.
+    /// The number of steps that did not fit.
     omitted: usize,
-    /// Other servers that have got the message, and report on it.
+    /// The number of other servers that received the message and will report on it.
     hops: u32,
 }
 
-/// The steps of a journal, as they are reported.
+/// A journal's steps, rendered for a report.
 #[derive(Debug, Default)]
 pub(super) struct Written {
-    /// JSON, with commas between the steps.
+    /// The steps as comma-separated JSON.
     steps: Vec<u8>,
-    /// How many steps these are.
+    /// The number of steps in `steps`.
     told: usize,
     omitted: usize,
 }
 
-/// What an event says of a connection.
+/// The details of a connection in a trace event.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Connection {
     pub number: u64,
     pub name: String,
-    /// For a link. The name is that of the other server.
+    /// Set for a link, in which case `name` is the other server's.
     pub link: Option<Family>,
 }
 
@@ -106,8 +106,8 @@ enum Entry {
     Stream(Box<StreamStep>),
     Link {
         slot: Slot,
-        /// The name of the hop, if the other server reports on the message. The name has the number
-        /// of the link, because the shards cannot count links together.
+        /// The hop's name, if the other server will report on the message. It uses the link's
+        /// number, because shards cannot share a hop counter.
         hop: Option<String>,
     },
 }
@@ -137,7 +137,7 @@ impl Watch for &mut Journal {
             Some(ticket) => {
                 lanes.send_traced(to, ticket, copy.uniform, copy.shared, copy.routing, picks);
             }
-            // The copy is delivered, but its steps are not told.
+            // The copy is delivered, but its steps are not reported.
             None if self.delivers() => {
                 lanes.send(to, copy.uniform, copy.shared, copy.routing, picks);
             }
@@ -156,7 +156,7 @@ impl Watch for &mut Journal {
         deliver: &mut dyn FnMut(Option<StreamTicket>) -> bool,
     ) {
         let share = may_be_shown.then(|| self.share()).flatten();
-        // A message that is only traced goes to streams for their report alone.
+        // A trace-only message is sent to streams only to get their report.
         if share.is_some() || self.delivers() {
             let ticket = share.unwrap_or(Ticket {
                 weight: 0,
@@ -184,7 +184,7 @@ impl Watch for &mut Journal {
         match headers {
             Some(headers) => Onward::With(headers),
             None if self.delivers() => Onward::Unchanged,
-            // The other server would deliver the message.
+            // The other server would deliver the trace-only message.
             None => Onward::Nothing,
         }
     }
@@ -257,7 +257,7 @@ impl Journal {
         });
     }
 
-    /// Takes room for a step of so many bytes. Without room, counts the step and returns `false`.
+    /// Reserves `bytes` for a step. If it does not fit, counts it as omitted and returns `false`.
     fn take_room(&mut self, bytes: usize) -> bool {
         let left = self.room.checked_sub(bytes);
         self.omitted += usize::from(left.is_none());
@@ -265,7 +265,7 @@ impl Journal {
         left.is_some()
     }
 
-    /// How many steps were noted.
+    /// The number of recorded steps.
     pub(super) fn steps(&self) -> usize {
         self.entries.len()
     }
@@ -275,12 +275,12 @@ impl Journal {
         self.origin
     }
 
-    /// The number of the trace on that shard.
+    /// The trace's number on the publisher's shard.
     pub(super) fn number(&self) -> u32 {
         self.ticket.number
     }
 
-    /// The report to that shard.
+    /// Builds the report for the publisher's shard.
     pub(super) fn report<'w>(&self, written: &'w Written) -> Report<'w> {
         let narrow = |count: usize| u32::try_from(count).unwrap_or(u32::MAX);
         Report {
@@ -293,14 +293,14 @@ impl Journal {
         }
     }
 
-    /// Notes that mappings give the message another subject.
+    /// Records that a mapping changed the message's subject.
     pub(super) fn map(&mut self, subject: &[u8]) {
         if self.take_room(STEP_BYTES + subject.len()) {
             self.entries.push(Entry::Mapping { to: text(subject) });
         }
     }
 
-    /// Notes that a request or a response goes to another account.
+    /// Records that a request or response crosses into another account.
     pub fn cross_service(&mut self, account: AccountId, from: &[u8], to: &[u8]) {
         if self.take_room(STEP_BYTES + from.len() + to.len()) {
             self.entries.push(Entry::ServiceImport {
@@ -311,20 +311,21 @@ impl Journal {
         }
     }
 
-    /// Notes that a stream import of `account` takes the message, with the subject `to`.
+    /// Records that a stream import of `account` matches the message, giving it the subject `to`.
     pub fn cross_stream(&mut self, account: AccountId, to: &[u8]) {
         let to = text(to);
         self.entries.push(Entry::StreamExport { account, to });
     }
 
-    /// Notes what a stream has done with the message.
+    /// Records what a stream did with the message.
     pub(super) fn reach_stream(&mut self, step: StreamStep) {
         if self.take_room(STEP_BYTES + step.stream.len() + step.subject.len() + step.error.len()) {
             self.entries.push(Entry::Stream(Box::new(step)));
         }
     }
 
-    /// Takes a share of the weight, for a copy of the message. `None` if too little weight is left.
+    /// Splits off a share of the weight for a copy of the message. Returns `None` if too little is
+    /// left.
     pub(super) fn share(&mut self) -> Option<Ticket> {
         let weight = match self.ticket.weight {
             ..=LEAST => return None,
@@ -337,7 +338,7 @@ impl Journal {
         })
     }
 
-    /// Turns the notes into JSON. `connection` describes the connection in a slot.
+    /// Renders the entries as JSON. `connection` describes the connection in a slot.
     pub(super) fn write(
         &self,
         accounts: &Accounts,
@@ -349,7 +350,7 @@ impl Journal {
         for entry in &self.entries {
             let before = steps.len();
             self.write_entry(entry, ts, accounts, connection, &mut steps);
-            // The names of connections are new here, and escapes make texts longer.
+            // Check the size again, because connection names and JSON escapes add to it.
             if steps.len() > TRACE_PART_BYTES_MAX {
                 steps.truncate(before);
                 break;
@@ -466,12 +467,12 @@ const NOT_SENT: &str = "Not delivered because remote does not support message tr
 const NOT_FOLLOWED: &str = "Message delivered but remote does not support message tracing so no \
                             trace event generated from there";
 
-/// The JSON of a step without its texts.
+/// The size of a step's JSON, excluding its strings.
 const STEP_BYTES: usize = 96;
 
-/// The weight of a message. A copy takes a 64th of what is left. So there is enough for all shards,
-/// and for shards that hand the message on.
+/// The initial weight of a message. Each copy takes 1/64 of the remainder, which leaves enough for
+/// all shards, including those that redirect the message.
 pub(super) const WHOLE: u32 = 1 << 31;
 const SHARES: u32 = 64;
-/// With this weight a message has no share for a copy.
+/// The minimum weight, which cannot be split for a copy.
 pub(super) const LEAST: u32 = 1;

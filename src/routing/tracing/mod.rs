@@ -1,8 +1,8 @@
-//! Message traces: a message may ask where it goes, and one event tells. *Off the hot path:
-//! untraced messages do not come here.*
+//! Message tracing: a message can request an event that reports where it went. *Off the hot path:
+//! untraced messages never reach this module.*
 //!
-//! Each shard that handles the message notes the steps in a [`Journal`]. The publisher's shard puts
-//! the steps of all shards together. When it has all of them, it makes the event.
+//! Each shard that handles the message records its steps in a [`Journal`]. The publisher's shard
+//! collects the steps of all shards, and builds the event once it has them all.
 //!
 //! ```text
 //! publisher's shard                              another shard
@@ -12,27 +12,27 @@
 //!   the whole weight is back: the event
 //! ```
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | this one | the traces of a shard |
-//! | [`request`] | what the headers of a message ask for |
+//! | this one | a shard's traces |
+//! | [`request`] | parsing the trace request in a message's headers |
 //! | `journal` | the steps of one message on one shard |
 //! | `event` | the JSON of the event |
 //!
-//! In a cluster, each server makes an event of its own. For a message of another server, the shard
-//! of the link is the publisher's shard.
+//! In a cluster, each server produces its own event. For a message from another server, the link's
+//! shard acts as the publisher's shard.
 //!
 //! Invariants
-//! - Each copy of the message carries a share of its weight, and the report of the copy brings the
-//!   share back. So the event is complete when the weight is, in whatever order reports come, and
-//!   also when a shard has handed the message on.
-//! - A journal is written up in the turn in which it was begun. So the connections that it names
-//!   are still there.
-//! - At most [`TRACES_WAITING_MAX`] traces of a shard wait for reports, with
-//!   [`TRACES_WAITING_BYTES_MAX`] in all. Messages beyond that are delivered, but their steps on
-//!   other shards are not told. The broker counts them.
-//! - An event has a limit in bytes, and so has the report of each shard. Beyond it, the event says
-//!   how many steps it leaves out. The publisher's budget pays for the steps.
+//! - Each copy of the message carries a share of its weight, and the copy's report returns that
+//!   share. The event is complete when the whole weight is back, regardless of the order of
+//!   reports, and even if a shard redirected the message.
+//! - A journal is rendered in the turn in which it was started, so the connections that it refers
+//!   to still exist.
+//! - A shard has at most [`TRACES_WAITING_MAX`] pending traces, totalling
+//!   [`TRACES_WAITING_BYTES_MAX`]. Further messages are delivered, but their steps on other shards
+//!   are not reported. The broker counts them.
+//! - An event and each shard's report have a size limit. Beyond it, the event states how many steps
+//!   it omits. The steps are charged to the publisher's budget.
 
 mod event;
 mod journal;
@@ -62,7 +62,7 @@ use trunkline_protocols::events::{EventServer, rfc3339};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::info::ServerInfo;
 
-/// A message that is to be traced, and who published it.
+/// A message to be traced, and its publisher.
 #[derive(Debug)]
 pub struct Traced {
     pub account: AccountId,
@@ -83,17 +83,17 @@ pub struct Traced {
 pub struct Traces {
     shard: ShardId,
     wall: WallClock,
-    /// Messages that were published on this shard and whose steps are not complete.
+    /// Incomplete traces of messages that were published on this shard.
     waiting: Slab<Trace>,
-    /// The memory of `waiting`.
+    /// Memory used by `waiting`.
     bytes: usize,
     /// The journal of the message that is being published.
     journal: Option<Journal>,
-    /// The journals of this turn that are not written up.
+    /// This turn's journals that have not been rendered yet.
     journals: Vec<Journal>,
-    /// Numbers the events of the server. All threads share it.
+    /// The server-wide event sequence, shared by all threads.
     events: Sequence,
-    /// Traced messages whose event is not complete: there were too many traces or too many steps.
+    /// The number of incomplete events, caused by too many traces or too many steps.
     cut_short: u64,
 }
 
@@ -103,17 +103,17 @@ struct Trace {
     traced: Traced,
     began: Duration,
     error: String,
-    /// The steps that have been reported, as JSON.
+    /// The steps reported so far, as JSON.
     steps: Vec<u8>,
-    /// Steps that there was no room for.
+    /// The number of steps that did not fit.
     omitted: usize,
-    /// Other servers that have got the message, and report on it.
+    /// The number of other servers that received the message and will report on it.
     hops: u32,
-    /// The weight of the copies that are not reported yet.
+    /// The weight of the copies that have not been reported yet.
     weight: u32,
 }
 
-/// The event of a traced message, as it is published.
+/// A trace event, ready to publish.
 #[derive(Debug)]
 pub struct TraceEvent {
     pub account: AccountId,
@@ -140,12 +140,12 @@ impl Traces {
         self.wall = wall;
     }
 
-    /// Numbers the events together with those of other threads.
+    /// Sets the event sequence that is shared with other threads.
     pub fn number_events(&mut self, events: Sequence) {
         self.events = events;
     }
 
-    /// Begins to trace the message that is published next. [`Traces::end`] follows.
+    /// Starts tracing the next published message. Must be followed by [`Traces::end`].
     pub fn begin(&mut self, traced: Traced, now: Now) {
         let bytes = self.bytes + traced.bytes();
         let has_room = self.waiting.len() < TRACES_WAITING_MAX && bytes <= TRACES_WAITING_BYTES_MAX;
@@ -177,7 +177,8 @@ impl Traces {
         self.journal = Some(Journal::new(self.shard, ticket, began));
     }
 
-    /// Notes why the message that is being traced is refused. Does nothing without such a message.
+    /// Records why the message being traced was rejected. Does nothing if no message is being
+    /// traced.
     pub fn note_refusal(&mut self, error: &str) {
         if let Some(journal) = &self.journal
             && let Some(trace) = self.waiting.get_mut(journal.number())
@@ -186,8 +187,8 @@ impl Traces {
         }
     }
 
-    /// Notes the subject that mappings give to the message that is being traced. Does nothing
-    /// without such a message.
+    /// Records the mapped subject of the message being traced. Does nothing if no message is being
+    /// traced.
     pub fn note_mapping(&mut self, subject: &[u8]) {
         if let Some(journal) = &mut self.journal {
             journal.map(subject);
@@ -206,19 +207,20 @@ impl Traces {
         }
     }
 
-    /// A journal for a message of the shard `origin`. [`Traces::keep`] follows.
+    /// Creates a journal for a message from the shard `origin`. Must be followed by
+    /// [`Traces::keep`].
     pub fn journal_for(&self, origin: ShardId, ticket: Ticket, now: Now) -> Journal {
         Journal::new(origin, ticket, self.wall.at(now))
     }
 
-    /// Keeps a journal until it is written up. Charges its steps to the router's budget.
+    /// Queues a journal for rendering. Charges its steps to the router's budget.
     pub fn keep(&mut self, journal: Journal, router: &mut Router) {
         router.charge(price::TRACE + price::TRACE_STEP * journal.steps());
         self.journals.push(journal);
     }
 
-    /// Reports what the streams of an account have done with a traced message. `None`: it was for
-    /// no stream.
+    /// Reports what an account's streams did with a traced message. `step` is `None` if no stream
+    /// matched.
     pub fn report_stream(
         &mut self,
         StreamTicket { origin, ticket }: StreamTicket,
@@ -234,12 +236,12 @@ impl Traces {
         }
     }
 
-    /// How many traces wait for reports.
+    /// The number of traces waiting for reports.
     pub fn waiting(&self) -> usize {
         self.waiting.len()
     }
 
-    /// How many traced messages had an event that was not complete.
+    /// The number of traced messages whose event was incomplete.
     pub fn cut_short(&self) -> u64 {
         self.cut_short
     }
@@ -250,14 +252,14 @@ impl Traces {
         !self.journals.is_empty()
     }
 
-    /// The journals of this turn, for [`Traces::write_up`].
+    /// Takes this turn's journals, for [`Traces::write_up`].
     pub fn take_journals(&mut self) -> Vec<Journal> {
         std::mem::take(&mut self.journals)
     }
 
-    /// Turns a journal into steps, and reports them to the publisher's shard. Returns the event if
-    /// that is this shard and the steps were the last ones. `connection` describes the connection
-    /// in a slot.
+    /// Renders a journal, and reports its steps to the publisher's shard. Returns the event if that
+    /// is this shard and the trace is now complete. `connection` describes the connection in a
+    /// slot.
     #[cold]
     pub fn write_up(
         &mut self,
@@ -275,7 +277,7 @@ impl Traces {
         None
     }
 
-    /// Takes in the steps that a shard reports. Returns the event if they were the last ones.
+    /// Adds the steps that a shard reported. Returns the event if the trace is now complete.
     #[cold]
     pub fn hear(
         &mut self,
@@ -288,7 +290,7 @@ impl Traces {
         };
         trace.weight -= report.weight;
         let is_whole = trace.weight == 0;
-        // The steps of the last report do not wait.
+        // The last report is exempt from the limit, because its steps are not kept waiting.
         let may_wait = is_whole || self.bytes + report.steps.len() <= TRACES_WAITING_BYTES_MAX;
         self.bytes += trace.hear(&report, may_wait);
         if !is_whole {
@@ -327,7 +329,7 @@ impl Traces {
 }
 
 impl Traced {
-    /// The memory that a trace of this message takes.
+    /// The memory that a trace of this message uses.
     fn bytes(&self) -> usize {
         let text = |text: &String| size_of::<String>() + text.len();
         let headers = self.headers.iter();
@@ -339,7 +341,7 @@ impl Traced {
 }
 
 impl Trace {
-    /// Adds the steps of a report, if there is room for them. Returns how many bytes they take.
+    /// Adds a report's steps if they fit. Returns the bytes added.
     fn hear(&mut self, report: &Report<'_>, may_grow: bool) -> usize {
         let before = self.steps.len();
         self.hops += report.hops;

@@ -1,15 +1,15 @@
-//! What the headers of a message ask of message tracing. *Hot path for messages with headers:
-//! [`TraceRequest::may_be_in`]. The rest is for messages that ask.*
+//! Parses the trace request in a message's headers. *Hot path for messages with headers:
+//! [`TraceRequest::may_be_in`]. The rest runs only for messages that may request a trace.*
 //!
 //! | header | meaning |
 //! |---|---|
-//! | `Nats-Trace-Dest` | publish the event of the trace to this subject |
-//! | `Nats-Trace-Only` | trace the message and do not deliver it |
-//! | `Nats-Trace-Hop` | names the link over which the message has come from another server |
-//! | `traceparent` | W3C trace context. If it says "sampled", the account may want an event |
+//! | `Nats-Trace-Dest` | publish the trace event to this subject |
+//! | `Nats-Trace-Only` | trace the message without delivering it |
+//! | `Nats-Trace-Hop` | identifies the link on which the message came from another server |
+//! | `traceparent` | W3C trace context; if sampled, the account may want an event |
 //! | `Accept-Encoding` | how the event may be compressed |
 //!
-//! As in nats-server (`msgtrace.go`): which of them count, and in which letter case.
+//! Which headers apply, and their case sensitivity, follow nats-server (`msgtrace.go`).
 
 use memchr::memmem::Finder;
 use std::collections::BTreeMap;
@@ -37,8 +37,8 @@ const CONTEXT: &[u8] = b"traceparent";
 const FIRST_LINE: &[u8] = b"NATS/1.0\r\n";
 
 impl TraceRequest {
-    /// Whether a block of headers may ask for a trace. A quick look: `false` is certain, `true` is
-    /// not. `has_context` says whether the account wants events for trace contexts.
+    /// A fast check of whether a header block may request a trace. It has false positives, but no
+    /// false negatives. `has_context` says whether the account wants events for trace contexts.
     #[inline]
     pub fn may_be_in(block: &[u8], has_context: bool) -> bool {
         static FINDER: LazyLock<Finder<'static>> = LazyLock::new(|| Finder::new(DESTINATION));
@@ -46,8 +46,8 @@ impl TraceRequest {
             || has_context && may_have_context(block)
     }
 
-    /// Reads what the headers ask for, if they ask for a trace. Ignores headers behind the first
-    /// [`TRACE_HEADERS_BYTES_MAX`].
+    /// Parses the headers. Returns `None` if they do not request a trace. Ignores everything after
+    /// the first [`TRACE_HEADERS_BYTES_MAX`].
     pub fn read(block: &[u8]) -> Option<TraceRequest> {
         let block = &block[..block.len().min(TRACE_HEADERS_BYTES_MAX)];
         let mut destination = None;
@@ -71,13 +71,13 @@ impl TraceRequest {
         })
     }
 
-    /// Whether the message is not to be delivered. A trace context alone cannot ask for that.
+    /// Whether the message is trace-only. A trace context alone cannot request that.
     pub fn is_only(&self) -> bool {
         let asked = self.first(ONLY).map(str::to_ascii_lowercase);
         self.destination.is_some() && matches!(asked.as_deref(), Some("1" | "true" | "on"))
     }
 
-    /// A header of early versions of nats-server. A message that has it is not traced.
+    /// A header used by early versions of nats-server. A message that has it is not traced.
     pub fn origin_account(&self) -> Option<&str> {
         self.first(ORIGIN_ACCOUNT)
     }
@@ -92,7 +92,7 @@ impl TraceRequest {
     }
 }
 
-/// Whether only the server may publish to a subject. `is_system`: in the system account.
+/// Whether only the server may publish to a subject. `is_system` is set for the system account.
 pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
     subject.starts_with(b"_GR_.")
         || subject.starts_with(b"$GR.")
@@ -100,8 +100,9 @@ pub fn is_server_subject(subject: &[u8], is_system: bool) -> bool {
         || subject.starts_with(b"$NRG.") && (!is_system || is_for_replication(subject))
 }
 
-/// The name of a hop, which is unique in its trace: that of the hop before it, a dot, and the
-/// number of its link. A leaf node may have the number of a route, so its own begins with a zero.
+/// Builds a hop name that is unique within its trace: the previous hop's name, a dot, and the
+/// link's number. An inbound leaf node may have the same number as a route, so its number gets a
+/// leading zero.
 pub(super) fn hop_behind(block: &[u8], number: u64, is_accepted_leaf: bool) -> String {
     let mut all = entries(block.strip_prefix(FIRST_LINE).unwrap_or_default());
     let before = all
@@ -116,10 +117,11 @@ pub(super) fn hop_behind(block: &[u8], number: u64, is_accepted_leaf: bool) -> S
     format!("{}{zero}{number}", before.unwrap_or_default())
 }
 
-/// The headers for the server behind the link `hop`. `None` if they ask it for no trace.
+/// The headers to send to the server behind the link `hop`. Returns `None` if they would not
+/// request a trace there.
 ///
-/// The new header is the first one, and no line is removed. Otherwise, the other server could find
-/// another destination in malformed headers than the one that this server has checked.
+/// The new header is prepended, and no line is removed. Otherwise, given malformed headers, the
+/// other server could find a different destination than the one that this server checked.
 pub(super) fn with_hop(block: &[u8], hop: &str) -> Option<Vec<u8>> {
     let rest = block.strip_prefix(FIRST_LINE)?;
     let destination = entries(rest).find(|(name, _)| *name == DESTINATION.as_bytes());
@@ -136,7 +138,8 @@ fn may_have_context(block: &[u8]) -> bool {
     })
 }
 
-/// The names and values of headers, without empty ones. Ends at the first line that is no header.
+/// Iterates over header names and values, skipping empty ones. Stops at the first line that is not
+/// a header.
 fn entries(mut rest: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     let next = move || {
         let colon = memchr::memchr(b':', rest)?;
@@ -156,7 +159,8 @@ fn is_blank(byte: u8) -> bool {
     byte == b' ' || byte == b'\t'
 }
 
-/// `version-trace-parent-flags`, with the lowest bit of the flags set.
+/// Whether `context` has the form `version-trace-parent-flags`, with the lowest bit of the flags
+/// set.
 fn is_sampled(context: &[u8]) -> bool {
     let mut parts = context.split(|byte| *byte == b'-');
     let (Some(flags), None) = (parts.nth(3), parts.next()) else {
@@ -223,7 +227,7 @@ mod tests {
     #[test]
     fn a_long_block_is_read_up_to_a_limit() {
         let filler = |count: usize| "a:b\n".repeat(count);
-        // The first line of the block, its last line, and the header that asks.
+        // The block's first line, its last line, and the header that requests the trace.
         let ask = "Nats-Trace-Dest: t";
         let ends = FIRST_LINE.len() + 2;
         let room = TRACE_HEADERS_BYTES_MAX - ask.len() - ends;

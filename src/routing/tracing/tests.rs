@@ -1,4 +1,4 @@
-//! Traces over lanes, between routers without shards around them.
+//! Tests of traces over lanes, between routers without shards.
 
 use super::*;
 use crate::account::Accounts;
@@ -18,12 +18,12 @@ use trunkline_configuration::model::predefined;
 use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 
-/// The connection that everything is published by and every event goes to, on shard 0.
+/// The connection on shard 0 that publishes all messages and receives all events.
 const SELF: Slot = Slot(0);
-/// A connection of each shard that subscribes.
+/// The subscribing connection on each shard.
 const OTHER: Slot = Slot(1);
 
-/// What traces need of a shard.
+/// The parts of a shard that tracing needs.
 struct Part {
     router: Router,
     traces: Traces,
@@ -32,9 +32,9 @@ struct Part {
 struct Routers {
     all: Vec<Part>,
     info: ServerInfo,
-    /// What every connection calls itself.
+    /// The name of every connection.
     name: String,
-    /// Of the messages that are published.
+    /// The headers of the published messages.
     headers: BTreeMap<String, Vec<String>>,
 }
 
@@ -145,7 +145,7 @@ impl Routers {
         self.all[shard].router.lanes.push(|| Now::ZERO);
     }
 
-    /// Takes in what has come over all lanes of a shard.
+    /// Processes everything that has arrived on a shard's lanes.
     fn receive(&mut self, shard: usize) {
         self.all[shard].router.lanes.begin_drain(|| Now::NEVER);
         while let Some((peer, parcel)) = self.all[shard].router.lanes.next_arrival() {
@@ -185,7 +185,7 @@ impl Routers {
         }
     }
 
-    /// Until nothing is on its way any more.
+    /// Runs until nothing is in transit.
     fn settle(&mut self) {
         for _ in 0..4 * usize::from(QUEUE_HOPS_MAX) {
             for shard in 0..self.all.len() {
@@ -195,7 +195,7 @@ impl Routers {
         }
     }
 
-    /// What a connection has got, as text.
+    /// Everything that a connection has received, as text.
     fn got(&mut self, shard: usize, slot: Slot) -> String {
         let outboxes = &mut self.all[shard].router.outboxes;
         let mut text = String::new();
@@ -208,7 +208,7 @@ impl Routers {
         text
     }
 
-    /// The events that have come, each as the connections it says the message went to.
+    /// The events received so far, each as the list of connections that the message went to.
     fn events(&mut self) -> Vec<Vec<u64>> {
         let text = self.got(0, SELF);
         let events = text.lines().filter(|line| line.starts_with('{'));
@@ -281,7 +281,8 @@ fn what_is_told_only_is_delivered_nowhere() {
     }
 }
 
-/// The member has left when the message comes: its shard hands it on, and the trace goes along.
+/// The member has left by the time the message arrives, so its shard redirects the message along
+/// with its trace.
 #[test]
 fn a_message_that_is_handed_on_is_traced_there() {
     for only in [false, true] {
@@ -317,7 +318,7 @@ fn a_message_whose_group_has_gone_still_makes_an_event() {
     assert_eq!(dropped, 1);
 }
 
-/// One more than may wait: it is delivered, and told of what happened here.
+/// A message beyond the limit is still delivered, and its event reports the local steps.
 #[test]
 fn at_the_limit_traces_are_cut_short() {
     let mut routers = Routers::new(2);
@@ -411,7 +412,7 @@ fn traces_that_wait_have_a_limit_in_bytes() {
     assert_eq!(routers.all[0].traces.bytes, 0);
 }
 
-/// However often shares are shared, they add up, and come to an end.
+/// However often shares are split, they add up, and the splitting terminates.
 #[test]
 fn shares_add_up() {
     let ticket = Ticket {

@@ -63,7 +63,7 @@ fn service_import(subject: &str, to: Option<&str>) -> Import {
     import(A, subject, ImportKind::Service { to, share: false })
 }
 
-/// The account `B` with one import from `A`, which has one export.
+/// Compiles accounts in which `A` has one export and `B` has one import from `A`.
 fn importing(export: Export, import: Import) -> Result<Accounts, AccountError> {
     let mut list = two();
     list[A].exports.push(export);

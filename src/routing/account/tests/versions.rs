@@ -1,5 +1,5 @@
-//! Accounts that change one at a time. The result equals a compilation of all accounts, and a
-//! change does not visit the other accounts.
+//! Tests of incremental compilation: the result equals a full compilation, and a change does not
+//! visit unrelated accounts.
 
 use super::super::pages::tests::take_visits;
 use super::*;
@@ -121,7 +121,7 @@ list = changed;
     }
 }
 
-/// All accounts import from the same one.
+/// All accounts import from the same exporter.
 #[test]
 fn a_change_does_not_visit_the_other_accounts() {
     const MANY: usize = 100_000;

@@ -100,7 +100,7 @@ fn a_pattern_takes_no_more_groups_than_its_limit() {
         Err(LimitExceeded::Groups)
     );
     assert_eq!(interest.subscription_count(), before);
-    // The limit does not concern new members of old groups, other patterns, and plain
+    // The limit does not apply to new members of existing groups, to other patterns, or to plain
     // subscriptions.
     ids.push(ask(&mut interest, "a", "q5").expect("an old group"));
     ids.push(ask(&mut interest, "*", "one more").expect("another pattern"));
@@ -140,8 +140,8 @@ fn wildcards_that_make_walks_too_long_are_refused() {
     answered(&mut interest, &["a"; 17].join("."));
     let work = interest.take_work();
     assert!((1000..=WALK_NODES_MAX as u64).contains(&work), "{work}");
-    // Patterns that make no look-up longer are still accepted: the same pattern, literal ones, and
-    // those with other first tokens.
+    // Patterns that make no lookup longer are still accepted: an existing pattern, literals, and
+    // patterns with other first tokens.
     ids.push(ask(&mut interest, &(["a"; 15].join(".") + ".x.*"), "").expect("it is there"));
     ids.push(ask(&mut interest, &["a"; 17].join("."), "").expect("a literal"));
     ids.push(ask(&mut interest, "b.*", "").expect("another beginning"));
@@ -188,7 +188,7 @@ fn an_answer_renders_heads_within_its_limit() {
     assert!(fanout.heads.len() <= RENDERED_HEADS_BYTES_MAX + subject.len() + 20);
 }
 
-/// Compared with lists: the number of a connection's twins, and the announcements to other shards.
+/// Checks twin counts and announcements against a simple model.
 #[test]
 fn twins_are_counted_exactly_whoever_comes_and_goes() {
     let mut rng = Rng::from_seed(4);
@@ -253,7 +253,7 @@ fn a_connection_has_only_so_many_subscriptions_that_ask_for_the_same() {
     ids.push(ask(&mut interest, "a", "").expect("two of them are the first of their kind"));
     assert_eq!(ask(&mut interest, "a", ""), Err(LimitExceeded::Twins));
     assert_eq!(ask(&mut interest, "*", ""), Err(LimitExceeded::Twins));
-    // The limit does not concern other patterns, queue groups, and other connections.
+    // The limit does not apply to other patterns, queue groups, or other connections.
     ids.push(ask(&mut interest, "b", "").expect("another subject"));
     ids.push(ask(&mut interest, "a", "q").expect("a group"));
     let other = NewSubscription {

@@ -1,4 +1,4 @@
-//! Patterns of other shards that are known by a hash only.
+//! Tests of other shards' patterns that are stored only as hashes.
 
 use super::*;
 
@@ -20,7 +20,7 @@ const SUBJECTS: [&str; 6] = [
 ];
 
 proptest! {
-    /// Merged announcements may go from any weight to any other, also to the same one.
+    /// Coalesced announcements may go from any weight to any other, including the same one.
     #[test]
     fn hashes_lead_to_the_shards_to_which_names_lead(
         changes in prop::collection::vec((

@@ -1,5 +1,6 @@
-//! The index beside a naive model. The model has a list of subscriptions and the definition of a
-//! match. Random operations change both, in several accounts that import streams from each other.
+//! Tests the index against a naive model, which is a list of subscriptions and the definition of a
+//! match. Random operations are applied to both, in several accounts that import streams from each
+//! other.
 
 use super::subscription_counts::announced;
 use super::*;
@@ -33,13 +34,13 @@ struct Asked {
     imported: Option<(u32, usize)>,
     pattern: String,
     queue: String,
-    /// The number of the subscription. An import subscription has that of its parent.
+    /// The subscription's ID. An import subscription has its parent's.
     id: SubscriptionId,
     sid: String,
 }
 
-/// Every second subscription belongs to a connection that must not get these subjects. Some are
-/// hidden from its members of a queue group only.
+/// Every second subscription belongs to this connection, which is denied the `HIDDEN` subjects.
+/// Some are denied only to its members of one queue group.
 const SHY: Slot = Slot(8);
 const HIDDEN: [(&str, &str); 5] = [
     ("a.b", ""),
@@ -70,7 +71,7 @@ const IMPORTS: [(u32, u32, &str, &str); 5] = [
     (2, 0, "*", "c.*"),
 ];
 
-/// The accounts of all tests of this folder.
+/// The accounts used by all tests in this directory.
 fn accounts() -> Arc<Accounts> {
     let mut list = model::predefined();
     list.push(model::Account {
@@ -194,7 +195,7 @@ impl Model {
         expected.sorted()
     }
 
-    /// How many subscriptions of the same kind the shard has.
+    /// The number of subscriptions of the same kind on the shard.
     fn weight(&self, like: &Asked) -> u32 {
         let same = |other: &&Asked| {
             other.shard == like.shard
@@ -259,7 +260,7 @@ fn common(left: &str, right: &str) -> Option<String> {
     Some(words.join("."))
 }
 
-/// Deliveries by their heads. A subscription may be named twice, because of two imports.
+/// Deliveries, identified by their heads. A subscription may appear twice, through two imports.
 #[derive(Debug, Default, PartialEq)]
 struct Expected {
     plain: Vec<String>,
@@ -397,8 +398,8 @@ fn pattern(text: &str) -> Pattern<'_> {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(400))]
 
-    /// Every answer equals that of the model, whatever the cache remembers, and the announcements
-    /// tell the other shards all that they need.
+    /// Every answer equals the model's, whatever is cached, and the announcements give other shards
+    /// everything that they need.
     #[test]
     fn answers_are_the_naive_models(operations in operations(), has_names in any::<bool>()) {
         let mut interest = Interest::new(accounts(), 11);
@@ -466,8 +467,7 @@ proptest! {
 }
 
 proptest! {
-    /// The answer for a subject that is used once names the recipients that the subject's own
-    /// patterns name.
+    /// A shared answer for a one-off subject has the same recipients as a full lookup.
     #[test]
     fn answers_for_subjects_used_once_are_complete(operations in operations(), has_names in any::<bool>()) {
         let mut interest = Interest::new(accounts(), 11);
@@ -500,8 +500,7 @@ proptest! {
     }
 }
 
-/// Compares the answer that another subject's gives with the subject's own. Returns whether there
-/// is one.
+/// Compares a subject's shared answer with its full lookup. Returns whether it has a shared answer.
 fn check_once(interest: &mut Interest, scope: Scope, text: &str) -> bool {
     let subject = Subject::new(text.as_bytes()).expect("valid");
     let hash = interest.hash(text.as_bytes());
@@ -611,7 +610,7 @@ fn wish(asked: &Asked) -> NewSubscription<'_> {
     }
 }
 
-/// Notes an announcement, as another shard does.
+/// Applies an announcement, as another shard would.
 fn tell(told: &mut BTreeMap<Kind, u32>, wants: &InterestUpdate<'_>) {
     let text = |bytes: &[u8]| String::from_utf8(bytes.to_vec()).expect("text");
     let kind = (wants.layer.number(), text(wants.pattern), text(wants.queue));

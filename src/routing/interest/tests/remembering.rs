@@ -1,14 +1,14 @@
-//! Remembered answers: which ones, how much memory they take, and that it is given back.
+//! Tests of the answer cache: admission, memory use and eviction.
 
 use super::*;
 use trunkline_base::limits::{
     CACHED_AT_ONCE, CACHED_BYTES_MAX, CACHED_SUBJECT_BYTES_MAX, CACHED_SUBJECTS_MAX, SCRATCH_KEPT,
 };
 
-/// After so many calls of [`Interest::give_back`], all unused answers are gone.
+/// Enough calls of [`Interest::give_back`] to evict all unused answers.
 const AGES: usize = 300;
 
-/// How many plain subscriptions get a message of the subject.
+/// The number of plain subscriptions that match the subject.
 fn ask(interest: &mut Interest, subject: &str) -> usize {
     let known = interest.answer(GLOBAL, subject.as_bytes(), &mut Memo::default());
     let answer = known.expect("a subject").answer;
@@ -57,7 +57,7 @@ fn remembered_answers_stay_within_their_bytes() {
         assert_eq!(ask(&mut interest, &subject), wide as usize);
         assert!(interest.cache.bytes() <= CACHED_BYTES_MAX);
         if number % 50 == 0 {
-            // All remembered answers are outdated, and made again one by one.
+            // Invalidate all cached answers, so that they are rebuilt one by one.
             interest.outdate_all();
         }
         ask(&mut interest, &format!("wide.{}{end}", number / 2));
@@ -133,7 +133,7 @@ fn replies_leave_useful_answers_in_the_cache() {
     assert!(missed <= 4 * orders.len() as u64, "{missed}");
     let count = interest.cached_count();
     assert!(count < CACHED_AT_ONCE * 2, "{count}");
-    // The answer for a further reply is not made from patterns.
+    // The answer for a further reply needs no pattern matching.
     let subject = Subject::new(b"_INBOX.abc.new").expect("valid");
     let hash = interest.hash(subject.as_bytes());
     interest.take_work();

@@ -1,21 +1,20 @@
-//! Wildcard patterns, token by token. *Off the hot path*: used only when no answer is remembered.
+//! A token trie of wildcard patterns. *Off the hot path*: used only on a cache miss.
 //!
-//! Unlike the other tries of patterns, this one bounds the cost of each walk when a pattern is
-//! added, because a publish cannot be refused for the subscriptions of other clients.
+//! Unlike the other pattern tries, this one bounds the cost of a walk when a pattern is added,
+//! because a publish cannot be rejected on account of other clients' subscriptions.
 //!
-//! All edges of the trie are in one hash table with (parent, token) as its key. So a node takes the
-//! memory of its token and a few words, however many children it has. Each layer that has patterns
-//! has a root.
+//! All edges are in one hash table keyed by (parent, token). A node therefore takes its token plus
+//! a few words, however many children it has. Each layer that has patterns has a root.
 //!
-//! A walk visits all nodes of one depth before it goes deeper. So nothing is recursive, each token
-//! is hashed once, and the cache misses of one depth overlap.
+//! Walks are breadth-first. So there is no recursion, each token is hashed once, and the cache
+//! misses at one depth overlap.
 //!
 //! Invariants
-//! - Every node knows how many nodes a walk visits at most from there on, for any subject: itself,
-//!   those below its `*`, and those below the worst of its literal children. So patterns that would
-//!   make walks too long are noticed when they are added ([`Trie::visits_max`]), and no walk needs
-//!   a budget.
-//! - One more pattern adds at most as many visits as it has tokens.
+//! - Every node stores the worst-case number of nodes that a walk visits from it, for any subject:
+//!   itself, those below its `*`, and those below its worst literal child. Patterns that would make
+//!   walks too long are thus detected on insertion ([`Trie::visits_max`]), and walks need no
+//!   budget.
+//! - Adding a pattern adds at most as many visits as it has tokens.
 
 use super::PatternId;
 use super::branches::Depth;
@@ -29,12 +28,12 @@ use trunkline_base::subject::{Pattern, Subject};
 
 const NONE: u32 = u32::MAX;
 
-/// Which wildcard patterns exist, and which of them match a subject.
+/// A set of wildcard patterns that can be matched against a subject.
 #[derive(Debug)]
 pub(super) struct Trie {
     nodes: Slab<Node>,
     edges: KeyTable,
-    /// By kind of layer and by account.
+    /// Indexed by layer kind, then by account.
     roots: [Vec<u32>; LAYERS],
     hasher: Keyed,
 }
@@ -48,14 +47,14 @@ struct Node {
     here: PatternId,
     /// The pattern that ends here with a `>`, or `NONE`.
     rest: PatternId,
-    /// How many nodes a walk visits at most from here on.
+    /// The worst-case number of nodes that a walk visits from here.
     visits: u32,
     literals: Literals,
     token: SmallBytes<14>,
 }
 
-/// How many literal children a node has, by their `visits`. The children of most nodes, even a
-/// million of them, have the same number of visits.
+/// A histogram of the `visits` of a node's literal children. In most nodes all children have the
+/// same value, even if there are a million.
 #[derive(Debug)]
 #[expect(
     clippy::box_collection,
@@ -67,17 +66,18 @@ enum Literals {
     Unequal(Box<BTreeMap<u32, u32>>),
 }
 
-/// The state of a walk. It is kept because its lists have memory.
+/// The state of a walk, reused to avoid allocation.
 #[derive(Debug, Default)]
 pub(super) struct Walk {
     now: Vec<u32>,
     next: Vec<u32>,
     /// Nodes visited and recipients found since [`super::Interest::take_work`].
     pub(super) visited: u64,
-    /// A node from which the last token leads on has children for literal tokens: for another last
-    /// token other patterns may match. It stays `true` until the caller changes it.
+    /// Set if a node reached before the last token has literal children, so a different last token
+    /// may match other patterns. Stays set until the caller clears it.
     pub(super) names_last: bool,
-    /// The last token has led to a node: for more tokens other patterns may match. It also stays.
+    /// Set if the last token led to a node, so a longer subject may match other patterns. Also
+    /// stays set.
     pub(super) reaches_last: bool,
 }
 
@@ -94,7 +94,7 @@ impl Literals {
         matches!(self, Literals::None)
     }
 
-    /// The `visits` of a child change. 0 stands for no child.
+    /// Updates the `visits` of one child. 0 means that the child does not exist.
     fn change(&mut self, before: u32, now: u32) {
         if now > 0 {
             self.add(now);
@@ -203,7 +203,7 @@ impl Trie {
         Some(self.nodes[at].here).filter(|id| *id != NONE)
     }
 
-    /// How many nodes of a layer a walk visits at most.
+    /// The worst-case number of nodes that a walk visits in a layer.
     pub(super) fn visits_max(&self, layer: Layer) -> usize {
         match self.root(layer) {
             NONE => 0,
@@ -211,7 +211,7 @@ impl Trie {
         }
     }
 
-    /// Adds a pattern that is not in the layer.
+    /// Adds a pattern, which must not be in the layer yet.
     pub(super) fn insert(&mut self, layer: Layer, pattern: Pattern<'_>, id: PatternId) {
         let is_open_ended = pattern.is_open_ended();
         let depth = pattern.token_count() - usize::from(is_open_ended);
@@ -260,7 +260,7 @@ impl Trie {
         }
     }
 
-    /// Removes a pattern that is in the layer, and the nodes that are not needed any more.
+    /// Removes a pattern, which must be in the layer, and prunes unused nodes.
     pub(super) fn remove(&mut self, layer: Layer, pattern: Pattern<'_>) {
         let mut at = self.root(layer);
         assert!(
@@ -335,7 +335,7 @@ impl Trie {
         found.extend(here.filter(|id| *id != NONE));
     }
 
-    /// How far the patterns of a layer look into a subject.
+    /// How many of a subject's tokens the patterns of a layer examine.
     pub(super) fn depth(&self, layer: Layer, subject: Subject<'_>, walk: &mut Walk) -> Depth {
         let mut depth = Depth::default();
         walk.now.clear();
@@ -395,7 +395,8 @@ impl Trie {
         found.unwrap_or(NONE)
     }
 
-    /// The `visits` of a child of `at` have changed. 0 stands for no child.
+    /// Propagates a change in the `visits` of a child of `at` towards the root. 0 means that the
+    /// child does not exist.
     fn child_changed(&mut self, mut at: u32, mut is_star: bool, mut before: u32, mut now: u32) {
         while at != NONE {
             let star = self.nodes[at].star;
@@ -456,7 +457,7 @@ impl Trie {
     }
 }
 
-/// [`KeyTable`] uses the upper half of a hash. There the edges of one token differ by parent.
+/// [`KeyTable`] uses the upper half of a hash, so the parent is mixed into that half.
 #[inline]
 fn edge_hash(parent: u32, token_hash: u64) -> u64 {
     token_hash ^ (u64::from(parent.wrapping_mul(0x9e37_79b1)) << 32)

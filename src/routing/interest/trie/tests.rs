@@ -1,5 +1,4 @@
-//! How many nodes a walk may visit: the trie knows the number after every change, and it is low for
-//! usual patterns.
+//! Tests of the bound on walk length: it is exact after every change, and low for typical patterns.
 
 use super::*;
 use proptest::prelude::*;
@@ -57,8 +56,8 @@ fn some_pattern() -> impl Strategy<Value = String> {
 }
 
 proptest! {
-    /// While patterns begin and end, the number equals its definition, no walk visits more nodes,
-    /// and one more pattern raises it by its number of tokens at most.
+    /// As patterns are added and removed, the bound equals its definition, no walk exceeds it, and
+    /// a new pattern raises it by at most its token count.
     #[test]
     fn the_longest_walk_is_known(
         patterns in prop::collection::vec((any::<bool>(), some_pattern()), 1..80),

@@ -6,7 +6,8 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::tail::Tail;
 
 impl Parcel {
-    /// Writes a message into the parcel. `shown` is a subject, so it is not empty.
+    /// Writes a message into the parcel. An absent `shown` is encoded as empty, which no subject
+    /// is.
     #[inline]
     pub(in crate::lanes) fn put_in_delivery_batch(
         &mut self,

@@ -1,7 +1,24 @@
-//! The head of packed messages: what precedes their subject and their tails. *Hot path.*
+//! The header of packed messages, which precedes their subject and tails. *Hot path.*
 //!
-//! The head has a fixed size and is written in one piece. It is short, because many messages have a
-//! payload of a few bytes.
+//! It has a fixed size and is written with one copy. It is kept short, because many payloads are
+//! only a few bytes. Integers are little-endian.
+//!
+//! ```text
+//! offset  size  field
+//!      0     1  item kind (MESSAGES)
+//!      1     1  flags: PLAIN, ECHO, SHARED, then the audience
+//!      2     1  hops
+//!      3     1  publisher's shard
+//!      4     2  picks
+//!      6     2  subject_len
+//!      8     2  lengths_len
+//!     10     2  reply_len
+//!     12     4  header_len, or NO_HEADERS
+//!     16     4  tail_len
+//!     20     4  publisher's slot
+//!     24     4  publisher's reuse counter
+//!     28     4  count (low COUNT_BITS bits), then the account
+//! ```
 
 use super::{MESSAGES, Routing, Sender, narrow};
 use crate::interest::{Audience, Scope};
@@ -13,9 +30,9 @@ pub(super) struct MessageHead {
     pub(super) hops: u8,
     pub(super) picks: u16,
     pub(super) subject_len: u16,
-    /// The part of the control line behind the reply. It is apart from the reply, because both
-    /// together may be longer than a control line: a header that the server adds makes the lengths
-    /// longer.
+    /// The length of the control line after the reply subject. Stored separately from `reply_len`,
+    /// because their sum may exceed the control line limit: a header added by the server makes the
+    /// length fields longer.
     pub(super) lengths_len: u16,
     pub(super) reply_len: u16,
     header_len: u32,
@@ -28,17 +45,17 @@ pub(super) struct MessageHead {
 pub(super) const PLAIN: u8 = 1;
 pub(super) const ECHO: u8 = 2;
 pub(super) const SHARED: u8 = 4;
-/// The bits from here on are those of the audience.
+/// The bit position of the audience within the flags.
 const AUDIENCE_AT: u32 = 3;
 
 pub(super) const NO_HEADERS: u32 = u32::MAX;
 
-/// The longest run that is packed as one. A longer run is packed as several. The count shares 32
-/// bits with the account.
+/// Maximum number of messages under one header. Longer runs are split. The count shares 32 bits
+/// with the account.
 pub(super) const COUNT_MAX: usize = (1 << COUNT_BITS) - 1;
 const COUNT_BITS: u32 = u32::BITS - AccountId::BITS;
 
-/// The most picks of one packed message. More picks go with copies of it.
+/// Maximum number of queue picks per packed message. Further picks go with copies of the message.
 pub(super) const PICKS_MAX: usize = u16::MAX as usize;
 
 pub(super) const HEAD: usize = 32;
@@ -113,7 +130,7 @@ impl MessageHead {
         packed
     }
 
-    /// Reads a head whose first byte, the kind of the item, has been taken off.
+    /// Decodes a header whose first byte, the item kind, has already been consumed.
     #[inline]
     pub(super) fn unpack(packed: &[u8; HEAD - 1]) -> MessageHead {
         let two = |at: usize| u16::from_le_bytes([packed[at - 1], packed[at]]);

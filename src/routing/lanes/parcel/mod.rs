@@ -1,28 +1,28 @@
-//! A parcel: the items that one shard has for another in one push, packed into one buffer.
-//! *Hot path.*
+//! A parcel: the items that one shard sends to another in one push, packed into one buffer. *Hot
+//! path.*
 //!
 //! | item | meaning for the receiving shard | if it were lost |
 //! |---|---|---|
-//! | `InterestUpdate` | how many subscriptions the sender has for a pattern and group | see below |
+//! | `InterestUpdate` | the sender's subscription count for a pattern and group | see below |
 //! | `Messages` | a uniform batch of messages for its subscriptions | see below |
-//! | `PublishBatch` | messages that differ, and went the same way on their shard | see below |
-//! | `Pause` | one of its publishers fills an outbox or a stream | the publisher is not slowed |
-//! | `Resume` | that outbox has drained | a pause ends by itself |
-//! | `Responder` | who publishes the response that comes next | a measurement lacks a name |
+//! | `PublishBatch` | differing messages that the sender routed the same way | see below |
+//! | `Pause` | one of its publishers fills an outbox or a stream | no backpressure |
+//! | `Resume` | that outbox has drained | the pause times out |
+//! | `Responder` | the publisher of the following response | a measurement lacks a name |
 //! | `Traced` | a message with a trace | see below |
-//! | `Report` | what became of a traced message | see below |
+//! | `Report` | the outcome of a traced message | see below |
 //! | `Move` | later messages for this connection are for its new shard | see below |
-//! | `HostMessage` | a value for the streams of an account | see below |
-//! | `Shown` | a message that shows another subject | see below |
-//! | `InDeliveryBatch` | a message that probably goes where the last one has gone | see below |
-//! | `Passing` | what the lines of a link have said beside the next messages | see below |
+//! | `HostMessage` | a value for an account's streams | see below |
+//! | `Shown` | a message that is delivered with another subject | see below |
+//! | `InDeliveryBatch` | a message that probably has the previous recipient | see below |
+//! | `Passing` | context from a link's protocol lines for the next messages | see below |
 //!
-//! A parcel can be lost only with its shard, and a dead shard ends the process.
+//! A parcel can only be lost together with its shard, and a dead shard ends the process.
 //!
 //! Invariants
-//! - Items come out in the order in which they were packed.
+//! - Items are unpacked in the order in which they were packed.
 //! - Only `packing` writes the buffer and only `unpacking` reads it. A buffer that does not parse
-//!   is a mistake of this module, and panics.
+//!   is a bug in this module, and panics.
 
 mod delivery_batch;
 mod head;
@@ -61,8 +61,8 @@ pub enum Item<'a> {
     InterestUpdate(InterestUpdate<'a>),
     Messages(Carried<'a>),
     PublishBatch(CarriedPublishBatch<'a>),
-    /// Who publishes the next item, the response to a measured request. Or that the JetStream of
-    /// the account does not respond to a request.
+    /// Identifies the publisher of the next item, which is the response to a request with latency
+    /// tracking. Alternatively, reports that the account's JetStream does not respond to a request.
     Responder {
         account: AccountId,
         subject: &'a [u8],
@@ -74,62 +74,62 @@ pub enum Item<'a> {
     Traced(Ticket, Carried<'a>),
     Report(Report<'a>),
     Move(Move),
-    /// A value for the streams of an account, and its place for [`Parcel::take_host_message`].
+    /// A value for an account's streams, as an index for [`Parcel::take_host_message`].
     HostMessage(AccountId, usize),
     /// A message, and the subject that subscribers see.
     Shown(&'a [u8], Carried<'a>),
-    /// One message for plain subscriptions, and the subject that they see if it is another one.
+    /// One message for plain subscriptions, and the subject that they see if it differs.
     InDeliveryBatch(Option<&'a [u8]>, Carried<'a>),
-    /// It holds for the later items of the lane ([`super::Lanes::set_passing`]).
+    /// Context that applies to the later items on the lane ([`super::Lanes::set_passing`]).
     Passing(&'a [u8]),
 }
 
-/// What the publisher's shard wants to know about a traced message. It travels with the message.
+/// The trace context that travels with a traced message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ticket {
     /// The number of the trace on the publisher's shard.
     pub number: u32,
-    /// This copy's share in the message. A trace is complete when all shares have been reported.
+    /// This copy's share of the trace. The trace is complete when all shares have been reported.
     pub weight: u32,
-    /// Where the message was published.
+    /// The account in which the message was published.
     pub account: AccountId,
-    /// The message is traced only, and not delivered.
+    /// Whether the message is only traced, and not delivered.
     pub only: bool,
 }
 
-/// What became of a traced message on another shard.
+/// The outcome of a traced message on another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report<'a> {
     pub number: u32,
     pub weight: u32,
-    /// Rendered, with commas between them.
+    /// The rendered steps, separated by commas.
     pub steps: &'a [u8],
-    /// How many steps there are, and how many had no room.
+    /// The number of steps in `steps`. `omitted` counts those that did not fit.
     pub told: u32,
     pub omitted: u32,
-    /// Other servers that have got the message, and report on it.
+    /// The number of other servers that received the message and will report on it.
     pub hops: u32,
 }
 
-/// Messages on their way to another shard.
+/// Messages in transit to another shard.
 #[derive(Debug)]
 pub struct Carried<'a> {
     pub uniform: UniformBatch<'a>,
     pub scope: Scope,
     /// The tail as a shared buffer, if it is large. The uniform batch has one message then.
     pub shared: Option<&'a Bytes>,
-    /// A pause must reach it.
+    /// Identifies the publisher, so that it can be paused.
     pub publisher: Sender,
-    /// Whether plain subscriptions get them, beside the picked queue groups.
+    /// Whether plain subscriptions receive the messages, in addition to the picked queue groups.
     pub plain: bool,
-    /// Whether subscriptions of the publisher get them.
+    /// Whether the publisher's own subscriptions receive the messages.
     pub echo: bool,
-    /// How often they were handed on because the picked member had left.
+    /// How often the messages were redirected because the picked member had left.
     pub hops: u8,
     picks: &'a [u8],
 }
 
-/// A connection that moves from one shard to another, with its names on both.
+/// A connection that migrates between shards, with its IDs on both.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Move {
     pub from: ShardId,
@@ -138,7 +138,7 @@ pub struct Move {
     pub new_id: ConnectionId,
 }
 
-/// Where a message goes and where it comes from.
+/// A message's scope, publisher and delivery flags.
 #[derive(Clone, Copy, Debug)]
 pub struct Routing {
     pub scope: Scope,
@@ -153,12 +153,12 @@ pub struct Routing {
 pub enum Pause {
     /// A consumer is slower than the publisher.
     Short,
-    /// That consumer is near its limit. The publisher waits so many milliseconds.
+    /// The consumer is near its limit. The value is the pause in milliseconds.
     Stall(u8),
-    /// The shard of its consumers is behind with sending, or a sink is too long.
+    /// The shard of the publisher's consumers is behind on sending, or a sink's queue is too long.
     Long,
-    /// A stream is behind. Only [`Pause::Lifted`] ends this pause early: a consumer that has
-    /// drained does not.
+    /// A stream is behind. Only [`Pause::Lifted`] ends this pause early, not a consumer that has
+    /// drained.
     Held,
     /// The stream has caught up.
     Lifted,
@@ -195,13 +195,13 @@ const IN_DELIVERY_BATCH: u8 = 15;
 const PASSING: u8 = 17;
 
 impl Parcel {
-    /// An empty parcel with the buffer of an old one.
+    /// Creates an empty parcel from a recycled buffer.
     pub(super) fn reusing(mut packed: Vec<u8>) -> Parcel {
         packed.clear();
         Parcel::sealed(packed, Now::ZERO)
     }
 
-    /// A parcel of packed items that share nothing.
+    /// Creates a parcel from packed items that have no shared tails.
     pub(super) fn sealed(packed: Vec<u8>, sealed_at: Now) -> Parcel {
         Parcel {
             packed,
@@ -224,7 +224,7 @@ impl Parcel {
         self.sealed_at
     }
 
-    /// The value of an [`Item::HostMessage`].
+    /// Takes the value of an [`Item::HostMessage`].
     pub fn take_host_message(&mut self, place: usize) -> Box<dyn Any + Send> {
         self.host_messages[place]
             .take()
@@ -243,12 +243,13 @@ impl Parcel {
         self.packed.capacity() == 0
     }
 
-    /// Its bytes, with those of shared tails.
+    /// The parcel's size in bytes, including shared tails.
     pub fn weight(&self) -> usize {
         self.packed.len() + self.shared_bytes
     }
 
-    /// Whether it has come on a lane of announcements. Then it has nothing else.
+    /// Whether the parcel came from an announcement lane, in which case it holds only
+    /// announcements.
     #[inline]
     pub fn announces(&self) -> bool {
         self.packed.first() == Some(&WANTS)
@@ -256,13 +257,13 @@ impl Parcel {
 }
 
 impl<'a> Carried<'a> {
-    /// All messages but the first `count`. There are more than `count`.
+    /// Skips the first `count` messages. There must be more than `count`.
     pub fn behind(self, count: usize) -> Carried<'a> {
         let uniform = self.uniform.behind(count);
         Carried { uniform, ..self }
     }
 
-    /// The messages one by one.
+    /// Iterates over the individual messages.
     pub fn singly(&self) -> impl Iterator<Item = Carried<'a>> {
         self.uniform
             .singly()

@@ -14,7 +14,7 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
 impl Parcel {
-    /// Packs an announcement, and returns its place in the buffer.
+    /// Packs an announcement, and returns its offset in the buffer.
     pub fn put_wants(&mut self, wants: &InterestUpdate<'_>) -> usize {
         let place = self.packed.len();
         self.packed.push(WANTS);
@@ -26,7 +26,8 @@ impl Parcel {
         place
     }
 
-    /// Changes the weight of the announcement at `place`. Whether it is the first stays as it is.
+    /// Overwrites the weight of the announcement at offset `place`. Its `is_first` flag is
+    /// unchanged.
     pub(in crate::lanes) fn replace_weight(&mut self, place: usize, weight: u32) {
         let at = place + size_of::<u8>() + size_of::<u32>();
         self.packed[at..][..size_of::<u32>()].copy_from_slice(&weight.to_le_bytes());
@@ -79,7 +80,7 @@ impl Parcel {
         }
     }
 
-    /// Packs another copy of the message for the picks that the first head cannot count.
+    /// Packs another copy of the message for the picks beyond `PICKS_MAX`.
     #[cold]
     #[inline(never)]
     fn put_more_picks<'p>(
@@ -100,8 +101,8 @@ impl Parcel {
         }
     }
 
-    /// Packs a uniform batch in several parts. It has no shared tail: such messages come one by
-    /// one.
+    /// Packs a long uniform batch in several parts. It has no shared tail, because those only occur
+    /// on single messages.
     #[cold]
     #[inline(never)]
     fn put_long_uniform(&mut self, uniform: &UniformBatch<'_>, routing: Routing, picks: &[&[u8]]) {
@@ -169,7 +170,7 @@ impl Parcel {
         self.put_messages(uniform, shared, routing, picks.take(picks_max));
     }
 
-    /// Packs a message that shows the subject `shown`.
+    /// Packs a message that subscribers receive with the subject `shown`.
     pub fn put_shown<'p>(
         &mut self,
         shown: &[u8],
@@ -180,7 +181,8 @@ impl Parcel {
     ) {
         self.packed.push(SHOWN);
         self.put_bytes(shown);
-        // A copy for further picks would show the other subject.
+        // Cap the picks, because a copy for further picks would be delivered with the routing
+        // subject.
         self.put_messages(uniform, shared, routing, picks.take(PICKS_MAX));
     }
 

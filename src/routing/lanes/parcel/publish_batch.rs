@@ -1,5 +1,5 @@
-//! A publish batch on its way to another shard: its bytes and places, each copied in one piece.
-//! *Hot path* of streams.
+//! A publish batch in transit to another shard. Its bytes and its offsets are each packed with one
+//! copy. *Hot path* of streams.
 
 use super::{Carried, Sender};
 use crate::interest::Scope;
@@ -22,7 +22,7 @@ impl<'a> CarriedPublishBatch<'a> {
         CarriedPublishBatch { batch, ..self }
     }
 
-    /// The messages one by one.
+    /// Iterates over the individual messages.
     #[inline]
     pub fn singly(self) -> impl Iterator<Item = Carried<'a>> {
         self.batch.messages().map(move |message| Carried {

@@ -1,4 +1,4 @@
-//! Items come out as they were packed, also at all limits.
+//! Round-trip tests of packing and unpacking, including boundary values.
 
 use super::head::{COUNT_MAX, NO_HEADERS, PICKS_MAX};
 use super::*;
@@ -190,7 +190,7 @@ proptest! {
     }
 }
 
-/// Numbers from a range, often at its ends, where encodings break.
+/// Generates numbers up to `max`, biased towards the boundaries.
 fn up_to(max: usize) -> impl Strategy<Value = usize> {
     prop_oneof![Just(0), Just(1), Just(max - 1), Just(max), 0..=max]
 }
@@ -199,7 +199,7 @@ fn numbers() -> impl Strategy<Value = u32> {
     prop_oneof![Just(0), Just(u32::MAX), any::<u32>()]
 }
 
-/// How many messages, and how many picks. Only single messages have more than one.
+/// Generates a message count and a pick count. Only single messages get more than one pick.
 fn counts() -> impl Strategy<Value = (usize, usize)> {
     let uniform =
         (up_to(2 * COUNT_MAX + 1), 0..2usize).prop_map(|(count, picks)| (count.max(1), picks));

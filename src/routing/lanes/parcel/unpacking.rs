@@ -12,14 +12,14 @@ use trunkline_base::ids::{AccountId, ConnectionId, ShardId, Slot};
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::publish_batch::PublishBatch;
 
-/// The items of a parcel, in order.
+/// An iterator over the items of a parcel, in order.
 #[derive(Clone, Debug)]
 pub struct Items<'a> {
     left: &'a [u8],
     shared: std::slice::Iter<'a, Bytes>,
 }
 
-/// How much of a parcel has not been taken in: packed bytes, and shared tails.
+/// The unconsumed remainder of a parcel, in packed bytes and shared tails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Left {
     packed: usize,
@@ -33,7 +33,6 @@ impl Left {
 }
 
 impl Parcel {
-    /// The items, in order.
     pub fn items(&self) -> Items<'_> {
         Items {
             left: &self.packed,
@@ -41,7 +40,7 @@ impl Parcel {
         }
     }
 
-    /// The items that remained when [`Items::left`] was called.
+    /// Resumes iteration at the position saved by [`Items::left`].
     pub fn items_left(&self, left: Left) -> Items<'_> {
         Items {
             left: &self.packed[self.packed.len() - left.packed..],
@@ -49,7 +48,7 @@ impl Parcel {
         }
     }
 
-    /// The layer's number, the pattern and the queue group of the announcement at `place`.
+    /// The layer number, pattern and queue group of the announcement at offset `place`.
     pub(in crate::lanes) fn wants_at(&self, place: usize) -> (u32, &[u8], &[u8]) {
         let mut items = self.items();
         items.left = &items.left[place..];
@@ -148,7 +147,7 @@ impl<'a> Iterator for Items<'a> {
 }
 
 impl<'a> Items<'a> {
-    /// How much remains, for [`Parcel::items_left`].
+    /// Saves the current position, for [`Parcel::items_left`].
     pub fn left(&self) -> Left {
         Left {
             packed: self.left.len(),
@@ -156,7 +155,7 @@ impl<'a> Items<'a> {
         }
     }
 
-    /// The subjects of the next uniform batches, up to the first item that is no uniform batch.
+    /// The subjects of the upcoming uniform batches, up to the first item of another kind.
     pub fn subjects(&self) -> impl Iterator<Item = (Scope, &'a [u8])> + use<'a> {
         let mut items = self.clone();
         std::iter::from_fn(move || match items.next()? {
@@ -182,8 +181,7 @@ impl<'a> Items<'a> {
         Some((self.take_shown(), self.take_messages()))
     }
 
-    /// Takes the subject that a message of a delivery batch shows, and the kind of the item behind
-    /// it.
+    /// Consumes the displayed subject of a delivery batch message, and the item kind byte after it.
     #[inline(always)]
     fn take_shown(&mut self) -> Option<&'a [u8]> {
         let shown = self.take_bytes();
@@ -211,7 +209,8 @@ impl<'a> Items<'a> {
         self.take_messages()
     }
 
-    /// Always inlined: to return so many fields through memory costs as much as to read them.
+    /// Always inlined, because returning this many fields through memory costs as much as decoding
+    /// them.
     #[inline(always)]
     fn take_messages(&mut self) -> Carried<'a> {
         let head = MessageHead::unpack(self.take_array());

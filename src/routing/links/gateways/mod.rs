@@ -1,13 +1,13 @@
-//! The other clusters and the links with them: dials, gossip and admission. *Control path.*
+//! Gateway connections to other clusters: dialling, gossip and admission. *Control path.*
 //!
-//! The rules on the wire are nats-server's (`gateway.go`). Each server dials one server of every
-//! other cluster. It learns of further clusters from their dials, from the servers that it has
+//! The wire protocol is nats-server's (`gateway.go`). Each server dials one server in every other
+//! cluster. It discovers further clusters from their inbound connections, from the servers that it
 //! dialled, and over its routes.
 //!
 //! Invariants
-//! - Another cluster has one dial or one dialled link at a time.
-//! - A configured cluster is dialled for ever. Another one is forgotten when its dials fail and it
-//!   has no link to this server.
+//! - Each other cluster has at most one dial in flight or one outbound link.
+//! - A configured cluster is retried forever. A discovered one is dropped when its dials fail and
+//!   it has no inbound link to this server.
 
 use super::dials::between;
 use super::link::{Dismissal, EdgeFacts, FIRST_GATEWAY_NUMBER, Link, LinkFacts};
@@ -26,10 +26,11 @@ use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_configuration::config::gateway::{GATEWAY_PORT, Gateway};
 use trunkline_protocols::protocol::route::greeting::{GATEWAY_GOSSIP, RouteInfo};
 
-/// Begins the text for a server of another cluster that has the name of one in this cluster.
+/// The start of the error text for a server in another cluster that has the same name as one in
+/// this cluster.
 pub const DUPLICATE_NAME: &str = "Remote server has a duplicate name";
 
-/// Other clusters, and the links that they have dialled.
+/// Maximum number of other clusters. `INBOUND_MAX` limits the inbound links from them.
 const CLUSTERS_MAX: usize = 1024;
 const INBOUND_MAX: usize = 16 * 1024;
 const NAME_BYTES_MAX: usize = 256;
@@ -37,10 +38,10 @@ const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 const JITTER: Duration = Duration::from_millis(100);
 
-/// What the configuration says.
+/// The gateway configuration.
 #[derive(Clone, Debug)]
 pub struct GatewaySetup {
-    /// What this server says of itself, without `gateway_urls`.
+    /// This server's `INFO`, without `gateway_urls`.
     pub own: RouteInfo,
     pub options: Gateway,
 }
@@ -49,33 +50,33 @@ pub struct GatewaySetup {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Neighbours {
     pub names: BTreeSet<String>,
-    /// Their gateway ports, as `host:port`.
+    /// Their gateway addresses, as `host:port`.
     pub gateway_urls: BTreeSet<String>,
 }
 
-/// A link to make, by the first URL that leads to the cluster.
+/// An outbound gateway link to open, using the first URL that reaches the cluster.
 #[derive(Clone, Debug)]
 pub struct GatewayDial {
     id: u64,
     pub name: String,
-    /// Each with its login.
+    /// Each URL includes its login.
     pub urls: Vec<RouteUrl>,
 }
 
-/// The other clusters, as one server knows them.
+/// One server's view of the other clusters.
 #[derive(Debug)]
 pub struct Gateways {
     setup: GatewaySetup,
     neighbours: Neighbours,
-    /// By name.
+    /// Keyed by cluster name.
     clusters: BTreeMap<String, OtherCluster>,
     inbound: Vec<Inbound>,
     is_lame_duck: bool,
-    /// Numbers dials and links.
+    /// The last number assigned to a dial or link.
     last_number: u64,
     rng: Rng,
     effects: Vec<Effect>,
-    /// Lines for the other servers of this cluster.
+    /// Pending gossip lines for the other servers of this cluster.
     gossip: Vec<u8>,
 }
 
@@ -85,7 +86,7 @@ struct OtherCluster {
     configured: Vec<RouteUrl>,
     learnt: Vec<RouteUrl>,
     retries: Retries,
-    /// Of the dialled server.
+    /// The credentials of the dialled server.
     credentials: ServerCredentials,
     server_name: String,
 }
@@ -100,7 +101,7 @@ struct Inbound {
 }
 
 impl Gateways {
-    /// `seed` decides the order of URLs and the pauses between dials.
+    /// `seed` randomizes the order of URLs and the backoff between dials.
     pub fn new(setup: GatewaySetup, seed: u64, now: Now) -> Gateways {
         let mut gateways = Gateways {
             setup,
@@ -121,7 +122,7 @@ impl Gateways {
         &self.setup.options
     }
 
-    /// What this server says of itself, and where its cluster can be dialled.
+    /// This server's `INFO`, including the gateway URLs of its cluster.
     pub fn own_info(&self) -> RouteInfo {
         let own = &self.setup.own;
         let others = self.neighbours.gateway_urls.iter();
@@ -133,7 +134,7 @@ impl Gateways {
         }
     }
 
-    /// Takes over a new configuration.
+    /// Applies a new configuration.
     pub fn reload(&mut self, setup: GatewaySetup, now: Now) {
         let has_moved = setup.own.gateway_url != self.setup.own.gateway_url;
         self.setup = setup;
@@ -143,11 +144,11 @@ impl Gateways {
         }
     }
 
-    /// The servers of this cluster have changed, perhaps.
+    /// Updates the set of servers in this cluster.
     pub fn follow_neighbours(&mut self, neighbours: Neighbours) {
         let has_other_urls = neighbours.gateway_urls != self.neighbours.gateway_urls;
         for name in neighbours.names.difference(&self.neighbours.names) {
-            // The link was there before that server. Its handshake could not know.
+            // The link predates that server, so its handshake could not detect the duplicate name.
             let is_dialled =
                 |one: &OtherCluster| one.retries.link().is_some() && one.server_name == *name;
             let has_dialled = |one: &Inbound| one.server_name == *name;
@@ -163,7 +164,7 @@ impl Gateways {
         }
     }
 
-    /// The links stay, and no new one is dialled.
+    /// Stops dialling. Existing links stay open.
     pub fn enter_lame_duck(&mut self) {
         self.is_lame_duck = true;
     }
@@ -173,12 +174,12 @@ impl Gateways {
         std::mem::take(&mut self.effects)
     }
 
-    /// Lines for each other server of this cluster.
+    /// Takes the pending lines to send to every other server of this cluster.
     pub fn take_gossip(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.gossip)
     }
 
-    /// The lines that tell a new server of this cluster of the clusters with a link.
+    /// The gossip lines that tell a new server in this cluster about the linked clusters.
     pub fn gossip_for_newcomer(&self) -> Vec<u8> {
         let all = self.clusters.iter();
         let linked = all.filter(|(_, cluster)| cluster.retries.link().is_some());
@@ -186,20 +187,21 @@ impl Gateways {
         lines.collect()
     }
 
-    /// When [`Gateways::next_dial`] has one.
+    /// When the next dial is due ([`Gateways::next_dial`]).
     pub fn deadline(&self) -> Option<Now> {
         let all = self.clusters.values().filter(|_| !self.is_lame_duck);
         all.filter_map(|cluster| cluster.retries.due_at()).min()
     }
 
-    /// A link to make now. [`Gateways::dialled`] or [`Gateways::dial_failed`] follows.
+    /// Takes a dial that is due. The caller must follow up with [`Gateways::dialled`] or
+    /// [`Gateways::dial_failed`].
     pub fn next_dial(&mut self, now: Now) -> Option<GatewayDial> {
         let at = self.deadline().filter(|at| *at <= now)?;
         let mut all = self.clusters.iter_mut();
         let (name, cluster) = all.find(|(_, one)| one.retries.due_at() == Some(at))?;
         self.last_number += 1;
         cluster.retries.phase = Phase::Dialling(self.last_number);
-        // A hash is no password.
+        // A bcrypt hash cannot be sent as a password.
         let of_block = self.setup.options.login.iter();
         let of_block = of_block.filter(|login| !login.password.looks_like_bcrypt());
         let of_urls = cluster.configured.iter().flat_map(|url| &url.login);
@@ -217,10 +219,10 @@ impl Gateways {
         })
     }
 
-    /// Judges the first `INFO` of a dialled server.
+    /// Validates the first `INFO` of a dialled server.
     ///
     /// # Errors
-    /// Why this server does not log in there.
+    /// If this server must not log in there.
     pub fn greeted(&self, dial: &GatewayDial, info: &RouteInfo) -> Result<(), String> {
         let own = &self.setup.options.name;
         let wanted = &dial.name;
@@ -239,7 +241,7 @@ impl Gateways {
         self.check(info)
     }
 
-    /// The dialled server has let this one in. `None` if the dial is outdated.
+    /// Handles a successful outbound handshake. Returns `None` if the dial is stale.
     pub fn dialled(
         &mut self,
         dial: &GatewayDial,
@@ -261,7 +263,7 @@ impl Gateways {
         })
     }
 
-    /// No URL has led to a link.
+    /// Handles a dial in which every URL failed.
     pub fn dial_failed(&mut self, dial: &GatewayDial, why: &str, now: Now) {
         let Some(cluster) = dialling(&mut self.clusters, dial) else {
             return;
@@ -286,10 +288,10 @@ impl Gateways {
         }
     }
 
-    /// A server that has logged in asks for a link.
+    /// Handles a request for an inbound link from an authenticated server.
     ///
     /// # Errors
-    /// Why it gets none. The text is for that server, too.
+    /// If the link is rejected. The text is also sent to that server.
     pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, String> {
         let info = &met.info;
         let own = &self.setup.options.name;
@@ -300,7 +302,7 @@ impl Gateways {
             ));
         }
         self.check(info)?;
-        // The server has lost its last link, although this one has not noticed.
+        // The server must have lost its previous link, although this side has not noticed yet.
         self.close_inbound(Dismissal::Replaced, |old| old.server_id == info.server_id);
         self.last_number += 1;
         let link = Link::numbered(self.last_number);
@@ -314,7 +316,7 @@ impl Gateways {
         self.learn(info, now);
         let cluster = self.clusters.get_mut(&info.gateway);
         let is_configured = cluster.as_ref().is_some_and(|one| one.is_configured());
-        // The cluster is alive.
+        // The cluster is alive, so skip the backoff.
         if let Some(cluster) = cluster.filter(|one| one.retries.attempts > 0) {
             cluster.retries.hasten(now);
         }
@@ -330,7 +332,7 @@ impl Gateways {
         })
     }
 
-    /// Notes where a cluster is. A new one is dialled at once.
+    /// Records a cluster's URLs. A new cluster is dialled at once.
     pub fn learn(&mut self, info: &RouteInfo, now: Now) {
         let name = &info.gateway;
         let urls = urls_in(info);
@@ -342,7 +344,7 @@ impl Gateways {
         }
     }
 
-    /// Takes in what the shard reports of a link.
+    /// Handles an event that a shard reported for a link.
     pub fn hear(&mut self, number: ClientNumber, news: &LinkNews, now: Now) {
         let mut all = self.clusters.iter_mut();
         let Some((name, cluster)) = all.find(|(_, one)| one.retries.has_link(number)) else {
@@ -365,7 +367,7 @@ impl Gateways {
         }
     }
 
-    /// What the other servers have shown for their links, without repetitions.
+    /// The distinct credentials that other servers presented for their links.
     pub fn credentials(&self) -> Vec<ServerCredentials> {
         let dialled = self.clusters.values();
         let dialled = dialled.filter(|one| one.retries.link().is_some());
@@ -379,7 +381,7 @@ impl Gateways {
         all
     }
 
-    /// Closes the links that were made with these credentials.
+    /// Closes the links that were established with these credentials.
     pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal) {
         self.close_inbound(why, |one| one.credentials == *credentials);
         let all = self.clusters.values();
@@ -389,8 +391,8 @@ impl Gateways {
         self.effects.extend(orders);
     }
 
-    /// Closes the links whose certificates are revoked. For a link that this server has dialled,
-    /// `is_revoked` also gets the name of the cluster.
+    /// Closes the links whose certificates are revoked. For an outbound link, `is_revoked` also
+    /// receives the cluster's name.
     pub fn close_revoked(&mut self, is_revoked: impl Fn(Option<&str>, &ServerCredentials) -> bool) {
         self.close_inbound(Dismissal::Revoked, |one| is_revoked(None, &one.credentials));
         for (name, cluster) in &self.clusters {
@@ -403,7 +405,7 @@ impl Gateways {
         }
     }
 
-    /// In the order of the names.
+    /// The dial status of each cluster, sorted by name.
     pub fn status(&self) -> Vec<DialStatus> {
         let status = |(name, cluster): (&String, &OtherCluster)| DialStatus {
             name: name.clone(),
@@ -417,8 +419,8 @@ impl Gateways {
         self.clusters.iter().map(status).collect()
     }
 
-    /// Dials the configured clusters. A cluster that has left the list counts as one that was
-    /// learnt, unless such clusters are rejected.
+    /// Applies the configured list of clusters. A cluster that was removed from the list is treated
+    /// as discovered, unless unknown clusters are rejected.
     fn follow_options(&mut self, now: Now) {
         let options = &self.setup.options;
         for cluster in self.clusters.values_mut() {
@@ -460,7 +462,7 @@ impl Gateways {
         is_name && name != options.name && (!options.rejects_unknown || is_known())
     }
 
-    /// What holds for every link, whichever server has dialled.
+    /// The checks that apply to both inbound and outbound links.
     fn check(&self, info: &RouteInfo) -> Result<(), String> {
         let name = &info.server_name;
         let version = &info.version;
@@ -475,7 +477,8 @@ impl Gateways {
         }
     }
 
-    /// A dialled server has said where its cluster is. The servers of this cluster hear it too.
+    /// Replaces a cluster's discovered URLs with those that a dialled server advertised, and
+    /// gossips them to this cluster.
     fn renew_urls(&mut self, info: &RouteInfo) {
         let name = &info.gateway;
         let urls = urls_in(info);
@@ -486,7 +489,8 @@ impl Gateways {
         }
     }
 
-    /// On a route, the id has a prefix, so that it is not that of a server to dial.
+    /// Builds a gossip `INFO`. On a route, the server ID gets a `prefix` so that it is not mistaken
+    /// for a server to dial.
     fn gossip_line(&self, prefix: &str, name: &str, cluster: &OtherCluster) -> Vec<u8> {
         let info = RouteInfo {
             server_id: format!("{prefix}{}", self.setup.own.server_id),
@@ -526,7 +530,7 @@ impl OtherCluster {
         !self.configured.is_empty()
     }
 
-    /// Each address once, the configured ones first.
+    /// The distinct addresses, configured ones first.
     fn urls(&self) -> impl Iterator<Item = &RouteUrl> {
         let is_new = |url: &&RouteUrl| {
             let is_it = |known: &RouteUrl| (&known.host, known.port) == (&url.host, url.port);
@@ -536,7 +540,7 @@ impl OtherCluster {
         self.configured.iter().chain(learnt)
     }
 
-    /// The oldest URLs make room.
+    /// Adds discovered URLs, evicting the oldest beyond the limit.
     fn add_urls(&mut self, urls: Vec<RouteUrl>) {
         self.learnt.retain(|known| !urls.contains(known));
         self.learnt.extend(urls);
@@ -544,7 +548,8 @@ impl OtherCluster {
         self.learnt.drain(..excess);
     }
 
-    /// After a stable link, another server of the cluster is dialled at once.
+    /// Schedules the next dial. After a stable link ends, another server of the cluster is dialled
+    /// at once.
     fn plan(&mut self, grows: bool, rng: &mut Rng, now: Now) {
         let retries = &mut self.retries;
         let pause = retries

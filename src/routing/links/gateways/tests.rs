@@ -1,4 +1,4 @@
-//! The gateways of a server in the cluster `east`.
+//! Tests of the gateways of a server in the cluster `east`.
 
 use super::*;
 use crate::links::tests::met;

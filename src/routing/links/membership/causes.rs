@@ -1,5 +1,5 @@
-//! Why the mesh is not whole: the servers that have left, the routes that fail, and the servers
-//! that share a name. *Control path*, for the monitor.
+//! Diagnostics for an incomplete mesh: departed servers, failing routes, and duplicate server
+//! names. *Control path*, for monitoring.
 
 use super::{Membership, Refusal, Remote};
 use crate::links::dials::{DialFailure, Target};
@@ -9,54 +9,55 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::host_port;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-/// Servers that have left, and others with this server's name: so many of each are remembered.
+/// Maximum number of departed servers to remember, and likewise of servers with this server's name.
 const REMEMBERED_MAX: usize = 64;
-/// Another server may have written the text of a failure.
+/// Maximum length of a failure reason, which may have been written by another server.
 const REASON_CHARS_MAX: usize = 400;
 
-/// A server whose last link has ended.
+/// A server whose last link has closed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Departure {
     pub name: String,
     pub id: String,
-    /// Of its route port, as `host:port`.
+    /// Its route address, as `host:port`.
     address: String,
     pub at: Now,
     pub reason: &'static str,
 }
 
-/// A configured route that leads to no server.
+/// A configured route that reaches no server.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteFault {
     /// As `host:port`.
     pub address: String,
-    /// Why the last dial has failed.
+    /// Why the last dial failed.
     pub reason: String,
-    /// A server has answered, and one of the two does not accept the other.
+    /// Whether a server responded, but one side rejected the other.
     pub is_refused: bool,
-    /// The server there has the name of this one.
+    /// Whether the server at that address has the same name as this one.
     pub is_namesake: bool,
-    /// The name of the server that was there until it left.
+    /// The name of the departed server that was at that address.
     pub departed: Option<String>,
 }
 
-/// A name that several servers have.
+/// A name that is used by several servers.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DuplicateName {
     pub name: String,
-    /// Of their route ports, without that of this server.
+    /// Their route addresses, excluding this server's.
     pub addresses: Vec<String>,
-    /// If it is this server's own name: the last handshake that has shown it. No link tells when
-    /// the other server is gone.
+    /// For this server's own name, the time of the last handshake that revealed the duplicate.
+    /// There is no link to signal when the other server is gone.
     pub met_at: Option<Now>,
 }
 
-/// What the links that exist do not tell.
+/// History that cannot be derived from the current links.
 #[derive(Debug, Default)]
 pub(super) struct Causes {
-    /// The oldest first.
+    /// Oldest first.
     pub(super) departures: VecDeque<Departure>,
-    /// Other servers with this one's name, by id: their addresses, and their last handshakes.
+    /// Other servers with this server's name, by ID, with their address and the time of their last
+    /// handshake.
     namesakes: BTreeMap<String, (String, Now)>,
 }
 
@@ -80,7 +81,8 @@ impl Causes {
         });
     }
 
-    /// A server has got a link. It may be a namesake that was renamed.
+    /// Clears the history of a server that got a link. It may be a former namesake that was
+    /// renamed.
     pub(super) fn note_link(&mut self, info: &RouteInfo) {
         self.departures.retain(|one| one.name != info.server_name);
         let port = format!(":{}", info.port);
@@ -98,10 +100,10 @@ fn address_of(info: &RouteInfo) -> String {
 }
 
 impl Membership {
-    /// A server that has dialled this one from `from`, and has logged in, says who it is.
+    /// Handles the `INFO` of an authenticated server that dialled in from `from`.
     ///
     /// # Errors
-    /// If it has the name of this one.
+    /// If it has the same name as this server.
     pub fn introduced(
         &mut self,
         info: &RouteInfo,
@@ -118,7 +120,7 @@ impl Membership {
             return;
         }
         let namesakes = &mut self.causes.namesakes;
-        // Each start of the other server has a new id.
+        // The other server gets a new ID on every restart.
         namesakes.retain(|_, (known, _)| *known != address);
         if namesakes.len() == REMEMBERED_MAX {
             namesakes.pop_first();
@@ -130,7 +132,7 @@ impl Membership {
         let mut by_name: BTreeMap<&str, Vec<String>> = BTreeMap::new();
         for Remote { info, .. } in self.remotes.values() {
             let addresses = by_name.entry(&info.server_name).or_default();
-            // A server that has started again may have its old links for a while.
+            // A restarted server's old links may linger for a while.
             let address = address_of(info);
             if !addresses.contains(&address) {
                 addresses.push(address);

@@ -1,4 +1,4 @@
-//! Tells the remotes of other servers, and learns of servers from them. *Control path.*
+//! Route gossip: announces servers to the remotes, and discovers servers from them. *Control path.*
 
 use super::{Effect, Membership};
 use crate::links::dials::Origin;
@@ -8,8 +8,8 @@ use trunkline_configuration::config::cluster::RouteUrl;
 use trunkline_protocols::protocol::route::greeting::{GossipMode, RouteInfo};
 
 impl Membership {
-    /// Tells the other remotes of a server. nats-server dials a pinned account only when it is told
-    /// of that account's link.
+    /// Announces a server to the other remotes. nats-server dials a pinned account's route only
+    /// after gossip about that account's link.
     pub(super) fn gossip(&mut self, about: &RouteInfo, slot: &RouteSlot, origin: Origin) {
         let is_old_news = matches!(origin, Origin::Gossip(mode) if mode != GossipMode::Override);
         if is_old_news || about.gossip_mode == GossipMode::Disabled {

@@ -1,5 +1,5 @@
-//! Decides in the handshake of a route whether another server gets a link, and registers the link.
-//! *Control path.*
+//! Route handshakes: decides whether another server gets a link, and registers the link. *Control
+//! path.*
 
 use super::{Effect, Established, Membership, REMOTES_MAX, REPLACEABLE_AFTER, Remote};
 use crate::auth::ServerCredentials;
@@ -17,7 +17,7 @@ use trunkline_configuration::config::cluster::{Compression, POOL_SIZE_MAX};
 use trunkline_configuration::config::host_port;
 use trunkline_protocols::protocol::route::greeting::{ROUTE_PROTOCOL, RouteInfo};
 
-/// What a handshake has shown of another server.
+/// What was learnt about another server in a handshake.
 #[derive(Clone, Debug)]
 pub struct Introduction {
     pub info: RouteInfo,
@@ -27,22 +27,22 @@ pub struct Introduction {
     pub credentials: ServerCredentials,
 }
 
-/// Why a server gets no link.
+/// Why a link is rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Refusal {
-    /// The slot has a link, or the server is this one.
+    /// The slot already has a link, or the other server is this one.
     Duplicate,
     DuplicateName(String),
     ClusterName {
         theirs: String,
         ours: String,
     },
-    /// The text is for the other server, too.
+    /// A protocol violation. The text is also sent to the other server.
     Violation(String),
 }
 
 impl Membership {
-    /// A dialled server has sent its first `INFO`.
+    /// Validates the first `INFO` of a dialled server.
     ///
     /// # Errors
     /// If this server should not log in there.
@@ -60,7 +60,7 @@ impl Membership {
         if self.presence_of(&info.server_id) == Presence::All {
             return Err(DialFailure::NotNeeded);
         }
-        // The other server takes this one's name when it reads `CONNECT`.
+        // In this case, the other server adopts this server's cluster name when it reads `CONNECT`.
         let own = &self.setup.own;
         let gives_way =
             info.cluster_dynamic && (!own.cluster_dynamic || info.cluster < own.cluster);
@@ -72,7 +72,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Chooses the slot of a dial. Returns the `INFO` that asks for it.
+    /// Chooses the slot for a dial. Returns the `INFO` that requests it.
     ///
     /// # Errors
     /// If no slot is free.
@@ -102,10 +102,10 @@ impl Membership {
         Ok(request)
     }
 
-    /// The dialled server has accepted the request for a slot.
+    /// Registers an outbound link after the dialled server accepted the slot request.
     ///
     /// # Errors
-    /// If that server's own dial has got the slot meanwhile.
+    /// If that server's own dial took the slot in the meantime.
     pub fn dialled(
         &mut self,
         dial: DialId,
@@ -128,11 +128,11 @@ impl Membership {
         self.plan(now);
     }
 
-    /// Compares another server's name for the cluster with this one's. A generated name gives way
-    /// to a configured one, and to a generated one that sorts later.
+    /// Reconciles another server's cluster name with this one's. A generated name yields to a
+    /// configured one, and to a generated one that sorts later.
     ///
     /// # Errors
-    /// If the names differ, and this one stays.
+    /// If the names differ, and this server keeps its own.
     pub fn agree_on_name(
         &mut self,
         theirs: &str,
@@ -159,10 +159,10 @@ impl Membership {
         Ok(())
     }
 
-    /// A server that has dialled this one asks for a slot.
+    /// Handles a slot request from a server that dialled in.
     ///
     /// # Errors
-    /// Why it does not get the slot.
+    /// If the request is rejected.
     pub fn accepted(&mut self, met: Introduction, now: Now) -> Result<LinkFacts, Refusal> {
         let info = &met.info;
         if info.server_id == self.setup.own.server_id || self.setup.own.ldm {
@@ -186,7 +186,7 @@ impl Membership {
     }
 
     /// # Errors
-    /// If another server has the name of this one.
+    /// If another server has the same name as this one.
     pub fn check_name(&self, info: &RouteInfo) -> Result<(), Refusal> {
         let own = &self.setup.own;
         if info.server_name == own.server_name && info.server_id != own.server_id {
@@ -196,7 +196,7 @@ impl Membership {
         }
     }
 
-    /// What holds for every link, whichever server has dialled.
+    /// The checks that apply to both inbound and outbound links.
     pub(super) fn check(&self, info: &RouteInfo) -> Result<(), Refusal> {
         let violation = |text: &str| Err(Refusal::Violation(text.to_owned()));
         self.check_name(info)?;
@@ -287,7 +287,7 @@ impl Membership {
 }
 
 impl Introduction {
-    /// The facts of a link for all accounts that the other server has dialled.
+    /// Builds the properties of an edge link. It defaults to an inbound link for all accounts.
     pub(in crate::links) fn into_edge(self, link: Link, edge: EdgeFacts) -> LinkFacts {
         let info = self.info;
         let is_trunkline = !info.trunkline.is_empty();

@@ -1,7 +1,8 @@
-//! The login of this server, and the credentials of the remotes after a reload. *Control path.*
+//! This server's route login, and revalidation of the remotes' credentials after a reload. *Control
+//! path.*
 //!
-//! A password may be a bcrypt hash, so the driver judges the credentials, and reports those that
-//! have failed.
+//! A password may be a bcrypt hash, so the driver checks the credentials and reports those that
+//! failed.
 
 use super::Membership;
 use crate::auth::ServerCredentials;
@@ -11,7 +12,7 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::cluster::Login;
 
 impl Membership {
-    /// What the remotes have shown for their links, without repetitions.
+    /// The distinct credentials that the remotes presented for their links.
     pub fn credentials(&self) -> Vec<ServerCredentials> {
         let mut all = Vec::new();
         let routes = self.remotes.values().flat_map(|one| one.links.values());
@@ -24,8 +25,8 @@ impl Membership {
         all
     }
 
-    /// Closes the links that were made with these credentials. A remote that is known only because
-    /// it has logged in is not dialled any more, and also loses the links that were dialled to it.
+    /// Closes the links that were established with these credentials. A remote that is known only
+    /// from its inbound login is no longer dialled, and its outbound links are closed too.
     pub fn lock_out(&mut self, credentials: &ServerCredentials, why: Dismissal, now: Now) {
         self.lock_out_replica_links(credentials, why);
         let mut closed = Vec::new();
@@ -50,8 +51,8 @@ impl Membership {
         }
     }
 
-    /// The login for servers that are not configured. A hash is no password, so then it is that of
-    /// a configured route.
+    /// The login to use for discovered servers. A bcrypt hash cannot be sent as a password, so in
+    /// that case a configured route's login is used.
     pub(super) fn login(&self) -> Option<Login> {
         let options = &self.setup.options;
         let of_routes = options.routes.iter().filter_map(|url| url.login.as_ref());

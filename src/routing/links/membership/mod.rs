@@ -1,12 +1,14 @@
-//! The remotes of this server and their links: names, slots, duplicates and gossip. *Control path.*
+//! Cluster membership: this server's remotes and their routes, including names, slots, duplicates
+//! and gossip. *Control path.*
 //!
-//! The rules on the wire are nats-server's (`route.go`), so both kinds of servers form one mesh.
+//! The wire protocol is nats-server's (`route.go`), so both kinds of server can form one mesh.
 //!
 //! Invariants
-//! - A slot of a remote has one link. If two Trunklines ask each other for the same slot at once,
-//!   the dial of the lower server id wins. Against nats-server, its dial wins.
-//! - A remote is known as long as it has a link.
-//! - Nothing here is called for a server that has not logged in.
+//! - Each slot of a remote has at most one link. If two Trunkline servers request the same slot
+//!   from each other at once, the dial of the lower server ID wins. Against nats-server,
+//!   nats-server's dial wins.
+//! - A remote is known for as long as it has a link.
+//! - Nothing here is called for a server that has not authenticated.
 
 mod causes;
 mod gossip;
@@ -37,60 +39,62 @@ pub use causes::{Departure, DuplicateName, RouteFault};
 pub use handshakes::{Introduction, Refusal};
 pub use views::MeshStatus;
 
-/// Other servers in a cluster.
+/// Maximum number of other servers in a cluster.
 pub(super) const REMOTES_MAX: usize = 1024;
-/// Addresses for clients of one remote, and the bytes of one address. Every client gets them.
+/// Maximum number of client URLs per remote. `URL_BYTES_MAX` limits the length of each. They are
+/// sent to every client.
 pub(super) const URLS_MAX: usize = 64;
 pub(super) const URL_BYTES_MAX: usize = 260;
-/// A remote that asks for the slot of an older link has lost that link, though this server has not
-/// noticed. A younger link may have crossed with the request.
+/// Minimum age at which a link is replaced by a new request for its slot. Such a request means that
+/// the remote lost the link, although this server has not noticed. A younger link may merely have
+/// crossed with the request.
 pub(super) const REPLACEABLE_AFTER: Duration = Duration::from_secs(2);
 
-/// What the configuration says.
+/// The cluster configuration.
 #[derive(Clone, Debug)]
 pub struct Setup {
-    /// What this server says of itself. `cluster` is a generated name if none is configured.
+    /// This server's `INFO`. `cluster` is a generated name if none is configured.
     pub own: RouteInfo,
     pub options: Cluster,
-    /// The accounts with links of their own: the system account, and those of the options.
+    /// The accounts with dedicated links: the system account, and those listed in the options.
     pub pinned: Arc<[String]>,
 }
 
-/// What the driver has to do.
+/// An action for the driver to perform.
 #[derive(Debug)]
 pub enum Effect {
     Order(Link, LinkOrder),
     Log(Record),
 }
 
-/// The cluster, as one server knows it.
+/// One server's view of the cluster.
 #[derive(Debug)]
 pub struct Membership {
     setup: Setup,
     pins: Pins,
-    /// By server id.
+    /// Keyed by server ID.
     remotes: BTreeMap<String, Remote>,
     dials: Dials,
     replica_links: ReplicaLinks,
     links_made: u64,
     causes: Causes,
-    /// Whether the log has said that only some servers have a gateway, and that still holds.
+    /// Whether the warning that only some servers have a gateway was logged, and still applies.
     has_told_of_gateways: bool,
     effects: Vec<Effect>,
 }
 
 #[derive(Debug)]
 struct Remote {
-    /// With the URL of its route port.
+    /// The remote's `INFO`, with its route URL filled in.
     info: RouteInfo,
-    /// Those that it should have.
+    /// The slots that should have links.
     slots: Vec<RouteSlot>,
-    /// The pinned accounts for which its links were made.
+    /// The set of pinned accounts for which its links were established.
     pinned: Arc<[String]>,
     links: BTreeMap<RouteSlot, Established>,
-    /// One of its links has ended in silence.
+    /// Whether one of its links closed because the remote stopped responding.
     was_silent: bool,
-    /// The last dial of a replica link to it has failed, and the log has said so.
+    /// Whether the last replica link dial to it failed, which has been logged.
     has_failed_replica_dial: bool,
 }
 
@@ -98,7 +102,7 @@ struct Remote {
 struct Established {
     link: Link,
     since: Now,
-    /// `None` if the remote has dialled.
+    /// `None` for an inbound link.
     dial: Option<DialId>,
     address: SocketAddr,
     compression: Compression,
@@ -107,7 +111,7 @@ struct Established {
 }
 
 impl Membership {
-    /// `seed` decides the pauses between dials.
+    /// `seed` randomizes the backoff between dials.
     pub fn new(setup: Setup, seed: u64, now: Now) -> Membership {
         let mut dials = Dials::new(seed);
         for url in &setup.options.routes {
@@ -130,7 +134,7 @@ impl Membership {
         &self.setup
     }
 
-    /// What this server says of itself.
+    /// The `INFO` that this server sends on routes.
     pub fn own_info(&self) -> RouteInfo {
         let mut info = self.setup.own.clone();
         if self.setup.options.no_advertise {
@@ -158,18 +162,19 @@ impl Membership {
         std::mem::take(&mut self.effects)
     }
 
-    /// When [`Membership::next_dial`] has one.
+    /// When the next dial is due ([`Membership::next_dial`]).
     pub fn deadline(&self) -> Option<Now> {
         self.dials.next_at().filter(|_| !self.setup.own.ldm)
     }
 
-    /// A connection to open now. [`Membership::dialled`] or [`Membership::dial_failed`] follows.
+    /// Takes a dial that is due. The caller must follow up with [`Membership::dialled`] or
+    /// [`Membership::dial_failed`].
     pub fn next_dial(&mut self, now: Now) -> Option<Dial> {
         self.deadline()?;
         self.dials.begin_next(now)
     }
 
-    /// Takes in what a shard reports of a link.
+    /// Handles an event that a shard reported for a link.
     pub fn hear(&mut self, number: ClientNumber, news: LinkNews, now: Now) {
         match news {
             LinkNews::ReplicaLinkWanted(name, shards) => {
@@ -192,8 +197,8 @@ impl Membership {
                 remote.links.remove(&slot);
                 remote.was_silent |= was_silent;
                 if remote.links.is_empty() {
-                    // After an orderly end, the server that had dialled decides whether to dial
-                    // again.
+                    // After an orderly close, the server that originally dialled decides whether to
+                    // redial.
                     let is_leaving = remote.info.ldm;
                     let is_orderly = !remote.was_silent;
                     self.causes.note_departure(remote, now);
@@ -229,7 +234,7 @@ impl Membership {
         self.plan(now);
     }
 
-    /// Takes over a new configuration. The name of the cluster stays.
+    /// Applies a new configuration. The cluster name is kept.
     pub fn reload(&mut self, mut setup: Setup, now: Now) {
         let before = &self.setup.own;
         setup.own.cluster.clone_from(&before.cluster);
@@ -246,19 +251,20 @@ impl Membership {
         self.follow_slots(before.options.pool_size, &before.pinned);
         self.follow_routes(now);
         if !has_same_permissions || !has_same_ports {
-            // Each remote announces again what it had not been allowed to ask for.
+            // On a new `INFO`, each remote announces again the interest that its permissions had
+            // excluded.
             self.tell_all();
         }
         self.plan(now);
     }
 
-    /// Tells the remotes that clients should not come here any more. The links stay.
+    /// Tells the remotes to stop directing clients to this server. Existing links stay open.
     pub fn enter_lame_duck(&mut self) {
         self.setup.own.ldm = true;
         self.tell_all();
     }
 
-    /// Dials the configured routes that are new, and closes the links of those that are gone.
+    /// Dials newly configured routes, and closes the links of removed ones.
     fn follow_routes(&mut self, now: Now) {
         let routes = &self.setup.options.routes;
         for url in routes {
@@ -268,7 +274,7 @@ impl Membership {
             target.origin == Origin::Configured && !routes.contains(&target.url)
         });
         for target in removed.collect::<Vec<_>>() {
-            // A URL with another login is the same route.
+            // A URL that differs only in its login is the same route.
             let has_address = |url: &RouteUrl| url.to_string() == target.url.to_string();
             let stays = self.setup.options.routes.iter().any(has_address);
             let Some(server) = target.server.filter(|_| !stays) else {
@@ -309,7 +315,7 @@ impl Membership {
         self.review_gateways();
     }
 
-    /// Warns when the servers begin to differ in whether they have a gateway.
+    /// Logs a warning when some servers start to have a gateway and others do not.
     fn review_gateways(&mut self) {
         let lacks = |info: &RouteInfo| info.gateway_url.is_empty();
         let own = &self.setup.own;

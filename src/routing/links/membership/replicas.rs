@@ -1,12 +1,13 @@
-//! The replica links of this server: who dials them, and when they end. *Control path.*
+//! Establishes and closes this server's replica links. *Control path.*
 //!
-//! A shard asks for a link to a shard of a remote. Only the server that has dialled the route is
-//! sure of an address that works, so that one dials. The other one asks it to, in an `INFO`.
+//! A shard requests a link to a shard of a remote. Only the server that dialled the route is sure
+//! to have a working address, so that server dials. The other one asks it to, in an `INFO`.
 //!
 //! Invariants
-//! - A remote that has not named its shards is neither dialled nor asked.
-//! - Two shards have one link, and one dial at a time. A link ends with the remote's last route.
-//! - Nothing is repeated here: a shard asks again while it lacks a link.
+//! - A remote that has not advertised its shards is neither dialled nor asked.
+//! - A pair of shards has at most one link and one dial in flight. A replica link closes with the
+//!   remote's last route.
+//! - Nothing is retried here. A shard repeats its request while it lacks a link.
 
 use super::{Introduction, Membership, REPLACEABLE_AFTER, Refusal, Remote};
 use crate::auth::ServerCredentials;
@@ -20,13 +21,13 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::cluster::{Compression, RouteUrl};
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-/// The result of the handshake of a replica link.
+/// The properties of a replica link, as established by its handshake.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaLinkFacts {
     pub link: Link,
     pub address: SocketAddr,
     pub server_name: String,
-    /// The shard at the other end, and how many that server has.
+    /// The shard at the other end. `their_shards` is that server's shard count.
     pub their_shard: ShardId,
     pub their_shards: u8,
     pub round_trip: Duration,
@@ -36,9 +37,9 @@ pub struct ReplicaLinkFacts {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReplicaDial {
     pub server_id: String,
-    /// The shard here, and the one there.
+    /// The local and the remote shard.
     pub shards: [u8; 2],
-    /// As the route has them.
+    /// The URL, address and compression are copied from the route.
     pub url: RouteUrl,
     pub address: SocketAddr,
     pub compression: Compression,
@@ -48,7 +49,7 @@ pub struct ReplicaDial {
 pub(super) struct ReplicaLinks {
     open: Vec<Open>,
     due: Vec<ReplicaDial>,
-    /// The server ids and the shards of the dials that are due or under way.
+    /// The server ID and shards of each dial that is due or in flight.
     dialling: Vec<(String, [u8; 2])>,
 }
 
@@ -61,7 +62,7 @@ struct Open {
     credentials: ServerCredentials,
 }
 
-/// Dials under way. The other server takes a limited number of handshakes at once.
+/// Maximum number of dials in flight. The other server limits its concurrent handshakes.
 const DIALS_MAX: usize = 64;
 
 impl ReplicaLinks {
@@ -80,12 +81,13 @@ impl ReplicaLinks {
 }
 
 impl Membership {
-    /// A replica link to open now. [`Membership::replica_dial_ended`] follows.
+    /// Takes a replica link dial that is due. The caller must follow up with
+    /// [`Membership::replica_dial_ended`].
     pub fn next_replica_dial(&mut self) -> Option<ReplicaDial> {
         self.replica_links.due.pop()
     }
 
-    /// `failure` is why the dial has made no link.
+    /// Records the end of a dial. `failure` is the reason if it produced no link.
     pub fn replica_dial_ended(&mut self, dial: &ReplicaDial, failure: Option<&str>) {
         let dialling = &mut self.replica_links.dialling;
         dialling.retain(|(server, shards)| (server, shards) != (&dial.server_id, &dial.shards));
@@ -105,10 +107,10 @@ impl Membership {
         }
     }
 
-    /// The handshake of a replica link is over. `shards` are the one here and the one there.
+    /// Registers a replica link after its handshake. `shards` holds the local and the remote shard.
     ///
     /// # Errors
-    /// If the other server has no route, or one of the two has no such shard.
+    /// If the other server has no route, or either server has no such shard.
     pub fn replica_link_made(
         &mut self,
         met: Introduction,
@@ -145,13 +147,13 @@ impl Membership {
         Ok(facts)
     }
 
-    /// A shard wants a link to a shard of the server whose name has this hash.
+    /// Handles a shard's request for a link to a shard of the server whose name has this hash.
     pub(super) fn want_replica_link(&mut self, name_hash: u64, [own, theirs]: [ShardId; 2]) {
         let is_it = |remote: &&Remote| {
             let info = &remote.info;
             info.trunkline_shards > 0 && fnv_1a_64(info.server_name.as_bytes()) == name_hash
         };
-        // The route of a server's earlier start may not have ended yet.
+        // A route from before the server's restart may still linger, so pick the newest.
         let newest = |remote: &&Remote| remote.links.values().map(|one| one.since).max();
         let Some(remote) = self.remotes.values().filter(is_it).max_by_key(newest) else {
             return;
@@ -173,7 +175,8 @@ impl Membership {
         }
     }
 
-    /// A remote asks this server to dial. If their link is not new, the remote has lost it.
+    /// Handles a remote's request that this server dial. If a link already exists and is not
+    /// recent, the remote has lost it.
     pub(super) fn hear_replica_request(&mut self, server_id: String, asked: [u8; 2], now: Now) {
         let shards = [asked[1], asked[0]];
         let known = self.replica_links.between(&server_id, shards);
@@ -212,7 +215,7 @@ impl Membership {
         own < self.setup.own.trunkline_shards && theirs < remote.info.trunkline_shards
     }
 
-    /// Closes the replica links of servers that have no route any more.
+    /// Closes the replica links to servers that no longer have a route.
     pub(super) fn close_orphaned_replica_links(&mut self) {
         self.close_replica_links(Dismissal::Removed, |has_route, _| !has_route);
     }
@@ -221,7 +224,8 @@ impl Membership {
         self.close_replica_links(why, |_, one| one.credentials == *shown);
     }
 
-    /// `is_over` gets whether the server of a link has a route.
+    /// Closes the links selected by `is_over`, which also receives whether the link's server has a
+    /// route.
     fn close_replica_links(&mut self, why: Dismissal, is_over: impl Fn(bool, &Open) -> bool) {
         let remotes = &self.remotes;
         let is_over = |one: &mut Open| is_over(remotes.contains_key(&one.server_id), one);

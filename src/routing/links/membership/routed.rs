@@ -1,4 +1,5 @@
-//! What the routes of a server lead to, for the founding of a JetStream cluster. *Control path.*
+//! Summarizes which servers the routes reach, for bootstrapping a JetStream cluster. *Control
+//! path.*
 
 use super::Membership;
 use crate::links::dials::{Origin, Target};
@@ -30,7 +31,7 @@ impl Membership {
         routed
     }
 
-    /// The linked server that has answered at a target, or that has dialled from its address.
+    /// The linked server that responded at a target, or that dialled in from its address.
     fn server_at(&self, target: &Target) -> Option<&RouteInfo> {
         let is_at = |url: RouteUrl| (&url.host, url.port) == (&target.url.host, target.url.port);
         let mut infos = self.remotes.values().map(|remote| &remote.info);

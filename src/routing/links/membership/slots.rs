@@ -1,11 +1,12 @@
-//! Which links lead to a remote, and how they change when a server reloads its `pool_size` or its
-//! `accounts`. *Control path.*
+//! The set of route slots to each remote, and how it changes when a server reloads its `pool_size`
+//! or `accounts`. *Control path.*
 //!
 //! A server that pins an account asks all remotes to do the same (nats-server
-//! `route_acc_add_reqid`). It keeps its links until a remote has agreed. Then the pooled link that
-//! had the account is made anew. A new pool size replaces all pooled links.
+//! `route_acc_add_reqid`). It keeps its links to a remote until that remote agrees, and then
+//! reopens the pooled link that carried the account. A new pool size replaces all pooled links.
 //!
-//! Invariant: the links of a remote fit each other, so no account is on two of them.
+//! Invariant: a remote's links are consistent with each other, so no account is carried on two of
+//! them.
 
 use super::{Membership, Refusal};
 use crate::links::dials::State;
@@ -16,17 +17,17 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::log::Level;
 use trunkline_protocols::protocol::route::greeting::RouteInfo;
 
-/// Accounts that other servers may pin, and the bytes of such a name.
+/// Maximum number of accounts that other servers may pin. `NAME_BYTES_MAX` limits each name.
 pub(in crate::links) const ADOPTED_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 256;
 
-/// The accounts with links of their own.
+/// The accounts with dedicated links.
 #[derive(Debug)]
 pub(super) struct Pins {
-    /// Those of the configuration, and the adopted ones.
+    /// The configured accounts and the adopted ones.
     pub(super) all: Arc<[String]>,
-    /// Other servers have asked for these. They stay until the server stops, or until its own
-    /// configuration has had them and loses them.
+    /// Accounts pinned at other servers' request. They stay pinned until this server stops, or
+    /// until they are added to its own configuration and then removed.
     adopted: BTreeSet<String>,
 }
 
@@ -45,7 +46,7 @@ impl Pins {
 }
 
 impl Membership {
-    /// How many links the pool to a server has. `None` if one of the two servers has no pools.
+    /// The size of the link pool to a server. `None` if either server has pooling disabled.
     pub(super) fn pool_size(&self, info: &RouteInfo) -> Option<u16> {
         let sizes = [
             u16::try_from(info.route_pool_size).ok()?,
@@ -84,8 +85,8 @@ impl Membership {
         slot.map_err(Refusal::Violation)
     }
 
-    /// nats-server divides accounts by the size of its own pool, even if the pool is larger. Both
-    /// directions of an account must use one link, so this server does as that one does.
+    /// nats-server distributes accounts by its own pool size, even if the actual pool is larger.
+    /// Both directions of an account must use the same link, so this server uses the same divisor.
     pub(super) fn share_of(&self, slot: RouteSlot, info: &RouteInfo) -> Share {
         let Some(size) = self.pool_size(info) else {
             return Share::everything();
@@ -98,7 +99,7 @@ impl Membership {
         }
     }
 
-    /// Follows a new configuration. `pool_size` and `pinned` are those of the old one.
+    /// Applies a new configuration. `pool_size` and `pinned` are the old values.
     pub(super) fn follow_slots(&mut self, pool_size: u16, pinned: &[String]) {
         let configured = Arc::clone(&self.setup.pinned);
         let has_new_pool = pool_size != self.setup.options.pool_size;
@@ -114,7 +115,8 @@ impl Membership {
         }
     }
 
-    /// nats-server finds the link that has had the account by `pool_size`.
+    /// Asks the remotes to pin an account. nats-server uses `pool_size` to find the link that
+    /// carried it.
     fn ask_to_pin(&mut self, account: &str, pool_size: u16) {
         let request = RouteInfo {
             route_account: account.to_owned(),
@@ -130,7 +132,8 @@ impl Membership {
         }
     }
 
-    /// A remote asks to pin an account. Without an account, it agrees to this server's request.
+    /// Handles a remote's request to pin an account. An empty account name acknowledges this
+    /// server's own request.
     pub(super) fn hear_of_pin(&mut self, server: &str, link: Link, info: RouteInfo) {
         let account = info.route_account;
         if account.is_empty() {
@@ -154,7 +157,7 @@ impl Membership {
         }
     }
 
-    /// Takes in the pool size of a server that makes a link. It may have reloaded.
+    /// Updates a remote's pool size from a new handshake, in case the remote has reloaded.
     pub(super) fn refresh(&mut self, info: &RouteInfo) {
         if let Some(remote) = self.remotes.get_mut(&info.server_id) {
             let before = std::mem::replace(&mut remote.info.route_pool_size, info.route_pool_size);
@@ -163,7 +166,7 @@ impl Membership {
     }
 
     fn rearrange_all(&mut self, has_new_pool: bool) {
-        // These dials have asked for slots of the old arrangement.
+        // Dials in flight have requested slots of the old layout.
         for target in &mut self.dials.targets {
             if let State::Dialling(slot) = &mut target.state {
                 *slot = None;
@@ -174,7 +177,7 @@ impl Membership {
         }
     }
 
-    /// Closes the links of a remote that have no slot any more, or other accounts than they should.
+    /// Closes a remote's links whose slot no longer exists or whose accounts have changed.
     fn rearrange(&mut self, server: &str, has_new_pool: bool) {
         let Some(remote) = self.remotes.get(server) else {
             return;

@@ -1,4 +1,4 @@
-//! The cluster as clients, gateways and the monitor are told of it. *Control path.*
+//! Views of the cluster for clients, gateways and monitoring. *Control path.*
 
 use super::{Departure, DuplicateName, Membership, Remote, RouteFault, URL_BYTES_MAX, URLS_MAX};
 use crate::links::dials::{Origin, Target};
@@ -12,25 +12,26 @@ use trunkline_protocols::protocol::route::greeting::RouteInfo;
 /// How complete the mesh is, as this server sees it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MeshStatus {
-    /// Of the servers with a link.
+    /// The IDs of the linked servers.
     pub server_ids: BTreeSet<String>,
-    /// Of the servers to which configured routes lead, whichever side has dialled.
+    /// The IDs of the servers that configured routes lead to, whichever side dialled.
     pub configured_ids: BTreeSet<String>,
     pub links: usize,
-    /// Links that these remotes lack.
+    /// The number of links missing to the linked servers.
     pub links_missing: usize,
-    /// Configured routes that lead to no server, as `host:port`.
+    /// Configured routes that reach no server, as `host:port`.
     pub unreachable: Vec<String>,
     /// The same routes, with their reasons.
     pub route_faults: Vec<RouteFault>,
-    /// The servers that have left and not come back, the latest last.
+    /// The servers that left and have not returned, oldest first.
     pub departures: Vec<Departure>,
     pub duplicate_names: Vec<DuplicateName>,
-    /// All configured routes lead to servers, and all links have brought their subscriptions.
+    /// Whether all configured routes reach servers, and all links have delivered their
+    /// subscriptions.
     pub is_synced: bool,
     /// The remotes that this server dials as a leaf node, in the order of the options.
     pub leaf_remotes: Vec<DialStatus>,
-    /// The other clusters, configured and learnt, in the order of their names.
+    /// The other clusters, configured and discovered, sorted by name.
     pub gateways: Vec<DialStatus>,
     /// Where this server listens for leaf nodes and for gateways.
     pub leaf_address: Option<SocketAddr>,
@@ -38,7 +39,7 @@ pub struct MeshStatus {
 }
 
 impl Membership {
-    /// What clients are told of the cluster.
+    /// The cluster topology that is advertised to clients.
     pub fn topology(&self) -> Topology {
         let own = &self.setup.own;
         let is_told = !self.setup.options.no_advertise && self.links_made > 0;
@@ -100,7 +101,7 @@ impl Membership {
         }
     }
 
-    /// What the gateways need to know of the remotes.
+    /// The remotes' names and gateway URLs, for the gateway state machine.
     pub fn neighbours(&self) -> Neighbours {
         let infos = || self.remotes.values().map(|remote| &remote.info);
         let urls = infos().filter(|info| !info.ldm).map(|it| &it.gateway_url);

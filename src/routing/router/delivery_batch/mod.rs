@@ -1,17 +1,16 @@
-//! Consecutive messages with one recipient: the deliveries for an inbox, and the answers for a
-//! client. *Hot path* of the messages of streams.
+//! A fast path for consecutive messages to one recipient, such as deliveries to an inbox or
+//! responses to a client. *Hot path* of stream output.
 //!
-//! Unlike those of a uniform batch, the messages of a *delivery batch* differ in their lengths,
-//! their reply subjects and the last tokens of their subjects. The batch keeps the
-//! destination of its last subject, and each message is written once, into an outbox, a parcel or a
-//! route. For all other recipients, and whenever a limit is near, it does nothing, and its caller
-//! takes the general path.
+//! Unlike a uniform batch, a *delivery batch* has messages that differ in length, reply subject and
+//! last subject token. The batch caches the destination of its last subject, and each message is
+//! written directly into an outbox, parcel or route. For any other kind of recipient, and whenever
+//! a limit is near, it does nothing, and the caller takes the general path.
 //!
-//! Gain: `stream-publish-window` takes 16 % more processor time without it.
+//! Gain: without it, `stream-publish-window` takes 16 % more CPU time.
 //!
 //! Invariants
 //! - A message has the same effects in a delivery batch as on the general path.
-//! - No subscription or link begins or ends while a delivery batch is in use.
+//! - No subscription or link is added or removed while a delivery batch is in use.
 
 mod writer;
 
@@ -28,33 +27,33 @@ use trunkline_base::subject::INBOX_PREFIX;
 /// Longer subjects take the general path.
 const SUBJECT_BYTES_MAX: usize = 128;
 
-/// The publisher of consecutive messages, and where the last one has gone. It gets its own messages
-/// if it has subscribed to them.
+/// The publisher of consecutive messages, and the cached destination of the last one. Echo is
+/// always on: the publisher receives its own messages if it has subscribed to them.
 #[derive(Debug)]
 pub struct DeliveryBatch {
     scope: Scope,
     sender: Sender,
-    /// The last subject is the first `len` bytes. Its *stem*, the first `stem_len` of them, ends
-    /// with its last dot.
+    /// The first `len` bytes hold the last subject. The first `stem_len` bytes are its *stem*,
+    /// which ends with its last dot.
     subject: [u8; SUBJECT_BYTES_MAX],
     len: usize,
     stem_len: usize,
     destination: Destination,
-    /// The destination of the subjects with that stem that nothing names in particular.
+    /// The destination of subjects with that stem, unless something matches them specifically.
     destination_of_stem: Destination,
 }
 
 /// Where the messages of a subject go.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
-    /// It has not been looked up.
+    /// Not looked up yet.
     Unknown,
     General,
     NoRecipient,
-    /// A subscription without a last delivery, of a NATS client that is not observed.
+    /// A subscription without a delivery limit, of a NATS client that is not being observed.
     Client(Slot, SubscriptionId),
     Shard(ShardId),
-    /// A route without permissions that takes headers.
+    /// A route that supports headers and has no permissions.
     Route(Slot),
 }
 
@@ -72,13 +71,13 @@ impl DeliveryBatch {
         }
     }
 
-    /// Whether it is for the messages of this publisher and audience.
+    /// Whether the batch is for this scope and publisher.
     #[inline]
     pub fn is_of(&self, scope: Scope, sender: Sender) -> bool {
         (self.scope, self.sender) == (scope, sender)
     }
 
-    /// Forgets what it has looked up, because interest may have changed.
+    /// Clears the cached destination, because interest may have changed.
     #[inline]
     pub fn forget(&mut self) {
         self.len = 0;
@@ -86,7 +85,8 @@ impl DeliveryBatch {
         self.destination = Destination::General;
     }
 
-    /// Makes `subject` the last one. Returns whether it has the stem of the one before.
+    /// Stores `subject` as the last subject. Returns whether it has the same stem as the previous
+    /// one.
     #[inline(always)]
     fn turn_to(&mut self, subject: &[u8]) -> bool {
         let stem = &self.subject[..self.stem_len];
@@ -119,7 +119,8 @@ impl Router {
         self.if_short(destination)
     }
 
-    /// The general path, if the recipient needs more than its bytes.
+    /// Returns `destination` if it is eligible for the fast path, or `General` if the recipient
+    /// needs more than a plain write.
     #[inline]
     fn if_short(&self, destination: Destination) -> Destination {
         let is_observed = |slot| (self.observed.as_ref()).is_some_and(|all| all.observes(slot));
@@ -161,8 +162,9 @@ impl DeliveryBatch {
         self.destination
     }
 
-    /// The destination of another subject than the last one. If it cannot be short, the general
-    /// path looks the subject up once more. So only inboxes are looked up for their first message.
+    /// The destination of a subject that differs from the last one. If the fast path does not
+    /// apply, the general path repeats the lookup, so only inboxes are looked up on their first
+    /// message.
     fn destination_of_new(
         &mut self,
         router: &mut Router,

@@ -1,5 +1,5 @@
-//! Two servers get the same subscriptions and messages. One uses delivery batches, and the other
-//! does not.
+//! A differential test: two servers get the same subscriptions and messages, but only one uses
+//! delivery batches.
 
 use super::*;
 use crate::account::Accounts;
@@ -19,7 +19,7 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::tail::Parts;
 
-/// The clients have the slots below it.
+/// Clients use the slots below this one.
 const ROUTE: Slot = Slot(3);
 const STREAMS: Slot = Slot(4);
 const PATTERNS: [&str; 10] = [
@@ -43,11 +43,11 @@ struct Server {
     of_route: LinkInterest,
     subscriptions: Vec<(usize, SubscriptionId)>,
     uses_delivery_batch: bool,
-    /// How many messages have taken the destination of a delivery batch.
+    /// The number of messages that took the fast path.
     in_delivery_batch: usize,
 }
 
-/// All that the clients, the other server and the monitor can see of a shard.
+/// Everything that clients, the other server and monitoring can observe of a shard.
 #[derive(Debug, PartialEq, Eq)]
 struct Effects {
     sent: Vec<(String, Traffic)>,
@@ -176,7 +176,7 @@ impl Server {
         results
     }
 
-    /// Each shard takes in what the other has packed.
+    /// Each shard processes what the other has packed.
     fn exchange(&mut self) {
         for from in [0, 1] {
             self.shards[from].lanes.push(|| Now::ZERO);
@@ -244,7 +244,7 @@ impl Server {
         if rng.below(4) == 0 {
             self.change_interest(rng);
         }
-        // A message for a queue group may be handed on.
+        // A message for a queue group may be redirected to another member.
         (0..3).for_each(|_| self.exchange());
         (results, self.effects())
     }

@@ -1,6 +1,6 @@
-//! Writes a message of a delivery batch for its recipient. *Hot path* of the messages of streams.
+//! Writes a delivery batch's messages to their recipient. *Hot path* of stream output.
 //!
-//! Invariant: a function that does not take a message has had no effect.
+//! Invariant: a function that declines a message has no side effects.
 
 use super::{DeliveryBatch, Destination};
 use crate::interest::{Memo, SubscriptionId};
@@ -16,7 +16,8 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, delivery, writer};
 use trunkline_protocols::protocol::tail::{FRAME_BYTES_MAX, Tail};
 
-/// The verb of a line for a route, its blanks, and the mark before the subject that it shows.
+/// The overhead of a route's protocol line: the verb, the spaces, and the marker before the
+/// displayed subject.
 const ROUTE_FRAME_BYTES: usize = 8;
 
 /// A message of a delivery batch.
@@ -27,8 +28,9 @@ struct Next<'a, T> {
 }
 
 impl Router {
-    /// Routes a message for plain subscriptions, which see `shown` if there is one. Returns whether
-    /// it has a recipient, without counting it as dropped. `None`: the caller must route it.
+    /// Routes a message to plain subscriptions, which see the subject `shown` if it is given.
+    /// Returns whether it has a recipient, without counting it as dropped. Returns `None` if the
+    /// caller must use the general path.
     #[inline]
     pub fn publish_in_delivery_batch(
         &mut self,
@@ -56,8 +58,8 @@ impl Router {
         }
     }
 
-    /// Delivers a message that another shard has packed in a delivery batch. Returns whether it
-    /// has. Otherwise the caller must give it to [`Router::receive`].
+    /// Delivers a message that another shard packed in a delivery batch. If this returns `false`,
+    /// the caller must pass it to [`Router::receive`].
     #[inline]
     pub fn receive_in_delivery_batch(
         &mut self,

@@ -1,14 +1,15 @@
-//! Finds the publishes, acks and direct gets that a lost server has taken with it. *Hot path* for
-//! the requests that go to streams over a route, and for their answers.
+//! Detects publishes, acks and direct gets that were in flight to a server that failed. *Hot path*
+//! for requests to streams over a route, and for their responses.
 //!
-//! Both pass the same link, which keeps a `request_log` of their subjects. When the link ends or
-//! its server counts as down, the requests without an answer are *lost*, and the shard answers
-//! them. The other server takes no part in this, except that it names the subjects of its streams.
+//! A request and its response use the same link, which keeps a `request_log` of their subjects.
+//! When the link closes or its server is considered down, the requests without a response are
+//! *lost*, and the shard responds to them itself. The other server's only part in this is to
+//! advertise its streams' subjects.
 //!
 //! Invariants
-//! - While links stay open and their servers up, only a direct get without a replica is lost.
-//! - A request whose answer has passed the link is not lost.
-//! - A link without requests for streams has no request log and no timer.
+//! - While links stay open and their servers are up, only a direct get without a replica is lost.
+//! - A request whose response has arrived on the link is not lost.
+//! - A link without stream requests has no request log and no timer.
 
 mod request_log;
 
@@ -29,49 +30,51 @@ use trunkline_protocols::protocol::route::delivery::is_direct_answer;
 
 pub use request_log::{LostRequest, RequestKind};
 
-/// A successor may have got a request too. Its answer has this time to come first.
+/// The grace period before requests count as lost. A successor may have received a request too, and
+/// its response should come first.
 const LOST_AFTER: Duration = Duration::from_millis(500);
-/// The request logs of a shard share so many pages, which take 6 MiB. Each may have some in any
-/// case.
+/// Maximum number of pages shared by a shard's request logs, which is 6 MiB. Each log is guaranteed
+/// `PAGES_ASSURED`.
 const PAGES_MAX: usize = 256;
 const PAGES_ASSURED: usize = 8;
-/// Further direct gets without a replica get no answer until these have theirs.
+/// Maximum number of pending direct gets without a replica. Further ones get no response until
+/// these have been handled.
 const UNSERVED_MAX: usize = 1024;
 const LOST_A_SLICE: usize = 256;
 const CONGESTION_PAUSE: Duration = Duration::from_millis(2);
 
-/// The requests for streams that have lately left on the links of a shard.
+/// The stream requests recently sent on a shard's links.
 #[derive(Debug, Default)]
 pub(super) struct OpenRequests {
     all: Vec<OfLink>,
-    /// The limit of each request log.
+    /// The page limit of each request log.
     pages_max: usize,
-    /// The open links whose servers count as down.
+    /// The open links whose servers are considered down.
     down: Vec<Slot>,
     matchings: VecDeque<Matching>,
     unserved: Vec<LostRequest>,
     look_at: Option<Now>,
 }
 
-/// The requests that have left on one link.
+/// The requests sent on one link.
 #[derive(Debug)]
 pub(super) struct OfLink {
-    /// `None` when the link has ended.
+    /// `None` once the link has closed.
     link: Option<Slot>,
     request_log: RequestLog,
-    /// That of the last request. Its answers are known to come on this link.
+    /// The account of the last request. Its responses are known to arrive on this link.
     account: AccountId,
     gets: Gets,
     asked_at: Now,
     lost_at: Now,
 }
 
-/// The direct gets in a request log. They decide which messages may be answers.
+/// The kinds of direct get in a request log, which determine what may count as a response.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Gets {
     None,
     WithHeaders,
-    /// Some want the payload alone, which looks like any other message.
+    /// Some requested only the payload, so their responses look like any other message.
     Bare,
 }
 
@@ -117,19 +120,20 @@ impl OpenRequests {
         }
     }
 
-    /// Whether the server behind a link counts as down.
+    /// Whether the server behind a link is considered down.
     pub(super) fn is_down(&self, link: Slot) -> bool {
         self.down.contains(&link)
     }
 
-    /// Takes out the requests of a link that moves to another shard, where their answers will come.
+    /// Removes the requests of a link that migrates to another shard, where their responses will
+    /// arrive.
     pub(super) fn take_link(&mut self, link: Slot) -> Option<OfLink> {
         let own = self.all.swap_remove(self.place_of(link)?);
         self.share_pages();
         Some(own)
     }
 
-    /// Takes in the requests of a link that has come from another shard.
+    /// Adopts the requests of a link that migrated from another shard.
     pub(super) fn put_link(&mut self, link: Slot, mut own: OfLink) {
         own.link = Some(link);
         self.look_by(own.lost_at.min(own.asked_at.after(KEPT_FOR)));
@@ -137,7 +141,8 @@ impl OpenRequests {
         self.share_pages();
     }
 
-    /// A message for a queue group is dropped, because that has no member left.
+    /// Handles a queue message that is dropped because its group has no members. If it is a direct
+    /// get, it is lost.
     #[cold]
     pub(super) fn miss_group(&mut self, copy: &Copy<'_>, name: &[u8], watch: &impl Watch) {
         let message = &copy.uniform.first;
@@ -157,7 +162,7 @@ impl OpenRequests {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Notes a message that links have got, if a stream behind one of them owes it an answer.
+    /// Logs a message that was sent to links, if a stream behind one of them owes a response.
     /// `picks` are the links that were picked for queue groups.
     #[inline(never)]
     pub(super) fn await_answer(
@@ -169,7 +174,7 @@ impl<W: Watch> Delivering<'_, W> {
     ) {
         let message = &copy.uniform.first;
         let routing = &copy.routing;
-        // The answers to the requests of other servers and clusters do not pass this one.
+        // Responses to requests from other servers and clusters do not pass through this server.
         let is_own = matches!(routing.scope.audience(), Audience::ALL | Audience::SERVED)
             && routing.hops < HANDED_ON;
         if !is_own || !is_request(message, self.watch) {
@@ -195,7 +200,8 @@ impl<W: Watch> Delivering<'_, W> {
             return;
         }
         let is_down = self.links.awaited.is_down(link);
-        // The subscriptions of a vanished server outlast it. Any other one may be its successor's.
+        // A vanished server's subscriptions outlive it. Any other subscription may be its
+        // successor's.
         let has_others =
             || fanout.links.len() > 1 || !fanout.targets.is_empty() || !fanout.shards.is_empty();
         if is_down && kind != RequestKind::DirectGet && has_others() {
@@ -229,7 +235,7 @@ impl<W: Watch> Delivering<'_, W> {
         }
     }
 
-    /// Whether the answers of a Trunkline in an account come on the link that has the requests.
+    /// Whether a link is a route to a Trunkline server that also carries this account's responses.
     fn carries_answers(&self, link: Slot, account: AccountId) -> bool {
         let name = self.subscribers.accounts().name(account);
         (self.links.get(link))
@@ -238,7 +244,7 @@ impl<W: Watch> Delivering<'_, W> {
 }
 
 impl Router {
-    /// Notes `count` equal messages of a link, if a stream may have said them.
+    /// Logs `count` equal messages received on a link, if they may be responses from a stream.
     #[inline(never)]
     pub fn note_answers(
         &mut self,
@@ -258,8 +264,8 @@ impl Router {
         }
     }
 
-    /// Says whether the server behind an open link counts as down. One that comes back in time
-    /// answers its requests itself.
+    /// Sets whether the server behind an open link is considered down. A server that recovers in
+    /// time responds to its requests itself.
     pub fn set_link_down(&mut self, link: Slot, is_down: bool) {
         let awaited = &mut self.links.awaited;
         awaited.down.retain(|other| *other != link);
@@ -276,7 +282,8 @@ impl Router {
         self.interest.set_leader(account, pattern, link, leads);
     }
 
-    /// Does one slice of looking for lost requests, if it is time. The caller answers them.
+    /// Runs one slice of the search for lost requests, if it is due. The caller must respond to the
+    /// returned requests.
     pub fn take_lost_requests(&mut self) -> Vec<LostRequest> {
         let awaited = &mut self.links.awaited;
         let now = self.now;
@@ -324,14 +331,14 @@ impl Links {
     }
 }
 
-/// Whether a message has a reply subject for an answer, and not for the ack of a delivery.
+/// Whether a message's reply subject is for a response, rather than for acking a delivery.
 #[inline]
 fn is_request(message: &Message<'_>, watch: &impl Watch) -> bool {
     !message.reply().is_empty() && watch.delivers() && watch.shown().is_none()
 }
 
-/// Whether a message looks like an answer of a stream. Most core messages do not, and take no room
-/// in a request log. Statuses, confirmations and the answers within a batch have no payload.
+/// Whether a message looks like a stream's response. Most core messages do not, and so stay out of
+/// the request log. Statuses, confirmations and responses within a batch have no payload.
 #[inline]
 fn may_be_answer(message: &Message<'_>, gets: Gets) -> bool {
     let payload = message.payload();

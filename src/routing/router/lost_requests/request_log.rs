@@ -1,23 +1,24 @@
-//! The requests that went to streams over one link, and the answers that came back, in their order.
-//! *Hot path: [`RequestLog::push`],* which only copies a subject. The two are matched when the
-//! other server is lost.
+//! An ordered log of the stream requests sent on one link and of the responses received. *Hot path:
+//! [`RequestLog::push`],* which only copies a subject. Requests are matched with responses only
+//! when the other server is lost.
 //!
-//! Invariant: the oldest entries are forgotten first, and an answer follows its request. So a
-//! request never outlasts its answer.
+//! Invariant: the oldest entries are evicted first, and a response follows its request. So a
+//! request never outlives its response in the log.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_base::ids::AccountId;
 
-/// A leader gives up its answers within this time, so older requests have had theirs.
+/// How long entries are kept. A leader gives up on pending responses within this time, so older
+/// requests have already had theirs.
 pub(super) const KEPT_FOR: Duration = Duration::from_secs(35);
-/// Longer reply subjects are not kept.
+/// Longer reply subjects are not logged.
 pub(super) const SUBJECT_BYTES_MAX: usize = 1 << 10;
 const PAGE_BYTES: usize = 16 << 10;
 pub(super) const PAGE_ENTRIES: usize = 512;
 
-/// The kinds of requests that streams take from routes.
+/// The kinds of request that streams accept from routes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequestKind {
     Publish,
@@ -25,7 +26,7 @@ pub enum RequestKind {
     DirectGet,
 }
 
-/// A request that no stream will answer.
+/// A request to which no stream will respond.
 #[derive(Debug, PartialEq, Eq)]
 pub struct LostRequest {
     pub account: AccountId,
@@ -33,7 +34,7 @@ pub struct LostRequest {
     pub kind: RequestKind,
 }
 
-/// One request, or so many answers to one subject.
+/// One request, or a number of responses to one subject.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Event {
     Asked(RequestKind),
@@ -45,24 +46,24 @@ pub(super) struct RequestLog(VecDeque<Page>);
 
 #[derive(Debug)]
 struct Page {
-    /// Each has the length of its subject in `subjects`.
+    /// Each entry holds the length of its subject, which is stored in `subjects`.
     entries: Vec<(AccountId, u16, Event)>,
     subjects: Vec<u8>,
     written_at: Now,
 }
 
-/// Matches the answers of a request log with its requests, from the newest entry to the oldest.
+/// Matches a log's responses with its requests, from the newest entry to the oldest.
 #[derive(Debug, Default)]
 pub(super) struct Matching {
     request_log: RequestLog,
-    /// The numbers of answers whose requests have not been met yet.
+    /// Counts of the responses whose requests have not been reached yet.
     answers: BTreeMap<(AccountId, Box<[u8]>), usize>,
-    /// The newest is first.
+    /// Newest first.
     lost: Vec<LostRequest>,
 }
 
 impl RequestLog {
-    /// Appends an entry. The oldest page makes room if there are `pages_max`.
+    /// Appends an entry. Evicts the oldest page if there are already `pages_max`.
     #[inline]
     pub(super) fn push(
         &mut self,

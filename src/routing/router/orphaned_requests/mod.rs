@@ -1,16 +1,15 @@
-//! Requests that have come for a subscription which has ended meanwhile. *Off the hot path.*
+//! Handles requests that arrive after their subscription was removed. *Off the hot path.*
 //!
-//! The sender of such an *orphaned request* has counted on a recipient, so its client has not been
-//! told that there are no responders. A stream that has lost its lead still owes it an answer. So
-//! the orphaned request is published once more, in the system account and under a prefix. There a
-//! former leader listens for a while, without attracting any message that is meant for its
-//! successor.
+//! The sender of such an *orphaned request* expected a recipient, so its client was not sent a "no
+//! responders" status. A stream that has lost leadership still owes it a response. The request is
+//! therefore republished in the system account, under a prefix. A former leader listens there for a
+//! while, without attracting messages meant for its successor.
 //!
-//! The system account has a route of its own. So a server may hear that a subscription has ended
-//! before it hears that the former leader listens. It keeps the orphaned requests of its clients
-//! for a moment.
+//! The system account has its own route, so a server may learn that a subscription was removed
+//! before it learns that the former leader is listening. It therefore keeps its clients' orphaned
+//! requests for a short time.
 //!
-//! Invariant: an orphaned request has had no recipient where it is found, and is never orphaned
+//! Invariant: an orphaned request had no recipient where it was detected, and is never orphaned
 //! twice.
 
 use super::delivery::Copy;
@@ -23,14 +22,14 @@ use trunkline_base::clock::Now;
 use trunkline_base::subject::orphans::{self, LISTENING, is_for_leader};
 use trunkline_protocols::protocol::message::Message;
 
-/// How long an orphaned request waits for a listener. Most have none, because they were not for a
-/// stream.
+/// How long an orphaned request waits for a listener. Most never get one, because they were not for
+/// a stream.
 const WAIT_MAX: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(20);
 const WAITING_BYTES_MAX: usize = 512 << 10;
-/// Each subject counts for so much more, which limits the work of a look.
+/// Extra bytes charged per subject, which bounds the work of one poll.
 const SUBJECT_BYTES: usize = 1 << 10;
-/// The memory of a reply subject beside its bytes.
+/// The memory overhead of a reply subject.
 const REPLY_BYTES: usize = 48;
 
 /// The orphaned requests for which no listener is known yet.
@@ -41,7 +40,7 @@ pub(super) struct WaitingOrphans {
     look_at: Option<Now>,
 }
 
-/// Orphaned requests that have come together. Their subject has the prefix.
+/// Orphaned requests that arrived together. `subject` includes the prefix.
 #[derive(Debug)]
 struct Waiting {
     subject: Vec<u8>,
@@ -51,7 +50,7 @@ struct Waiting {
 }
 
 impl WaitingOrphans {
-    /// Keeps an orphaned request, if there is room.
+    /// Queues an orphaned request, unless the queue is full.
     fn keep(&mut self, subject: &[u8], reply: &[u8], now: Now) {
         let until = now.after(WAIT_MAX);
         let is_alike = |last: &Waiting| last.until == until && last.subject == subject;
@@ -78,8 +77,8 @@ impl WaitingOrphans {
 }
 
 impl Router {
-    /// Tells former leaders of the first `count` messages, which have come from another shard or
-    /// server in vain.
+    /// Forwards the first `count` messages to former leaders. They came from another shard or
+    /// server and found no recipient.
     #[cold]
     #[inline(never)]
     pub(super) fn report_orphans(&mut self, copy: &Copy<'_>, count: usize, watch: &impl Watch) {
@@ -103,7 +102,7 @@ impl Router {
         {
             return;
         }
-        // Only the listener of another server can be heard of late.
+        // Only a listener on another server can become known late.
         let may_wait = account != system && !copy.is_routed() && self.links.has_routes();
         if !may_wait
             && !self
@@ -145,8 +144,8 @@ impl Router {
         self.orphans.look_at
     }
 
-    /// Reports the orphaned requests whose listener has become known, and forgets old ones, if it
-    /// is time.
+    /// If a poll is due, forwards the orphaned requests whose listener has become known, and drops
+    /// expired ones.
     pub fn report_waiting_orphans(&mut self) {
         if self.orphans.look_at.is_none_or(|at| at > self.now) {
             return;
@@ -169,7 +168,7 @@ impl Router {
         }
     }
 
-    /// Whether a former leader on any server listens to a subject that has the prefix.
+    /// Whether a former leader on any server listens to `subject`, which includes the prefix.
     fn has_orphan_listener(&mut self, subject: &[u8]) -> bool {
         let system = self.interest.accounts().system();
         self.charge(price::LOOK_UP);

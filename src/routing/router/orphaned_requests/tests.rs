@@ -1,4 +1,4 @@
-//! A request crosses from one shard to another while the interest in it ends.
+//! Tests of a request that is in transit between shards while its subscription is removed.
 
 use super::*;
 use crate::account::Accounts;
@@ -22,7 +22,7 @@ fn route() -> OpenLink {
     link
 }
 
-/// The shard with the route, after it has got `count` requests of another shard in vain.
+/// The shard with the route, after `count` requests from another shard found no recipient on it.
 fn with_orphans(count: usize) -> Router {
     let accounts = Arc::new(Accounts::compile(&predefined(), AccountId::SYSTEM).expect("valid"));
     let limits = OutboxLimits {
@@ -82,8 +82,8 @@ fn listen(router: &mut Router, subjects: &str) {
     }
 }
 
-/// Runs the router's looks for some time. Returns how many orphaned requests the listener has got
-/// so far.
+/// Polls the router for `time`. Returns the number of orphaned requests that the listener has
+/// received so far.
 fn wait(router: &mut Router, time: Duration) -> u64 {
     let end = router.now().after(time);
     while let Some(at) = router.orphans_due_at().filter(|at| *at <= end) {

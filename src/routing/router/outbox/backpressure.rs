@@ -1,11 +1,13 @@
-//! When an outbox pauses the publishers that fill it, and for how long. *Off the hot path.*
+//! Backpressure: when an outbox pauses the publishers that fill it, and for how long. *Off the hot
+//! path.*
 //!
-//! A fast publisher must not run megabytes ahead of a consumer that keeps up on the whole. And a
-//! consumer that does not keep up must not stop its publishers. So each pause costs credit, and
+//! A fast publisher must not run megabytes ahead of a consumer that keeps up on average, but a
+//! consumer that does not keep up must not stall its publishers. So each pause costs credit, and
 //! only draining earns credit.
 //!
-//! Above three quarters of the limit, which is nats-server's threshold, pauses cost no credit, and
-//! follow the bytes that come. A connection that is stuck gets no such pauses, and is closed soon.
+//! Above three quarters of the limit, which is nats-server's threshold, pauses cost no credit and
+//! are proportional to the incoming bytes. A stuck connection gets no such pauses, and is soon
+//! closed.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
@@ -16,7 +18,7 @@ use trunkline_base::limits::{
     FEEDERS_MAX, PAUSE, PAUSE_EARNED_BY_BYTES, STALL_BYTES_A_MILLI, STALL_MILLIS_MAX,
 };
 
-/// A connection that has taken no bytes for this long is stuck.
+/// A connection that has accepted no bytes for this long is stuck.
 pub(super) const STUCK_AFTER: Duration = Duration::from_millis(250);
 
 impl Outboxes {
@@ -64,7 +66,7 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// The pause for the bytes that have come since the last one. So a publisher that adds little
+    /// A pause proportional to the bytes added since the last one, so a publisher that adds little
     /// hardly waits.
     fn stall(&self, now: Now) -> Pause {
         let recent = self

@@ -1,4 +1,4 @@
-//! Gives the batches of outboxes to the runtime, and counts the bytes that it sends. *Hot path.*
+//! Hands outbox batches to the runtime, and accounts for the bytes that it sends. *Hot path.*
 
 use super::{CREDIT_MAX, Outboxes};
 use crate::router::send_batch::SendBatch;
@@ -7,8 +7,8 @@ use trunkline_base::ids::Slot;
 use trunkline_base::limits::{BATCH_BYTES, BATCHES_SPARE};
 
 impl Outboxes {
-    /// The next batch to send, if there is one and none is in flight. The runtime gives it back
-    /// with [`Outboxes::finished`].
+    /// Takes the next batch to send, if there is one and none is in flight. The runtime returns it
+    /// through [`Outboxes::finished`].
     pub fn take(&mut self, slot: Slot) -> Option<SendBatch> {
         let outbox = self.boxes.get_mut(slot.index())?;
         outbox.is_heavy = false;
@@ -30,7 +30,7 @@ impl Outboxes {
         Some(batch)
     }
 
-    /// Cuts the next batch into batches of the usual size, if a large message has made it long.
+    /// Splits the next batch into batches of the usual size, if a large message has made it long.
     pub fn cut_next(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         if outbox.next_batch().len() <= 2 * BATCH_BYTES {
@@ -44,7 +44,7 @@ impl Outboxes {
         }
     }
 
-    /// The kernel has taken so many bytes of the batch in flight.
+    /// Records that the kernel accepted `bytes` of the batch in flight.
     pub fn sent(&mut self, slot: Slot, bytes: usize) {
         let outbox = &mut self.boxes[slot.index()];
         outbox.pending -= bytes;
@@ -57,12 +57,12 @@ impl Outboxes {
         }
     }
 
-    /// The batch in flight is no longer needed. The next one may follow.
+    /// Returns the batch in flight, which allows the next one to be sent.
     pub fn finished(&mut self, slot: Slot, batch: SendBatch) {
         let outbox = &mut self.boxes[slot.index()];
         assert!(outbox.in_flight, "a batch comes back once");
         outbox.in_flight = false;
-        // The rest of a batch that was given up will not be sent.
+        // The rest of an abandoned batch will never be sent.
         outbox.pending -= std::mem::take(&mut outbox.unsent);
         if outbox.pending > 0 {
             outbox.wait_for_send(slot, &mut self.waiting);
@@ -73,7 +73,7 @@ impl Outboxes {
         self.recycle(batch);
     }
 
-    /// Keeps the buffer of a batch for the next one.
+    /// Keeps a batch's buffer for reuse.
     pub fn recycle(&mut self, batch: SendBatch) {
         let buffer = batch.into_buffer();
         // A buffer that a large message has made larger is not kept.
@@ -82,7 +82,7 @@ impl Outboxes {
         }
     }
 
-    /// Puts an outbox back among those that should be sent.
+    /// Marks an outbox as dirty again, if it has pending bytes.
     pub fn put_back(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         if outbox.pending > 0 {
@@ -90,8 +90,7 @@ impl Outboxes {
         }
     }
 
-    /// Since when the kernel has taken no byte of the batch in flight. `None` if no batch is in
-    /// flight.
+    /// When the batch in flight last made progress. `None` if no batch is in flight.
     pub fn stuck_since(&self, slot: Slot) -> Option<Now> {
         let outbox = &self.boxes[slot.index()];
         outbox.in_flight.then_some(outbox.progress)

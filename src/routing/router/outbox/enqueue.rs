@@ -26,11 +26,10 @@ impl Outboxes {
         outbox.added(added, slot, &mut self.waiting, self.limits.pending);
     }
 
-    /// Appends a delivery: its head, and its tail, which is copied or shared. `size` is the number
-    /// of bytes that the counts show for it.
+    /// Appends a delivery: its head, and its tail, which is either copied or shared. `size` is the
+    /// message size for the traffic counters.
     ///
-    /// Always inlined, with the functions that it calls, because it runs for every delivered
-    /// message.
+    /// Always inlined, along with its callees, because it runs for every delivered message.
     #[inline(always)]
     pub(in crate::router) fn deliver(
         &mut self,
@@ -89,15 +88,15 @@ impl Outboxes {
         outbox.load(self.share)
     }
 
-    /// Whether an outbox can take so many bytes and stay within its limit.
+    /// Whether an outbox can accept `bytes` more and stay within its limit.
     pub(in crate::router) fn has_room(&self, slot: Slot, bytes: usize) -> bool {
         let outbox = self.boxes.get(slot.index());
         outbox.is_some_and(|outbox| outbox.accepts && outbox.pending + bytes <= self.limits.pending)
     }
 
-    /// Appends deliveries with the same head, as many as the outbox takes. Returns their number.
-    /// `rendered` is what [`UniformBatch::write_behind`] writes with that head, if other outboxes
-    /// get the same.
+    /// Appends as many deliveries with the same head as the outbox accepts, and returns their
+    /// number. `rendered` is the output of [`UniformBatch::write_behind`] for that head, if it is
+    /// shared with other outboxes.
     pub(in crate::router) fn deliver_uniform(
         &mut self,
         slot: Slot,
@@ -113,7 +112,7 @@ impl Outboxes {
         }
         let mut uniform = *uniform;
         if outbox.counted() + each * uniform.count > limit {
-            // One message more than there is room for makes the client a slow consumer.
+            // Include one message more than fits, which makes the client a slow consumer.
             let count = limit.saturating_sub(outbox.counted()) / each + 1;
             uniform = uniform.beginning(count.min(uniform.count));
         }
@@ -143,7 +142,7 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// The buffer of the open batch, with room for more.
+    /// Returns the open batch's buffer, starting a new batch if it is full.
     #[inline(always)]
     pub(super) fn room(
         &mut self,
@@ -167,7 +166,7 @@ impl Outbox {
         self.open.begin_with(buffer);
     }
 
-    /// The result of a delivery that the outbox has just taken.
+    /// The result for a delivery that the outbox has just accepted.
     #[inline(always)]
     pub(super) fn load(&self, share: usize) -> Delivered {
         if self.pending > share {

@@ -1,4 +1,4 @@
-//! Deliveries that are written straight into an outbox. *Hot path* of the messages of streams.
+//! Deliveries that are encoded directly into an outbox. *Hot path* of stream output.
 
 use super::{Delivered, Outboxes};
 use trunkline_base::ids::Slot;
@@ -6,14 +6,15 @@ use trunkline_base::ids::Slot;
 /// The lengths of a delivery.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::router) struct Lengths {
-    /// The bytes that the counts show for it.
+    /// The message size for the traffic counters.
     pub(in crate::router) size: usize,
-    /// It takes no more bytes than these in the outbox.
+    /// An upper bound on the bytes written to the outbox.
     pub(in crate::router) written_max: usize,
 }
 
 impl Outboxes {
-    /// Appends the delivery that `write` writes. It is not called if the outbox takes nothing.
+    /// Appends the delivery that `write` encodes. `write` is not called if the outbox is not
+    /// accepting.
     #[inline(always)]
     pub(in crate::router) fn deliver_written(
         &mut self,
@@ -27,7 +28,7 @@ impl Outboxes {
         }
         outbox.traffic.count(lengths.size);
         let copied = outbox.room(&mut self.spare, &mut self.pressure);
-        // Otherwise the last bytes behind a large payload would double the buffer.
+        // Reserve up front, or the last bytes after a large payload would double the buffer.
         copied.reserve(lengths.written_max);
         let before = copied.len();
         write(copied);

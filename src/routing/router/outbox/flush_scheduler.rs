@@ -1,20 +1,20 @@
-//! Which outbox is sent next. *Hot path.*
+//! Decides which outbox is sent next. *Hot path.*
 //!
-//! A large message for many subscribers is cheap to deliver, because their outboxes share it. But
-//! the kernel copies it for each of them. So a turn has a budget for sending shared bytes. If that
-//! is not enough, the shard is *behind*: outboxes with shared bytes wait in a queue, and each turn
-//! sends a helping of some of them.
+//! A large message for many subscribers is cheap to deliver, because their outboxes share it, but
+//! the kernel copies it for each of them. A turn therefore has a budget for sending shared bytes.
+//! If that runs out, the shard is *behind*: outboxes with shared bytes wait in a queue, and each
+//! turn sends a quantum from some of them.
 //!
-//! Two things are free, because the budget of steps limits them and they are best sent while they
-//! are in the cache: bytes that were copied into an outbox, and sends in the middle of a turn that
-//! would fit into the budget together.
+//! Two kinds of send are not charged, because the step budget already limits them and they are best
+//! sent while still in the CPU cache: bytes that were copied into an outbox, and mid-turn sends
+//! that would all fit into the budget together.
 //!
 //! Invariants
-//! - An outbox in the queue counts as dirty, and is in the queue once.
-//! - The queue makes no client a slow consumer. Publishers that fill waiting outboxes are paused
-//!   until the shard has caught up. What is under way meanwhile may fill an outbox beyond half of
-//!   its limit. These bytes are *excused*: they do not count for the limit. An outbox with more
-//!   than [`EXCUSED_BYTES_MAX`] of them is sent without a budget.
+//! - An outbox in the queue counts as dirty, and is queued only once.
+//! - Queueing never makes a client a slow consumer. Publishers that fill queued outboxes are paused
+//!   until the shard has caught up. Messages already in transit may fill an outbox beyond half of
+//!   its limit. Those bytes are *excused*: they do not count against the limit. An outbox with more
+//!   than [`EXCUSED_BYTES_MAX`] of them is sent regardless of the budget.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
@@ -23,26 +23,28 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::SEND_HELPING_BYTES;
 
-/// Twice what a lane holds of the largest usual messages. The outboxes share this memory.
+/// Maximum excused bytes per outbox: twice what a lane holds of the largest usual messages. The
+/// outboxes share this memory.
 const EXCUSED_BYTES_MAX: usize = 32 << 20;
 
 #[derive(Debug)]
 pub(super) struct SendQueue {
-    /// What is left of the budget of this turn.
+    /// The remaining budget for this turn.
     bytes_left: usize,
-    /// The budget is not enough, or outboxes have waited in this turn.
+    /// Whether the budget has run out, or outboxes were queued at the start of this turn.
     is_behind: bool,
     slots: VecDeque<Slot>,
-    /// The outbox that has left the queue last, and what is left of its helping.
+    /// The outbox most recently taken from the queue. `helping_left` is the remainder of its
+    /// quantum.
     served: Option<Slot>,
     helping_left: usize,
-    /// Publishers in a long pause, and when the first of these pauses ends by itself.
+    /// Publishers in a long pause. `paused_until` is when the first of these pauses times out.
     paused: Vec<Sender>,
     paused_until: Now,
 }
 
 impl Default for SendQueue {
-    /// No limit: for tests that drive a shard by hand.
+    /// An unlimited budget, for tests that drive a shard by hand.
     fn default() -> SendQueue {
         SendQueue {
             bytes_left: usize::MAX,
@@ -68,7 +70,7 @@ impl SendQueue {
         self.slots.retain(|other| *other != slot);
     }
 
-    /// Whether a publisher waits until the shard has caught up.
+    /// Whether a publisher is paused until the shard catches up.
     pub(super) fn has_paused(&self, publisher: Sender) -> bool {
         self.paused.contains(&publisher)
     }
@@ -103,13 +105,13 @@ impl SendQueue {
 }
 
 impl Outbox {
-    /// The shared bytes of its next batch.
+    /// The number of shared bytes in the next batch.
     #[inline]
     fn shared_in_next(&self) -> usize {
         self.next_batch().spliced_bytes()
     }
 
-    /// Whether its next batch could be sent, but needs the budget.
+    /// Whether the next batch is ready to send, but subject to the budget.
     #[inline]
     fn needs_budget(&self) -> bool {
         self.shared_in_next() > 0 && !self.in_flight
@@ -130,13 +132,15 @@ impl Outboxes {
         }
     }
 
-    /// Whether the budget has not been enough since the last [`Outboxes::grant`].
+    /// Whether the shard is behind: the budget ran out, or outboxes were still queued at the last
+    /// [`Outboxes::grant`].
     #[inline]
     pub fn is_behind(&self) -> bool {
         self.queue.is_behind
     }
 
-    /// Charges the rest of the batch in flight to the budget. Says no if that is spent.
+    /// Charges the rest of the batch in flight to the budget. Returns `false` if the budget was
+    /// already exhausted.
     pub fn charge_rest(&mut self, slot: Slot) -> bool {
         let may_send = self.queue.bytes_left > 0;
         self.queue.charge(self.boxes[slot.index()].unsent);
@@ -157,7 +161,7 @@ impl Outboxes {
         Some(slot)
     }
 
-    /// How many outboxes wait for a send, in this turn or a later one.
+    /// The number of outboxes waiting to be sent, in this turn or a later one.
     #[inline]
     pub fn dirty_count(&self) -> usize {
         self.waiting.dirty.len() + self.queue.slots.len()
@@ -174,7 +178,7 @@ impl Outboxes {
             if !outbox.needs_budget() || beyond_half > EXCUSED_BYTES_MAX {
                 return Some(slot);
             }
-            // The others have probably got the same messages.
+            // The other heavy outboxes probably hold the same messages.
             let all = outbox.shared_in_next() * (1 + self.waiting.heavy.len());
             queue.is_behind |= all > queue.bytes_left;
             if !queue.is_behind {
@@ -185,8 +189,8 @@ impl Outboxes {
         }
     }
 
-    /// Pauses a publisher until the shard has caught up, if an outbox waits for the shard and not
-    /// for its client. Says whether that is the case.
+    /// Pauses a publisher until the shard catches up, if the outbox is waiting for the shard rather
+    /// than for its client. Returns whether that is the case.
     pub(super) fn pause_while_behind(&mut self, slot: Slot, publisher: Sender) -> bool {
         let queue = &mut self.queue;
         let outbox = &self.boxes[slot.index()];
@@ -314,7 +318,7 @@ mod tests {
         assert!(outboxes.charge_rest(Slot(0)));
     }
 
-    /// Lets the first outbox wait with three times its limit.
+    /// Fills the first outbox to three times its limit while it is queued.
     fn far_behind() -> Outboxes {
         let mut outboxes = filled();
         turn(&mut outboxes);

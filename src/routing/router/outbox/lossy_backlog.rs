@@ -1,15 +1,15 @@
-//! The backlog of a client that may lose messages instead of its connection. *Off the hot path*:
-//! only while such a client is behind.
+//! The backlog of a slow client whose policy is to lose messages rather than its connection. *Off
+//! the hot path*: used only while such a client is behind.
 //!
-//! Its full batches are taken apart and put in a *lossy backlog*, where single messages can be
-//! dropped or replaced. Batches are made of them again when the client has room.
+//! The client's full batches are split into a *lossy backlog*, where individual messages can be
+//! dropped or replaced. They are reassembled into batches as the client catches up.
 //!
 //! Invariants
-//! - Bytes leave in this order: the fixed batches at the front of the outbox, the lossy backlog,
+//! - Bytes are sent in this order: the fixed batches at the front of the outbox, the lossy backlog,
 //!   and then the other batches.
-//! - While a lossy backlog has bytes, a batch is in flight, or a fixed one waits.
-//! - Only whole messages are dropped, and no other line of the server.
-//! - The bytes of a lossy backlog are `pending`, and its messages are `excused`.
+//! - While a lossy backlog is non-empty, a batch is in flight or a fixed batch is queued.
+//! - Only whole messages are dropped, and never any other protocol line.
+//! - The bytes of a lossy backlog count as `pending`, and its messages as `excused`.
 
 use super::{Outbox, Outboxes};
 use crate::lanes::{Pause, Sender};
@@ -25,9 +25,9 @@ use trunkline_protocols::protocol::dialect::Dialect;
 use trunkline_protocols::protocol::dialect::client::Line;
 use trunkline_protocols::protocol::headers;
 
-/// Entries of a lossy backlog. Each takes memory and time beside its bytes.
+/// Maximum number of entries in a lossy backlog. Each costs memory and time beyond its bytes.
 const ENTRIES_MAX: usize = 100_000;
-/// The steps of a budget for putting one message in a lossy backlog.
+/// The cost of adding one message to a lossy backlog, in budget steps.
 const ENTRY_STEPS: usize = 2 * price::LOOK_UP;
 
 pub(super) type Shelves = BTreeMap<Slot, LossyBacklog>;
@@ -35,18 +35,18 @@ pub(super) type Shelves = BTreeMap<Slot, LossyBacklog>;
 #[derive(Debug, Default)]
 pub(super) struct LossyBacklog {
     policy: SlowPolicy,
-    /// Lines of the server that were before all entries.
+    /// Protocol lines that precede all remaining entries.
     lines: Vec<u8>,
     entries: VecDeque<Entry>,
-    /// How many entries have left.
+    /// The number of entries removed from the front so far.
     gone: usize,
-    /// The number of the entry for each subject and subscription, counted as `gone` is.
+    /// For each subject and subscription, its entry's index in `entries` plus `gone`.
     places: HashMap<Box<[u8]>, usize, Keyed>,
-    /// Of the entries.
+    /// The total size of the entries.
     bytes: usize,
     dropped: u64,
-    /// Whether its slot is among the overflowed ones, so that [`Outboxes::move_to_lossy_backlog`]
-    /// is called.
+    /// Whether the slot is in the overflowed list, so that [`Outboxes::move_to_lossy_backlog`] will
+    /// be called.
     is_listed: bool,
 }
 
@@ -58,7 +58,7 @@ struct Entry {
     key: Option<Box<[u8]>>,
 }
 
-/// The drops and the work of one call of [`Outboxes::move_to_lossy_backlog`].
+/// The messages dropped and the work done by one call of [`Outboxes::move_to_lossy_backlog`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BacklogEntry {
     pub dropped: u64,
@@ -73,15 +73,15 @@ impl Outboxes {
         }
     }
 
-    /// How many messages its policy has dropped.
+    /// The number of messages that the slot's policy has dropped.
     pub fn dropped(&self, slot: Slot) -> u64 {
         self.lossy_backlogs
             .get(&slot)
             .map_or(0, |lossy| lossy.dropped)
     }
 
-    /// Has an outbox above its share put in the lossy backlog, if its policy says so. Returns
-    /// whether. Its publisher waits only for that work, and never for the client.
+    /// Schedules an outbox that exceeds its share for its lossy backlog. Returns `false` if its
+    /// policy is not lossy. The publisher waits only for that work, and never for the client.
     pub(super) fn wants_lossy_backlog(&mut self, slot: Slot, publisher: Sender) -> bool {
         let lossy = self.lossy_backlogs.get_mut(&slot);
         let Some(lossy) = lossy.filter(|lossy| lossy.policy != SlowPolicy::Close) else {
@@ -99,8 +99,8 @@ impl Outboxes {
         true
     }
 
-    /// Puts one batch in the lossy backlog of a slot from [`Outboxes::next_overflowed`]. `None` if
-    /// the slot was not named for that: then its outbox is above its limit.
+    /// Moves one batch into the lossy backlog of a slot returned by [`Outboxes::next_overflowed`].
+    /// Returns `None` if the slot was instead listed because its outbox exceeds its limit.
     pub fn move_to_lossy_backlog(&mut self, slot: Slot) -> Option<BacklogEntry> {
         let is_moving = self.has_gate(slot);
         let lossy = self
@@ -131,7 +131,8 @@ impl Outboxes {
         Some(shelved)
     }
 
-    /// The batch in flight has left, and there may be a lossy backlog.
+    /// Builds the next batch from the lossy backlog, if any, after the batch in flight has
+    /// finished.
     #[cold]
     pub(super) fn refill(&mut self, slot: Slot) {
         if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
@@ -139,7 +140,7 @@ impl Outboxes {
         }
     }
 
-    /// Drops what is in the lossy backlog of a slot, which takes nothing more.
+    /// Discards the lossy backlog of a slot that accepts nothing more.
     pub(super) fn clear_lossy_backlog(&mut self, slot: Slot) {
         if let Some(lossy) = self.lossy_backlogs.get_mut(&slot) {
             self.boxes[slot.index()].pending -= lossy.len();
@@ -181,8 +182,8 @@ impl LossyBacklog {
         count
     }
 
-    /// A message takes the place of the one that it replaces. At the end, that of a subject which
-    /// changes often would never have its turn.
+    /// Adds an entry. A replacing message takes over the old one's position. If it were appended, a
+    /// frequently updated subject would never be sent.
     fn push(&mut self, entry: Entry) {
         self.bytes += entry.bytes.len();
         if let Some(key) = &entry.key {
@@ -208,7 +209,7 @@ impl LossyBacklog {
         Some(entry)
     }
 
-    /// Drops the oldest messages until the rest is within the limits. The newest one stays.
+    /// Drops the oldest messages until the rest fit the limits. Always keeps the newest entry.
     fn drop_beyond(&mut self, bytes_max: usize) {
         while self.entries.len() > 1
             && (self.bytes > bytes_max || self.entries.len() > ENTRIES_MAX)
@@ -222,7 +223,7 @@ impl LossyBacklog {
         }
     }
 
-    /// Gives the outbox its next batch, if it needs one from here.
+    /// Builds the outbox's next batch from the backlog, unless it already has one to send first.
     fn refill(&mut self, outbox: &mut Outbox) {
         let has_next = outbox.in_flight || outbox.full.front().is_some_and(|next| next.is_fixed);
         if !has_next && self.len() > 0 {
@@ -239,14 +240,15 @@ impl LossyBacklog {
         if self.entries.is_empty() {
             (self.entries, self.places) = Default::default();
         }
-        // The lines alone must make it look for a lossy backlog too.
+        // Keep `excused` nonzero even if only protocol lines remain, because that is what triggers
+        // the next refill.
         outbox.excused = self.bytes.max(self.len().min(1));
     }
 }
 
-/// Whether a later message of its subject makes a message worthless. That does not hold for a
-/// request, a delivery of JetStream, or a part of an answer: the parts share their subject. Where a
-/// client has its own prefix for inboxes, the headers show a status or a batch of direct gets.
+/// Whether a later message with the same subject supersedes this one. That is not so for a request,
+/// a JetStream delivery, or one part of a multi-part response, whose parts share a subject. If a
+/// client uses a custom inbox prefix, the headers identify a status or a batched direct get.
 fn is_news(message: &Line<'_>, body: &[u8]) -> bool {
     let block = &body[..message.header_len];
     message.reply.is_empty()
@@ -265,7 +267,7 @@ mod tests {
     const SLOT: Slot = Slot(0);
     const LIMIT: usize = 512 << 10;
 
-    /// An outbox with a policy, and what its client has got.
+    /// An outbox with a policy, and the bytes that its client has received.
     struct Client {
         outboxes: Outboxes,
         in_flight: Option<SendBatch>,

@@ -1,13 +1,16 @@
-//! The limit of the bytes that wait in the outboxes of all shards together. *Off the hot path.*
+//! A server-wide limit on the bytes pending in all outboxes. *Off the hot path.*
 //!
-//! Deliveries count nothing for it. A shard adds up its backlogs whenever it has queued some more
-//! full batches, and tells the other shards. As the room shrinks, so does the limit of each outbox,
-//! and publishers are paused as they are near `max_pending`. If that is not enough, the clients
-//! with the largest backlogs are slow consumers.
+//! Deliveries do no accounting for it. Instead, a shard sums its backlogs whenever it has queued
+//! some more full batches, and publishes the sum to the other shards. As the remaining memory
+//! shrinks, so does each outbox's limit, and publishers are paused as they would be near
+//! `max_pending`. If that is not enough, the clients with the largest backlogs become slow
+//! consumers.
 //!
 //! Invariants
-//! - A payload that outboxes share counts once, as far as their newest batches show the sharing.
-//! - A shard with no more than an equal part of the limit closes no client for the others' sake.
+//! - A payload shared by several outboxes counts once, as far as their newest batches reveal the
+//!   sharing.
+//! - A shard that uses no more than an equal share of the limit closes no client on account of
+//!   other shards.
 
 use super::{Outbox, Outboxes};
 use std::cmp::Reverse;
@@ -16,26 +19,27 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::Slot;
 use trunkline_base::limits::BATCH_BYTES;
 
-/// A shard counts again when it has queued this part of the limit.
+/// A shard recounts after queueing `1 / STEP_PART` of the limit.
 const STEP_PART: u64 = 32;
 
-/// The limit of all backlogs, and what follows from it for one outbox.
+/// The limit on all backlogs together, and the resulting bounds for one outbox.
 #[derive(Clone, Copy, Debug)]
 pub struct BacklogLimits {
     pub total: u64,
     pub shards: u64,
-    /// The limit of one outbox stays between these.
+    /// The range within which one outbox's limit is adjusted.
     pub pending_min: usize,
     pub pending_max: usize,
 }
 
-/// What a shard remembers between two counts.
+/// A shard's state between two counts.
 #[derive(Debug, Default)]
 pub(super) struct MemoryLimit {
-    /// Bytes of full batches since the last count, and how many call for the next one.
+    /// Bytes of full batches queued since the last count. A recount is due when this exceeds
+    /// `step`.
     pub(super) queued: u64,
     step: u64,
-    /// This shard's part of the sum of all shards.
+    /// This shard's contribution to the server-wide sum.
     counted: u64,
 }
 
@@ -45,7 +49,7 @@ struct Backlog {
     pending: usize,
     /// The address of the newest payload, if the outbox may share its payloads.
     shared: Option<usize>,
-    /// Its part of the memory.
+    /// The outbox's share of the memory.
     bytes: u64,
 }
 
@@ -56,8 +60,8 @@ impl Outboxes {
         self.pressure.queued > self.pressure.step
     }
 
-    /// Brings `sum`, which all shards share, up to date, and fits the outboxes into `limits`. Only
-    /// outboxes for which `is_client` holds overflow at once.
+    /// Updates the server-wide `sum`, and adjusts the outboxes to fit `limits`. Only outboxes for
+    /// which `is_client` is true are overflowed immediately.
     #[cold]
     pub fn count_backlogs(
         &mut self,
@@ -79,14 +83,15 @@ impl Outboxes {
             }
             !overflows
         });
-        // If all backlogs grow alike, the largest is at its limit when the room is used up.
+        // Choose the limit so that, if all backlogs grow proportionally, the largest reaches it
+        // just as the allowed memory is used up.
         let largest = backlogs.first().map_or(0, |backlog| backlog.pending);
         let fitting = (largest as u128 * u128::from(allowed)).checked_div(u128::from(own));
         let fitting = fitting.unwrap_or_else(|| allowed.into());
         let fitting = usize::try_from(fitting).unwrap_or(usize::MAX);
         self.limits.pending = fitting.max(limits.pending_min).min(limits.pending_max);
         if own != self.pressure.counted {
-            // The sum wraps around, so that adding can subtract.
+            // Wrapping arithmetic lets `fetch_add` also subtract.
             sum.fetch_add(own.wrapping_sub(self.pressure.counted), Relaxed);
         }
         self.pressure = MemoryLimit {
@@ -122,13 +127,12 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// Whether it has more than the batch in flight, whose payloads cannot be seen from here.
+    /// Whether there is more than the batch in flight, whose payloads are not visible from here.
     fn has_waiting_batch(&self) -> bool {
         !self.next_batch().is_empty()
     }
 
-    /// The address of the newest payload that is not copied, if such payloads are most of their
-    /// batch.
+    /// The address of the newest shared payload, if shared payloads make up most of its batch.
     fn newest_shared(&self) -> Option<usize> {
         let newest = [Some(&self.open), self.full.back()].into_iter().flatten();
         let mut shared = newest.filter(|batch| batch.spliced_bytes() > batch.len() / 2);

@@ -1,12 +1,13 @@
-//! The bytes that wait to be sent to each connection of a shard, with their limit. *Hot path.*
+//! Outboxes: the bounded output buffers of a shard's connections. *Hot path.*
 //!
 //! Invariants
-//! - `pending` counts all bytes that the outbox has taken in and the kernel has not: those of the
-//!   open batch, of full batches, and of the batch in flight.
-//! - At most one batch of a connection is in flight. Bytes leave in the order in which they came.
-//! - An outbox above its limit takes nothing more, and [`Outboxes::next_overflowed`] names it: its
-//!   client is a slow consumer.
-//! - An outbox above its share slows the publishers that fill it, but only while it drains
+//! - `pending` counts all bytes that the outbox has accepted and the kernel has not: those in the
+//!   open batch, in full batches, and in the batch in flight.
+//! - At most one batch per connection is in flight. Bytes are sent in the order in which they were
+//!   added.
+//! - An outbox above its limit accepts nothing more, and [`Outboxes::next_overflowed`] reports it:
+//!   its client is a slow consumer.
+//! - An outbox above its share slows the publishers that fill it, but only while it is draining
 //!   ([`Outboxes::over_share`]).
 //! - An empty outbox owns no heap memory.
 
@@ -53,7 +54,7 @@ pub(super) use sink::{Incoming, sink_key};
 pub use slow_consumer_report::BacklogSource;
 pub use traffic::Traffic;
 
-/// The highest credit for pauses, in the bytes that earn it.
+/// Maximum pause credit, measured in the drained bytes that earn it.
 const CREDIT_MAX: usize =
     (PAUSE_CREDIT_MAX.as_micros() / PAUSE.as_micros()) as usize * PAUSE_EARNED_BY_BYTES;
 
@@ -62,18 +63,18 @@ const CREDIT_MAX: usize =
 pub struct Outboxes {
     boxes: Vec<Outbox>,
     limits: OutboxLimits,
-    /// What an outbox may hold before it slows publishers.
+    /// The number of pending bytes above which an outbox slows publishers.
     share: usize,
     now: Now,
     waiting: Waiting,
     queue: SendQueue,
-    /// Oldest first: a hold must not overtake its end.
+    /// FIFO, so that a hold and its release are never reordered.
     pauses: VecDeque<(Sender, Pause)>,
     resumes: Vec<Sender>,
     spare: Vec<Vec<u8>>,
-    /// Of connections that move from or to this shard; mostly none.
+    /// The gates of connections migrating to or from this shard. Usually empty.
     gates: Vec<Gate>,
-    /// Where the messages were published that are being delivered.
+    /// The shard on which the messages being delivered were published.
     source: ShardId,
     borrowing: ZeroCopy,
     pressure: MemoryLimit,
@@ -82,31 +83,31 @@ pub struct Outboxes {
     lossy_backlogs: Shelves,
 }
 
-/// Slots whose outboxes wait for something.
+/// The slots whose outboxes need attention.
 #[derive(Debug, Default)]
 struct Waiting {
     /// Outboxes with bytes to send, and with no batch in flight.
     dirty: Vec<Slot>,
-    /// Those of them that hold enough for a send in the middle of the turn.
+    /// The dirty outboxes that hold enough for a send in the middle of the turn.
     heavy: Vec<Slot>,
     overflowed: Vec<Slot>,
 }
 
-/// What became of a delivery.
+/// The outcome of a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Delivered {
-    /// The connection takes no more messages.
+    /// The connection accepts no more messages.
     No,
     Yes,
-    /// The connection has taken the message, and holds more than its share now. The caller calls
+    /// The message was accepted, and the outbox now exceeds its share. The caller must call
     /// [`Outboxes::over_share`].
     OverShare,
 }
 
-/// The options that concern outboxes.
+/// The options that apply to outboxes.
 #[derive(Clone, Copy, Debug)]
 pub struct OutboxLimits {
-    /// The most bytes that may wait (`max_pending`). With one more, the client is a slow consumer.
+    /// Maximum pending bytes (`max_pending`). Beyond it, the client is a slow consumer.
     pub pending: usize,
     /// Whether outboxes slow publishers. `no_fast_producer_stall` turns it off.
     pub stall: bool,
@@ -117,31 +118,31 @@ struct Outbox {
     open: SendBatch,
     full: VecDeque<SendBatch>,
     pending: usize,
-    /// Bytes that wait in the window of an MQTT client.
+    /// Bytes held back in an MQTT client's window.
     held: usize,
-    /// Bytes of `pending` that have piled up while the shard was behind with its sends, or that are
-    /// in a lossy backlog.
+    /// The part of `pending` that does not count against the limit, because it accumulated while
+    /// the shard was behind on sending or is in a lossy backlog.
     excused: usize,
     in_flight: bool,
-    /// Bytes of the batch in flight that the kernel has not taken.
+    /// Bytes of the batch in flight that the kernel has not accepted yet.
     unsent: usize,
     accepts: bool,
     is_dirty: bool,
     is_heavy: bool,
     dialect: Dialect,
-    /// When the kernel last took bytes, or when it got the batch in flight.
+    /// When the kernel last accepted bytes, or was given the batch in flight.
     progress: Now,
-    /// The credit for pauses, in the bytes that earn it.
+    /// Pause credit, measured in the drained bytes that earn it.
     credit: usize,
-    /// When the outbox last paused a publisher, and the bytes of `traffic` then.
+    /// When the outbox last paused a publisher, and the byte count of `traffic` at that time.
     paused_at: Option<(Now, u64)>,
-    /// The publishers that the outbox has paused. They go on when `pending` is below
+    /// The publishers that this outbox has paused. They resume when `pending` falls to
     /// `resume_below`.
     feeders: Vec<Sender>,
     resume_below: usize,
     traffic: Traffic,
-    /// How many messages of `traffic` were in batches that have been taken to be sent, and when the
-    /// last of these was taken.
+    /// The message count of `traffic` when a batch was last taken for sending. `delivered_at` is
+    /// when a batch with new messages was last taken.
     messages_taken: u64,
     delivered_at: Option<Now>,
 }
@@ -174,7 +175,7 @@ impl Outboxes {
         self.limits = limits;
     }
 
-    /// Lets `act` fill an outbox that has a limit of its own.
+    /// Runs `act` with a different pending limit, for an outbox that has its own.
     #[inline]
     pub(super) fn with_limit<T>(
         &mut self,
@@ -191,7 +192,7 @@ impl Outboxes {
         self.now
     }
 
-    /// Sets the time for all that follows in this turn.
+    /// Sets the current time for the rest of this turn.
     pub fn set_now(&mut self, now: Now) {
         self.now = now;
     }
@@ -215,7 +216,7 @@ impl Outboxes {
         outbox.delivered_at = None;
     }
 
-    /// Drops the outbox of a slot. The runtime gives a batch in flight back later.
+    /// Drops a slot's outbox. The runtime returns any batch in flight later.
     pub fn close(&mut self, slot: Slot) {
         self.take_out(slot);
     }
@@ -231,7 +232,7 @@ impl Outboxes {
         outbox
     }
 
-    /// Removes a slot from all lists of slots that something is to be done for.
+    /// Removes a slot from all work lists.
     fn forget(&mut self, slot: Slot) {
         let waiting = &mut self.waiting;
         for slots in [
@@ -244,14 +245,15 @@ impl Outboxes {
         self.queue.forget(slot);
     }
 
-    /// The outbox takes no more messages, but what it holds is still sent. The connection is about
-    /// to be closed.
+    /// Stops accepting messages for a connection that is about to be closed. Pending bytes are
+    /// still sent.
     pub fn seal(&mut self, slot: Slot) {
         self.remove_gate(slot);
         self.boxes[slot.index()].accepts = false;
     }
 
-    /// Drops what the kernel has not got. The connection cannot take it any more.
+    /// Discards all bytes not yet handed to the kernel, because the connection can no longer send
+    /// them.
     pub fn discard(&mut self, slot: Slot) {
         self.remove_gate(slot);
         self.clear_lossy_backlog(slot);
@@ -276,12 +278,12 @@ impl Outboxes {
         self.boxes[slot.index()].traffic
     }
 
-    /// When messages were last sent to a connection. `None` if it has got none.
+    /// When messages were last sent to a connection. `None` if it has received none.
     pub fn delivered_at(&self, slot: Slot) -> Option<Now> {
         self.boxes[slot.index()].delivered_at
     }
 
-    /// The bytes that the kernel has not taken.
+    /// The number of bytes that the kernel has not accepted yet.
     pub fn pending(&self, slot: Slot) -> usize {
         self.boxes[slot.index()].pending
     }
@@ -297,14 +299,14 @@ impl Outboxes {
         !self.waiting.overflowed.is_empty()
     }
 
-    /// Asks for a pause of a publisher on any shard, or for the end of a hold.
+    /// Requests a pause, or the release of a hold, for a publisher on any shard.
     pub fn pause(&mut self, publisher: Sender, pause: Pause) {
         if self.pauses.back() != Some(&(publisher, pause)) {
             self.pauses.push_back((publisher, pause));
         }
     }
 
-    /// A publisher to pause.
+    /// Takes the next pause request.
     pub fn next_pause(&mut self) -> Option<(Sender, Pause)> {
         self.pauses.pop_front()
     }
@@ -319,12 +321,12 @@ impl Outboxes {
         !self.resumes.is_empty()
     }
 
-    /// A publisher that may go on, because the outbox that has paused it has drained.
+    /// Takes a publisher that may resume, because the outbox that paused it has drained.
     pub fn next_resume(&mut self) -> Option<Sender> {
         std::iter::from_fn(|| self.resumes.pop()).find(|one| !self.queue.has_paused(*one))
     }
 
-    /// The batches and bytes that wait, for the log line about a slow consumer.
+    /// The numbers of pending batches and bytes, for the slow consumer log line.
     pub fn backlog(&self, slot: Slot) -> (usize, usize) {
         let outbox = &self.boxes[slot.index()];
         let open = usize::from(!outbox.open.is_empty());
@@ -336,7 +338,7 @@ impl Outboxes {
 }
 
 impl Outbox {
-    /// The bytes that count for its limit.
+    /// The bytes that count against the limit.
     #[inline(always)]
     fn counted(&self) -> usize {
         self.pending.saturating_sub(self.excused)
@@ -348,7 +350,7 @@ impl Outbox {
         self.full.front().unwrap_or(&self.open)
     }
 
-    /// Notes that there is something to send.
+    /// Marks the outbox as dirty.
     #[inline(always)]
     fn wait_for_send(&mut self, slot: Slot, waiting: &mut Waiting) {
         if !self.is_dirty {

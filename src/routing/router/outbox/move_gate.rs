@@ -1,53 +1,52 @@
-//! Outboxes of connections that move from one shard to another (`shard::connection_move`). *Per
-//! move, not per message.*
+//! Outboxes of connections that migrate between shards (`shard::connection_move`). *Per migration,
+//! not per message.*
 //!
-//! During a move the connection has an outbox on both shards. Each outbox has a gate, which lets in
-//! the messages of some shards. The gate of the other outbox lets in the messages of the others.
+//! During a migration, the connection has an outbox on both shards. Each has a gate that admits
+//! messages from a set of source shards, and the two sets are complementary.
 //!
 //! Invariants
-//! - An outbox with a gate does not accept deliveries by itself. So only a refused delivery looks
-//!   for a gate, and other deliveries pay nothing.
-//! - Nothing is sent from these outboxes. Each looks as if a batch were in flight, and in a way one
-//!   is: on the new shard, what the old one still has comes first.
+//! - A gated outbox is marked as not accepting. So only a rejected delivery checks for a gate, and
+//!   other deliveries pay nothing.
+//! - Nothing is sent from a gated outbox. Each is marked as having a batch in flight, which in a
+//!   sense it has: on the new shard, whatever the old one still holds must be sent first.
 
 use super::{Outbox, Outboxes};
 use trunkline_base::ids::{ConnectionId, ShardId, ShardSet, Slot};
 
-/// Which messages an outbox takes during a move.
+/// Decides which messages an outbox accepts during a migration.
 #[derive(Debug)]
 pub(super) struct Gate {
     id: ConnectionId,
     lets_in: ShardSet,
-    /// What it says to the messages of the other shards.
+    /// The verdict for messages from shards that are not in `lets_in`.
     otherwise: Passage,
 }
 
-/// An outbox, or a part of it, on its way to another shard.
+/// An outbox, or a part of it, in transit to another shard.
 #[derive(Debug)]
 pub struct MovedOutbox(Outbox);
 
-/// What the gate of an outbox says to a message.
+/// A gate's verdict on a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::router) enum Passage {
     /// The connection is about to be closed.
     None,
-    /// The connection gets the message from the shard that it has left.
+    /// The connection gets the message from the shard that it left.
     OldShard,
-    /// It gets the message from this new shard, unless its subscription has ended there.
+    /// The connection gets the message from this new shard, unless it has unsubscribed there.
     NewShard(ShardId),
     Here,
 }
 
 impl Outboxes {
-    /// Messages that are delivered from now on were published on this shard. Returns the shard
-    /// before.
+    /// Sets the shard on which the following deliveries were published. Returns the previous value.
     #[inline]
     pub fn set_source(&mut self, shard: ShardId) -> ShardId {
         std::mem::replace(&mut self.source, shard)
     }
 
-    /// The session of a connection leaves for the shard `to`. Messages still come for it, from
-    /// `all` shards. Returns an empty outbox that goes on counting.
+    /// Starts migrating a connection to the shard `to`. Its outbox still accepts messages from
+    /// `all` shards. Returns an empty outbox that carries over the counters.
     pub fn leave(&mut self, id: ConnectionId, to: ShardId, all: ShardSet) -> MovedOutbox {
         self.forget(id.slot);
         let outbox = &mut self.boxes[id.slot.index()];
@@ -71,7 +70,8 @@ impl Outboxes {
         })
     }
 
-    /// A connection comes from another shard. Its outbox takes the messages of this shard only.
+    /// Opens the outbox of a connection arriving from another shard. At first it accepts only this
+    /// shard's messages.
     pub fn enter(&mut self, id: ConnectionId, moved: MovedOutbox, this_shard: ShardId) {
         self.open(id.slot);
         self.boxes[id.slot.index()] = Outbox {
@@ -88,8 +88,8 @@ impl Outboxes {
         });
     }
 
-    /// From now on the outbox takes the messages of `shard`, too. When it takes those of `all`, it
-    /// needs no gate any more.
+    /// Makes the outbox also accept messages from `shard`. The gate is removed once it admits
+    /// `all`.
     pub fn let_in(&mut self, id: ConnectionId, shard: ShardId, all: ShardSet) {
         let Some(place) = self.gates.iter().position(|gate| gate.id == id) else {
             return;
@@ -101,7 +101,7 @@ impl Outboxes {
         }
     }
 
-    /// From now on the outbox does not take the messages of `shard`. Returns whether it takes none.
+    /// Makes the outbox reject messages from `shard`. Returns whether it now rejects all shards.
     pub fn keep_out(&mut self, id: ConnectionId, shard: ShardId) -> bool {
         let gate = self.gates.iter_mut().find(|gate| gate.id == id);
         gate.is_none_or(|gate| {
@@ -110,20 +110,20 @@ impl Outboxes {
         })
     }
 
-    /// Takes what has come to this shard for a connection that has left.
+    /// Takes the bytes that accumulated on this shard for a connection that has left.
     pub fn take_rest(&mut self, slot: Slot) -> MovedOutbox {
         MovedOutbox(self.take_out(slot))
     }
 
-    /// Puts what came to the old shard before everything that has come here. From now on the outbox
-    /// is sent.
+    /// Prepends the bytes from the old shard to those queued here, and allows the outbox to be
+    /// sent.
     pub fn add_rest(&mut self, slot: Slot, rest: MovedOutbox) {
         let outbox = &mut self.boxes[slot.index()];
         let MovedOutbox(mut rest) = rest;
         if !rest.open.is_empty() {
             rest.full.push_back(rest.open);
         }
-        // They are older than all that a lossy backlog may have.
+        // Mark them as fixed, because they are older than anything in a lossy backlog.
         for batch in &mut rest.full {
             batch.is_fixed = true;
         }
@@ -140,13 +140,13 @@ impl Outboxes {
         self.put_back(slot);
     }
 
-    /// Whether a connection is between two shards.
+    /// Whether a connection is migrating.
     pub fn has_gate(&self, slot: Slot) -> bool {
         self.gates.iter().any(|gate| gate.id.slot == slot)
     }
 
-    /// Lets `act` deliver to an outbox, also through its gate. The caller has asked for the
-    /// passage.
+    /// Runs `act` with the outbox's gate open if it admits the current source. The caller has
+    /// already checked the passage.
     #[inline]
     pub(in crate::router) fn past_gate<T>(
         &mut self,
@@ -164,7 +164,7 @@ impl Outboxes {
         result
     }
 
-    /// What becomes of a message that the outbox has refused.
+    /// The gate's verdict on a message that the outbox did not accept.
     #[cold]
     pub(in crate::router) fn passage(&self, slot: Slot) -> Passage {
         match self.gates.iter().find(|gate| gate.id.slot == slot) {
@@ -175,12 +175,12 @@ impl Outboxes {
         }
     }
 
-    /// Whether the connection is no slow consumer yet.
+    /// Whether the outbox is still within its limit.
     pub(super) fn has_room_behind_gate(&self, slot: Slot) -> bool {
         self.boxes[slot.index()].pending <= self.limits.pending
     }
 
-    /// For one delivery or answer, which the gate lets in.
+    /// Opens the gate for one admitted delivery or response.
     pub(in crate::router) fn open_gate(&mut self, slot: Slot) {
         self.boxes[slot.index()].accepts = true;
     }
@@ -189,7 +189,7 @@ impl Outboxes {
         self.boxes[slot.index()].accepts = false;
     }
 
-    /// The connection is about to be closed.
+    /// Removes the gate of a connection that is about to be closed.
     pub(super) fn remove_gate(&mut self, slot: Slot) {
         self.gates.retain(|gate| gate.id.slot != slot);
     }

@@ -22,7 +22,7 @@ impl Windows {
 }
 
 impl Outboxes {
-    /// From now on, deliveries to the slot are packets of MQTT.
+    /// Switches a slot to MQTT, so that deliveries are encoded as MQTT packets.
     pub fn open_window(&mut self, slot: Slot, window: Window) {
         self.boxes[slot.index()].dialect = Dialect::Mqtt;
         let all = &mut self.windows.by_slot;
@@ -30,7 +30,8 @@ impl Outboxes {
         all[slot.index()] = Some(Box::new(window));
     }
 
-    /// Lets the window of a slot append to its outbox. `None` if that takes nothing more.
+    /// Runs `act`, which lets a slot's window append to its outbox. Returns `None` if the outbox is
+    /// not accepting.
     #[inline]
     pub fn with_window<T>(
         &mut self,
@@ -64,7 +65,7 @@ impl Outboxes {
         Some(result)
     }
 
-    /// Counts a message that has not come from the router.
+    /// Counts a message that did not come through the router.
     pub fn count_delivery(&mut self, slot: Slot, size: usize) {
         self.boxes[slot.index()].traffic.count(size);
     }

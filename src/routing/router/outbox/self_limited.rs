@@ -1,4 +1,4 @@
-//! Outboxes whose only writer limits them itself, as a replica link does. *Hot path.*
+//! Outboxes whose only writer does its own flow control, such as a replica link. *Hot path.*
 
 use super::Outboxes;
 use bytes::Bytes;

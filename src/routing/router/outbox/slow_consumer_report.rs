@@ -1,15 +1,14 @@
-//! Which subject and which subscription take most of an outbox. *Control path*: needed when a
-//! client is a slow consumer.
+//! Finds the subject and subscription that dominate an outbox. *Control path*: used when a client
+//! is a slow consumer.
 //!
-//! The answer is read back from the bytes of the outbox, so deliveries need not be noted while they
-//! are made.
+//! The result is parsed back out of the outbox's bytes, so deliveries need no bookkeeping.
 //!
-//! - First the subscription with most bytes is found, and then the subject with most of these
-//!   bytes. A subscription to inboxes may have got a thousand messages, each with a subject of its
-//!   own. Then no subject is named.
-//! - The answer comes from a sample: the first [`MESSAGES_MAX`] messages of [`BATCHES_MAX`]
-//!   batches. An outbox may hold a gigabyte, and a shard has no time to read that.
-//! - The batch in flight is not in the sample, because the runtime has it.
+//! - It first finds the subscription with the most bytes, and then the subject with the most of
+//!   those. An inbox subscription may have a thousand messages, each with its own subject. In that
+//!   case no subject is reported.
+//! - It works on a sample: the first [`MESSAGES_MAX`] messages of [`BATCHES_MAX`] batches. An
+//!   outbox may hold a gigabyte, which would take a shard too long to read.
+//! - The batch in flight is not sampled, because the runtime owns it.
 
 use super::Outboxes;
 use crate::router::SendBatch;
@@ -19,36 +18,35 @@ use std::collections::hash_map::RandomState;
 use trunkline_base::ids::Slot;
 use trunkline_protocols::protocol::dialect::Dialect;
 
-/// The most batches in the sample. They are spread evenly over all batches.
+/// Maximum number of batches sampled. They are spread evenly over all batches.
 const BATCHES_MAX: usize = 64;
-/// The most messages of a batch in the sample.
+/// Maximum number of messages sampled per batch.
 const MESSAGES_MAX: usize = 64;
-/// A subject is named if it takes at least one part in so many of the bytes for its subscription.
+/// A subject is reported if it has at least `1 / SUBJECTS_ALIKE` of its subscription's bytes.
 const SUBJECTS_ALIKE: usize = 10;
 
-/// The messages that take most of a backlog.
+/// The messages that dominate a backlog.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BacklogSource {
-    /// The subject that takes most bytes, as the client sees it. `None` if each of many subjects
-    /// takes little.
+    /// The subject with the most bytes, as the client sees it. `None` if no subject stands out.
     pub subject: Option<Box<[u8]>>,
     /// The identifier of the subscription.
     pub sid: Box<[u8]>,
-    /// The share of the subject in the sample, in percent, and that of the subscription. Without a
-    /// subject, both are the same.
+    /// The subject's share of the sample, in percent. `subscription_percent` is the subscription's.
+    /// Without a subject, both are equal.
     pub percent: u8,
     pub subscription_percent: u8,
 }
 
 impl Outboxes {
-    /// What takes most of an outbox. `None` if no message waits in it.
+    /// Finds what dominates an outbox. Returns `None` if it holds no message.
     pub fn filler(&self, slot: Slot) -> Option<BacklogSource> {
         let outbox = self.boxes.get(slot.index())?;
         let dialect = outbox.dialect;
         let batches: Vec<&SendBatch> = outbox.full.iter().chain([&outbox.open]).collect();
         let step = batches.len().div_ceil(BATCHES_MAX);
         let mut sums: HashMap<MessageKind, usize, RandomState> = HashMap::default();
-        // The last batches come first: they hold what was too much.
+        // Start with the newest batches, which hold what caused the overflow.
         for batch in batches.iter().rev().step_by(step) {
             let mut reader = Reader::new(batch, dialect);
             let messages = std::iter::from_fn(|| reader.next_message());
@@ -61,8 +59,7 @@ impl Outboxes {
         for (sort, bytes) in &sums {
             *of_subscriptions.entry(&sort.sid).or_default() += bytes;
         }
-        // Among equals, the order of the names decides, so that the answer does not depend on
-        // chance.
+        // Break ties by name, so that the result is deterministic.
         let subscriptions = of_subscriptions.into_iter();
         let (sid, of_all) = subscriptions.max_by_key(|(sid, bytes)| (*bytes, Reverse(*sid)))?;
         let subjects = sums.iter().filter(|(sort, _)| &*sort.sid == sid);
@@ -103,7 +100,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The next message and its size. Skips other lines of the server.
+    /// The next message and its size. Skips other protocol lines.
     fn next_message(&mut self) -> Option<(MessageKind, usize)> {
         while self.read_line() {
             let line = std::mem::take(&mut self.line);

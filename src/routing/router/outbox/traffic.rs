@@ -1,6 +1,6 @@
-//! The counts of the messages and bytes of a connection. *Hot path.*
+//! Message and byte counters. *Hot path.*
 
-/// Messages and bytes that a connection has sent or got.
+/// The messages and bytes that a connection has sent or received.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     pub messages: u64,
@@ -23,7 +23,7 @@ impl Traffic {
         self.bytes += (count * size) as u64;
     }
 
-    /// Takes `count` messages of `size` bytes each off the counts.
+    /// Subtracts `count` messages of `size` bytes each.
     pub fn take_back(&mut self, count: usize, size: usize) {
         self.messages -= count as u64;
         self.bytes -= (count * size) as u64;

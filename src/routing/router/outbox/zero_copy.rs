@@ -1,32 +1,32 @@
-//! Large messages that are sent from the receive buffer in which they came. *Hot path.*
+//! Sends large messages directly from the buffer in which they were received. *Hot path.*
 //!
-//! An outbox refers to the receive buffer, if the message can be sent in the same turn.
+//! An outbox references the receive buffer if the message can be sent in the same turn.
 //!
-//! Gain: messages of 4 to 30 KiB take up to 7 % more processor time without it.
+//! Gain: without it, messages of 4 to 30 KiB take up to 7 % more CPU time.
 //!
-//! Invariant: no outbox refers to a receive buffer after the turn ([`Outboxes::end_borrowing`]).
-//! There are few of these buffers, and a slow consumer must not keep them.
+//! Invariant: no outbox references a receive buffer after the turn ([`Outboxes::end_borrowing`]).
+//! These buffers are scarce, and a slow consumer must not hold on to them.
 
 use super::{Outbox, Outboxes};
 use bytes::Bytes;
 use trunkline_base::ids::Slot;
 
-/// What outboxes may refer to, and which ones do.
+/// The receive buffer that outboxes may borrow from, and the outboxes that have borrowed.
 #[derive(Debug, Default)]
 pub(super) struct ZeroCopy {
-    /// The receive buffer with the bytes that are handled now.
+    /// The receive buffer that holds the bytes being processed.
     source: Option<Bytes>,
     borrowers: Vec<Slot>,
 }
 
 impl Outboxes {
-    /// The bytes that are handled from now on are in this receive buffer. `None`: they may be
+    /// Sets the receive buffer that holds the bytes processed from now on. With `None`, they may be
     /// anywhere, and are copied.
     pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
         self.borrowing.source = buffer;
     }
 
-    /// Copies what is still in receive buffers. The turn is over.
+    /// Ends the turn by copying everything that is still borrowed from receive buffers.
     #[inline]
     pub fn end_borrowing(&mut self) {
         while let Some(slot) = self.borrowing.borrowers.pop() {
@@ -80,7 +80,7 @@ mod tests {
         let _ = outboxes.deliver(SLOT, b"MSG a 1 ", tail, None, tail.len());
     }
 
-    /// Where the tail of the only message in the outbox is.
+    /// The address of the tail of the only message in the outbox.
     fn place(outboxes: &mut Outboxes) -> *const u8 {
         let batch = outboxes.take(SLOT).expect("a message waits");
         let place = batch
@@ -120,7 +120,7 @@ mod tests {
             deliver(&mut outboxes, &buffer);
         }
         let first = outboxes.take(SLOT).expect("messages wait");
-        // While a batch is in flight, the next ones may have to wait for long.
+        // While a batch is in flight, later ones may have to wait a long time.
         deliver(&mut outboxes, &buffer);
         drop(first);
         outboxes.set_receive_buffer(None);

@@ -1,17 +1,17 @@
-//! Routes a batch of messages with one decision. *Hot path* of streams.
+//! Routes a batch of messages with a single decision. *Hot path* of streams.
 //!
-//! A publisher with a window, and a worker with its acks, send many messages that differ in reply
-//! subject or subject, and all go to the same destination: into one subscription of a sink, to
-//! other shards, or over one route. The destination is looked up for the first message. The others
-//! follow it if they have its subject or branch, or else if their own answer names the same
-//! destination.
+//! A windowed publisher, or a worker sending acks, sends many messages that differ in subject or
+//! reply subject but have the same destination: one subscription of a sink, a set of other shards,
+//! or one route. The destination is looked up for the first message. Later messages join the batch
+//! if they have its subject, are in its branch, or resolve to the same destination.
 //!
-//! Gain: `stream-publish-window` takes 14 % more processor time without it.
+//! Gain: without it, `stream-publish-window` takes 14 % more CPU time.
 //!
 //! Invariants
-//! - A batch has the same effects as its messages one by one. It ends before a message that
-//!   might fare differently, and the caller routes that one like any other.
-//! - No decision outlasts a call. Another shard decides anew about the batch that it gets.
+//! - A batch has the same effects as routing its messages individually. It ends before any message
+//!   that might be treated differently, and the caller routes that one normally.
+//! - No decision outlives a call. Another shard makes its own decision about a batch that it
+//!   receives.
 
 mod route_writer;
 
@@ -28,22 +28,24 @@ use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::publish_batch::{PublishBatch, PublishBatchReader, Verbs};
 
 const MESSAGES_MAX: usize = 512;
-/// A shorter publish batch costs about as much as its messages one by one.
+/// Minimum batch length that pays off. A shorter batch costs about as much as routing its messages
+/// individually.
 const WORTH_IT_FROM: usize = 4;
-/// After a batch that was not worth it, so many messages go one by one. The number doubles.
+/// The initial number of messages routed individually after a batch that was too short. It doubles
+/// on each repeat, up to `SKIPPED_MAX`.
 const SKIPPED_MIN: usize = 8;
 const SKIPPED_MAX: usize = 64;
 
-/// The messages that a batch has taken from a connection.
+/// The input that a batch consumed from a connection.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct PublishBatchTaken {
-    /// Their bytes on the wire.
+    /// The number of bytes on the wire.
     pub len: usize,
     pub traffic: Traffic,
 }
 
-/// Decides where in one buffer a batch is tried, so that other traffic pays little for the
-/// tries.
+/// Backoff that decides where in a buffer to attempt a batch, so that failed attempts cost other
+/// traffic little.
 #[derive(Debug, Default)]
 pub struct PublishBatchTries {
     from: usize,
@@ -51,7 +53,8 @@ pub struct PublishBatchTries {
 }
 
 impl PublishBatchTries {
-    /// Whether to try it with messages of `len` bytes at the offset `at`, in `all` bytes.
+    /// Whether to attempt a batch at offset `at` of a buffer of `all` bytes, with messages of `len`
+    /// bytes.
     #[inline(always)]
     pub fn is_due(
         &self,
@@ -66,14 +69,14 @@ impl PublishBatchTries {
             && is_for_publish_batch(subject)
     }
 
-    /// Notes a try at the offset `at`, where messages have about `len` bytes.
+    /// Records an attempt at offset `at`, where messages have about `len` bytes.
     #[inline]
     pub fn note(&mut self, taken: &PublishBatchTaken, (at, len): (usize, usize)) {
         let count = usize::try_from(taken.traffic.messages).unwrap_or(usize::MAX);
         self.from = at + self.to_skip(count) * len;
     }
 
-    /// How many messages go one by one after a batch of `count`.
+    /// The number of messages to route individually after a batch of `count`.
     #[inline]
     pub fn to_skip(&mut self, count: usize) -> usize {
         self.skipped = if count < WORTH_IT_FROM {
@@ -85,7 +88,7 @@ impl PublishBatchTries {
     }
 }
 
-/// The only recipients of a batch. They take all of its messages.
+/// The only recipients of a batch, which accept all of its messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Destination {
     Sink(Slot, SubscriptionId),
@@ -93,21 +96,21 @@ enum Destination {
     Route(Slot, RemoteStream),
 }
 
-/// A destination, and the subjects that are known to take it.
+/// A destination, and the subjects known to resolve to it.
 struct BatchRoute<'a> {
     destination: Destination,
     scope: Scope,
     /// The last subject that was looked up.
     subject: &'a [u8],
-    /// It is sought when a second subject comes.
+    /// Computed lazily, when a second subject appears.
     branch: Option<Branch<'a>>,
     has_sought_branch: bool,
 }
 
 impl Router {
-    /// Publishes the first messages of `reader`, as long as they have the destination of `subject`,
-    /// which is that of the first one. These may be none. `admits` says whether the session has
-    /// nothing to do for a message, and pays for finding that out.
+    /// Publishes the leading messages of `reader` that have the same destination as `subject`,
+    /// which is the first one's. There may be none. `admits` returns whether a message needs no
+    /// special handling by the session, and charges for that check.
     #[inline]
     pub fn publish_batch<'a>(
         &mut self,
@@ -162,8 +165,8 @@ impl Router {
         PublishBatchTaken { len, traffic }
     }
 
-    /// Delivers the first messages of a batch from another shard, as long as they go to one
-    /// destination. Returns their number, which may be 0.
+    /// Delivers the leading messages of a batch from another shard that share one destination.
+    /// Returns their number, which may be 0.
     pub fn receive_publish_batch(
         &mut self,
         carried: &CarriedPublishBatch<'_>,
@@ -217,7 +220,7 @@ impl Router {
         })
     }
 
-    /// The destination of a subject, if it is one that a batch can take.
+    /// The destination of a subject, if it is eligible for batching.
     fn destination_of_batch(
         &mut self,
         scope: Scope,

@@ -1,10 +1,10 @@
-//! Writes a batch to a route. *Hot path* of clients whose stream leads on another server.
+//! Writes a publish batch to a route. *Hot path* for clients whose stream's leader is on another
+//! server.
 //!
-//! Each message gets a line of its own, and an entry in the request log if a stream owes it an
-//! answer.
+//! Each message gets its own protocol line, and an entry in the request log if a stream owes it a
+//! response.
 //!
-//! Gain: a cluster with three busy streams of one replica takes 12 % more processor time without
-//! it.
+//! Gain: without it, a cluster with three busy single-replica streams takes 12 % more CPU time.
 
 use super::BatchRoute;
 use crate::interest::{Memo, Recipients, RemoteStream};
@@ -18,7 +18,7 @@ use trunkline_protocols::protocol::message::UniformBatch;
 use trunkline_protocols::protocol::publish_batch::{PUBLISH_BATCH_BYTES_MAX, PublishBatch};
 use trunkline_protocols::protocol::route::{LINE_BYTES_MAX, writer};
 
-/// The verb, and the blanks behind it, the account and the subject.
+/// The overhead of a line: the verb, and the spaces after the verb, the account and the subject.
 const FRAME_BYTES: usize = 7;
 
 impl Router {
@@ -62,8 +62,8 @@ impl Router {
 }
 
 impl Delivering<'_, Unwatched> {
-    /// Writes all messages, if the route takes them as they are and no publisher is held for a
-    /// stream. Returns whether it has. The words of a batch have no blanks or control
+    /// Writes all messages, if the route accepts them unchanged and no publisher is held for a
+    /// stream. Returns whether it did. A batch's subjects are known to contain no spaces or control
     /// characters.
     fn write_publish_batch(
         &mut self,
@@ -87,7 +87,7 @@ impl Delivering<'_, Unwatched> {
         if !takes_all {
             return false;
         }
-        // With this much room, an outbox takes all messages or none.
+        // With this much free space, the outbox accepts either all messages or none.
         let delivered = link.fill(self.outboxes, |outboxes| {
             batch.messages().fold(Delivered::No, |_, message| {
                 let lengths = Lengths {

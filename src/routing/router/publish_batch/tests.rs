@@ -1,4 +1,4 @@
-//! Publish batches have the same effects as their messages one by one, on one shard and across
+//! Tests that publish batches have the same effects as individual routing, on one shard and across
 //! shards.
 
 use super::*;
@@ -48,7 +48,7 @@ const PATTERNS: [&str; 12] = [
 struct Server {
     routers: Vec<Router>,
     takes_publish_batches: bool,
-    /// How many messages have been in a batch on the publisher's shard.
+    /// The number of messages that were batched on the publisher's shard.
     in_publish_batches: u64,
     seconds: u64,
 }
@@ -157,7 +157,7 @@ impl Server {
         }
     }
 
-    /// Lets each shard take in what the other one has packed.
+    /// Lets each shard process what the other has packed.
     fn exchange(&mut self, steps: u32) {
         self.seconds += 2;
         let at = |seconds| Now::ZERO.after(Duration::from_secs(seconds));

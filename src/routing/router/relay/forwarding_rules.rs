@@ -1,5 +1,5 @@
-//! Whether a message may go on a link, and in which form. *Hot path* of a server with leaf nodes
-//! or gateways.
+//! Decides whether a message may be forwarded on a link, and in which form. *Hot path* on a server
+//! with leaf nodes or gateways.
 
 use super::{ApiTurn, Links, OpenLink, imports_copy};
 use crate::account::Accounts;
@@ -17,15 +17,16 @@ use trunkline_protocols::protocol::mqtt::copies::{Copied, may_have_copies};
 use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_protocols::protocol::route::marks::{Mark, may_be_marked};
 
-/// For so long after a subscription, other clusters may not know of it (as in nats-server).
+/// How long other clusters are assumed not to know of a new subscription (as in nats-server).
 pub(super) const UNKNOWN_FOR: Duration = Duration::from_secs(2);
 
 impl Links {
-    /// The link that has brought a message.
+    /// The link on which a message arrived, or `None` if it counts as a client's message.
     ///
-    /// The rules of a leaf node's link hold behind a service import too: a hub gives a request to
-    /// each server of a cluster, and each of them imports it. Only one server awaits a response, so
-    /// that is as good as a client's ([`Origin::Response`]), as is what other links bring there.
+    /// A leaf node link's rules still apply after a service import, because a hub sends a request
+    /// to every server of a cluster, and each of them imports it. Only one server awaits a
+    /// response, so a response counts as a client's message ([`Origin::Response`]), as do imported
+    /// messages from other kinds of link.
     #[inline]
     fn sender_of(&self, routing: &Routing) -> Option<&OpenLink> {
         let is_linked = routing.publisher.origin() == Origin::Link;
@@ -43,7 +44,7 @@ impl Links {
         (!is_as_client).then_some(link)
     }
 
-    /// Whether the table and the origins let a message go on a link.
+    /// Whether the forwarding table and the origins allow a message on a link.
     #[inline]
     pub(in crate::router) fn may_pass(&self, link: &OpenLink, routing: &Routing) -> bool {
         let Some(relay) = &self.relay else {
@@ -69,9 +70,10 @@ impl Links {
             link.importer_from(first).is_some()
         };
         let is_echo = match link.kind {
-            // Only the hub has the import that takes a message to another account of its leaf node.
+            // Only the hub has the import that carries a message into another account of its leaf
+            // node.
             LinkKind::Spoke => link.origin() == origin && !has_crossed(),
-            // Each server of a leaf cluster would send what it has imported from a hub.
+            // Otherwise every server of a leaf cluster would send back what it imported from a hub.
             LinkKind::Hub => {
                 link.origin() == origin || kind == Some(LinkKind::Hub) && has_crossed()
             }
@@ -80,7 +82,7 @@ impl Links {
         (link.kind.gets_from(kind) || is_handed_on) && !is_echo
     }
 
-    /// The mark in front of a reply subject on a link.
+    /// The prefix to put on a reply subject for this link, if any.
     fn mark_for(&self, link: &OpenLink, copy: &Copy<'_>, outboxes: &Outboxes) -> Option<Mark> {
         let relay = self.relay.as_ref()?;
         let reply = copy.uniform.first.reply();
@@ -106,13 +108,13 @@ impl Links {
 }
 
 impl OpenLink {
-    /// The account of a leaf node, if it gets the messages of `account` through stream imports.
+    /// A leaf node's account, if it receives the messages of `account` through stream imports.
     #[inline]
     fn importer_from(&self, account: AccountId) -> Option<AccountId> {
         self.edge.as_ref()?.account.filter(|own| *own != account)
     }
 
-    /// Whether a member of a queue group behind it may get a message.
+    /// Whether a queue group member behind this link may receive a message.
     #[inline]
     pub(in crate::router) fn exports_to_group(
         &self,
@@ -147,7 +149,8 @@ pub(super) fn imported<'a>(
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Writes messages to a link, if they may go there. Returns whether it wants them.
+    /// Writes messages to a link, if they may be forwarded there. Returns whether the link counts
+    /// as a recipient.
     pub(in crate::router) fn relay_to_link<'p>(
         &mut self,
         copy: &Copy<'_>,
@@ -163,8 +166,8 @@ impl<W: Watch> Delivering<'_, W> {
         if let Some(importer) = link.importer_from(account) {
             return self.import_to_leaf(copy, slot, importer, &names.collect::<Vec<_>>());
         }
-        // A mapping or a consumer can make a subject with a mark. The other server would take the
-        // mark off, and publish the rest past all permissions.
+        // A mapping or a consumer can produce a subject with a routing prefix. The other server
+        // would strip it and publish the rest, bypassing all permissions.
         if may_be_marked(first.subject)
             || names.len() == 0 && !link.terms.exports(account, first.subject, b"")
         {
@@ -177,7 +180,7 @@ impl<W: Watch> Delivering<'_, W> {
         let of_reply = self.links.mark_for(link, copy, self.outboxes);
         let of_subject = self.links.reply_route(link, account, first.subject);
         let sender = match link.kind {
-            // In this account it is from no leaf node.
+            // After a service import, the message no longer counts as coming from a leaf node.
             _ if copy.routing.scope.audience() == Audience::SERVED => None,
             LinkKind::Route => self.links.sender_of(&copy.routing),
             _ => None,
@@ -217,7 +220,7 @@ impl<W: Watch> Delivering<'_, W> {
         true
     }
 
-    /// Gives a leaf node messages of another account, once for each import that takes them.
+    /// Sends another account's messages to a leaf node, once per matching import.
     #[cold]
     fn import_to_leaf(
         &mut self,

@@ -1,10 +1,10 @@
-//! Requests to JetStream that go to a hub through the system account. *Control path.*
+//! JetStream requests that are forwarded to a hub through the system account. *Control path.*
 //!
-//! Invariant: a request of an account with a remote names the account that the hub has bound it to.
-//! Under its local name it could reach the streams of another one.
+//! Invariant: a request from an account with a remote carries the name of the account that the hub
+//! bound it to. Under its local name, it could reach another account's streams.
 //!
-//! Invariant: a request that names an account goes to the hub only if an import has written that
-//! name, or if another server of this system has sent it. That one may have made the import.
+//! Invariant: a request that names an account is forwarded to the hub only if an import wrote that
+//! name, or if it came from another server of this system, which may have performed the import.
 
 use super::{Edge, Links, OpenLink};
 use crate::account::Accounts;
@@ -32,8 +32,8 @@ impl Links {
             .find(|own| own.origin == hub.origin || own.server_name == hub.server_name)
     }
 
-    /// The headers of a request for the hub behind `link`. `None` while the hub's name for the
-    /// account is not known.
+    /// Rewrites a request's headers for the hub behind `link`. Returns `None` while the hub's name
+    /// for the account is unknown.
     fn headers_for_hub(
         &self,
         link: &OpenLink,
@@ -58,7 +58,7 @@ impl Links {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Writes requests to the link of the system account. Returns whether one could go there.
+    /// Writes requests to the system account's link. Returns whether any was sent.
     #[cold]
     pub(super) fn ask_hub(&mut self, copy: &Copy<'_>, slot: Slot, names: &[&[u8]]) -> bool {
         let audience = copy.routing.scope.audience();
@@ -67,7 +67,8 @@ impl<W: Watch> Delivering<'_, W> {
         for one in copy.uniform.singly() {
             let message = &one.first;
             let accounts = self.subscribers.accounts();
-            // The hub may find the header in lines that are read in another way here.
+            // Search the raw bytes, because the hub may find the header in lines that are parsed
+            // differently here.
             let name = memchr::memmem::find(message.headers(), REQUEST_INFO.as_bytes());
             if name.is_some() && !may_name_account {
                 continue;

@@ -1,16 +1,16 @@
-//! The subscriptions of one account by name, with where they are. *When a subscription begins or
-//! ends.*
+//! One account's subscription counts by name and source. *Used when a subscription is added or
+//! removed.*
 //!
-//! What a link is told is a sum over the sources that it hears of, without its own origin. So the
-//! interest table has no copy for each link.
+//! The weight announced on a link is the sum over the sources that it receives, excluding its own
+//! origin. So the table needs no per-link copy.
 
 use crate::links::{LinkKind, Source};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::sync::Arc;
 
-/// Each server announces such a subject for each account with leaf nodes. If it comes back, the
-/// links form a loop. So it crosses every link between leaf nodes.
+/// The prefix of loop detection subjects. Each server announces one for each account with leaf
+/// nodes, and if it comes back, the links form a loop. It therefore crosses every leaf node link.
 pub const LOOP_PREFIX: &[u8] = b"$LDS.";
 
 const INNER: [Source; 4] = [
@@ -21,8 +21,9 @@ const INNER: [Source; 4] = [
 ];
 const LEAFS: [Source; 3] = [Source::RoutedSpoke, Source::Spoke, Source::Hub];
 
-/// A name is a pattern, and behind a blank the queue group if there is one. The subscriptions of
-/// leaf nodes are apart, so that the list for an isolated one need not pass them.
+/// Weights by name. A name is a pattern, followed by a space and the queue group if there is one.
+/// Leaf node subscriptions are stored separately, so that listing for an isolated leaf node can
+/// skip them.
 #[derive(Debug, Default)]
 pub(super) struct InterestTable {
     inner: BTreeMap<Box<[u8]>, [u64; INNER.len()]>,
@@ -32,11 +33,11 @@ pub(super) struct InterestTable {
 #[derive(Debug, Default)]
 struct OfLeafs {
     sums: [u64; LEAFS.len()],
-    /// Sorted.
+    /// Sorted by origin.
     origins: Vec<(Arc<[u8]>, [u64; LEAFS.len()])>,
 }
 
-/// A link, as far as it decides what it hears of.
+/// The properties of a link that determine which interest it receives.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Listener<'a> {
     pub(super) kind: LinkKind,
@@ -44,18 +45,18 @@ pub(super) struct Listener<'a> {
     pub(super) is_isolated: bool,
 }
 
-/// One source has `after` subscriptions of a name instead of `before`.
+/// A change in one source's subscription count for a name, from `before` to `after`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct WeightChange<'a> {
     pub(super) name: &'a [u8],
     pub(super) source: Source,
-    /// For the sources that are leaf nodes.
+    /// Set for sources that are leaf nodes.
     pub(super) origin: Option<&'a Arc<[u8]>>,
     pub(super) before: u32,
     pub(super) after: u32,
 }
 
-/// How far a list of the interest table has come.
+/// The position of a listing of the interest table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct TableCursor {
     is_among_leafs: bool,
@@ -88,7 +89,7 @@ impl Listener<'_> {
         (self.kind.is_told_of(source) || finds_loops) && !(self.is_isolated && source.is_leaf())
     }
 
-    /// Whether a shift changes its weight.
+    /// Whether a change affects this link's weight.
     pub(super) fn is_concerned_by(self, shift: &WeightChange<'_>) -> bool {
         let is_own = |origin: &Arc<[u8]>| self.kind.is_leaf() && **origin == *self.origin;
         self.hears(shift.name, shift.source) && !shift.origin.is_some_and(is_own)
@@ -121,8 +122,8 @@ impl InterestTable {
         u32::try_from(weight).unwrap_or(u32::MAX)
     }
 
-    /// Notes a shift. Returns whether other subscriptions cover it for every link, if it is one of
-    /// plain subscriptions.
+    /// Applies a change. For plain subscriptions, returns whether other subscriptions mask the
+    /// change for every link.
     pub(super) fn note(&mut self, shift: &WeightChange<'_>) -> bool {
         let place = place_of(shift.source);
         let shifted =
@@ -149,7 +150,7 @@ impl InterestTable {
         if all.origins[at].1 == [0; LEAFS.len()] {
             all.origins.remove(at);
         }
-        // Each link leaves out one origin at most.
+        // Each link excludes at most one origin, so two others always suffice.
         let others = all
             .origins
             .iter()
@@ -161,7 +162,7 @@ impl InterestTable {
         is_covered
     }
 
-    /// How many subscriptions of a name a link hears of.
+    /// The number of subscriptions to `name` that are announced on a link.
     pub(super) fn weight(&self, name: &[u8], listener: Listener<'_>) -> u64 {
         let heard = |sources: &[Source], sums: &[u64]| -> u64 {
             let both = sources.iter().zip(sums);
@@ -176,13 +177,14 @@ impl InterestTable {
         inner + leafs
     }
 
-    /// The weight of this server's spokes of one origin. Routes hear of each origin by itself.
+    /// The weight of this server's spokes with one origin. Each origin is announced on routes
+    /// separately.
     pub(super) fn of_spokes(&self, name: &[u8], origin: &[u8]) -> u64 {
         let all = self.leafs.get(name);
         all.map_or(0, |all| all.of(origin)[place_of(Source::Spoke)])
     }
 
-    /// The same for all origins that have a weight.
+    /// The weight of this server's spokes, for each origin that has any.
     pub(super) fn spokes(&self, name: &[u8]) -> impl Iterator<Item = (&[u8], u64)> {
         let origins = self
             .leafs
@@ -193,13 +195,13 @@ impl InterestTable {
         weights.filter(|(_, weight)| *weight > 0)
     }
 
-    /// The next name of a link's list. A name may come twice.
+    /// The next name in a link's listing. A name may be returned twice.
     pub(super) fn next(&self, cursor: &mut TableCursor, listener: Listener<'_>) -> Option<&[u8]> {
         fn after<'b, T>(all: &'b BTreeMap<Box<[u8]>, T>, last: &[u8]) -> Option<&'b [u8]> {
             let mut later = all.range::<[u8], _>((Bound::Excluded(last), Bound::Unbounded));
             later.next().map(|(name, _)| &**name)
         }
-        // Routes hear of the clients from `links`.
+        // Client subscriptions are announced on routes by `links`, not from here.
         let has_inner = !cursor.is_among_leafs && listener.kind != LinkKind::Route;
         let mut next = after(&self.inner, &cursor.last).filter(|_| has_inner);
         if next.is_none() && !listener.is_isolated {
@@ -290,7 +292,7 @@ mod tests {
     }
 
     proptest! {
-        /// Each change begins or ends one plain subscription: its name, source and origin.
+        /// Each change adds or removes one plain subscription, given by name, source and origin.
         #[test]
         fn no_link_misses_a_change_or_a_name_and_nothing_stays(
             changes in prop::collection::vec((0..2_usize, 0..7_usize, 0..3_usize), 0..40),

@@ -1,7 +1,8 @@
-//! The lines of interest that follow from the interest table. *When a subscription begins or ends.*
+//! Generates the interest lines for links from the interest tables. *Runs when a subscription is
+//! added or removed.*
 //!
-//! Invariant: a line is written only if it changes what the other server knows. While a link gets
-//! its list, a line may come twice.
+//! Invariant: a line is written only if it changes the other server's state. While a link is
+//! receiving its initial subscription list, a line may be duplicated.
 
 use super::interest_table::{self, InterestTable, Name, TableCursor, WeightChange};
 use super::{Links, OpenLink, Router};
@@ -16,14 +17,14 @@ use trunkline_base::ids::{AccountId, Slot};
 use trunkline_base::subject::Mappings;
 use trunkline_protocols::protocol::route::writer;
 
-/// How far the list of a link has come.
+/// The position in a link's initial subscription list.
 #[derive(Clone, Debug, Default)]
 pub struct RelayCursor {
     account: AccountId,
     table: TableCursor,
 }
 
-/// The patterns that an account takes from leaf nodes without a subscription.
+/// The patterns that an account accepts from leaf nodes without a subscription.
 #[derive(Debug, Default)]
 pub(super) struct ImplicitInterest {
     patterns: BTreeSet<Box<[u8]>>,
@@ -39,7 +40,7 @@ pub(super) fn entry_of(account: AccountId, name: &[u8]) -> Entry<'_> {
     }
 }
 
-/// The clients of this server have this weight now.
+/// Sets the weight of this server's clients for `entry`.
 pub(in crate::router) fn relay_of_clients(router: &mut Router, entry: Entry<'_>, weight: u32) {
     let name = interest_table::name_of(entry.pattern, entry.queue);
     relay_clients(router, entry.account, &name, weight);
@@ -72,9 +73,9 @@ pub(super) fn shift_inner(
     shift(router, account, &change);
 }
 
-/// Tells the leaf nodes of an account of its service imports and mappings, if these are new,
-/// and of the subject that finds loops. Imports of the JetStream API are in the queue group
-/// `api_group`, unless that is empty.
+/// Announces an account's service imports and mappings to its leaf nodes, if they have changed,
+/// along with the loop detection subject. Imports of the JetStream API are announced in the queue
+/// group `api_group`, unless that is empty.
 pub fn renew_implicit_interest(
     router: &mut Router,
     account: AccountId,
@@ -135,7 +136,7 @@ pub(super) fn shift_implicit_interest(
     }
 }
 
-/// Notes a shift, and tells the links for which it is news.
+/// Applies a weight change to the interest table, and sends it to the links whose state it changes.
 pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChange<'_>) {
     let Some(mut relay) = router.links.relay.take_if(|_| shift.before != shift.after) else {
         return;
@@ -163,10 +164,11 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
         let link = router.links.get_mut(*slot);
         if let Some(link) = link.filter(|link| link.listener().is_concerned_by(shift)) {
             let weight = table.weight(shift.name, link.listener());
-            // A name can move from a part of the interest table that the list has not reached
-            // to one that it has passed.
+            // Always send while the list is incomplete: a name can move from a part of the table
+            // that the list has not reached to one that it has passed.
             let is_listed = link.edge.as_ref().is_some_and(|edge| edge.is_listed);
-            // The list will have it. A link hears of its account before that begins.
+            // The list will include this name. An account's implicit interest is added before a
+            // link's list starts.
             let is_early = shift.source == Source::Account
                 && link.edge.as_ref().is_some_and(|edge| !edge.has_list_begun);
             if is_early {
@@ -193,9 +195,9 @@ pub(super) fn shift(router: &mut Router, account: AccountId, shift: &WeightChang
     router.interest.budget.charge(steps);
 }
 
-/// Tells a link the present weight of a name, although that may be no news. For a route, it is
-/// that of the leaf nodes of `origin`, or else that of the clients. A weight of 0 is told
-/// only if it `takes_back`.
+/// Sends a link the current weight of a name, even if it is unchanged. For a route, that is the
+/// weight of the leaf nodes with `origin`, or else of the clients. A weight of 0 is sent only if
+/// `takes_back` is set.
 pub(in crate::router) fn tell_weight(
     router: &mut Router,
     slot: Slot,
@@ -218,7 +220,7 @@ pub(in crate::router) fn tell_weight(
     };
     if let Some(link) = router.links.get_mut(slot) {
         let weight = match (link.kind, origin) {
-            // Its subscriber may just be moving. The link is told when that is clear.
+            // The subscriber may just be migrating. The link is updated once that is settled.
             (LinkKind::Route, None) => Some(of_clients).filter(|_| !is_fading),
             (_, Some(origin)) => Some(table.map_or(0, |table| table.of_spokes(name, origin))),
             (_, None) => Some(table.map_or(0, |table| table.weight(name, link.listener()))),
@@ -236,8 +238,8 @@ pub(in crate::router) fn tell_weight(
     router.interest.budget.charge(steps);
 }
 
-/// Tells a link of the next name in the interest tables. Takes it back if only the permissions
-/// `before` have imported it. Returns `false` at the end.
+/// Sends a link the next name from the interest tables. Withdraws it if only the previous
+/// permissions, `before`, imported it. Returns `false` at the end.
 pub fn tell_relayed_next(
     router: &mut Router,
     slot: Slot,
@@ -265,14 +267,14 @@ pub fn tell_relayed_next(
 }
 
 impl Links {
-    /// The patterns that the account of a leaf node takes from it without a subscription.
+    /// The patterns that a leaf node's account accepts from it without a subscription.
     pub(in crate::router) fn implicit_interest_of(&self, link: &OpenLink) -> BTreeSet<Name> {
         let both = self.relay.as_ref().zip(link.leaf_of());
         let leafs = both.and_then(|(relay, (account, _))| relay.leafs.get(&account));
         leafs.map_or_else(BTreeSet::new, |leafs| leafs.implicit.patterns.clone())
     }
 
-    /// Notes a shift for the links that are between two shards, and hear of it.
+    /// Records a weight change for the migrating links that it affects.
     #[inline]
     fn note_for_moving(&mut self, account: AccountId, shift: &WeightChange<'_>) {
         for slot in self.moving.slots() {
@@ -291,7 +293,8 @@ impl Links {
     }
 }
 
-/// Whether a link that has this weight after a shift must hear of it. Gateways hear no weights.
+/// Whether a change that leaves a link with `weight` must be sent to it. Gateways are not sent
+/// weights.
 fn is_news(kind: LinkKind, entry: Entry<'_>, shift: &WeightChange<'_>, weight: u64) -> bool {
     let has_weight = !entry.queue.is_empty() && kind != LinkKind::GatewayIn;
     has_weight || weight == 0 || shift.before == 0 && weight == u64::from(shift.after)
@@ -358,7 +361,7 @@ impl InterestLine<'_> {
         let mut weight = u32::try_from(weight).unwrap_or(u32::MAX);
         if link.kind == LinkKind::GatewayIn {
             weight = weight.min(1);
-            // nats-server ignores the plain subscriptions of an account until it has heard this.
+            // nats-server ignores an account's plain subscriptions until it has received this line.
             if link
                 .edge
                 .as_mut()

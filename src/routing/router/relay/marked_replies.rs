@@ -1,7 +1,8 @@
-//! Replies of other clusters for the server of this one whose mark they have. *Off the hot path.*
+//! Forwards a reply from another cluster to the server in this cluster that its mark (routing
+//! prefix) identifies. *Off the hot path.*
 //!
-//! The route to that server may be on another shard than the gateway. That shard then gets the
-//! lines by mail, in order with the messages.
+//! The route to that server may be on a different shard than the gateway. The encoded lines are
+//! then sent to that shard as a control message, in order with other messages.
 
 use super::{LinkName, Links, OpenLink, Router};
 use crate::interest::{Audience, Memo, Recipients, Scope};
@@ -12,24 +13,25 @@ use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::route::marks::Mark;
 use trunkline_protocols::protocol::route::writer;
 
-/// A reply on its way to the shard of a route.
+/// A reply in transit to the shard that owns a route.
 #[derive(Debug)]
 pub struct MarkedReply {
     route: LinkName,
     lines: Vec<u8>,
-    /// Its account and subject, if it has just been published to that shard too. It is not needed
-    /// if the route wants these.
+    /// The reply's account and subject, if it was also just published to that shard. The reply is
+    /// redundant if the route has interest in them.
     published: Option<(AccountId, Box<[u8]>)>,
 }
 
 impl Links {
-    /// The route of an account to the server that has made a mark.
+    /// The route that carries `account` to the server that created a mark.
     fn route_to(&self, to: Mark, account: &str) -> Option<&OpenLink> {
         let mut routes = self.peers().filter(|link| link.kind == LinkKind::Route);
         routes.find(|route| route.hash == to.server() && route.share.has(account))
     }
 
-    /// The other shard on which a link gets the messages of this one. `None` if it gets them here.
+    /// The other shard through which this shard's messages reach a link. `None` if they reach it
+    /// locally.
     fn other_shard_for(&self, name: LinkName) -> Option<ShardId> {
         let is_here = |link: &OpenLink| !self.moving.has_left(link.id.slot);
         let shard = self.shard_of(name);
@@ -38,9 +40,9 @@ impl Links {
 }
 
 impl Router {
-    /// Gives a marked reply to the server of this cluster that it is for. Returns whether a route
-    /// leads there. If it has just been published as usual, in the account `published_in`, the
-    /// route gets it only if it has not got it in that way.
+    /// Forwards a marked reply to its target server in this cluster. Returns whether a route leads
+    /// there. If the reply was also just published normally, in the account `published_in`, it is
+    /// forwarded only if that did not already reach the route.
     pub fn forward_reply(
         &mut self,
         (account, to): (&str, Mark),
@@ -75,7 +77,7 @@ impl Router {
         true
     }
 
-    /// Follows [`LinkMail::Reply`].
+    /// Handles [`LinkMail::Reply`].
     pub fn write_reply(&mut self, reply: &MarkedReply) {
         if let Some((account, subject)) = &reply.published
             && self.is_published_towards(reply.route, None, *account, subject)
@@ -91,8 +93,8 @@ impl Router {
         }
     }
 
-    /// Whether a message of a gateway goes to a route of this shard, or else to the route's
-    /// `shard`.
+    /// Whether a message from a gateway is routed to a local route or, if `shard` is given, to that
+    /// shard.
     fn is_published_towards(
         &mut self,
         route: LinkName,

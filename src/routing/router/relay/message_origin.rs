@@ -1,39 +1,39 @@
-//! The origin, the mark and the API turn of a message of a link. *Hot path* of a server with leaf
-//! nodes or gateways.
+//! The context of a message received on a link: its origin, mark and API turn. *Hot path* on a
+//! server with leaf nodes or gateways.
 //!
-//! The session of a link sets these facts before it routes the message, and resets them afterwards.
-//! The link that gets the message may be on another shard, so they travel on the lanes too.
+//! A link's session sets the context before it routes the message, and resets it afterwards. The
+//! receiving link may be on another shard, so the context also travels on the lanes.
 //!
-//! Invariant: between two steps of a turn, all facts are empty.
+//! Invariant: the context is empty between two steps of a turn.
 
 use super::{Links, Router};
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::protocol::route::marks::Mark;
 
-/// The facts of the message that is being routed.
+/// The context of the message being routed.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct MessageOrigin {
-    /// The leaf node that has given it to the other end of a route.
+    /// The leaf node from which the other end of a route received the message.
     pub(super) origin: Vec<u8>,
-    /// It was in front of the reply subject.
+    /// The mark that prefixed the reply subject.
     pub(super) mark: Option<Mark>,
     api_turn: ApiTurn,
 }
 
-/// Begins the name of the queue group in which the servers of a JetStream cluster announce their
-/// imports of the JetStream API to leaf nodes. The name of the cluster follows.
+/// The prefix of the queue group in which a JetStream cluster's servers announce their JetStream
+/// API imports to leaf nodes. The cluster's name follows.
 pub const API_GROUP_PREFIX: &[u8] = b"_sys_.";
 
-/// Whether this server takes a message of its hub through imports of the JetStream API. Each server
-/// of a cluster would carry out the request, so the hub chooses one by [`API_GROUP_PREFIX`].
+/// Whether this server should pass a message from its hub through JetStream API imports. Every
+/// server of a cluster would execute the request, so the hub picks one by [`API_GROUP_PREFIX`].
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ApiTurn {
-    /// No other server has got the message.
+    /// No other server received the message.
     #[default]
     Alone,
     OfAnother,
     Own,
-    /// It is behind such an import, and goes wherever a client's request would.
+    /// The message has passed such an import, and is routed like a client's request.
     Taken,
 }
 
@@ -77,7 +77,7 @@ impl Links {
     }
 }
 
-/// Says which leaf node the next message of a route is from.
+/// Sets the leaf node from which the next message on a route originates.
 #[inline]
 pub fn set_origin(router: &mut Router, origin: &[u8]) {
     change_passing(
@@ -87,7 +87,7 @@ pub fn set_origin(router: &mut Router, origin: &[u8]) {
     );
 }
 
-/// Says which mark the reply subject of the next message has had.
+/// Sets the mark that the next message's reply subject had.
 pub fn set_mark(router: &mut Router, mark: Option<Mark>) {
     change_passing(
         router,
@@ -105,7 +105,7 @@ pub fn set_api_turn(router: &mut Router, turn: ApiTurn) {
     );
 }
 
-/// Follows an [`Item::Passing`](crate::lanes::Item::Passing).
+/// Handles an [`Item::Passing`](crate::lanes::Item::Passing).
 #[inline(never)]
 pub fn note_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
     if let Some(relay) = &mut router.links.relay {
@@ -114,7 +114,8 @@ pub fn note_passing(router: &mut Router, peer: ShardId, packed: &[u8]) {
     pass_from(router, peer);
 }
 
-/// The next messages come from this shard. From the own one, they come without facts.
+/// Switches to the context last received from `shard`, for the messages that follow. This shard's
+/// own context is empty.
 #[inline]
 pub fn pass_from(router: &mut Router, shard: ShardId) {
     if let Some(relay) = &mut router.links.relay

@@ -1,23 +1,23 @@
-//! Interest and messages from link to link, on a server with leaf nodes or gateways. Each of its
-//! shards has a `Relay`, and those that are prepared for links have the interest tables too
+//! Relays interest and messages between links, on a server with leaf nodes or gateways. Every shard
+//! has a `Relay`, and those that are prepared for links also have the interest tables
 //! (docs/decisions/0026).
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | this one | which links there are |
-//! | `interest_table` | all subscriptions by name, with where they are |
-//! | `remote_subscriptions` | what a link puts into the interest tables of all shards |
-//! | `interest_updates` | the lines of interest that follow from the interest table |
-//! | `forwarding_rules` | whether a message may go on a link, and in which form |
-//! | `message_origin` | what the line of a message has said beside it |
-//! | `mqtt_copies` | whether the copy of an MQTT message goes along with it |
-//! | `reply_routes` | replies that must find a subscription of which no link has told yet |
-//! | `marked_replies` | replies for the server whose mark they have |
-//! | `hub_requests` | requests to JetStream that go to a hub through the system account |
+//! | this one | the set of leaf node and gateway links |
+//! | `interest_table` | all subscriptions by name and source |
+//! | `remote_subscriptions` | a link's entries in the interest tables of all shards |
+//! | `interest_updates` | the interest lines generated from the interest table |
+//! | `forwarding_rules` | whether a message may be forwarded on a link, and in which form |
+//! | `message_origin` | the context that a message's protocol line carried |
+//! | `mqtt_copies` | whether an MQTT message's copy travels along with it |
+//! | `reply_routes` | replies for a subscription that no link has announced yet |
+//! | `marked_replies` | replies for the server that their mark identifies |
+//! | `hub_requests` | JetStream requests sent to a hub through the system account |
 //!
-//! Invariant: what a link hears and gets follows from the two tables of [`LinkKind`], and from
-//! origins. Nothing goes back to the origin that it has come from, except to a leaf node in another
-//! account.
+//! Invariant: the interest and messages that a link receives follow from the two tables of
+//! [`LinkKind`], and from origins. Nothing is sent back to its origin, except to a leaf node in
+//! another account.
 
 mod forwarding_rules;
 mod hub_requests;
@@ -58,16 +58,16 @@ pub(super) struct Relay {
     leafs: BTreeMap<AccountId, Leafs>,
     inbound: BTreeSet<Slot>,
     outbound: BTreeSet<Slot>,
-    /// The name of this server's gateway, and the mark of its replies.
+    /// The name of this server's gateway, and the mark for its reply subjects.
     gateway: Option<(String, Mark)>,
-    /// When each account has last got a subscription of which gateways are told.
+    /// When each account last got a new subscription that is announced to gateways.
     subscribed_at: BTreeMap<AccountId, Now>,
     reply_routes: ReplyRoutes,
-    /// Of the message that is being routed.
+    /// The context of the message being routed.
     passing: MessageOrigin,
-    /// Of the next message from each shard.
+    /// The context of the next message from each shard.
     passing_from: Vec<MessageOrigin>,
-    /// Only leaf nodes hear of the subscriptions of other clusters.
+    /// Whether the server may have leaf nodes. Only they are sent other clusters' subscriptions.
     pub(super) may_have_leafs: bool,
 }
 
@@ -83,23 +83,23 @@ struct Leafs {
 /// A leaf node or a gateway, as the router sees it.
 #[derive(Clone, Debug)]
 pub struct Edge {
-    /// That of a leaf node.
+    /// Set for a leaf node.
     pub account: Option<AccountId>,
-    /// The name of the remote's cluster. One is made up for a server that is in none.
+    /// The name of the remote's cluster. A name is generated for a server that is not clustered.
     pub origin: Arc<[u8]>,
-    /// The name is not made up, so other links may have it too.
+    /// Whether `origin` is a real cluster name, which other links may share.
     pub is_cluster: bool,
     pub is_isolated: bool,
     pub is_dialled: bool,
     pub server_name: Box<str>,
     pub remote_account: Box<str>,
     pub round_trip: Duration,
-    /// Later than that of each link with the same account and origin that was known then.
+    /// Later than that of every link with the same account and origin that was known at the time.
     pub opened_at: Now,
     pub has_list_begun: bool,
-    /// It has had the whole list of subscriptions.
+    /// Whether the link has been sent the whole subscription list.
     pub is_listed: bool,
-    /// The accounts of which an inbound gateway has heard.
+    /// The accounts that have been announced to an inbound gateway.
     pub begun: BTreeSet<AccountId>,
 }
 
@@ -140,7 +140,7 @@ impl Relay {
             leafs: own_leafs,
             reply_routes,
             passing,
-            // These have no rule here.
+            // No invariant applies to these fields.
             tables: _,
             inbound: _,
             outbound: _,
@@ -184,13 +184,12 @@ impl Links {
         self.relay.is_some()
     }
 
-    /// The mark of this server's replies, if it has a gateway.
+    /// The mark for this server's reply subjects, if it has a gateway.
     pub fn own_mark(&self) -> Option<Mark> {
         Some(self.relay.as_ref()?.gateway.as_ref()?.1)
     }
 
-    /// The leaf nodes of an account that have this origin, on all shards. One that is moving may
-    /// come twice.
+    /// An account's leaf nodes with this origin, on all shards. A migrating link may appear twice.
     pub fn of_origin(
         &self,
         account: AccountId,
@@ -201,7 +200,7 @@ impl Links {
         self.own_of_origin(account, origin).chain(elsewhere)
     }
 
-    /// Those of them that are on this shard.
+    /// An account's leaf nodes with this origin, on this shard only.
     pub fn own_of_origin(
         &self,
         account: AccountId,
@@ -222,8 +221,8 @@ impl Links {
 }
 
 impl Router {
-    /// Adds a link that has had its list on another shard. `renew` gives its account the implicit
-    /// interest, of which the link is not told again.
+    /// Adds a link that received its subscription list on another shard. `renew` adds its account's
+    /// implicit interest, which is not sent to the link again.
     pub(super) fn add_listed_link(&mut self, mut link: OpenLink, renew: impl FnOnce(&mut Router)) {
         let slot = link.id.slot;
         if let Some(edge) = &mut link.edge {
@@ -237,9 +236,9 @@ impl Router {
     }
 }
 
-/// From now on the server can have leaf nodes, if it `may_have_leafs`, and gateways. At the
-/// first call it must have no routes yet. `gateway` has the name of the server's gateway and
-/// the id of the server.
+/// Enables relaying for gateways and, if `may_have_leafs`, for leaf nodes. On the first call, the
+/// server must not have routes yet. `gateway` holds the name of the server's gateway and the
+/// server's ID.
 pub fn begin_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_have_leafs: bool) {
     if let Some(relay) = &mut router.links.relay {
         relay.may_have_leafs |= may_have_leafs;
@@ -255,8 +254,8 @@ pub fn begin_relaying(router: &mut Router, gateway: Option<(&str, &str)>, may_ha
     while router.links.takes_links() && index_next_clients(router, &mut cursor) {}
 }
 
-/// Puts the clients' subscriptions of the next pattern into the interest tables. Returns
-/// `false` at the end.
+/// Adds the client subscriptions of the next pattern to the interest tables. Returns `false` at the
+/// end.
 pub(super) fn index_next_clients(router: &mut Router, cursor: &mut Cursor) -> bool {
     let mut found = Vec::new();
     let has_more = router.interest.walk_ledger(cursor, |entry, weight| {
@@ -269,7 +268,7 @@ pub(super) fn index_next_clients(router: &mut Router, cursor: &mut Cursor) -> bo
     has_more
 }
 
-/// Takes a link away from this shard. Returns its name, if it was here.
+/// Removes a link from this shard. Returns its name, if it was here.
 pub(super) fn remove_link(router: &mut Router, slot: Slot) -> Option<LinkName> {
     let link = router.links.remove(slot)?;
     router.links.moving.end(slot);

@@ -1,8 +1,8 @@
-//! Whether the copy of an MQTT message passes the imports and leaf node links that the message
-//! passes. *Hot path* of MQTT across leaf nodes.
+//! Determines whether an MQTT message's copy passes the same imports and leaf node links as the
+//! message. *Hot path* of MQTT across leaf nodes.
 //!
-//! Invariant: a copy is only called missing if no session store behind the import or the link gets
-//! it.
+//! Invariant: a copy is reported as missing only if no session store behind the import or link
+//! receives it.
 
 use super::forwarding_rules::imported;
 use crate::account::Accounts;
@@ -21,10 +21,10 @@ use trunkline_protocols::protocol::mqtt::copies::{Copied, with_subject_of_copy};
 /// side.
 const OF_SESSION_STORES: &[u8] = b"$MQTT.TL.>";
 
-/// A note, and the longer numbers in the line of its message, take less than this.
+/// An upper bound on the bytes that a note adds to a message, including its longer length fields.
 const NOTE_ROOM_BYTES: usize = 32;
 
-/// The tail of a message with a note, and the lengths that [`Message`] has beside it.
+/// A message's tail with a note added, and the matching length fields for [`Message`].
 #[derive(Clone, Debug)]
 pub(in crate::router) struct NotedTail {
     copied: Copied,
@@ -33,7 +33,7 @@ pub(in crate::router) struct NotedTail {
     header_len: Option<u32>,
 }
 
-/// Whether `importer` also imports the copy of the message that `exporter` has under `subject`.
+/// Whether `importer` also imports the copy of a message that has `subject` in `exporter`.
 pub(in crate::router) fn imports_copy(
     accounts: &Accounts,
     importer: AccountId,
@@ -46,7 +46,7 @@ pub(in crate::router) fn imports_copy(
 }
 
 impl LinkTerms {
-    /// The fate of the copy of a message that comes from the other server.
+    /// What happens to the copy of a message that comes from the other server.
     pub fn incoming_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
         if with_subject_of_copy(subject, |copy| self.imports(account, copy)) {
             Copied::Along
@@ -57,7 +57,7 @@ impl LinkTerms {
         }
     }
 
-    /// The fate of the copy of a message that goes to the other server.
+    /// What happens to the copy of a message that goes to the other server.
     pub(super) fn outgoing_copy(&self, account: AccountId, subject: &[u8]) -> Copied {
         if with_subject_of_copy(subject, |copy| self.exports(account, copy, b"")) {
             Copied::Along
@@ -71,7 +71,8 @@ impl LinkTerms {
 }
 
 impl<W: Watch> Delivering<'_, W> {
-    /// Writes messages to a leaf node or a hub, each with a note if it needs one and has room.
+    /// Writes messages to a leaf node or hub, adding a note to each that needs one if it fits the
+    /// size limit.
     #[inline(never)]
     pub(super) fn write_with_note<'p>(
         &mut self,
@@ -106,8 +107,8 @@ impl<W: Watch> Delivering<'_, W> {
         is_wanted
     }
 
-    /// The tail of a message with a note, if it needs one. For a message that `is_alone` in its
-    /// uniform batch, the tail is written once for all links.
+    /// A message's tail with a note, if it needs one. If the message `is_alone` in its batch, the
+    /// tail is encoded once for all links.
     fn noted_tail(
         &mut self,
         message: &Message<'_>,

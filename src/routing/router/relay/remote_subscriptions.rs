@@ -1,12 +1,12 @@
-//! The subscriptions behind a link, in the interest tables of all shards. *When a subscription
-//! begins or ends behind it.*
+//! Replicates the subscriptions behind a link into the interest tables of all shards. *Runs when
+//! the link announces a change.*
 //!
-//! Each shard that is prepared for links has interest tables of its own, and is a *reader*. It
-//! hears of the clients of other shards as any shard does. Of their links it hears by the
+//! Each shard that is prepared for links has its own interest tables, and is called a *reader*. It
+//! learns of other shards' clients as any shard does. It learns of their links through the
 //! announcements here, which arrive before any message that is published later.
 //!
-//! Invariant: a reader hears of a change only if it has the weight before it. A new reader gets the
-//! names of a link in their order, and the changes of those that it has got.
+//! Invariant: a reader is sent a change only if it has the previous weight. A new reader is sent a
+//! link's names in order, and changes only to the names that it already has.
 
 use super::interest_table::{self, Name, WeightChange};
 use super::interest_updates::entry_of;
@@ -21,26 +21,27 @@ use trunkline_base::budget::price;
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::ids::{AccountId, ShardSet};
 
-/// The weights that one link has put into the interest tables, so that they can be taken out.
+/// The weights that one link has added to the interest tables, kept so that they can be removed.
 #[derive(Debug)]
 pub struct Relayed {
     kind: LinkKind,
     origin: Arc<[u8]>,
-    /// For what stream imports make of a leaf node's subscriptions. It is another origin, so that
-    /// the same leaf node hears of these in the exporting account.
+    /// The origin for interest that stream imports derive from a leaf node's subscriptions. It
+    /// differs from `origin`, so that this interest is announced to the same leaf node in the
+    /// exporting account.
     origin_of_imported: Arc<[u8]>,
     weights: BTreeMap<Tagged, u32>,
-    /// The readers that have all of them.
+    /// The readers that have all of `weights`.
     informed: ShardSet,
-    /// The readers that have those up to this one.
+    /// The readers that have the weights up to and including this key.
     catching_up: Option<(ShardSet, Tagged)>,
 }
 
-/// An account, a name and a tag. On a route, the tag is the origin. On the link of a leaf node it
-/// is empty, or the pattern for which a stream import has made this one.
+/// An account, a name and a tag. On a route, the tag is the origin. On a leaf node link, it is
+/// empty, or the pattern from which a stream import derived this one.
 type Tagged = (AccountId, Name, Box<[u8]>);
 
-/// The sources that are behind links, by their numbers in an announcement.
+/// The sources that are behind links, indexed by their encoding in an announcement.
 const SOURCES: [Source; 5] = [
     Source::Route,
     Source::RoutedSpoke,
@@ -61,13 +62,13 @@ impl Relayed {
         }
     }
 
-    /// All that it has, each with its tag and its weight.
+    /// Iterates over all entries, with their tags and weights.
     pub fn iter(&self) -> impl Iterator<Item = (Entry<'_>, &[u8], u32)> {
         let all = self.weights.iter();
         all.map(|((account, name, tag), weight)| (entry_of(*account, name), &**tag, *weight))
     }
 
-    /// Its entries from `first` on, by account and name.
+    /// Iterates over the entries from `first` on, sorted by account and name.
     pub fn iter_from(&self, first: Entry<'_>) -> impl Iterator<Item = Entry<'_>> + use<'_> {
         let name = interest_table::name_of(first.pattern, first.queue);
         let rest = self.weights.range((first.account, name, Box::default())..);
@@ -111,7 +112,7 @@ impl Links {
     }
 }
 
-/// Passes on what a link has announced.
+/// Applies a link's announcement to the interest tables of all readers.
 pub fn relay(
     router: &mut Router,
     relayed: &mut Relayed,
@@ -136,12 +137,13 @@ pub fn relay(
     share_shift(router, relayed, &key, weights, relayed.readers_of(&key));
 }
 
-/// Takes back what a link has announced, as far as the budget allows. Returns whether that was
-/// all.
+/// Withdraws a link's announcements, as far as the budget allows. Returns whether all are
+/// withdrawn.
 pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
     while !relayed.weights.is_empty() {
         if router.links.owes_readers(relayed) {
-            // A link that knows these names may move to a new reader, which must see them end.
+            // Inform new readers first: a link that was sent these names may migrate to one, which
+            // must then see their removal.
             inform_readers(router, relayed);
         } else if let Some((key, before)) = relayed.weights.pop_first() {
             router.interest.budget.charge(price::OPERATION);
@@ -154,7 +156,7 @@ pub fn end_some_relayed(router: &mut Router, relayed: &mut Relayed) -> bool {
     relayed.weights.is_empty()
 }
 
-/// Gives new readers the next name of a link.
+/// Sends a link's next name to the new readers.
 pub fn inform_readers(router: &mut Router, relayed: &mut Relayed) {
     router.interest.budget.charge(price::OPERATION);
     let (readers, last) = relayed.catching_up.take().unzip();
@@ -170,7 +172,7 @@ pub fn inform_readers(router: &mut Router, relayed: &mut Relayed) {
     }
 }
 
-/// Changes a weight in the interest tables of these shards.
+/// Changes a weight in the interest tables of `readers`.
 fn share_shift(
     router: &mut Router,
     relayed: &Relayed,
@@ -205,7 +207,7 @@ fn share_shift(
     }
 }
 
-/// Follows what another shard has announced in `share_shift`.
+/// Applies a change that another shard announced in `share_shift`.
 pub(in crate::router) fn note_shift(router: &mut Router, wants: &InterestUpdate<'_>) {
     let mut facts = wants.queue;
     let [readers, source, before] = facts.numbers().expect("a shard has packed them");
@@ -224,11 +226,11 @@ pub(in crate::router) fn note_shift(router: &mut Router, wants: &InterestUpdate<
     interest_updates::shift(router, wants.layer.account(), &shift);
 }
 
-/// Notes what a link wants, and announces it to the other shards. Returns whether the link had
-/// wanted it before.
+/// Sets a link's interest, and announces it to the other shards. Returns whether the link had that
+/// interest before.
 ///
 /// # Errors
-/// If the pattern or the group is one too many.
+/// If the pattern or group would exceed a limit.
 pub fn set_link_interest(
     router: &mut Router,
     wanted: &mut LinkInterest,
@@ -241,7 +243,7 @@ pub fn set_link_interest(
     wanted.set(interest, wish, weight, &mut |wants| lanes.announce(wants))
 }
 
-/// Ends what a link has wanted, as far as the budget allows. Returns whether all has ended.
+/// Removes a link's interest, as far as the budget allows. Returns whether all of it is removed.
 pub fn end_some_link_interest(router: &mut Router, wanted: &mut LinkInterest) -> bool {
     let Router {
         interest, lanes, ..

@@ -1,17 +1,18 @@
-//! Replies that must find a subscription of which no link has told yet. *Off the hot path.*
+//! Routes replies to a subscription that no link has announced yet. *Off the hot path.*
 //!
-//! Between clusters, interest and messages take different connections. So a request can overtake
-//! the subscription for its reply, and its server marks the reply subject. A **reply route** stands
-//! in for that subscription until it comes, or for two seconds. A reply that takes it gets the mark
-//! again.
+//! Between clusters, interest and messages use different connections, so a request can overtake the
+//! subscription for its reply. The requester's server therefore prefixes the reply subject with a
+//! *mark*. A **reply route** stands in for the subscription until it arrives, or for two seconds. A
+//! reply that uses the route gets the mark again.
 //!
-//! nats-server gives a marked reply to that one gateway only, and the requester's server publishes
-//! it for all others. Trunkline publishes it as usual. So the marked reply of a Trunkline is not
-//! published anew. A marked reply for a nats-server that has other recipients takes a **detour**:
-//! it goes to that gateway alone, and the others get what the requester's server publishes.
+//! nats-server sends a marked reply only to that one gateway, and the requester's server publishes
+//! it for all other recipients. Trunkline publishes it normally, so a marked reply from Trunkline
+//! is not published again. A marked reply for a nats-server that has other recipients takes a
+//! **detour**: it goes only to that gateway, and the others receive what the requester's server
+//! publishes.
 //!
-//! The request, the link and the responder may be on three shards. So the shard of the request
-//! announces the reply route before it passes the request on, and each shard ends it at the same
+//! The request, the link and the responder may be on three different shards. So the request's shard
+//! announces the reply route before it forwards the request, and all shards expire it at the same
 //! time.
 
 use super::forwarding_rules::UNKNOWN_FOR;
@@ -27,16 +28,16 @@ use trunkline_base::ids::{AccountId, ClientNumber, Slot};
 use trunkline_base::subject::{Pattern, is_imported_reply, matches};
 use trunkline_protocols::protocol::route::marks::Mark;
 
-/// A further one ends the oldest.
+/// Maximum number of reply routes. Beyond it, the oldest is removed.
 const ROUTES_MAX: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct ReplyRoutes {
-    /// By reply subject. Few subjects have more than one.
+    /// Keyed by reply subject. Few subjects have more than one route.
     all: BTreeMap<Box<[u8]>, Vec<PendingRoute>>,
-    /// How many each link has.
+    /// The number of routes per link.
     counts: BTreeMap<LinkName, usize>,
-    /// When each ends. Some have ended already.
+    /// The expiry queue. It may include routes that were already removed.
     ends: VecDeque<(Now, LinkName, AccountId, Box<[u8]>)>,
 }
 
@@ -45,10 +46,10 @@ struct PendingRoute {
     link: LinkName,
     account: AccountId,
     mark: Mark,
-    /// It lasts for its whole time. A reply that is between two shards when its detour ends would
-    /// miss the subscribers on the first one.
+    /// A detour always lasts its full time. A reply that is between two shards when its detour ends
+    /// would miss the subscribers on the first one.
     is_detour: bool,
-    /// The shard has had interest tables when it began.
+    /// Whether the shard had interest tables when the route was added.
     is_in_table: bool,
 }
 
@@ -70,7 +71,7 @@ impl ReplyRoutes {
 }
 
 impl Links {
-    /// The mark of a subject on a link, if it takes a reply route there.
+    /// The mark for `subject` on a link, if it has a reply route there.
     #[inline]
     pub(super) fn reply_route(
         &self,
@@ -91,7 +92,7 @@ impl Links {
     }
 
     /// The subjects of an account's reply routes. The interest tables of two shards may differ in
-    /// these.
+    /// these subjects.
     pub(in crate::router) fn reply_routes_in(&self, account: AccountId) -> Vec<Box<[u8]>> {
         let all = self
             .reply_routes()
@@ -107,7 +108,7 @@ impl Links {
     }
 }
 
-/// A message with a marked reply subject has come on the link `from`.
+/// Adds a reply route for a message with a marked reply subject that arrived on the link `from`.
 pub fn begin_reply_route(
     router: &mut Router,
     from: Slot,
@@ -117,7 +118,7 @@ pub fn begin_reply_route(
 ) {
     let is_it = |link: &&OpenLink| link.kind == LinkKind::GatewayOut && link.hash == mark.cluster();
     let gateway = router.links.peers().find(is_it);
-    // A leaf node must not lead replies to a cluster of its choice.
+    // A leaf node must not be able to direct replies to a cluster of its choice.
     let leaf = router.links.get(from).filter(|link| link.kind.is_leaf());
     let is_literal = Pattern::new(reply).is_some_and(Pattern::is_literal);
     let Some(link) = leaf.or(gateway).filter(|_| is_literal) else {
@@ -125,16 +126,16 @@ pub fn begin_reply_route(
     };
     let name = link.name();
     let is_gateway = leaf.is_none();
-    // nats-server does not do that with the responses of service imports.
+    // nats-server does not republish the responses of service imports.
     let publishes_anew = is_gateway && !link.is_trunkline && !is_imported_reply(reply);
-    // Only the shard of the link knows whether the reply route has been replaced. What it has
-    // announced to this shard may not be on the lane to the responder's shard yet.
+    // Only the link's shard knows whether the reply route has been replaced. What it announced to
+    // this shard may not be on the lane to the responder's shard yet.
     let is_here = router.links.named(name).is_some();
     let routes = router.links.reply_routes();
     if routes.is_none_or(|routes| is_here && routes.find(name, account, reply).is_some()) {
         return;
     }
-    // A wildcard that is known may be of another client than the requester.
+    // A known wildcard subscription may belong to a client other than the requester.
     let (is_covered, has_others) = recipients_of_reply(router, name, account, reply);
     if is_covered && (!is_gateway || router.interest.is_linked(account, reply)) {
         return;
@@ -169,7 +170,7 @@ fn recipients_of_reply(
     }
 }
 
-/// Follows what `begin_reply_route` has announced, on any shard.
+/// Applies an announcement from `begin_reply_route`, on any shard.
 pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestUpdate<'_>) {
     let account = wants.layer.account();
     let reply = wants.pattern;
@@ -187,7 +188,7 @@ pub(in crate::router) fn note_reply_route(router: &mut Router, wants: &InterestU
         .relay
         .as_mut()
         .map(|relay| &mut relay.reply_routes);
-    // A shard without sessions may have slept through it.
+    // The route may already have expired while a shard without sessions was asleep.
     let routes = routes.filter(|_| router.now < ends_at);
     let Some(routes) = routes.filter(|routes| routes.find(link, account, reply).is_none()) else {
         return;
@@ -229,7 +230,7 @@ pub fn end_old_reply_routes(router: &mut Router) {
     }
 }
 
-/// A link has told of a plain subscription: the reply routes that it serves are not needed.
+/// Removes the reply routes that a link's newly announced plain subscription makes unnecessary.
 #[inline]
 pub fn replace_reply_routes(router: &mut Router, slot: Slot, account: AccountId, pattern: &[u8]) {
     if router.links.reply_route_ends_at().is_some() {
@@ -257,14 +258,14 @@ fn end_served_routes(router: &mut Router, slot: Slot, account: AccountId, patter
     }
 }
 
-/// A link has begun, ended or moved.
+/// Updates a link's reply routes after it opened, closed or migrated.
 pub(in crate::router) fn renew_reply_routes_on(router: &mut Router, link: LinkName) {
     for (account, reply) in reply_routes_on(router, link, |_, _| true) {
         renew_reply_route(router, account, &reply);
     }
 }
 
-/// The accounts and subjects of some reply routes of a link.
+/// The accounts and subjects of a link's reply routes that satisfy `is_wanted`.
 fn reply_routes_on(
     router: &mut Router,
     link: LinkName,
@@ -288,7 +289,7 @@ fn reply_routes_on(
     found
 }
 
-/// Lets the messages of a subject go where the links of its reply routes are now.
+/// Points a subject at the current locations of its reply routes' links.
 fn renew_reply_route(router: &mut Router, account: AccountId, reply: &[u8]) {
     let links = &router.links;
     let all = links

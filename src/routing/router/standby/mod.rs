@@ -1,20 +1,20 @@
 //! Shards that have never had a session share one table of the other shards' subscriptions
-//! (docs/decisions/0052). *For each parcel of announcements, on those shards only.*
+//! (docs/decisions/0052). *Runs for each parcel of announcements, on those shards only.*
 //!
 //! ```text
-//!           the shard before it gets its first session              a chore replays it
-//! Sharing ──────────────────────────────────────────────► Replaying ──────────────────► Ready
-//!                 it takes a snapshot of the table
+//!          the preceding shard gets its first session;            a chore replays
+//!          this shard takes a snapshot of the table               the snapshot
+//! Sharing ---------------------------------------------> Replaying ---------------> Ready
 //! ```
 //!
-//! A shard that gets a session or a link before it is ready does the rest at once.
+//! A shard that gets a session or link before it is ready finishes the replay immediately.
 //!
-//! Gain: with 64 shards, a subscription takes four times the memory without it.
+//! Gain: without it, a subscription takes four times the memory on 64 shards.
 //!
 //! Invariants
-//! - A shard is ready before it looks up a subject, and it stays so.
-//! - Each announcement reaches a shard's index once: through its snapshot or from its lane. All
-//!   shards get the same parcels from a peer, so a parcel's stamp says which of the two it is.
+//! - A shard is ready before it looks up a subject, and then stays ready.
+//! - Each announcement reaches a shard's index exactly once: through its snapshot or from its lane.
+//!   All shards get the same parcels from a peer, so a parcel's stamp determines which.
 #![allow(
     clippy::disallowed_types,
     reason = "only shards without sessions take the lock, so no client waits for it"
@@ -33,27 +33,28 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::keyed::Keyed;
 use trunkline_base::limits::SHARDS_MAX;
 
-/// A server's first shard that stands by. For fewer shards, the table would cost more than it
+/// The first shard that starts on standby. With fewer shards, the table would cost more than it
 /// saves.
 pub const FIRST_STANDBY_SHARD: ShardId = ShardId(4);
 
-/// A part of the table is copied in one step, when it changes while a snapshot has it.
+/// The number of copy-on-write parts in the table. A part is copied in one step if it changes while
+/// a snapshot shares it.
 const PARTS: usize = 1024;
-/// Updates that one slice of the chore replays.
+/// The number of updates replayed per chore slice.
 const REPLAYED_AT_ONCE: usize = 64;
 
-/// The table of one server. It is freed when the last shard has left it.
+/// A server's shared table. It is freed when the last shard leaves standby.
 #[derive(Clone, Debug)]
 pub struct SharedInterest {
     first: ShardId,
     table: Arc<Mutex<Table>>,
 }
 
-/// The latest update for each shard, pattern and queue group that has a weight.
+/// The latest update with a nonzero weight for each shard, pattern and queue group.
 #[derive(Clone, Debug)]
 struct Table {
     parts: Vec<Arc<HashTable<Update>>>,
-    /// By shard: the stamp of its last parcel that is in the table.
+    /// Per shard, the stamp of its last parcel that was applied to the table.
     stamps: Vec<Now>,
     hasher: Keyed,
 }
@@ -70,15 +71,15 @@ struct Update {
     is_first: bool,
 }
 
-/// How far one shard is from an index of its own.
+/// One shard's progress towards having its own index.
 #[derive(Debug, Default)]
 pub(super) struct Standby {
     stage: Stage,
     /// The stamps of the shard's snapshot. Empty without one.
     stamps: Vec<Now>,
-    /// The table or the snapshot has the parcel that is being taken in.
+    /// Whether the parcel being processed is already in the table or the snapshot.
     is_parcel_known: bool,
-    /// The next shard, if it stands by and this one has had no session.
+    /// The next shard, if it is on standby and this one has never had a session.
     successor: Option<ShardId>,
 }
 
@@ -90,7 +91,7 @@ enum Stage {
     Ready,
 }
 
-/// A snapshot of the table, and then the updates that have come since.
+/// A snapshot of the table, followed by the updates that have arrived since.
 #[derive(Debug)]
 struct Replay {
     parts: Vec<Arc<HashTable<Update>>>,
@@ -99,7 +100,7 @@ struct Replay {
 }
 
 impl SharedInterest {
-    /// For the shards from `first` on.
+    /// Creates the table for the shards from `first` on.
     pub fn new(first: ShardId) -> SharedInterest {
         assert_ne!(
             first,
@@ -121,7 +122,7 @@ impl SharedInterest {
 }
 
 impl Table {
-    /// Takes in a parcel of announcements, unless another shard has brought it.
+    /// Applies a parcel of announcements, unless another shard already has.
     fn add(&mut self, from: ShardId, parcel: &Parcel) {
         if parcel.sealed_at() <= self.stamps[from.index()] {
             return;
@@ -139,7 +140,8 @@ impl Table {
         let key = key_of(from, wants);
         let hash = self.hasher.hash_one(key);
         let rehash = |it: &Update| self.hasher.hash_one(key_of(it.from, &it.borrowed()));
-        // The table of a part uses the lowest and the highest bits.
+        // Pick the part by the middle bits, because a part's hash table uses the lowest and highest
+        // ones.
         let part = Arc::make_mut(&mut self.parts[(hash >> 32) as usize % PARTS]);
         if let Ok(old) = part.find_entry(hash, |it| key_of(it.from, &it.borrowed()) == key) {
             old.remove();
@@ -160,7 +162,8 @@ fn key_of<'a>(from: ShardId, wants: &InterestUpdate<'a>) -> (u8, u32, &'a [u8], 
     (from.0, wants.layer.number(), wants.pattern, wants.queue)
 }
 
-/// The move of a link changes its queue groups without announcements, so each shard keeps those.
+/// Whether an update belongs in the shared table. A link's migration changes its queue groups
+/// without announcements, so each shard keeps those itself.
 fn is_shared(wants: &InterestUpdate<'_>) -> bool {
     wants.layer.has_patterns() && (wants.queue.is_empty() || !wants.layer.is_links())
 }
@@ -199,7 +202,8 @@ impl Iterator for Replay {
     }
 }
 
-/// Each new shard calls this before its first drain. The first ones only learn their successor.
+/// Called by each new shard before its first drain. Shards below `first` only record their
+/// successor.
 pub fn begin(router: &mut Router, shared: SharedInterest) {
     let own = router.lanes.shard();
     let next = router.lanes.peers().find(|peer| *peer > own);
@@ -210,7 +214,7 @@ pub fn begin(router: &mut Router, shared: SharedInterest) {
     }
 }
 
-/// Comes before the items of each parcel.
+/// Must be called before the items of each parcel are processed.
 #[inline]
 pub fn note_parcel(router: &mut Router, from: ShardId, parcel: &Parcel) {
     let standby = &mut router.standby;
@@ -229,7 +233,7 @@ fn share(shared: &SharedInterest, from: ShardId, parcel: &Parcel) {
     }
 }
 
-/// Returns whether the update reaches the shard's index through a replay, and not now.
+/// Returns whether the update will reach the shard's index through a replay, rather than now.
 #[inline]
 pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<'_>) -> bool {
     if router.standby.is_parcel_known {
@@ -240,13 +244,13 @@ pub(super) fn defers(router: &mut Router, from: ShardId, wants: &InterestUpdate<
     };
     is_shared(wants) && {
         rest.later.push_back(Update::new(from, wants));
-        // So the replay ends, however fast updates come.
+        // Replay two updates for each one queued, so that the replay ends however fast they arrive.
         replay(router, 2);
         true
     }
 }
 
-/// Follows [`LinkMail::LeaveStandby`].
+/// Handles [`LinkMail::LeaveStandby`].
 pub fn begin_replay(router: &mut Router) {
     if let Stage::Sharing(shared) = &router.standby.stage {
         let Table { parts, stamps, .. } = shared.lock().clone();
@@ -272,7 +276,8 @@ pub fn replay_some(router: &mut Router) {
     }
 }
 
-/// Makes the shard ready for a session or a link, and has the next shard get ready meanwhile.
+/// Makes the shard ready for a session or link, and tells the next shard to get ready in the
+/// background.
 pub fn leave(router: &mut Router) {
     begin_replay(router);
     replay(router, usize::MAX);

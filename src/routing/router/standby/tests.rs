@@ -1,4 +1,4 @@
-//! Shards that have stood by route as one that has always had its own index.
+//! Tests that a shard that was on standby routes like one that always had its own index.
 
 use super::*;
 use crate::interest::{Memo, Scope};
@@ -11,7 +11,7 @@ use trunkline_base::rng::Rng;
 const PATTERNS: [&str; 4] = ["a.#", "a.#.>", "_INBOX.#.*", "*.#"];
 const NUMBERS: u32 = 12;
 
-/// Takes in some parcels. `between` runs after each item.
+/// Processes up to `parcels` parcels. `between` runs after each item.
 fn drain(router: &mut Router, parcels: u32, mut between: impl FnMut(&mut Router)) {
     router.lanes.begin_drain(|| Now::NEVER);
     for _ in 0..parcels {
@@ -52,7 +52,7 @@ proptest! {
     fn a_shard_can_leave_at_any_moment(seed in any::<u64>()) {
         let mut rng = Rng::from_seed(seed);
         let mut now = Now::ZERO;
-        // Two shards have subscriptions, the third has an index, and three stand by.
+        // Two shards have subscriptions, the third has an index, and three are on standby.
         let mut all = routers(6, 1000);
         let shared = SharedInterest::new(ShardId(3));
         for router in &mut all {

@@ -1,15 +1,17 @@
-//! The responses that requests through service imports await, on the requester's shard.
+//! The table of pending responses to requests through service imports, kept on the requester's
+//! shard.
 //!
-//! A request that crosses gets a reply subject of the server's own, `_R_.<shard>.<number>`. This
-//! shard receives what is published there in the exporting account, wherever the responder is. The
-//! entry says which requester it is for. The number is a key and a random part, so finding an entry
-//! takes one look, and a responder cannot guess another one.
+//! A request that crosses accounts gets a server-generated reply subject, `_R_.<shard>.<number>`.
+//! This shard receives whatever is published there in the exporting account, wherever the responder
+//! is, and the entry identifies the requester. The number consists of a slab key and a random part,
+//! so finding an entry takes one lookup, and a responder cannot guess another entry's subject.
 //!
 //! Invariants
-//! - An entry is in the list of its threshold, oldest first. So expired entries are at the fronts.
-//! - An entry is in the index of its importing account and reply.
-//! - The number and the bytes of the entries have limits, for each importing account and for all
-//!   together. At a limit no new response is awaited; the entries that are there stay.
+//! - Each entry is in the list for its threshold, oldest first, so expired entries are at the
+//!   front.
+//! - Each entry is in the index by importing account and reply subject.
+//! - The number and size of the entries are limited, per importing account and in total. At a
+//!   limit, new entries are rejected and existing ones stay.
 
 use super::expired_replies::ExpiredReplies;
 use super::latency::Measured;
@@ -33,64 +35,66 @@ use trunkline_configuration::model::ResponseKind;
 
 const NONE: u32 = u32::MAX;
 
-/// The last token of the subject of a response that is measured.
+/// The last token of a measured response's subject.
 const MEASURED: &[u8] = b".T";
-/// Characters of a number: a key of 32 bits and a random part of 64 bits. Every responder knows the
-/// prefix, and an entry may wait for minutes, so a responder could try all values of 32 bits.
+/// The length of a number: a 32-bit key and a 64-bit random part. Every responder knows the prefix,
+/// and an entry may be pending for minutes, so 32 random bits could be brute-forced.
 const NUMBER_LEN: usize = TOKEN_LEN + TAG_LEN;
 const TOKEN_LEN: usize = 6;
 const TAG_LEN: usize = 11;
 const DIGITS: &[u8; 62] = b"0123456789ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz";
 
-/// The responses that one shard awaits.
+/// One shard's pending responses.
 #[derive(Debug)]
 pub(super) struct Replies {
     /// `_R_.<shard>.`
     prefix: Box<[u8]>,
-    /// The end of the subject of a response that is measured.
+    /// The suffix of a measured response's subject.
     measured_suffix: Box<[u8]>,
     entries: Slab<Entry>,
-    /// One list for each threshold. There are few.
+    /// One expiry list per distinct threshold. There are only a few.
     lists: Vec<List>,
-    /// The last entry for each importing account and reply. It leads to the earlier ones.
+    /// The newest entry for each importing account and reply subject. It links to the earlier ones.
     by_reply: KeyTable,
     hasher: Keyed,
-    /// For the random parts of numbers.
+    /// The generator for the random parts of numbers.
     numbers: Secrets,
-    /// For identifiers that subscribers see. They must not tell anything about `numbers`.
+    /// A separate generator for IDs that subscribers see, which must reveal nothing about
+    /// `numbers`.
     event_ids: Secrets,
     max: usize,
     /// Bytes of the entries, by importing account.
     bytes_of: Vec<usize>,
     /// Bytes of all entries.
     bytes: usize,
-    /// The subjects and importing accounts of removed pulls, until the shards are told.
+    /// The subjects and importing accounts of removed pulls that have not been announced to the
+    /// shards yet.
     ended_pulls: Vec<(Vec<u8>, AccountId)>,
     expired: ExpiredReplies,
 }
 
-/// A response that is awaited.
+/// A pending response.
 #[derive(Debug)]
 pub(super) struct Awaited {
-    /// The account in which the responder publishes it.
+    /// The account in which the responder publishes.
     pub(super) exporter: AccountId,
     /// The account of the requester.
     pub(super) importer: AccountId,
-    /// The subject that the requester wants it on.
+    /// The requester's original reply subject.
     pub(super) reply: Box<[u8]>,
     pub(super) export: ExportId,
     pub(super) kind: ResponseKind,
     pub(super) threshold: Duration,
     /// The measurement, if there is one.
     pub(super) measured: Option<Box<Measured>>,
-    /// The request asks a consumer for messages. All shards know whom it is for.
+    /// Whether the request is a pull from a consumer, whose requester is announced to all shards.
     pub(super) is_pull: bool,
-    /// For a request that the JetStream of an account may refuse.
+    /// Set for a request that an account's JetStream may refuse.
     pub(super) asked: Option<Box<Asked>>,
 }
 
 impl Awaited {
-    /// The account and the subject that the requester gets it on.
+    /// The requester's account and reply subject.
     pub(super) fn requester(&self) -> (AccountId, &[u8]) {
         (self.importer, &self.reply)
     }
@@ -99,7 +103,7 @@ impl Awaited {
 #[derive(Debug)]
 struct Entry {
     awaited: Awaited,
-    /// What it counts for the limits.
+    /// The size charged against the limits.
     bytes: usize,
     tag: u64,
     since: Now,
@@ -141,17 +145,17 @@ impl Replies {
         }
     }
 
-    /// From now on, the subjects of measured responses name this server by its hash.
+    /// Includes this server's hash in the subjects of measured responses from now on.
     pub(super) fn name_server(&mut self, hash: &str) {
         self.measured_suffix = [b".", hash.as_bytes(), MEASURED].concat().into();
     }
 
-    /// The beginning of all reply subjects of this shard.
+    /// The prefix of all of this shard's reply subjects.
     pub(super) fn prefix(&self) -> &[u8] {
         &self.prefix
     }
 
-    /// A new identifier for an event. It is as unlikely to repeat as one of nats-server.
+    /// Generates an event ID. Collisions are as unlikely as with nats-server's.
     pub(super) fn event_id(&mut self) -> String {
         self.event_ids.name()
     }
@@ -160,18 +164,18 @@ impl Replies {
         self.entries.len()
     }
 
-    /// Begins to await a response. Returns the key of the entry.
+    /// Adds a pending response. Returns the entry's key.
     ///
     /// # Errors
-    /// Gives `awaited` back if a limit is reached.
+    /// Returns `awaited` if a limit is reached.
     pub(super) fn wait_for(&mut self, awaited: Awaited, now: Now) -> Result<u32, Awaited> {
         let bytes = weight(&awaited);
         let account = awaited.importer.index();
         if self.bytes_of.len() <= account {
             self.bytes_of.resize(account + 1, 0);
         }
-        // An account holds at most as many bytes as are still free. So some are always free,
-        // however many accounts work together.
+        // An account may hold at most as many bytes as are still free. So some always remain,
+        // however many accounts collude.
         let free = RESPONSES_BYTES_MAX - self.bytes;
         let share = RESPONSES_OF_ACCOUNT_BYTES_MAX.min(free);
         if self.entries.len() >= self.max || self.bytes_of[account] + bytes > share {
@@ -244,7 +248,7 @@ impl Replies {
         self.entries.get_mut(key).map(|entry| &mut entry.awaited)
     }
 
-    /// Begins the time of an entry anew: one response of several has come.
+    /// Restarts an entry's timeout, after one of several responses arrived.
     pub(super) fn refresh(&mut self, key: u32, now: Now) {
         self.unlink(key);
         self.entries[key].since = now;
@@ -280,7 +284,7 @@ impl Replies {
         self.bytes -= bytes;
         self.bytes_of[awaited.importer.index()] -= bytes;
         if self.entries.is_empty() {
-            // After a flood they are large.
+            // Free the tables, which may be large after a flood.
             self.by_reply = KeyTable::new();
             self.bytes_of = Vec::new();
         }
@@ -293,13 +297,13 @@ impl Replies {
         self.remove(key)
     }
 
-    /// The subject and the importing account of a pull that has been removed.
+    /// Takes the subject and importing account of a removed pull.
     pub(super) fn next_ended_pull(&mut self) -> Option<(Vec<u8>, AccountId)> {
         self.ended_pulls.pop()
     }
 
-    /// The account and the reply subject that the responses of an entry go to. In a chain of
-    /// imports, skips the entries that other shards do not know.
+    /// The account and reply subject to which an entry's responses go. In a chain of imports, skips
+    /// the entries that other shards do not know.
     pub(super) fn requester(&self, key: u32) -> (AccountId, &[u8]) {
         let mut requester = self.entries[key].awaited.requester();
         while let Some(earlier) = self
@@ -318,13 +322,13 @@ impl Replies {
         Some(self.expiry(key))
     }
 
-    /// Removes an entry whose time is over.
+    /// Removes and returns an expired entry, if there is one.
     pub(super) fn expired(&mut self, now: Now) -> Option<Awaited> {
         let key = self.earliest()?;
         if self.expiry(key) > now {
             return None;
         }
-        // A long pull ends with a status message, which nobody misses.
+        // A long pull ends with a status message, and losing that is harmless.
         if !self.entries[key].awaited.is_pull {
             self.expired.insert(self.subject(key), now);
         }
@@ -336,8 +340,8 @@ impl Replies {
         self.expired.contains(subject)
     }
 
-    /// The entries whose reply matches `pattern`. Returns some or none of them when there are too
-    /// many to search at once.
+    /// The entries whose reply subject matches `pattern`. Returns only some of them, or none, if
+    /// there are too many to search at once.
     pub(super) fn of(&self, importer: AccountId, pattern: Pattern<'_>) -> Vec<u32> {
         let bytes = pattern.as_bytes();
         if pattern.is_literal() {
@@ -367,7 +371,7 @@ impl Replies {
         entry.since.after(entry.awaited.threshold)
     }
 
-    /// The last entry with this reply.
+    /// The newest entry with this reply subject.
     fn last_of(&self, importer: AccountId, reply: &[u8]) -> Option<u32> {
         let is_it = |key: u32| {
             let awaited = &self.entries[key].awaited;
@@ -432,13 +436,13 @@ fn weight(awaited: &Awaited) -> usize {
     RESPONSE_BYTES + awaited.reply.len() + measured + asked
 }
 
-/// Whether messages to a subject are responses that some shard measures.
+/// Whether `subject` is the reply subject of a request that some shard measures.
 #[inline]
 pub fn is_measured(subject: &[u8]) -> bool {
     is_imported_reply(subject) && subject.ends_with(MEASURED)
 }
 
-/// Writes the lowest digits of a number, lowest first.
+/// Writes the `len` lowest base-62 digits of a number, least significant first.
 fn write_number(mut number: u64, len: usize, into: &mut Vec<u8>) {
     for _ in 0..len {
         into.push(DIGITS[(number % 62) as usize]);

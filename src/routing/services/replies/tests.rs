@@ -1,4 +1,4 @@
-//! The awaited responses against a list in which everything is searched.
+//! Tests the pending response table against a naive list.
 
 use super::*;
 use proptest::prelude::*;
@@ -175,7 +175,7 @@ fn the_next_number_does_not_follow_from_those_before() {
         let begun = replies.wait_for(awaited(1, "i", 120), Now::ZERO);
         let key = begun.expect("there is room");
         let subject = replies.subject(key);
-        // Always the same slot: all that is new is random.
+        // The slot is always the same, so only the random part differs.
         let (_, tag) = subject.split_at(subject.len() - TAG_LEN);
         assert!(tags.insert(read_number(tag).expect("digits")));
         replies.remove(key).expect("it waits");
@@ -185,7 +185,7 @@ fn the_next_number_does_not_follow_from_those_before() {
         let set = tags.iter().filter(|tag| **tag >> bit & 1 == 1).count();
         assert!((800..1200).contains(&set), "bit {bit} of {set}");
     }
-    // What is shown comes from elsewhere.
+    // Visible event IDs come from a different generator.
     let shown = replies.event_id();
     assert!(!tags.contains(&read_number(&shown.as_bytes()[..TAG_LEN]).expect("digits")));
 }
@@ -231,7 +231,7 @@ fn all_accounts_together_are_bounded_and_memory_comes_back() {
     assert_eq!(replies.by_reply.capacity(), 0);
 }
 
-/// With a search for each of them this would not end.
+/// With a linear search for each entry, this test would not finish.
 #[test]
 fn a_hundred_thousand_requests_with_one_reply_cost_what_others_do() {
     let mut replies = Replies::new(Secrets::from_seed(3));

@@ -1,7 +1,7 @@
-//! The clients that feed a queue while it is too long. *Off the hot path.*
+//! Tracks the clients that feed a queue while it is too long. *Off the hot path.*
 //!
-//! A client is paused only when it has added much. So a client that waits for each answer goes on
-//! beside a flood, with everything else that it sends.
+//! A client is paused only after it has added a significant amount. So a client that waits for each
+//! response, and all its other traffic, is not held up by another client's flood.
 
 use crate::lanes::{Origin, Sender};
 use std::collections::{BTreeMap, VecDeque};
@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, VecDeque};
 /// Bytes that a client may add before it is paused.
 const ALLOWANCE_BYTES: usize = 16 << 10;
 
-/// Who has fed one queue since it became too long.
+/// The clients that have fed a queue since it became too long.
 #[derive(Debug, Default)]
 pub struct Feeders {
     added: BTreeMap<Sender, usize>,
-    /// Those beyond their allowance, in the order in which they went beyond it.
+    /// The clients over their allowance, in the order in which they exceeded it.
     paused: VecDeque<Sender>,
 }
 
 impl Feeders {
-    /// Counts bytes of a publisher. Returns whether it must pause. Only clients are paused: a link
-    /// and a stream speak for many publishers.
+    /// Counts bytes from a publisher. Returns whether it must pause. Only clients are paused,
+    /// because a link or stream carries the messages of many publishers.
     pub fn add(&mut self, sender: Sender, bytes: usize) -> bool {
         if sender.origin() != Origin::Client {
             return false;
@@ -42,8 +42,8 @@ impl Feeders {
         self.added.is_empty()
     }
 
-    /// Lets the clients go on that have waited longest, until they are likely to send `bytes`
-    /// together. The clients that were not paused get a new allowance.
+    /// Resumes the longest-paused clients, until they are expected to send `bytes` in total.
+    /// Clients that were not paused get a new allowance.
     pub fn release(&mut self, bytes: usize, mut go_on: impl FnMut(Sender)) {
         let mut expected = 0;
         while expected < bytes
@@ -55,7 +55,7 @@ impl Feeders {
         self.added.retain(|_, added| *added > ALLOWANCE_BYTES);
     }
 
-    /// Lets all clients go on.
+    /// Resumes all clients.
     #[inline]
     pub fn release_all(&mut self, go_on: impl FnMut(Sender)) {
         if !self.is_empty() {

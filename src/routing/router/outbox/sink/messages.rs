@@ -1,4 +1,4 @@
-//! Messages in a sink. *Hot path* of streams.
+//! The storage format of messages in a sink. *Hot path* of streams.
 
 use crate::lanes::{Origin, Sender, Ticket};
 use bytes::Bytes;
@@ -8,29 +8,29 @@ use trunkline_base::subject::Subject;
 use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::publish_batch::{PublishBatch, offsets};
 
-/// Says that a message for a sink is traced. Only the session knows what becomes of the message, in
-/// a later step. So the delivery takes a share of the trace's weight along, as a copy for another
+/// The trace context of a traced message in a sink. Only the session learns the message's outcome,
+/// in a later step. So the delivery carries a share of the trace's weight, as a copy for another
 /// shard does, and the session reports with that share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StreamTicket {
     /// The publisher's shard.
     pub(crate) origin: ShardId,
-    /// Without weight, no report is awaited.
+    /// If its weight is 0, no report is expected.
     pub(crate) ticket: Ticket,
 }
 
 impl StreamTicket {
-    /// Whether the message is only traced, and must have no effect.
+    /// Whether the message is trace-only, and must have no effect.
     pub fn is_only(&self) -> bool {
         self.ticket.only
     }
 }
 
-/// A message on its way into a sink.
+/// A message to be queued in a sink.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::router) struct Incoming<'a> {
     pub(in crate::router) key: u64,
-    /// As the subscription sees it, which an import may have changed.
+    /// The subject as the subscription sees it, which an import may have changed.
     pub(in crate::router) subject: &'a [u8],
     pub(in crate::router) message: &'a Message<'a>,
     /// The tail as a shared buffer, if it is in one.
@@ -43,7 +43,7 @@ pub(in crate::router) struct Incoming<'a> {
 /// A message that a session reads from its sink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SinkMessage<'a> {
-    /// The number by which the session has subscribed.
+    /// The key with which the session subscribed.
     pub key: u64,
     pub subject: &'a [u8],
     /// Empty without a reply subject.
@@ -51,14 +51,15 @@ pub struct SinkMessage<'a> {
     pub headers: &'a [u8],
     pub payload: &'a [u8],
     pub sender: Sender,
-    /// A service import has brought it from another account.
+    /// Whether it came from another account through a service import.
     pub is_imported: bool,
     pub trace: Option<StreamTicket>,
-    /// The sink had no room: headers and payload are gone, and the publisher gets an error.
+    /// Whether the sink was full. Headers and payload were then discarded, and the publisher gets
+    /// an error.
     pub is_refused: bool,
 }
 
-/// The parts of a message in which it differs from the others of its span.
+/// The parts of a message that vary within its span.
 #[derive(Clone, Copy, Debug)]
 pub struct SinkParts<'a> {
     pub subject: Subject<'a>,
@@ -73,45 +74,45 @@ pub struct SinkBatch {
     entries: Vec<Entry>,
     runs: Vec<Span>,
     rare: Vec<Rare>,
-    /// Subjects and tails, with one byte between them as on the wire.
+    /// Subjects and tails, separated by one byte as on the wire.
     copied: Vec<u8>,
-    /// The memory that the messages take.
+    /// Memory used by the messages.
     bytes: usize,
 }
 
 #[derive(Clone, Copy, Debug)]
 struct Entry {
     sender: Sender,
-    /// Where the subject and the tail begin in the copied bytes.
+    /// The offsets of the subject and the tail in `copied`.
     subject_at: u32,
     tail_at: u32,
-    /// Where the reply subject ends in the tail, where the headers and the payload begin, and where
-    /// the payload ends.
+    /// Offsets within the tail: the end of the reply subject, the starts of the headers and the
+    /// payload, and the end of the payload.
     reply_len: u32,
     headers_at: u32,
     payload_at: u32,
     end: u32,
-    /// Its indexes in the other lists of the batch. `rare` may be [`NOT_RARE`].
+    /// Indices into the batch's `runs` and `rare`. `rare` may be [`NOT_RARE`].
     uniform: u16,
     rare: u16,
-    /// The router has found the subject valid. One that a delivery shows may not be.
+    /// Whether the router has validated the subject. A delivery's displayed subject may be invalid.
     is_checked: bool,
 }
 
 const NOT_RARE: u16 = u16::MAX;
 
-/// Consecutive messages for one subscription, from one kind of publisher. Only the first one may be
-/// traced or refused.
+/// Consecutive messages for one subscription, from one kind of publisher. Only the first may be
+/// traced or rejected.
 #[derive(Debug)]
 struct Span {
     key: u64,
     origin: Origin,
     is_imported: bool,
-    /// The index behind its last message.
+    /// The index after the span's last message.
     end: usize,
 }
 
-/// What few messages have.
+/// Fields that few messages need, stored out of line.
 #[derive(Debug)]
 struct Rare {
     /// The tail, if it is not copied.
@@ -125,7 +126,7 @@ impl SinkBatch {
         self.bytes
     }
 
-    /// Appends a message, and returns the memory that it takes.
+    /// Appends a message, and returns the memory that it uses.
     #[inline]
     pub(super) fn push(&mut self, incoming: Incoming<'_>, is_refused: bool) -> usize {
         let Incoming { message, trace, .. } = incoming;
@@ -173,7 +174,7 @@ impl SinkBatch {
         self.bytes - before
     }
 
-    /// Appends messages with valid subjects, and returns the memory that they take.
+    /// Appends messages with valid subjects, and returns the memory that they use.
     pub(super) fn extend(&mut self, key: u64, sender: Sender, batch: PublishBatch<'_>) -> usize {
         let (Some(first), Some(last)) = (batch.places.first(), batch.places.last()) else {
             return 0;
@@ -204,7 +205,7 @@ impl SinkBatch {
         self.bytes - before
     }
 
-    /// The span of the next `count` entries.
+    /// Extends the last span, or starts a new one, for the next `count` entries. Returns its index.
     #[inline]
     fn join_run(&mut self, alike: (u64, Origin, bool), may_follow: bool, count: usize) -> u16 {
         let end = self.entries.len() + count;
@@ -228,7 +229,7 @@ impl SinkBatch {
         short(self.runs.len() - 1)
     }
 
-    /// The message with this index. `None` behind the last one.
+    /// The message at `index`, or `None` past the end.
     #[inline]
     pub fn get(&self, index: usize) -> Option<SinkMessage<'_>> {
         let entry = self.entries.get(index)?;
@@ -248,14 +249,15 @@ impl SinkBatch {
         })
     }
 
-    /// The index behind the messages that follow the one with this index, are for the same
-    /// subscription, come from the same kind of publisher, and are neither traced nor refused.
+    /// The exclusive end of the span that contains `index`. The messages after `index` up to there
+    /// are for the same subscription, come from the same kind of publisher, and are neither traced
+    /// nor rejected.
     #[inline]
     pub fn end_of_run(&self, index: usize) -> usize {
         self.runs[usize::from(self.entries[index].uniform)].end
     }
 
-    /// The parts of the message with this index, if there is one and its subject is valid.
+    /// The parts of the message at `index`, if it exists and its subject is valid.
     #[inline(always)]
     pub fn parts(&self, index: usize) -> Option<SinkParts<'_>> {
         let entry = self.entries.get(index)?;
@@ -289,8 +291,8 @@ impl SinkBatch {
         ]
     }
 
-    /// Drops all messages. Returns whether the batch is worth keeping: a large message has not made
-    /// it large.
+    /// Removes all messages. Returns whether the batch is worth reusing, which it is not if a large
+    /// message has inflated its buffer.
     pub(super) fn clear(&mut self) -> bool {
         self.entries.clear();
         self.runs.clear();

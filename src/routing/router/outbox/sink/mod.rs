@@ -1,17 +1,18 @@
-//! Sinks: the way into a session without a socket. *Hot path* of streams.
+//! Sinks: the input queues of sessions without a socket. *Hot path* of streams.
 //!
-//! A sink stands in place of an outbox. It keeps the parts of each message apart, with its
-//! publisher, so the session parses nothing. The outbox of the same slot takes no deliveries, and
-//! only then does the router look for a sink: other deliveries pay nothing for sinks.
+//! A sink takes the place of an outbox. It stores each message's parts and publisher separately, so
+//! the session does no parsing. The slot's outbox rejects all deliveries, and only then does the
+//! router check for a sink, so other deliveries pay nothing for sinks.
 //!
-//! Messages wait here for the processor only, never for a disk. The work for an ordinary message is
-//! paid on the budget of its publisher ([`Outboxes::take_credit`]), so only expensive requests make
-//! a sink grow.
+//! Messages wait here only for the CPU, never for a disk. The work for an ordinary message is
+//! charged to its publisher's budget ([`Outboxes::take_credit`]), so only expensive requests make a
+//! sink grow.
 //!
 //! Invariants
-//! - Messages come out in the order in which they came.
+//! - Messages are read in the order in which they arrived.
 //! - Above its share, a sink pauses the clients that fill it, until it has drained.
-//! - Above [`BYTES_MAX`] it keeps only what an error needs. At twice that, it takes nothing.
+//! - Above [`BYTES_MAX`], it keeps only what is needed for an error response. At twice that, it
+//!   accepts nothing.
 
 mod feeders;
 mod messages;
@@ -32,34 +33,34 @@ pub(in crate::router) use messages::Incoming;
 pub use messages::{SinkBatch, SinkMessage, SinkParts, StreamTicket};
 pub use move_gate::SinkGate;
 
-/// Bytes of a sink beyond which messages are refused.
+/// The size of a sink above which messages are rejected.
 const BYTES_MAX: usize = 32 << 20;
 
-/// Empty batches that a shard keeps for their memory.
+/// Maximum number of empty batches that a shard keeps for reuse.
 const SPARE_MAX: usize = 4;
 
 /// The sinks of a shard.
 #[derive(Debug, Default)]
 pub(super) struct Sinks {
     by_slot: Vec<Option<Box<Sink>>>,
-    /// Sinks with messages of which their sessions do not know.
+    /// Sinks with messages whose sessions have not been notified.
     unread: Vec<Slot>,
     spare: Vec<SinkBatch>,
-    /// Number of messages that all sinks have ever received.
+    /// The total number of messages that all sinks have received.
     arrived: u64,
 }
 
 #[derive(Debug, Default)]
 struct Sink {
-    /// New messages go into the last one.
+    /// New messages are appended to the last batch.
     batches: VecDeque<SinkBatch>,
-    /// Bytes of these, and of the batch that the session reads.
+    /// The size of `batches` plus the batch that the session is reading.
     pending: usize,
-    /// How many messages have ever come.
+    /// The total number of messages received.
     arrived: u64,
-    /// Steps that the publishers pay for reading their messages.
+    /// Budget steps for reading the messages, which are charged to their publishers.
     credit: usize,
-    /// The session knows that messages wait, or is about to learn it.
+    /// Whether the session has been notified of pending messages, or is about to be.
     is_announced: bool,
     is_heavy: bool,
     feeders: Feeders,
@@ -76,7 +77,7 @@ impl Sinks {
         sink.expect("the slot has a sink")
     }
 
-    /// The batch into which new messages go.
+    /// The batch to which new messages are appended.
     #[inline]
     fn open_batch(&mut self, slot: Slot) -> &mut SinkBatch {
         let sink = self.by_slot[slot.index()].as_deref_mut();
@@ -88,7 +89,7 @@ impl Sinks {
         batches.back_mut().expect("there is an open batch")
     }
 
-    /// Drops the sink of a slot, if it has one. The clients that it has paused go on.
+    /// Drops a slot's sink, if it has one, and resumes the clients that it paused.
     pub(super) fn close(&mut self, slot: Slot, resumes: &mut Vec<Sender>) {
         if let Some(mut sink) = self.by_slot.get_mut(slot.index()).and_then(Option::take) {
             self.unread.retain(|other| *other != slot);
@@ -98,7 +99,7 @@ impl Sinks {
 }
 
 impl Outboxes {
-    /// From now on, messages for the slot go into a sink. Its outbox is open and empty.
+    /// Redirects a slot's messages into a sink. Its outbox must be open and empty.
     pub fn open_sink(&mut self, slot: Slot) {
         let outbox = &mut self.boxes[slot.index()];
         assert_eq!(outbox.pending, 0, "nothing was said to slot {slot}");
@@ -117,7 +118,7 @@ impl Outboxes {
         self.sinks.get(slot).is_some()
     }
 
-    /// Puts a message into a sink. Returns whether the sink has taken it.
+    /// Queues a message in a sink. Returns whether the sink accepted it.
     #[inline]
     pub(in crate::router) fn deliver_to_sink(&mut self, slot: Slot, message: Incoming<'_>) -> bool {
         let sink = self.sinks.of(slot);
@@ -137,15 +138,16 @@ impl Outboxes {
         true
     }
 
-    /// Whether the slot has a sink that takes any publish batch whole.
+    /// Whether the slot has a sink that can accept any publish batch in full.
     #[inline]
     pub(in crate::router) fn takes_publish_batch(&self, slot: Slot) -> bool {
-        // With its entries, a publish batch of the smallest messages takes some times its bytes.
+        // Including its entries, a batch of minimal messages takes several times its wire size.
         let has_room = |sink: &Sink| sink.pending + 4 * PUBLISH_BATCH_BYTES_MAX <= BYTES_MAX;
         (self.sinks.get(slot)).is_some_and(|sink| sink.gates.is_empty() && has_room(sink))
     }
 
-    /// Puts messages for the subscription `key` into a sink that [`Outboxes::takes_publish_batch`].
+    /// Queues messages for the subscription `key`. [`Outboxes::takes_publish_batch`] must be true
+    /// for the slot.
     pub(in crate::router) fn deliver_publish_batch_to_sink(
         &mut self,
         slot: Slot,
@@ -156,7 +158,7 @@ impl Outboxes {
         self.note_arrivals(slot, sender, (batch.places.len(), bytes));
     }
 
-    /// Counts messages that were put into a sink, and announces them.
+    /// Accounts for messages queued in a sink, and schedules its session.
     #[inline]
     fn note_arrivals(&mut self, slot: Slot, sender: Sender, (count, bytes): (usize, usize)) {
         self.sinks.arrived += count as u64;
@@ -180,38 +182,38 @@ impl Outboxes {
         }
     }
 
-    /// Number of messages that the sinks of this shard have ever received.
+    /// The total number of messages that this shard's sinks have received.
     pub fn arrived_at_sinks(&self) -> u64 {
         self.sinks.arrived
     }
 
-    /// A sink with messages. Its session reads them, and goes on by itself until
-    /// [`Outboxes::take_from_sink`] has no more.
+    /// Takes a slot whose sink has new messages. Its session must keep reading, without further
+    /// notification, until [`Outboxes::take_from_sink`] returns `None`.
     pub fn next_unread(&mut self) -> Option<Slot> {
         self.sinks.unread.pop()
     }
 
-    /// Whether [`Outboxes::next_unread`] has one.
+    /// Whether [`Outboxes::next_unread`] would return a slot.
     #[inline]
     pub fn has_unread(&self) -> bool {
         !self.sinks.unread.is_empty()
     }
 
-    /// The steps that the session of a heavy sink may take at once, at the cost of the work that
-    /// has filled the sink.
+    /// Takes the steps that a heavy sink's session may spend immediately. They are charged to the
+    /// work that filled the sink.
     pub fn take_credit(&mut self, slot: Slot) -> u32 {
         let sink = self.sinks.of(slot);
         sink.is_heavy = false;
         u32::try_from(std::mem::take(&mut sink.credit)).unwrap_or(u32::MAX)
     }
 
-    /// How many messages have ever come to a sink.
+    /// The total number of messages that a sink has received.
     pub fn arrived_at_sink(&self, slot: Slot) -> u64 {
         self.sinks.get(slot).map_or(0, |sink| sink.arrived)
     }
 
-    /// The oldest messages of a sink. The session gives them to [`Outboxes::finish_reading`] before
-    /// it takes more.
+    /// Takes a sink's oldest batch. The session must return it through [`Outboxes::finish_reading`]
+    /// before taking another.
     pub fn take_from_sink(&mut self, slot: Slot) -> Option<SinkBatch> {
         let sink = self.sinks.of(slot);
         let batch = sink.batches.pop_front();
@@ -223,7 +225,7 @@ impl Outboxes {
         batch
     }
 
-    /// The session has read all messages of a batch.
+    /// Returns a batch that the session has fully read.
     pub fn finish_reading(&mut self, slot: Slot, mut batch: SinkBatch) {
         let sink = self.sinks.of(slot);
         sink.pending -= batch.bytes();
@@ -236,14 +238,15 @@ impl Outboxes {
     }
 }
 
-/// The number of a subscription of a sink. Its id is that number in decimal digits.
+/// Parses a sink subscription's key from its SID, which is the key in decimal.
 #[inline]
 pub(in crate::router) fn sink_key(sid: &[u8]) -> u64 {
     let add = |key: u64, digit: &u8| key * 10 + u64::from(digit - b'0');
     sid.iter().fold(0, add)
 }
 
-/// Whether a message is a client's request inside one of a server, which no error could reach.
+/// Whether a message wraps a client's request in a server's request. Its reply subject is then in
+/// the payload, so an error could not reach the client.
 #[cold]
 fn has_reply_in_payload(subject: &[u8]) -> bool {
     orphans::is_for_leader(orphans::original(subject).unwrap_or(subject))

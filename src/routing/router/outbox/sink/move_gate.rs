@@ -1,28 +1,28 @@
-//! Gates of a sink, for streams that move to another shard. *Per move, not per message.*
+//! Sink gates, for streams that migrate to another shard. *Per migration, not per message.*
 //!
-//! During a move, a stream has subscriptions on two shards. Each gate lets in the messages that
-//! come from some shards, and the other gate lets in the rest.
+//! During a migration, a stream has subscriptions on two shards. One gate admits the messages from
+//! some source shards, and the other gate admits the rest.
 //!
-//! A queue group gives a message to only one of the two. So the old shard's member refuses it when
-//! its gate is closed, and the group hands it on. The new shard's member has no gate.
+//! A queue group delivers a message to only one of the two. So the old shard's member rejects it
+//! when its gate is closed, and the group redirects it. The new shard's member has no gate.
 
 use crate::router::Outboxes;
 use trunkline_base::ids::{ShardId, ShardSet, Slot};
 
-/// Which messages some subscriptions of a sink take.
+/// Decides which messages a set of a sink's subscriptions accepts.
 #[derive(Debug)]
 pub struct SinkGate {
-    /// The session chooses it.
+    /// An identifier chosen by the session.
     pub name: u64,
-    /// The numbers of the subscriptions.
+    /// The keys of the gated subscriptions.
     pub keys: Vec<u64>,
-    /// Those among them that are members of a queue group.
+    /// The subset of `keys` that are queue group members.
     pub members: Vec<u64>,
     pub lets_in: ShardSet,
 }
 
-/// `Some` if a message from `source` is for the subscription's twin on another shard. It says
-/// whether the twin gets a copy of its own.
+/// Returns `Some` if a message from `source` is for the subscription's counterpart on another
+/// shard. The value says whether the counterpart gets its own copy.
 #[cold]
 pub(super) fn keeps_out(gates: &[SinkGate], key: u64, source: ShardId) -> Option<bool> {
     let mut closed = gates.iter().filter(|gate| !gate.lets_in.contains(source));
@@ -38,7 +38,7 @@ impl Outboxes {
         gates.push(gate);
     }
 
-    /// The shards whose messages a gate lets in, to change them.
+    /// The set of shards that a gate admits, for modification.
     pub fn sink_gate(&mut self, slot: Slot, name: u64) -> &mut ShardSet {
         let mut gates = self.sinks.of(slot).gates.iter_mut();
         let gate = gates.find(|gate| gate.name == name);
@@ -49,7 +49,7 @@ impl Outboxes {
         self.sinks.of(slot).gates.retain(|gate| gate.name != name);
     }
 
-    /// [`keeps_out`] for the present message and a subscription of a sink.
+    /// Applies [`keeps_out`] to the current message and one of a sink's subscriptions.
     pub(in crate::router) fn sink_keeps_out(&self, slot: Slot, key: u64) -> Option<bool> {
         keeps_out(&self.sinks.get(slot)?.gates, key, self.source)
     }

@@ -1,4 +1,4 @@
-//! Sinks keep the parts and the order of messages, and have limits.
+//! Tests that sinks preserve the parts and order of messages, and enforce their limits.
 
 use super::super::OutboxLimits;
 use super::*;
