@@ -1,14 +1,14 @@
 //! A shard: the state machine of one core, with its sessions. It does no I/O, so the simulator runs
-//! the same code as the kernel does.
+//! the same code as production.
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! Its items are internal to the Trunkline broker, not a stable API: any release may change them.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
-//! | [`grants`] | what users with grants may do with streams and buckets |
-//! | [`session`] | protocol state of one peer, one file per role |
+//! | [`grants`] | authorization of users with grants for streams and buckets |
+//! | [`session`] | the protocol state of one peer, one file per role |
 //! | [`shard`] | the state machine of one core, sans-IO |
-//! | [`account_loader`] | operator mode: the loaded accounts, and what their tokens make of them |
+//! | [`account_loader`] | operator mode: loads accounts and builds them from their JWTs |
 #![forbid(unsafe_code)]
 
 pub mod account_loader;

@@ -1,7 +1,7 @@
-//! Makes an account of what its token claims.
+//! Builds an account from the claims in its JWT.
 //!
-//! - An account gets the same values as one of a configuration file, and passes the same checks.
-//! - As in nats-server, what is invalid in an account is left out, and the rest of it holds.
+//! - The account gets the same values as one from a configuration file, and passes the same checks.
+//! - As in nats-server, invalid parts of an account are omitted, and the rest still applies.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -19,11 +19,11 @@ use trunkline_configuration::model::{
 };
 use trunkline_routing::account::importable_system_services;
 
-/// Makes one account. The others stay as they are.
+/// Builds one account, leaving the others unchanged.
 pub(super) struct Maker<'a> {
     pub(super) id: AccountId,
     pub(super) token: &'a Arc<TrustedAccount>,
-    /// All accounts by number, and their numbers by public nkey.
+    /// All accounts by ID, and their IDs by public nkey.
     pub(super) accounts: &'a mut [Account],
     pub(super) ids: &'a HashMap<String, AccountId>,
     pub(super) crossings: &'a mut Crossings,
@@ -32,11 +32,11 @@ pub(super) struct Maker<'a> {
     pub(super) now: i64,
 }
 
-/// Seconds after which the server looks again for an exporter that it has not found.
+/// Seconds before retrying an exporter that was not found.
 const RETRY_SECONDS: i64 = 30;
 
 impl Maker<'_> {
-    /// Makes the account with its exports, and without imports.
+    /// Builds the account with its exports, but without imports.
     pub(super) fn without_imports(&mut self, options: &Options) {
         let had = self.account().jetstream;
         self.accounts[self.id.index()] = self.own();
@@ -46,7 +46,8 @@ impl Maker<'_> {
                 "Not allowed to enable JetStream on the system account",
             );
         }
-        // The streams of a single server have one replica. Those of a cluster share its servers.
+        // A single server's streams have one replica. In a cluster, streams are spread over the
+        // servers, so this server's capacity is not the limit.
         let server = options
             .jetstream
             .as_ref()
@@ -82,7 +83,7 @@ impl Maker<'_> {
         }
     }
 
-    /// Adds the imports. Returns when they may have another outcome.
+    /// Adds the imports. Returns the next time at which they may resolve differently.
     pub(super) fn add_imports(&mut self, imports: &mut Imports, options: &Options) -> Option<i64> {
         self.crossings.renew_effort();
         let mut resolved = Vec::new();
@@ -177,8 +178,8 @@ impl Maker<'_> {
             };
             let export = Export {
                 subject: claimed.subject.clone(),
-                // Activation tokens are checked with each import. So a new importer does not change
-                // the exporter.
+                // Activation tokens are checked per import, so a new importer does not change the
+                // exporter.
                 accounts: None,
                 account_token_position: claimed.account_token_position,
                 kind,
@@ -195,8 +196,8 @@ impl Maker<'_> {
         }
     }
 
-    /// Lets other accounts import the services that the system account has without its token saying
-    /// so. An export of the token that covers one of them decides instead.
+    /// Exports the system account's implicit services, which its JWT does not list. If an export in
+    /// the JWT covers one of them, that export takes precedence.
     fn add_system_exports(&mut self) {
         let kind = ImportKind::Service {
             to: None,
@@ -219,7 +220,7 @@ impl Maker<'_> {
         }
     }
 
-    /// Checks an import. Adds the times at which the outcome may change to `times`.
+    /// Resolves an import. Adds the times at which the result may change to `times`.
     fn import(
         &mut self,
         import: &claims::Import,
@@ -268,8 +269,8 @@ impl Maker<'_> {
         self.crossings.resolve(self.accounts, &wanted)
     }
 
-    /// Checks the token that the exporting account has given to the importing one. That it fits the
-    /// import was checked with the claims of the importing account.
+    /// Checks the activation token that the exporter issued to the importer. That it matches the
+    /// import was already checked with the importer's claims.
     fn check_activation(
         &self,
         import: &claims::Import,
@@ -298,8 +299,7 @@ impl Maker<'_> {
     }
 }
 
-/// As in nats-server, an export that wants the name of the importing account in the subject wants
-/// no token.
+/// As in nats-server, an export with `account_token_position` needs no activation token.
 fn needs_token(export: &claims::Export) -> bool {
     export.token_req && export.account_token_position == 0
 }
@@ -388,17 +388,17 @@ fn mappings(account: &claims::Account) -> impl Iterator<Item = Mapping> {
     })
 }
 
-/// Checks that an account would get all mappings of its token.
+/// Checks that all mappings in an account's JWT are valid.
 ///
 /// # Errors
-/// The first mapping that would be left out, with the reason.
+/// The first mapping that would be omitted, with the reason.
 pub fn check_mappings(account: &claims::Account) -> Result<(), String> {
     mappings(account).try_for_each(|mapping| {
         check_mapping(&mapping).map_err(|why| format!("mapping {}: {why}", shown(&mapping.source)))
     })
 }
 
-/// The check that `account` makes again when it compiles the mapping.
+/// The same check that `account` repeats when it compiles the mapping.
 fn check_mapping(mapping: &Mapping) -> Result<(), String> {
     let destinations = mapping.destinations.iter().map(|to| subject::Destination {
         subject: &to.subject,

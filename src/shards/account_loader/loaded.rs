@@ -1,7 +1,7 @@
 //! The accounts that are in memory.
 //!
-//! A new token makes its own account again. It makes the accounts that import from it again only if
-//! exports or signing keys have changed.
+//! A new JWT rebuilds its own account. It rebuilds that account's importers only if the exports or
+//! signing keys changed.
 
 use super::account::Maker;
 use super::promised::Promised;
@@ -14,17 +14,17 @@ use trunkline_configuration::model::{Account, TrustedAccount};
 
 #[derive(Debug)]
 pub(super) struct Loaded {
-    /// By number. An account keeps its number as long as the process lives.
+    /// Indexed by account ID, which is stable for the lifetime of the process.
     accounts: Vec<Account>,
     ids: HashMap<String, AccountId>,
-    /// The accounts that want to import from an account, which need not be loaded.
+    /// The importers of each account, by the exporter's key. The exporter need not be loaded.
     importers: HashMap<String, BTreeSet<AccountId>>,
     crossings: Crossings,
     imports: Imports,
     promised: Promised,
-    /// Accounts to make again, each as the shards have it.
+    /// Accounts to rebuild, each with the version that the shards currently have.
     outdated: BTreeMap<AccountId, Account>,
-    /// When imports may have another outcome: by time, and by account.
+    /// The times at which imports may resolve differently, indexed by time and by account.
     timers: BTreeSet<(i64, AccountId)>,
     timer_of: BTreeMap<AccountId, i64>,
 }
@@ -61,7 +61,7 @@ impl Loaded {
         self.importers.contains_key(key)
     }
 
-    /// Gives an account a token, or removes the account. Returns `false` if no number is left.
+    /// Sets an account's JWT, or removes the account. Returns `false` if account IDs are exhausted.
     pub(super) fn set(&mut self, key: &str, token: Option<Arc<TrustedAccount>>) -> bool {
         let before = self.token(key).cloned();
         if before == token {
@@ -92,7 +92,7 @@ impl Loaded {
         true
     }
 
-    /// Has an account made again of the token that it has.
+    /// Marks an account to be rebuilt from its current JWT.
     pub(super) fn renew(&mut self, key: &str) {
         if let Some(id) = self.ids.get(key) {
             self.outdate(*id);
@@ -103,28 +103,28 @@ impl Loaded {
         self.timers.first().map(|(at, _)| *at)
     }
 
-    /// The accounts whose imports may have another outcome now.
+    /// The accounts whose imports are due to be resolved again.
     pub(super) fn due(&self, now: i64) -> Vec<String> {
         let due = self.timers.range(..=(now, AccountId::MAX));
         due.map(|(_, id)| self.accounts[id.index()].name.clone())
             .collect()
     }
 
-    /// Makes the outdated accounts. Returns those that have changed, as they were and as they are.
+    /// Rebuilds the outdated accounts. Returns the old and new versions of those that changed.
     pub(super) fn make(
         &mut self,
         options: &Options,
         now: i64,
     ) -> Vec<(AccountId, Account, Account)> {
         let outdated = std::mem::take(&mut self.outdated);
-        // All exports come before any import, so the order of the accounts does not matter.
+        // Add all exports before any import, so that the order of the accounts does not matter.
         for id in outdated.keys().copied() {
             self.forget(id);
             let account = &mut self.accounts[id.index()];
             match account.token.clone() {
                 Some(token) => self.maker(id, &token, now).0.without_imports(options),
                 None => {
-                    // Less always fits.
+                    // Releasing storage cannot fail.
                     let _ = self.promised.change(account.jetstream, None, None);
                     *account = former(&account.name);
                 }
@@ -193,7 +193,7 @@ impl Loaded {
     }
 }
 
-/// The part of a token that decides about the imports of other accounts.
+/// The part of a JWT that affects other accounts' imports.
 fn offers(token: &TrustedAccount) -> impl PartialEq {
     let claims = &token.claims.claims;
     (&claims.exports, &claims.signing_keys, token.is_strict)

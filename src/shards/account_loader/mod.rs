@@ -1,23 +1,25 @@
-//! Operator mode: which accounts the server has in memory, and which it is fetching.
+//! Operator mode: tracks which accounts are in memory, and which are being fetched.
 //!
-//! *Control path.* Sans-IO: the supervisor fetches what [`AccountLoader::take_fetches`] names, and
-//! brings [`AccountLoader::take_changes`] to the shards, one after the other. Times are seconds
-//! since the Unix epoch.
+//! *Control path.* Sans-IO: the supervisor performs the fetches from
+//! [`AccountLoader::take_fetches`], and applies each result of [`AccountLoader::take_changes`] to
+//! the shards in order. Times are seconds since the Unix epoch.
 //!
 //! Invariants
-//! - An account costs nothing until a client, a stream or an import needs it. Then it stays.
-//! - An account is loaded together with all accounts that it imports from, directly or not. So its
-//!   first client has all imports.
-//! - No client gets into an account before all shards have that account.
-//! - A fetch that has begun before an update or a deletion does not undo it.
-//! - Any stranger can name an account. So loads and waiters have limits, and an account that was
-//!   not found is not fetched again in the same second. A resolver that has failed has not said so.
+//! - An account costs nothing until a client, a stream or an import needs it. After that, it stays
+//!   loaded.
+//! - An account is loaded together with all accounts that it imports from, transitively, so its
+//!   first client sees all imports.
+//! - No client enters an account before all shards have that account.
+//! - A fetch that started before an update or a deletion does not undo it.
+//! - Any unauthenticated client can name an account. Loads and waiters are therefore limited, and
+//!   an account that was not found is not fetched again within the same second. A resolver failure
+//!   does not count as not found.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `loaded` | the accounts in memory, and which of them a new token changes |
-//! | `account` | makes one account of its token |
-//! | `promised` | the storage that the tokens of all loaded accounts promise together |
+//! | `loaded` | the accounts in memory, and which of them a new JWT changes |
+//! | `account` | builds one account from its JWT |
+//! | `promised` | the total storage reserved by the JWTs of all loaded accounts |
 
 mod account;
 mod loaded;
@@ -42,66 +44,66 @@ use trunkline_configuration::config::Options;
 use trunkline_configuration::model::{Account, TrustedAccount};
 use trunkline_routing::auth::account_errors;
 
-/// Accounts that clients may wait for at the same time, and clients that may wait.
+/// Maximum numbers of concurrent account loads for clients, and of waiting clients.
 const LOADS_MAX: usize = 16_384;
 const WAITERS_MAX: usize = 65_536;
 
-/// Seconds after which a required account is fetched again.
+/// Seconds between attempts to fetch a required account.
 const REQUIRED_RETRY_SECONDS: i64 = 5;
 
-/// All accounts. A `W` stands for a login or a request that waits for them.
+/// Loads and tracks all accounts. `W` identifies a login or request that waits for one.
 #[derive(Debug)]
 pub struct AccountLoader<W> {
     loaded: Loaded,
-    /// By the account that is wanted.
+    /// Loads in progress, keyed by the requested account.
     loads: BTreeMap<String, Load<W>>,
     waiter_count: usize,
-    /// Fetches under way: the ticket of each, and the loads that wait for it.
+    /// Fetches in flight, each with its ticket and the loads that wait for it.
     fetching: BTreeMap<String, (u64, Vec<String>)>,
     fetches: Vec<Fetch>,
     tickets: u64,
-    /// Tokens whose loads wait for other tokens.
+    /// Fetched JWTs whose loads still wait for other JWTs.
     arrived: BTreeMap<String, Arc<TrustedAccount>>,
-    /// Accounts that were not found in this second, each with the reason.
+    /// A negative cache for the current second: accounts that were not found, with the reason.
     misses: BTreeMap<String, String>,
     now: i64,
-    /// The account that has a stand-in for its token, and when the resolver is asked again.
+    /// The account that has a placeholder JWT, and when to query the resolver again.
     stand_in: Option<(String, i64)>,
-    /// Accounts of [`AccountLoader::require`] that may be missing, and when to look again.
+    /// Accounts from [`AccountLoader::require`] that may still be missing, and when to retry them.
     required: BTreeSet<String>,
     required_at: Option<i64>,
-    /// Waiters for the next changes.
+    /// Waiters to release with the next changes.
     ready: Vec<(W, Outcome)>,
-    /// What has waited until all shards have the new accounts of the last changes.
+    /// Changes that are deferred until all shards have the new accounts from the previous changes.
     held_back: Changes<W>,
-    /// What was left out of each account, until it is logged.
+    /// The omissions of each account that have not been logged yet.
     unreported: BTreeMap<String, Vec<String>>,
     log: Vec<Record>,
 }
 
-/// Whether an account is there, or why not.
+/// Whether an account was loaded, or why not.
 pub type Outcome = Result<(), String>;
 
-/// A token to fetch.
+/// A request to fetch an account's JWT.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Fetch {
-    /// A valid public account nkey, so it can be part of a path or a URL.
+    /// A valid public account nkey, and therefore safe to use in a path or URL.
     pub key: String,
     ticket: u64,
 }
 
-/// One step for all shards.
+/// A set of changes to apply to all shards.
 #[derive(Debug)]
 pub struct Changes<W> {
     /// New, changed and removed accounts.
     pub accounts: Vec<(AccountId, Account)>,
-    /// The accounts whose tokens decide about logins in another way from now on.
+    /// The accounts whose login rules have changed.
     pub logins: Vec<AccountId>,
-    /// They go on when all shards have made this step.
+    /// Waiters to resume once all shards have applied these changes.
     pub waiters: Vec<(W, Outcome)>,
 }
 
-/// An account on its way, with those that it imports from.
+/// The load of an account, together with the accounts that it imports from.
 #[derive(Debug)]
 struct Load<W> {
     keys: BTreeSet<String>,
@@ -131,21 +133,22 @@ impl<W> AccountLoader<W> {
         }
     }
 
-    /// Sets the time for everything that follows.
+    /// Sets the current time for subsequent calls.
     pub fn set_now(&mut self, now: i64) {
         if std::mem::replace(&mut self.now, now) != now {
             self.misses.clear();
         }
     }
 
-    /// When [`AccountLoader::take_changes`] has something to do by itself.
+    /// When [`AccountLoader::take_changes`] next has timer-driven work.
     pub fn deadline(&self) -> Option<i64> {
         let asks_at = self.stand_in.as_ref().map(|(_, at)| *at);
         let times = [self.loaded.deadline(), asks_at, self.required_at];
         times.into_iter().flatten().min()
     }
 
-    /// Lets the system account work without a token. The resolver is asked for it every second.
+    /// Gives the system account a placeholder JWT. The resolver is queried for the real one every
+    /// second.
     pub fn stand_in_for(&mut self, key: &str) {
         self.loaded.set(key, Some(TrustedAccount::stand_in(key)));
         self.stand_in = Some((key.to_owned(), self.now.saturating_add(1)));
@@ -160,7 +163,7 @@ impl<W> AccountLoader<W> {
         self.loaded.keys()
     }
 
-    /// Whether a new token of this account would have an effect now.
+    /// Whether a new JWT for this account would have any effect now.
     pub fn is_in_use(&self, key: &str) -> bool {
         self.loaded.token(key).is_some()
             || self.required.contains(key)
@@ -168,7 +171,7 @@ impl<W> AccountLoader<W> {
             || self.loads.values().any(|load| load.keys.contains(key))
     }
 
-    /// Loads an account for a client, unless too many wait.
+    /// Loads an account for a client, or fails the waiter if the limits are reached.
     pub fn want(&mut self, key: &str, waiter: W) {
         if self.loads.len() >= LOADS_MAX || self.waiter_count >= WAITERS_MAX {
             let why = account_errors::TOO_MANY.to_owned();
@@ -177,7 +180,7 @@ impl<W> AccountLoader<W> {
         self.load(key, Some(waiter));
     }
 
-    /// Loads an account that has replicas here, and tries again until that succeeds. Its token may
+    /// Loads an account that has replicas on this server, retrying until it succeeds. Its JWT may
     /// reach this server later than its stream.
     pub fn require(&mut self, key: &str) {
         let is_missing = self.loaded.token(key).is_none();
@@ -189,7 +192,7 @@ impl<W> AccountLoader<W> {
         }
     }
 
-    /// Loads an account, and the exporters that it lacks.
+    /// Loads an account and any of its exporters that are missing.
     pub fn load(&mut self, key: &str, waiter: Option<W>) {
         let is_new = !self.loads.contains_key(key);
         let load = self.loads.entry(key.to_owned()).or_insert_with(|| Load {
@@ -204,12 +207,13 @@ impl<W> AccountLoader<W> {
         }
     }
 
-    /// Lets a waiter go on when all changes so far hold on all shards.
+    /// Resumes `waiter` once all changes so far are applied on all shards.
     pub fn after_changes(&mut self, waiter: W) {
         self.ready.push((waiter, Ok(())));
     }
 
-    /// Replaces the token of an account at once, or adds the account. Its new exporters follow.
+    /// Replaces an account's JWT immediately, or adds the account. New exporters are loaded
+    /// afterwards.
     pub fn update(&mut self, token: Arc<TrustedAccount>) {
         let key = token.key().to_owned();
         let exporters = exporters(&token);
@@ -221,7 +225,7 @@ impl<W> AccountLoader<W> {
         self.explore(&key, exporters);
     }
 
-    /// The resolver has a token for an account that is not in use.
+    /// Clears the negative cache entry of an unused account for which the resolver now has a JWT.
     pub fn forget_miss(&mut self, key: &str) {
         self.misses.remove(key);
     }
@@ -232,7 +236,7 @@ impl<W> AccountLoader<W> {
         self.arrive(key, Err("account missing".to_owned()));
     }
 
-    /// Makes all accounts again, because the options have changed.
+    /// Rebuilds all accounts, because the options have changed.
     pub fn renew_all(&mut self) {
         for key in self.loaded.keys() {
             self.loaded.renew(&key);
@@ -243,21 +247,21 @@ impl<W> AccountLoader<W> {
         std::mem::take(&mut self.fetches)
     }
 
-    /// Whether the result of a fetch still counts.
+    /// Whether the result of a fetch is still wanted.
     pub fn awaits(&self, fetch: &Fetch) -> bool {
         self.fetching
             .get(&fetch.key)
             .is_some_and(|(ticket, _)| *ticket == fetch.ticket)
     }
 
-    /// A fetch has ended. A token must be that of the account that was asked for.
+    /// Handles the result of a fetch. The JWT must belong to the requested account.
     pub fn fetched(&mut self, fetch: &Fetch, result: Result<Arc<TrustedAccount>, String>) {
         if self.awaits(fetch) {
             self.arrive(&fetch.key, result);
         }
     }
 
-    /// The next step. All shards must have made the one before.
+    /// Returns the next changes. All shards must have applied the previous ones.
     pub fn take_changes(&mut self, options: &Options) -> Changes<W> {
         self.replace_stand_in();
         if self.required_at.take_if(|at| *at <= self.now).is_some() {
@@ -294,8 +298,8 @@ impl<W> AccountLoader<W> {
         std::mem::take(&mut self.log)
     }
 
-    /// Logs what was left out of accounts. That waits for an account's exporters that are being
-    /// fetched, because its imports are missing only until then.
+    /// Logs the omissions of accounts. This is deferred while an account's exporters are being
+    /// fetched, because its imports are only missing until then.
     fn report_omissions(&mut self) {
         self.unreported.retain(|key, lines| {
             let is_loading = self.loads.contains_key(key);
@@ -322,7 +326,7 @@ impl<W> AccountLoader<W> {
         self.stand_in = Some((key, asks_at));
     }
 
-    /// Notes what is known about an account, and goes on with the loads that wait for it.
+    /// Records the result for an account, and advances the loads that wait for it.
     fn arrive(&mut self, key: &str, result: Result<Arc<TrustedAccount>, String>) {
         let next = result.as_deref().map(exporters).unwrap_or_default();
         self.misses.remove(key);
@@ -345,7 +349,7 @@ impl<W> AccountLoader<W> {
         }
     }
 
-    /// Adds accounts to the load of `wanted`, and ends the load if no fetch is left.
+    /// Adds accounts to the load of `wanted`, and finishes the load if no fetch is outstanding.
     fn explore(&mut self, wanted: &str, mut keys: Vec<String>) {
         let Some(mut load) = self.loads.remove(wanted) else {
             return;
@@ -406,7 +410,7 @@ impl<W> AccountLoader<W> {
     }
 }
 
-/// Whether a URL resolver has given no verdict on an account.
+/// Whether a URL resolver failed, as opposed to reporting that the account does not exist.
 fn is_failure(why: &str) -> bool {
     why.starts_with(account_errors::NOT_FETCHED) && !why.ends_with("404 Not Found")
 }

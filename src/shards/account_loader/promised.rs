@@ -1,25 +1,26 @@
-//! The storage that the tokens of all loaded accounts promise together.
+//! The total storage reserved by the JWTs of all loaded accounts.
 //!
-//! Invariant: on a single server, no token adds to a sum that is then more than the server has.
+//! Invariant: on a single server, no JWT may raise a total above the server's capacity.
 
 use trunkline_configuration::config::Jetstream;
 use trunkline_configuration::model::JetstreamLimits;
 
-/// Bytes of memory, and bytes of files.
+/// Reserved bytes of memory and of file storage.
 #[derive(Debug, Default)]
 pub(super) struct Promised([u128; 2]);
 
-/// An account without a limit is promised nothing.
+/// An account without a limit reserves nothing.
 fn bytes(limits: Option<JetstreamLimits>) -> [u128; 2] {
     let both = limits.map_or([0; 2], |limits| [limits.max_memory, limits.max_storage]);
     both.map(|limit| u128::try_from(limit).unwrap_or(0))
 }
 
 impl Promised {
-    /// The limits of an account change.
+    /// Updates the totals for a change in an account's limits.
     ///
     /// # Errors
-    /// If the server does not have as much, with the numbers. Then the limits `before` still count.
+    /// If the server lacks the capacity. The message has the numbers, and the limits `before` stay
+    /// in effect.
     pub(super) fn change(
         &mut self,
         before: Option<JetstreamLimits>,

@@ -1,4 +1,4 @@
-//! The account loader with a resolver that answers in any order, and with real settings.
+//! Tests the account loader with real settings, and a resolver that responds in any order.
 
 use super::minted::{ISSUED_AT, free, token, unlimited};
 use super::*;
@@ -16,9 +16,9 @@ struct World {
     operator: KeyPair,
     loader: AccountLoader<usize>,
     settings: Settings,
-    /// What the resolver has.
+    /// The JWTs that the resolver holds.
     stored: BTreeMap<String, Arc<TrustedAccount>>,
-    /// Fetches with what the resolver had when they began.
+    /// Fetches in flight, each with the JWT that the resolver held when it started.
     under_way: Vec<(Fetch, Option<Arc<TrustedAccount>>)>,
 }
 
@@ -103,7 +103,7 @@ impl World {
         }
     }
 
-    /// Goes on until nothing is left to do. Returns the waiters that go on.
+    /// Runs until idle. Returns the waiters that were resumed.
     fn settle(&mut self) -> Vec<(usize, Outcome)> {
         let mut waiters = Vec::new();
         loop {
@@ -270,7 +270,7 @@ const ACCOUNTS: usize = 5;
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
-    /// Accounts come, change and go, while fetches bring old tokens in any order.
+    /// Accounts are added, changed and removed, while fetches return stale JWTs in any order.
     #[test]
     fn loaded_accounts_end_as_their_newest_tokens_say(
         steps in prop::collection::vec((0..8u8, 0..ACCOUNTS, any::<u8>()), 0..50)

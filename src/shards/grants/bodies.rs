@@ -1,7 +1,8 @@
-//! Reads the body of a request that goes on as it is. *Control path.*
+//! Parses the body of a request that is forwarded unchanged. *Control path.*
 //!
-//! Invariant: the stream's server reads the same request as its judge. nats-server folds the case
-//! of field names by Unicode, and merges fields that are repeated, so such bodies are refused.
+//! Invariant: the stream's server interprets the request exactly as the authorization check did.
+//! nats-server folds the case of field names by Unicode rules and merges repeated fields, so bodies
+//! that depend on either are rejected.
 
 use super::{Judged, Stop};
 use serde::de::{
@@ -22,7 +23,7 @@ pub(super) fn read<T: DeserializeOwned>(body: &[u8]) -> Judged<T> {
     Ok(request)
 }
 
-/// The body of a request that may have none.
+/// Parses an optional request body.
 pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
     if json::has_options(body) {
         read(body)
@@ -31,7 +32,7 @@ pub(super) fn options<T: DeserializeOwned + Default>(body: &[u8]) -> Judged<T> {
     }
 }
 
-/// A body that [`read`] has taken, with a new value for one field.
+/// Replaces one field in a body that [`read`] has accepted.
 pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
     let mut fields: Map<String, Value> = serde_json::from_slice(body).unwrap_or_default();
     fields.retain(|own, _| !own.eq_ignore_ascii_case(name));
@@ -39,7 +40,7 @@ pub(super) fn with_field(body: &[u8], name: &str, value: Value) -> Vec<u8> {
     json::write(&fields)
 }
 
-/// Any JSON whose fields have one meaning.
+/// Deserializes any JSON whose field names are unambiguous.
 struct Unambiguous;
 
 impl<'de> Deserialize<'de> for Unambiguous {
@@ -62,7 +63,7 @@ impl<'de> Visitor<'de> for Unambiguous {
                 let why = format_args!("the field {name:.64} is repeated, or is not ASCII");
                 return Err(Error::custom(why));
             }
-            // Its keys are the user's texts, and no judgement reads them.
+            // Metadata keys are arbitrary user text, and authorization does not read them.
             if name.eq_ignore_ascii_case("metadata") {
                 _ = map.next_value::<IgnoredAny>()?;
             } else {

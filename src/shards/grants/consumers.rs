@@ -1,8 +1,8 @@
-//! Who may create and use a consumer. *Control path.*
+//! Authorizes the creation and use of consumers. *Control path.*
 //!
-//! A consumer that a user with grants creates belongs to that user. A durable one without an owner
-//! is shared: all users whose grants cover its filters may take its messages, and none may change
-//! it without the right to manage.
+//! A consumer created by a user with grants belongs to that user. A durable consumer without an
+//! owner is shared: any user whose grants cover its filters may consume from it, but changing it
+//! requires the manage right.
 
 use super::domains::address_in;
 use super::requests::NO_CONSUMER;
@@ -49,7 +49,8 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// Whether the user may take the messages of a consumer. Returns what that relies on.
+    /// Checks that the user may consume from a consumer. Returns the topic that the decision
+    /// depends on.
     pub(super) fn check_use(&self, stream: &str, name: &str) -> Judged<Topic> {
         let topic = Topic::Consumer(stream.to_owned(), name.to_owned());
         let recent = (self.recent).and_then(|(all, account, now)| all.get(account, &topic, now));
@@ -80,7 +81,7 @@ impl<'a> Judge<'a> {
         )
     }
 
-    /// An ack, or an answer to flow control. `None` for any other subject.
+    /// Authorizes an ack or a flow control response. Returns `None` for any other subject.
     pub(super) fn acknowledge(&self, subject: &[u8]) -> Option<Judged> {
         let address = address_in(subject)?;
         let [stream, name] = [address.stream, address.consumer].map(std::str::from_utf8);
@@ -98,7 +99,7 @@ impl<'a> Judge<'a> {
         Some(topic.map(|topic| Ruling::Pass(pass, Some(topic))))
     }
 
-    /// Shows, deletes, pauses, unpins or resets a consumer.
+    /// Authorizes an info, delete, pause, unpin or reset request for a consumer.
     pub(super) fn tend_consumer(&self, call: &Call<'_>) -> Judged {
         let stream = call.stream;
         let name = call.consumer;
@@ -122,7 +123,8 @@ impl<'a> Judge<'a> {
         ))
     }
 
-    /// The request that goes on is written here, so no other server reads it in another way.
+    /// Authorizes a create request. The forwarded request is re-serialized here, so that no other
+    /// server can interpret it differently.
     pub(super) fn create_consumer(&self, call: &Call<'_>, body: &[u8]) -> Judged {
         let stream = call.stream;
         let unknown_fields = if self.options.jetstream.as_ref().is_none_or(|it| it.strict) {
@@ -157,7 +159,7 @@ impl<'a> Judge<'a> {
                     return Err(Stop::Refuse(CONSUMER_DOES_NOT_EXIST));
                 }
                 None if self.scope(stream, &[Manage]).is_whole => {}
-                // Another user may be faster.
+                // Force a create, since another user may create the consumer first.
                 None => request.action = Action::Create,
                 Some(old) if manages && covers(self.grants, stream, &[Manage], old) => {
                     if let Some(owner) = &old.owner {
@@ -172,7 +174,8 @@ impl<'a> Judge<'a> {
                         if request.action == Action::Update {
                             return Err(self.shared(stream, &name));
                         }
-                        // Workers repeat the definition. It succeeds if it changes nothing.
+                        // Workers resend the definition, which succeeds as a create only if it
+                        // changes nothing.
                         request.action = Action::Create;
                         is_own = false;
                     }
@@ -197,7 +200,8 @@ impl<'a> Judge<'a> {
         Ok(Ruling::Rewrite(json::write(&body)))
     }
 
-    /// A consumer must not send messages where its user could neither have read nor sent them.
+    /// Checks that a consumer sends only messages that its user may read, and only to subjects that
+    /// the user may send to.
     pub(super) fn check_outlets(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
         if !config.is_worker() {
             return Err(refuse("only mirrors and sources set direct or sourcing"));
@@ -218,8 +222,9 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// The stream's server cannot see this user lose its grant. The user would go on reading the
-    /// stream in the dead letters, so these must go where it cannot read them.
+    /// Used when the stream's server cannot see this user lose its grant. The user could then keep
+    /// reading the stream through the dead letters, so they must go to a subject that the user
+    /// cannot read.
     fn check_unwatched_letters(&self, stream: &str, config: &ConsumerConfig) -> Judged<()> {
         let Some(to) = asked_letter_subject(&config.metadata) else {
             return Ok(());

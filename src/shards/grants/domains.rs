@@ -1,8 +1,8 @@
-//! Which JetStream the grants of an account are about, and the spellings of its subjects.
-//! *Control path.*
+//! Determines which JetStream an account's grants apply to, and the equivalent forms of its
+//! subjects. *Control path.*
 //!
-//! Another domain or account may have streams and consumers of the same names. So a subject counts
-//! by the JetStream that it reaches.
+//! Another domain or account may have streams and consumers with the same names, so a subject is
+//! authorized according to the JetStream that it reaches.
 
 use super::{Judge, Judged, refuse};
 use trunkline_base::subject::Mapped;
@@ -12,19 +12,20 @@ use trunkline_routing::account::Account;
 
 const API: &str = "$JS.API.";
 
-/// How an ack without a domain is kept from the consumers of other domains and accounts.
+/// How an ack without a domain is prevented from reaching consumers of other domains and accounts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum AckRoute {
-    /// There are no others in reach.
+    /// No other JetStream is reachable.
     #[default]
     AsItIs,
-    /// It gets these two tokens, the domain and the hash of the account.
+    /// Insert these two tokens: the domain and the account hash.
     WithOrigin(Box<[u8]>),
-    /// The hash is not known here. But a `+NXT` becomes a pull below this prefix of the API.
+    /// The account hash is not known here, but a `+NXT` is rewritten into a pull under this API
+    /// prefix.
     Remote(String),
 }
 
-/// The beginning of the API subjects of an account's JetStream, after its mappings.
+/// The prefix of an account's JetStream API subjects, after applying its mappings.
 pub fn api_of(account: &Account) -> String {
     let info = b"$JS.API.INFO";
     let mapping = account.mappings.find(info).filter(|it| !it.is_random());
@@ -37,7 +38,8 @@ pub fn api_of(account: &Account) -> String {
     api.unwrap_or(API).to_owned()
 }
 
-/// The subject without the account's default domain, if it has that.
+/// Strips the account's default domain from `subject`. Returns `None` if it does not have that
+/// domain.
 pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
     let may_have_one = subject.starts_with(b"$JS.") && !subject.starts_with(API.as_bytes());
     let api = may_have_one.then(|| api_of(account))?;
@@ -49,7 +51,7 @@ pub fn without_domain(subject: &[u8], account: &Account) -> Option<Vec<u8>> {
     })
 }
 
-/// The consumer that an ack or an answer to flow control names.
+/// The consumer that an ack or a flow control response addresses.
 pub(super) fn address_in(subject: &[u8]) -> Option<ConsumerAddress<'_>> {
     let of_ack = read_ack(subject).map(|it| it.0);
     of_ack.or_else(|| Some(read_flow_control(subject)?.0))
@@ -63,7 +65,8 @@ impl Judge<'_> {
             && api_of(self.account) == API
     }
 
-    /// Whether the account has no JetStream but one that it imports under the usual subjects.
+    /// Whether the account has no JetStream of its own, and so may import one under the standard
+    /// subjects.
     pub(super) fn may_import_jetstream(&self) -> bool {
         self.account.jetstream.is_none() && api_of(self.account) == API
     }
@@ -89,7 +92,7 @@ impl Judge<'_> {
         }
     }
 
-    /// Refuses an ack that names another JetStream, or that must name one and does not.
+    /// Rejects an ack that names another JetStream, or that must name one but does not.
     pub(super) fn check_address(&self, address: &ConsumerAddress<'_>) -> Judged<()> {
         let is_local = self.has_local_jetstream();
         let is_own = match address.account_hash {
@@ -108,8 +111,8 @@ impl Judge<'_> {
         }
     }
 
-    /// The other way to write a subject that has no default domain: a request with its domain, or
-    /// an ack without one. `publish.deny` may have either.
+    /// The equivalent form of a subject without a default domain: a request with the domain added,
+    /// or an ack with it removed. `publish.deny` may list either form.
     pub(super) fn other_spelling(&self, subject: &[u8]) -> Option<Vec<u8>> {
         if let Some(address) = address_in(subject) {
             address.account_hash?;

@@ -1,6 +1,6 @@
-//! Why a user with grants may or may not publish to a subject. *Control path.*
+//! Explains why a user with grants may or may not publish to a subject. *Control path.*
 //!
-//! An explanation has neither the body of a request nor the facts about streams. It names the grant
+//! An explanation has access to neither the request body nor stream metadata. It names the grant
 //! that the subject needs, and notes what else will be checked.
 
 use super::imports::mapped_subjects;
@@ -14,8 +14,8 @@ use trunkline_routing::account::{Account, Accounts};
 use trunkline_routing::auth::grants::{is_whole, stream_of_put};
 use trunkline_routing::auth::{self, AckStem, Explanation, Identity, Operation, Topic};
 
-/// Explains an operation of any user in its `account`. Permissions count for the subject that the
-/// account's mappings give.
+/// Explains an operation of any user in its `account`. Permissions apply to the subject after the
+/// account's mappings.
 pub fn explain(
     identity: &Identity,
     account: &Account,
@@ -125,7 +125,7 @@ fn depends_on_body(kind: Kind) -> bool {
     )
 }
 
-/// The first grant that concerns a subject.
+/// The first grant that applies to a subject.
 fn grant_for<'a>(
     judge: &Judge<'a>,
     subject: &[u8],

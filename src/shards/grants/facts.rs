@@ -1,7 +1,8 @@
-//! What JetStream has said of streams and consumers, and a shard's memory of it. *Control path.*
+//! Stream and consumer metadata (*facts*) fetched from JetStream, and each shard's cache of it.
+//! *Control path.*
 //!
-//! A fact in use is renewed while its users go on. So publishes, pulls and acks wait for JetStream
-//! only after a pause, and an election does not stop them.
+//! A cached fact that is in use is refreshed in the background. Publishes, pulls and acks therefore
+//! only wait for JetStream after an idle period, and an election does not block them.
 
 use serde_json::Value;
 use std::collections::BTreeMap;
@@ -14,11 +15,11 @@ use trunkline_routing::auth::{ConsumerFacts, Finding, Inquiry, StreamFacts, Topi
 
 const RENEWED_AFTER: Duration = Duration::from_secs(5);
 const VALID_FOR: Duration = Duration::from_secs(30);
-/// A shard remembers so many facts, each with texts of at most so many bytes.
+/// Maximum number of cached facts per shard, and maximum size of each fact's subjects.
 const FACTS_MAX: usize = 8192;
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// The streams and consumers that the users of a shard have lately used.
+/// A cache of the streams and consumers that a shard's users have recently used.
 #[derive(Debug, Default)]
 pub struct RecentFacts(BTreeMap<(AccountId, Topic), Fact>);
 
@@ -55,7 +56,8 @@ impl RecentFacts {
             })
     }
 
-    /// Whether the caller must have a fact renewed that it relies on.
+    /// Returns whether the caller must start a refresh of a fact that it relies on, and records
+    /// that it will.
     pub fn take_renewal(&mut self, account: AccountId, topic: &Topic, now: Now) -> bool {
         let fact = self.0.get_mut(&(account, topic.clone()));
         let due = fact.filter(|fact| now.since(fact.asked_at) >= RENEWED_AFTER);
@@ -102,7 +104,7 @@ pub(super) fn failure(error: ApiError) -> Finding {
     Finding::Failed(error.code, error.err_code, error.description.into_owned())
 }
 
-/// An answer of JetStream without an error.
+/// Parses a JetStream response. An error response becomes the corresponding finding.
 pub(super) fn answer_in(bytes: &[u8]) -> Result<Value, Finding> {
     let mut answer: Value = serde_json::from_slice(bytes).map_err(|_| Finding::Unknown)?;
     match answer.get_mut("error").map(Value::take) {
@@ -121,7 +123,7 @@ fn texts(list: &Value) -> impl Iterator<Item = String> {
     texts.map(str::to_owned)
 }
 
-/// The facts in the answer to `STREAM.INFO` or `CONSUMER.INFO`.
+/// Extracts the facts from a `STREAM.INFO` or `CONSUMER.INFO` response.
 pub fn finding_in(topic: &Topic, bytes: &[u8]) -> Finding {
     let info = match answer_in(bytes) {
         Ok(info) if info["config"].is_object() => info,
@@ -160,10 +162,10 @@ pub(super) fn consumer_in(info: &Value) -> ConsumerFacts {
     }
 }
 
-/// The first stream in the answer to `STREAM.NAMES`.
+/// The first stream in a `STREAM.NAMES` response.
 ///
 /// # Errors
-/// If there is none, or the answer is an error.
+/// If there is none, or the response is an error.
 pub fn first_stream_in(bytes: &[u8]) -> Result<String, Finding> {
     let answer = answer_in(bytes)?;
     let found = texts(&answer["streams"]).next();

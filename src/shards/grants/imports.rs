@@ -1,7 +1,7 @@
-//! Whether a subject leads to the JetStream of another account, through one service import or a
+//! Detects whether a subject leads to another account's JetStream, through a service import or a
 //! chain of imports and mappings. *Control path.*
 //!
-//! Invariant: imports that are too many to follow count as leading there.
+//! Invariant: if there are too many imports to follow, the subject is assumed to lead there.
 
 use super::Judge;
 use trunkline_base::ids::AccountId;
@@ -9,7 +9,7 @@ use trunkline_base::subject::{Mapped, Pattern, intersection};
 use trunkline_routing::account::{Account, ServiceImport};
 use trunkline_routing::auth::grants::{is_of_jetstream, is_ordinary};
 
-/// The imports that are followed for one subject or pattern.
+/// Maximum number of imports that are followed for one subject or pattern.
 const CROSSINGS_MAX: usize = 256;
 
 /// An exporting account, and the subject or pattern that a message has there.
@@ -23,7 +23,7 @@ impl Judge<'_> {
         self.reaches(subject, crossings_of_subject, is_closed)
     }
 
-    /// Whether an import takes some subject of JetStream to another one than the account's own.
+    /// Whether an import routes some JetStream subject to a JetStream other than the account's own.
     pub(super) fn imports_jetstream(&self) -> bool {
         let takes_some =
             |it: &&ServiceImport| is_of_jetstream(it.here()) || matches!(it.here()[0], b'*' | b'>');
@@ -36,7 +36,8 @@ impl Judge<'_> {
         self.reaches(pattern, crossings_of_pattern, |there| !is_ordinary(there))
     }
 
-    /// Follows the imports from the user's account, each crossing once, up to a closed subject.
+    /// Follows the imports from the user's account, visiting each crossing once. Returns whether it
+    /// reaches a subject for which `is_closed` holds.
     fn reaches(
         &self,
         start: &[u8],
@@ -66,7 +67,7 @@ impl Judge<'_> {
     }
 }
 
-/// All that the mappings of an account can make of a subject or a pattern.
+/// Every subject or pattern that an account's mappings can produce from `subject`.
 pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]>> {
     if Pattern::new(subject).is_some_and(|it| !it.is_literal()) {
         let all = account.model().mappings.iter();
@@ -90,7 +91,7 @@ pub(super) fn mapped_subjects(account: &Account, subject: &[u8]) -> Vec<Box<[u8]
     all
 }
 
-/// A pattern of all subjects that the destination of a transform can give.
+/// A pattern that covers every subject that a transform's destination can produce.
 pub(super) fn pattern_of(destination: &str) -> String {
     let is_number = |text: &str| text.parse::<u32>().is_ok();
     let is_fixed = |token: &&str| {
@@ -114,7 +115,7 @@ fn crossings_of_subject(account: &Account, subject: &[u8]) -> Vec<Crossing> {
     all
 }
 
-/// Each has the whole pattern of its import, which may be more than `pattern` leads to.
+/// Each crossing has its import's whole pattern, which may be broader than what `pattern` leads to.
 fn crossings_of_pattern(account: &Account, pattern: &[u8]) -> Vec<Crossing> {
     let imports = account.services.iter();
     imports

@@ -1,5 +1,5 @@
-//! A list of streams or consumers with only those that a user may use. *Control path*, off the
-//! shards: it reads all pages of the whole list.
+//! Filters a list of streams or consumers down to those that a user may use. *Control path*, and
+//! off the shards, since it reads every page of the full list.
 
 use super::consumers::is_visible;
 use super::facts::{answer_in, consumer_in, failure};
@@ -10,7 +10,8 @@ use trunkline_jetstream::errors::{BAD_REQUEST, INVALID_JSON};
 use trunkline_jetstream::json::{self, UnknownFields};
 use trunkline_routing::auth::{Finding, Scope};
 
-/// The most names, descriptions and bytes of descriptions in one answer, as in other lists.
+/// Maximum number of names, number of descriptions, and bytes of descriptions in one response, as
+/// in other lists.
 const NAMES_MAX: usize = 1024;
 const DESCRIPTIONS_MAX: usize = 256;
 const BYTES_MAX: usize = 1 << 20;
@@ -20,9 +21,9 @@ pub struct Listing<'a> {
     call: Call<'a>,
     grants: &'a Grants,
     wanted: NamesRequest,
-    /// The offset of the next page of the whole list. `None` after the last one.
+    /// The offset of the next page of the full list. `None` after the last page.
     next: Option<u64>,
-    /// The entries that the user may see, and those of them that are on its page.
+    /// The number of entries visible to the user, and the entries on the requested page.
     total: usize,
     page: Vec<Value>,
     bytes: usize,
@@ -31,8 +32,10 @@ pub struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
+    /// Starts a listing for a client's request.
+    ///
     /// # Errors
-    /// The answer to a request that is not valid.
+    /// The error response for an invalid request.
     pub fn new(subject: &'a str, body: &[u8], grants: &'a Grants) -> Result<Listing<'a>, Finding> {
         let wanted = if json::has_options(body) {
             json::read(body, UnknownFields::Ignore)
@@ -52,13 +55,13 @@ impl<'a> Listing<'a> {
         })
     }
 
-    /// The next request: its subject behind `$JS.API.`, and its body.
+    /// The next request: its subject without `$JS.API.`, and its body.
     pub fn poll_request(&self) -> Option<(String, Vec<u8>)> {
         let mut body = json!({"offset": self.next?});
         let subject = match self.call.kind {
             Kind::StreamNames => "STREAM.NAMES".to_owned(),
             Kind::StreamList => "STREAM.LIST".to_owned(),
-            // Names alone do not say whose the consumers are.
+            // Names alone do not reveal the consumers' owners.
             _ => format!("CONSUMER.LIST.{}", self.call.stream),
         };
         if self.has_streams() && !self.wanted.subject.is_empty() {
@@ -67,8 +70,10 @@ impl<'a> Listing<'a> {
         Some((subject, json::write(&body)))
     }
 
+    /// Adds one page of the full list.
+    ///
     /// # Errors
-    /// If the answer is an error.
+    /// If the response is an error.
     pub fn handle_answer(&mut self, bytes: &[u8]) -> Result<(), Finding> {
         let mut answer = answer_in(bytes)?;
         let [offset, limit, total] =
@@ -95,7 +100,7 @@ impl<'a> Listing<'a> {
         Ok(())
     }
 
-    /// The answer for the client.
+    /// Builds the response for the client.
     pub fn finish(self) -> Finding {
         let offset = self.offset().min(self.total);
         let key = self.key();

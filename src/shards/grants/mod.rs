@@ -1,28 +1,29 @@
-//! Judges the messages of users with grants for streams and buckets (docs/decisions/0044). The
-//! user's own server does that, so it holds wherever the stream is.
+//! Authorizes the messages of users with grants for streams and buckets (docs/decisions/0044). The
+//! check runs on the user's own server, so it applies wherever the stream is hosted.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | `requests` | the table of the JetStream API: the rights that each request needs |
+//! | `requests` | the table of JetStream API requests, and the rights that each needs |
 //! | `consumers` | pulls, acks, and who may create or use a consumer |
-//! | `streams` | gets, purges, backups, and the settings of a stream that lead to other data |
-//! | `bodies` | the JSON of such requests, which every server must read in the same way |
-//! | `publishes` | all other subjects, and headers that a stream obeys |
-//! | `outlets` | the subjects to which a user makes the server or a service send |
-//! | `owners` | the grants of the owner of a consumer, after a reload |
-//! | `domains` | which JetStream the grants are about, and the spellings of its subjects |
-//! | `imports` | the subjects that lead to the JetStream of another account |
-//! | `passes` | the subjects of a connection that need no new judgement. *Hot path.* |
-//! | `facts` | what JetStream has said of streams and consumers, and a shard's memory of it |
-//! | `listing` | lists with only what the user may use |
-//! | `refusals` | the errors that clients get |
+//! | `streams` | gets, purges, backups, and stream settings that give access to other data |
+//! | `bodies` | the JSON of such requests, which every server must interpret identically |
+//! | `publishes` | all other subjects, and headers that a stream acts on |
+//! | `outlets` | subjects that a user makes the server or a service send to |
+//! | `owners` | rechecks the grants of a consumer's owner after a reload |
+//! | `domains` | which JetStream the grants apply to, and equivalent forms of its subjects |
+//! | `imports` | subjects that lead to another account's JetStream |
+//! | `passes` | a connection's cache of authorized subjects. *Hot path.* |
+//! | `facts` | stream and consumer metadata from JetStream, and each shard's cache of it |
+//! | `listing` | lists filtered to what the user may use |
+//! | `refusals` | the errors that clients receive |
 //! | `explanation` | `trunkline explain` for such users |
 //!
 //! Invariants
-//! - A subject of JetStream that the table does not know is refused.
-//! - What JetStream has not answered is neither allowed nor taken for absent.
-//! - Only the facts that a message has asked for itself can refuse it, or let it change anything
-//!   but the progress of a consumer.
+//! - A JetStream subject that is not in the table is rejected.
+//! - If JetStream has not answered a lookup, the message is not allowed, and the asset is not
+//!   assumed to be absent.
+//! - Cached facts never reject a message, and never let it change anything but a consumer's
+//!   progress. Both require facts fetched for that message.
 
 mod bodies;
 mod consumers;
@@ -65,7 +66,7 @@ pub use passes::{Pass, Passes};
 pub use publishes::is_plain_envelope;
 pub use refusals::Refusal;
 
-/// A message of a client, with the subject that the account's mappings have given it.
+/// A client's message, with its subject after the account's mappings.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Attempt<'a> {
     pub subject: &'a [u8],
@@ -74,47 +75,49 @@ pub struct Attempt<'a> {
     pub body: &'a [u8],
 }
 
-/// What becomes of a message that is allowed.
+/// How an allowed message is handled.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Ruling {
-    /// It goes on as it is.
+    /// Forward the message unchanged.
     Route,
-    /// So do further messages with such subjects. That relies on the facts about the topic.
+    /// Forward it, and allow further messages with matching subjects. The decision depends on the
+    /// facts about the topic.
     Pass(Pass, Option<Topic>),
-    /// It goes on with this body.
+    /// Forward the message with this body.
     Rewrite(Vec<u8>),
-    /// This is its answer.
+    /// Do not forward the message, and send this response.
     Answer(Vec<u8>),
 }
 
-/// Why a message does not go on.
+/// Why a message is not forwarded.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Stop {
-    /// JetStream must be asked first.
+    /// The decision needs a lookup in JetStream first.
     Ask(Topic),
     Refuse(ApiError),
 }
 
 type Judged<T = Ruling> = Result<T, Stop>;
 
-/// A user with grants, and what is known of its account's streams.
+/// Authorizes the messages of one user with grants, using what is known about its account's
+/// streams.
 #[derive(Clone, Copy, Debug)]
 pub struct Judge<'a> {
     pub permissions: &'a Permissions,
     pub grants: &'a Grants,
     pub account: &'a Account,
-    /// All accounts, for the imports of those that `account` imports from.
+    /// All accounts, for following imports transitively.
     pub accounts: &'a Accounts,
     pub options: &'a Options,
     /// The user is in the configuration, so a stream's server can look up its grants.
     pub is_configured: bool,
-    /// What JetStream has answered for this message.
+    /// The results of the JetStream lookups made for this message.
     pub asked: &'a [(Topic, Finding)],
     pub recent: Option<(&'a RecentFacts, AccountId, Now)>,
 }
 
 impl<'a> Judge<'a> {
-    /// One that knows nothing of streams yet. `None` for a user without grants.
+    /// Creates a judge with no facts about streams. Returns `None` for a user without grants.
     pub fn new(
         permissions: &'a Permissions,
         account: &'a Account,
@@ -133,8 +136,10 @@ impl<'a> Judge<'a> {
         })
     }
 
+    /// Authorizes a message.
+    ///
     /// # Errors
-    /// If the message is refused, or must wait.
+    /// If the message is rejected, or must wait for a lookup.
     pub fn judge(&self, attempt: Attempt<'_>) -> Judged {
         let up_to_date = Judge {
             recent: None,
@@ -179,8 +184,8 @@ impl<'a> Judge<'a> {
         })
     }
 
-    /// The subject without a default domain. It is refused if `publish.deny` has any spelling of
-    /// it, or if it leads to the JetStream of another account.
+    /// Strips the default domain from `subject`. Rejects it if `publish.deny` matches any
+    /// equivalent form, or if it leads to another account's JetStream.
     fn plain_subject<'s>(&self, subject: &'s [u8]) -> Judged<Cow<'s, [u8]>> {
         let plain =
             without_domain(subject, self.account).map_or(Cow::Borrowed(subject), Cow::Owned);
@@ -188,7 +193,7 @@ impl<'a> Judge<'a> {
         if is_denied(&plain) || self.other_spelling(&plain).is_some_and(|it| is_denied(&it)) {
             return Err(refuse("publish.deny has this subject"));
         }
-        // Such an ack gets the hash of its own account.
+        // Such an ack gets its own account's hash, so it cannot leave the account.
         let stays = domains::address_in(subject).is_some() && self.has_local_jetstream();
         if !stays && self.is_imported_jetstream(subject) {
             Err(refuse(
@@ -203,7 +208,8 @@ impl<'a> Judge<'a> {
         Scope::of(self.grants, stream, rights)
     }
 
-    /// What JetStream has answered for this message. `None` if the stream or consumer is absent.
+    /// Returns the lookup result for `topic`, or requests the lookup. `None` if the stream or
+    /// consumer does not exist.
     fn ask(&self, topic: Topic) -> Judged<Option<&'a Finding>> {
         let asked = self.asked.iter().find(|(own, _)| *own == topic);
         match asked.map(|(_, finding)| finding) {
@@ -219,7 +225,8 @@ impl<'a> Judge<'a> {
         }
     }
 
-    /// The user has none of these rights, or not for all that the request concerns.
+    /// The rejection for a user that has none of these rights, or not for everything that the
+    /// request covers.
     fn lacks(&self, rights: &[Right], stream: &str) -> Stop {
         let (kind, name) = AssetKind::of(stream);
         let verbs: Vec<&str> = rights.iter().map(|right| right.name()).collect();

@@ -1,16 +1,16 @@
-//! The one check for all subjects that a user chooses, and to which another party then sends with
-//! its own rights. *Control path.*
+//! The single check for every subject that a user chooses, and that another party then sends to
+//! with its own rights. *Control path.*
 //!
-//! | message | its subject is in | [`Outlet`] |
+//! | message | source of the subject | [`Outlet`] |
 //! |---|---|---|
-//! | an answer of JetStream or a service | the reply subject, or MQTT's response topic | `Reply` |
+//! | a JetStream or service response | the reply subject, or MQTT's response topic | `Reply` |
 //! | a trace event | `Nats-Trace-Dest` | `Reply` |
 //! | a delivery, a heartbeat or a backup's chunk | `deliver_subject` | `Reply` |
 //! | a dead letter | the consumer's metadata | `Stored` |
 //! | a scheduled message | `Nats-Schedule-Target`, `Nats-Scheduler` | `Stored` |
 //! | a republished message | the stream's `republish` | `Pattern` |
 //!
-//! The will of an MQTT device is judged as a publish of that device.
+//! An MQTT device's will is authorized as a publish by that device.
 
 use super::imports::mapped_subjects;
 use super::{Judge, Judged, Stop, refuse};
@@ -19,19 +19,20 @@ use trunkline_routing::auth::grants::{INBOX, is_ordinary};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outlet {
-    /// An inbox of the user, or a subject of `publish.allow`.
+    /// One of the user's inboxes, or a subject in `publish.allow`.
     Reply,
-    /// A subject of `publish.allow`, or of a grant to write.
+    /// A subject in `publish.allow`, or covered by a write grant.
     Stored,
     /// A pattern within `publish.allow`.
     Pattern,
 }
 
 impl Judge<'_> {
-    /// `what` names the setting or the header with the subject.
+    /// Checks that the user may direct messages to `subject`. `what` names the setting or header
+    /// that contains it.
     ///
     /// # Errors
-    /// If the subject is closed to the user, or a mapping leads to such a subject.
+    /// If the user may not send to the subject, or to one that a mapping produces from it.
     pub fn check_outlet(&self, outlet: Outlet, what: &str, subject: &[u8]) -> Judged<()> {
         let mapped = mapped_subjects(self.account, subject);
         for one in std::iter::once(subject).chain(mapped.iter().map(|it| &**it)) {

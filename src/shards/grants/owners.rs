@@ -1,5 +1,5 @@
-//! Judges a consumer again for its stream's server, by the present grants of its owner.
-//! *Control path.*
+//! Reauthorizes a consumer on its stream's server, against its owner's current grants. *Control
+//! path.*
 
 use super::{Judge, Stop, refusal_for};
 use std::sync::Arc;
@@ -28,7 +28,7 @@ impl Owners for ConfiguredOwners {
         stream: &StreamConfig,
         consumer: &ConsumerConfig,
     ) -> Result<(), ApiError> {
-        // The server of its client checks each delivery to an inbox.
+        // The client's own server checks each delivery to an inbox.
         let is_for_inbox = !consumer.is_push()
             || consumer
                 .deliver_subject
@@ -68,7 +68,7 @@ impl Owners for ConfiguredOwners {
         };
         match judged {
             Err(Stop::Refuse(error)) => Err(error),
-            // The facts were asked for when it was made.
+            // The facts were looked up when the consumer was created.
             Ok(()) | Err(Stop::Ask(_)) => Ok(()),
         }
     }

@@ -1,8 +1,8 @@
-//! The subjects to which a connection may publish without a new judgement. *Hot path* of users with
-//! grants.
+//! A connection's cache of subjects (*passes*) that it may publish to without a new authorization
+//! check. *Hot path* for users with grants.
 //!
-//! Invariant: no pass is older than a second when bytes are handled, so the connection follows what
-//! its shard learns about streams and consumers.
+//! Invariant: no pass is older than a second when input is handled, so the connection keeps up with
+//! changes to its shard's facts about streams and consumers.
 
 use std::time::Duration;
 use trunkline_base::bytes::{behind, count_dots, same};
@@ -16,9 +16,9 @@ const VALID_FOR: Duration = Duration::from_secs(1);
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Pass {
     Exactly(Box<[u8]>),
-    /// The subjects that begin with this text, which ends with a dot.
+    /// The subjects with this prefix, which ends in a dot.
     Below(Box<[u8]>),
-    /// Those of them that have only one more token.
+    /// The subjects with this prefix and exactly one more token.
     JustBelow(Box<[u8]>),
     Matching(Box<[u8]>),
     Acks(AckStem),
@@ -26,9 +26,9 @@ pub enum Pass {
 
 #[derive(Debug, Default)]
 pub struct Passes {
-    /// The newest first.
+    /// Newest first.
     all: Vec<Pass>,
-    /// When the oldest one was given.
+    /// When the oldest pass was issued.
     since: Option<Now>,
 }
 
@@ -60,7 +60,8 @@ impl Pass {
         }
     }
 
-    /// Whether it may admit a subject of these patterns, other than the one it was given for.
+    /// Whether the pass may admit a subject that matches `patterns`, other than the one it was
+    /// issued for.
     pub(super) fn overlaps_any(&self, patterns: &[String]) -> bool {
         let own = || match self {
             Pass::Exactly(_) => None,
@@ -97,7 +98,7 @@ impl Passes {
         }
     }
 
-    /// Forgets all passes if the oldest one is too old.
+    /// Clears all passes once the oldest has expired.
     #[inline]
     pub fn expire(&mut self, now: Now) {
         if self

@@ -1,5 +1,5 @@
-//! Publishes of users with grants: their subjects, and the headers that a stream obeys.
-//! *Control path*, but for [`is_plain_envelope`].
+//! Authorizes publishes by users with grants: their subjects, and the headers that a stream acts
+//! on. *Control path*, except for [`is_plain_envelope`].
 
 use super::{Judge, Judged, Outlet, Pass, Ruling, refuse};
 use trunkline_base::subject::{INBOX_PREFIX, Pattern, covers, intersection, is_publishable};
@@ -10,18 +10,18 @@ use trunkline_routing::auth::grants::{
 };
 use trunkline_routing::auth::{Finding, StreamFacts, Topic};
 
-/// The entries of `publish.allow` among which the pattern for a pass is looked for.
+/// Maximum number of `publish.allow` entries that are searched for the pattern of a pass.
 const ENTRIES_SEARCHED: usize = 64;
 
-/// Whether a reply subject and headers are the usual ones, which any subject may have.
-/// `private_inbox` is that of the user.
+/// Whether the reply subject and headers are harmless with any subject, and so need no check.
+/// `private_inbox` is the user's inbox prefix.
 #[inline(always)]
 pub fn is_plain_envelope(reply: &[u8], headers: &[u8], private_inbox: &[u8]) -> bool {
     (reply.is_empty() || reply.starts_with(INBOX_PREFIX) || reply.starts_with(private_inbox))
         && (headers.is_empty() || !has_order(headers))
 }
 
-/// Whether headers tell a stream to change other messages.
+/// Whether the headers instruct a stream to change other messages (rollups and schedules).
 #[inline(never)]
 fn has_order(headers: &[u8]) -> bool {
     memchr::memchr_iter(b'\n', headers).any(|feed| {
@@ -33,7 +33,7 @@ fn has_order(headers: &[u8]) -> bool {
 }
 
 impl Judge<'_> {
-    /// A message to a subject that is no request to JetStream.
+    /// Authorizes a message that is not a JetStream request.
     pub(super) fn publish(&self, subject: &[u8]) -> Judged {
         let pass = |pattern: &str, topic| {
             let pattern = pattern.as_bytes();
@@ -82,7 +82,8 @@ impl Judge<'_> {
         }
     }
 
-    /// The lists of an account's connections have their inboxes, so no wildcard opens `$SYS`.
+    /// Whether this is a `$SYS` request that no explicit `$SYS` entry allows. Connection lists
+    /// reveal inboxes, so a bare wildcard does not open `$SYS`.
     fn shows_inboxes(&self, subject: &[u8]) -> bool {
         let names_it =
             |entry: &String| entry.starts_with("$SYS.") && covers(entry.as_bytes(), subject);
@@ -90,8 +91,8 @@ impl Judge<'_> {
         subject.starts_with(b"$SYS.") && subject != USER_INFO && !entries.any(names_it)
     }
 
-    /// The stream that stores a subject, if the user may write it there, and a pattern of such
-    /// subjects.
+    /// Returns the stream that stores `subject` if the user may write it there, and a pattern of
+    /// such subjects.
     fn stream_with(&self, subject: &[u8]) -> Judged<Option<(String, String)>> {
         let mut all = self.grants.entries.iter();
         let has_any = all
@@ -129,7 +130,8 @@ impl Judge<'_> {
         })
     }
 
-    /// A rollup removes the messages of all subjects that its wildcards match.
+    /// Whether the user may roll up `subject`. A rollup removes the messages of all subjects that
+    /// its wildcards match.
     fn may_roll_up(&self, subject: &[u8]) -> bool {
         let denied = &self.permissions.written().publish.deny;
         let is_denied = |entry: &String| intersection(entry.as_bytes(), subject).is_some();
@@ -137,7 +139,7 @@ impl Judge<'_> {
             || written_pattern(self.grants, subject).is_some() && !denied.iter().any(is_denied)
     }
 
-    /// Some headers reach beyond the subject of their message.
+    /// Checks the headers whose effect extends beyond their message's subject.
     pub(super) fn check_headers(&self, subject: &[u8], block: &[u8]) -> Judged<()> {
         for (name, value) in headers::iter(block).filter(|(_, value)| !value.is_empty()) {
             let text = || String::from_utf8_lossy(name);

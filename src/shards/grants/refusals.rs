@@ -1,4 +1,4 @@
-//! The answer to a refused message, in the form that clients show as an error. *Control path.*
+//! The response to a rejected message, in a form that clients report as an error. *Control path.*
 
 use super::without_domain;
 use serde_json::json;
@@ -12,8 +12,8 @@ use trunkline_routing::account::Account;
 pub struct Refusal {
     pub headers: Vec<u8>,
     pub body: Vec<u8>,
-    /// The answer cannot say why, or the client may not be waiting for one of JetStream. So the
-    /// client gets an `-ERR` too.
+    /// Whether to also send an `-ERR`, because the response cannot carry the reason, or the client
+    /// may not be waiting for a JetStream response.
     pub needs_error_line: bool,
 }
 
@@ -38,7 +38,7 @@ impl Refusal {
             }
             Some(call) if call.is_of_asset() => answer.headers = NO_RESPONDERS.to_vec(),
             Some(call) => answer.body = refusal(&call, error),
-            // Clients take any other answer to an ack for its confirmation.
+            // Clients treat any other response to an ack as its confirmation.
             None if subject.starts_with(b"$JS.ACK.") || subject.starts_with(b"$JS.FC.") => {
                 answer.headers = NO_RESPONDERS.to_vec();
                 answer.needs_error_line = is_forbidden;
@@ -47,7 +47,7 @@ impl Refusal {
                 let lines =
                     format!("Nats-Service-Error: {text}\r\nNats-Service-Error-Code: {code}");
                 answer.headers = format!("NATS/1.0\r\n{lines}\r\n\r\n").into_bytes();
-                // The HTTP gateway knows a stream's refusal by this beginning.
+                // The HTTP gateway recognizes a stream's rejection by this prefix.
                 let error = json::write(&json!({"error": error}));
                 answer.body = [&error[..error.len() - 1], br#","stream":"","seq":0}"#].concat();
                 answer.needs_error_line = is_forbidden;

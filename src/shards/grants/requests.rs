@@ -10,10 +10,10 @@ use trunkline_jetstream::api::{Call, Kind};
 use trunkline_jetstream::errors::{CONSUMER_NOT_FOUND, STREAM_NOT_FOUND};
 use trunkline_routing::auth::{Finding, Topic};
 
-/// A request needs one of these rights on its stream, and perhaps more. Without any, it names no
-/// stream.
+/// The rights of which a request needs at least one on its stream; further checks may apply. Empty
+/// if the request names no stream.
 pub(super) fn rights_for(call: &Call<'_>) -> &'static [Right] {
-    // To replace or rename an object, a client reads its description and purges the old parts.
+    // To replace or rename an object, a client reads its metadata and purges the old chunks.
     let has_objects = AssetKind::of(call.stream).0 == AssetKind::ObjectStore;
     match call.kind {
         Kind::MessageGet | Kind::DirectGet | Kind::DirectGetLast if has_objects => &[Read, Write],
@@ -72,7 +72,8 @@ impl Judge<'_> {
         }
     }
 
-    /// Any other subject of JetStream: an ack, or an answer to flow control or to a backup's chunk.
+    /// Authorizes any other JetStream subject: an ack, or a response to flow control or to a backup
+    /// chunk.
     pub(super) fn response(&self, subject: &[u8]) -> Judged {
         if let Some(rest) = subject.strip_prefix(b"$JS.SNAPSHOT.ACK.") {
             let stream = rest.split(|byte| *byte == b'.').next().unwrap_or_default();
@@ -87,5 +88,5 @@ impl Judge<'_> {
     }
 }
 
-/// The error of a request about a consumer that is not there.
+/// The error for a request about a consumer that does not exist.
 pub(super) const NO_CONSUMER: super::Stop = super::Stop::Refuse(CONSUMER_NOT_FOUND);

@@ -1,4 +1,4 @@
-//! Requests about a stream and its messages. *Control path.*
+//! Authorizes requests about a stream and its messages. *Control path.*
 
 use super::bodies::{options, read, with_field};
 use super::imports::pattern_of;
@@ -32,7 +32,8 @@ impl<'a> Judge<'a> {
         Ok(self.stream(stream)?.is_some_and(|it| it.is_work_queue))
     }
 
-    /// The names of subjects are data too: they are the keys of a bucket.
+    /// Authorizes a stream info request. Subject names count as data, since they are a bucket's
+    /// keys.
     pub(super) fn show_stream(&self, stream: &str, body: &[u8]) -> Judged {
         let filter = options::<InfoRequest>(body)?.subjects_filter;
         let rights = [Read, Consume, Manage];
@@ -41,13 +42,13 @@ impl<'a> Judge<'a> {
             .map(|()| Ruling::Route)
     }
 
-    /// What gets may ask for. A writer of objects reads their descriptions.
+    /// The subjects that get requests may read. A writer of objects may read their metadata.
     fn readable(&self, stream: &str) -> Scope {
         self.with_objects(stream, Read, &["M"])
     }
 
-    /// The scope of a right. In an object store, a writer has it too for these `parts` of the
-    /// subjects.
+    /// The scope of a right. In an object store, a writer also has the right on these `parts` of
+    /// the subject space.
     fn with_objects(&self, stream: &str, right: Right, parts: &[&str]) -> Scope {
         let mut scope = self.scope(stream, &[right]);
         if let (AssetKind::ObjectStore, name) = AssetKind::of(stream)
@@ -75,7 +76,8 @@ impl<'a> Judge<'a> {
         ))
     }
 
-    /// With a narrowed grant, a get must name its subjects in one way that no server passes over.
+    /// Authorizes a get. With a narrowed grant, it must select its subjects in exactly one way,
+    /// which no server ignores.
     pub(super) fn get(&self, call: &Call<'_>, subject: &[u8], body: &[u8]) -> Judged {
         let scope = self.readable(call.stream);
         if scope.is_whole {
@@ -107,8 +109,8 @@ impl<'a> Judge<'a> {
         Ok(Ruling::Route)
     }
 
-    /// A narrowed grant manages a whole stream if that has no other subjects, or only those that
-    /// this user has given it.
+    /// Checks that the user manages the whole stream. A narrowed grant suffices if the stream has
+    /// no subjects outside of it, or only those that this user added as its owner.
     pub(super) fn check_manages_all(&self, stream: &str) -> Judged<()> {
         let scope = self.scope(stream, &[Manage]);
         let is_within = |it: &StreamFacts| {
@@ -130,7 +132,7 @@ impl<'a> Judge<'a> {
     pub(super) fn silence(&self, subject: &[u8], body: &[u8]) -> Judged {
         self.publish(subject)?;
         let AboutStream { stream } = options(body)?;
-        // The service itself rejects an order without a stream.
+        // The service itself rejects a request without a stream.
         if !stream.is_empty() {
             self.check_manages_all(&stream)?;
             let is_known =
@@ -173,7 +175,8 @@ impl<'a> Judge<'a> {
         }))
     }
 
-    /// Creates or updates a stream. Its settings must not lead to data that the user cannot reach.
+    /// Authorizes a stream create or update. The configuration must not give access to data that
+    /// the user cannot reach.
     pub(super) fn define_stream(&self, stream: &str, body: &[u8]) -> Judged {
         let mut config: StreamConfig = read(body)?;
         self.check_manages_all(stream)?;
@@ -182,7 +185,7 @@ impl<'a> Judge<'a> {
         for subject in config.subjects.iter().map(String::as_str).chain(by_default) {
             self.check_listening(stream, subject)?;
         }
-        // A delivery shows the subject that a transform has given its message.
+        // Deliveries carry the transformed subject, so check that too.
         let of_origins = config.origins().flat_map(|it| &it.subject_transforms);
         for transform in of_origins.chain(&config.subject_transform) {
             let all = pattern_of(&transform.destination);
@@ -195,7 +198,7 @@ impl<'a> Judge<'a> {
         }
         if let Some(mirror) = &config.mirror {
             self.check_origin(mirror)?;
-            // A mirror answers the gets for its origin, also those of other users.
+            // A mirror answers direct gets for its origin, including those of other users.
             let manages = self.scope(&mirror.name, &[Manage]).is_whole;
             self.require(manages, &[Manage], &mirror.name)?;
         }
@@ -206,8 +209,8 @@ impl<'a> Judge<'a> {
         }
         // Unless the user manages its origin, a source lasts only as long as the user's grant.
         let manages = |it: &StreamSource| self.scope(&it.name, &[Manage]).is_whole;
-        // A narrowed grant reaches a stream with other subjects only as that of its owner, so its
-        // user must not name the owner.
+        // A narrowed grant only covers a stream with other subjects if its user is the owner, so
+        // such a user must not be able to choose the owner.
         let has_other_subjects = has_origin || config.subject_transform.is_some();
         let is_narrowed = !self.scope(stream, &[Manage]).is_whole;
         let needs_owner = !config.sources.iter().all(manages) || has_other_subjects && is_narrowed;
@@ -225,7 +228,8 @@ impl<'a> Judge<'a> {
         )))
     }
 
-    /// A stream gets what a subscription to its subjects would.
+    /// Checks a stream's subject as if it were a subscription, since the stream receives the same
+    /// messages.
     fn check_listening(&self, stream: &str, subject: &str) -> Judged<()> {
         let bytes = subject.as_bytes();
         let is_own = match AssetKind::of(stream) {
@@ -274,8 +278,8 @@ impl<'a> Judge<'a> {
             &[Read],
             name,
         )?;
-        // To copy a message takes it out of a work queue. An origin that comes later may be one,
-        // and checks that itself only if it knows the user.
+        // Copying a message removes it from a work queue. An origin that is created later may be a
+        // work queue, and only checks this itself if it knows the user.
         let is_checked_later = self.is_configured
             && self.has_local_jetstream()
             && !self.scope(name, &[Manage]).is_whole;

@@ -1,10 +1,10 @@
-//! Bytes of a session that cannot be handled yet: the beginning of an operation, or everything that
-//! came during a pause. *Hot path: [`ingest`].*
+//! Buffers the input that a session cannot handle yet: a partial operation, or everything received
+//! during a pause. *Hot path: [`ingest`].*
 //!
 //! Invariants
-//! - A session that is open carries the beginning of one operation at most.
-//! - While the router's budget is spent, no operation begins, except the first one of a call. The
-//!   caller hands in the bytes that were not taken again.
+//! - An open session buffers at most one partial operation.
+//! - Once the router's budget is exhausted, no operation starts, except the first of a call. The
+//!   caller resubmits the unconsumed bytes.
 
 use super::close::CloseReason;
 use super::role::{Context, Handled};
@@ -12,15 +12,15 @@ use bytes::Bytes;
 use trunkline_base::limits::SHARED_TAIL_BYTES;
 use trunkline_protocols::protocol::parser;
 
-/// Carried bytes for which room is made at once. Beyond that, the buffer grows with what arrives.
+/// Maximum capacity that is reserved up front. Beyond it, the buffer grows as data arrives.
 const CARRY_AT_ONCE: usize = 256 * 1024;
-/// An empty buffer larger than this is given back.
+/// Maximum capacity that an empty buffer retains.
 const CARRY_KEPT: usize = 4096;
 
 #[derive(Debug, Default)]
 pub(super) struct Carry {
     bytes: Vec<u8>,
-    /// The length of the unfinished operation, as far as it is known.
+    /// The length of the partial operation, as far as it is known.
     wanted: usize,
 }
 
@@ -31,8 +31,8 @@ pub(super) trait Ingest {
     /// Whether operations may be handled now.
     fn is_open(&self) -> bool;
 
-    /// Handles the whole operations that `bytes` begin with; gives how many bytes they took.
-    /// `whole` is `bytes` as a shared buffer, if there is one.
+    /// Handles the complete operations at the start of `bytes`, and returns the number of bytes
+    /// consumed. `whole` is `bytes` as a shared buffer, if there is one.
     fn handle_all(
         &mut self,
         bytes: &[u8],
@@ -40,14 +40,14 @@ pub(super) trait Ingest {
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason>;
 
-    /// Keeps bytes that come while the session is not open.
+    /// Buffers bytes that arrive while the session is not open.
     fn keep_for_later(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Handled {
         self.carry().keep_all(bytes);
         Ok(())
     }
 }
 
-/// Takes in bytes of the peer; says how many, as [`Role::receive`] does.
+/// Consumes input from the peer. Returns the number of bytes consumed, like [`Role::receive`].
 ///
 /// [`Role::receive`]: super::role::Role::receive
 pub(super) fn ingest(
@@ -71,7 +71,7 @@ pub(super) fn ingest(
     Ok(before + handle_and_keep(session, bytes, context)?)
 }
 
-/// Handles what was kept during a pause; says whether the budget was enough for all of it.
+/// Handles the input buffered during a pause. Returns whether the budget sufficed for all of it.
 pub(super) fn ingest_kept(
     session: &mut impl Ingest,
     context: &mut Context<'_>,
@@ -86,8 +86,8 @@ pub(super) fn ingest_kept(
     Ok(is_all)
 }
 
-/// Adds to the carried operation the bytes that belong to it, and handles it if it is whole. Gives
-/// the other bytes.
+/// Appends the bytes that belong to the partial operation, and handles it if it is now complete.
+/// Returns the remaining bytes.
 fn complete_carried<'b>(
     session: &mut impl Ingest,
     bytes: &'b [u8],
@@ -99,7 +99,7 @@ fn complete_carried<'b>(
     }
     let Carry { bytes: carried, .. } = std::mem::take(session.carry());
     if carried.len() >= SHARED_TAIL_BYTES {
-        // The operation has a buffer of its own already. Subscribers can share that.
+        // The operation already has its own buffer, which subscribers can share.
         let carried = Bytes::from(carried);
         let taken = session.handle_all(&carried, Some(&carried), context)?;
         keep(session, &carried[taken..]);
@@ -111,8 +111,8 @@ fn complete_carried<'b>(
     Ok(rest)
 }
 
-/// Handles the whole operations in `bytes` and keeps the rest. Says how many bytes that were: all,
-/// unless the budget is spent.
+/// Handles the complete operations in `bytes`, and buffers the rest. Returns the number of bytes
+/// consumed, which is all of them unless the budget is exhausted.
 fn handle_and_keep(
     session: &mut impl Ingest,
     bytes: &[u8],
@@ -149,22 +149,23 @@ impl Carry {
         std::mem::take(self).bytes
     }
 
-    /// The next operation is unfinished. Looking at it again is worth while with this many bytes.
+    /// Records that the next operation is incomplete, and is worth reparsing once it has this many
+    /// bytes.
     pub(super) fn want(&mut self, bytes: usize) {
         self.wanted = bytes;
     }
 
-    /// Keeps bytes that come while the session is not open.
+    /// Buffers bytes that arrive while the session is not open.
     pub(super) fn keep_all(&mut self, bytes: &[u8]) {
-        // Thousands of publishers may be held at once, and doubling would leave a third unused.
+        // Thousands of publishers may be held at once, and growing by doubling would waste a third.
         if self.bytes.len() < CARRY_AT_ONCE && bytes.len() > CARRY_KEPT {
             self.bytes.reserve_exact(bytes.len());
         }
         self.bytes.extend_from_slice(bytes);
     }
 
-    /// Adds what belongs to the unfinished operation. Gives the rest, and says whether the
-    /// operation may be whole now.
+    /// Appends the bytes that belong to the partial operation. Returns the rest, and whether the
+    /// operation may now be complete.
     fn add<'b>(&mut self, bytes: &'b [u8]) -> (&'b [u8], bool) {
         let missing = self.wanted.saturating_sub(self.bytes.len());
         let take = if missing > 1 {
@@ -176,17 +177,17 @@ impl Carry {
             self.bytes.reserve_exact(self.wanted - self.bytes.len());
         }
         self.bytes.extend_from_slice(&bytes[..take]);
-        // One byte short of the end it may show already that the payload does not end there.
+        // One byte before the end, the parser can already detect a missing CR after the payload.
         let is_whole = self.bytes.len() + 1 >= self.wanted;
         (&bytes[take..], is_whole)
     }
 
-    /// Keeps the beginning of an operation; everything, if the session is not open.
+    /// Buffers a partial operation, or all of `rest` if the session is not open.
     fn keep(&mut self, rest: &[u8], is_open: bool) {
         if rest.is_empty() {
             return;
         }
-        // The parser wants more than one byte only when it knows the whole control line.
+        // The parser requests more than one byte only if it has the whole control line.
         let has_line = self.wanted > rest.len() + 1;
         let rest = if is_open && !has_line {
             parser::essential(rest)
@@ -207,7 +208,7 @@ impl Carry {
         }
     }
 
-    /// Takes back a carried operation of which `taken` bytes were handled.
+    /// Restores the buffer of an operation of which `taken` bytes were handled.
     #[inline(always)]
     fn take_back(&mut self, carried: Vec<u8>, taken: usize, is_open: bool) {
         if taken < carried.len() {

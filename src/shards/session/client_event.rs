@@ -1,7 +1,6 @@
-//! The JSON of the events about clients: a client has connected or disconnected, or was refused.
-//! *Control path.*
+//! The JSON of client events: connect, disconnect and rejected login. *Control path.*
 //!
-//! Field names, order and omissions are those of nats-server (`events.go`).
+//! Field names, order and omissions match nats-server (`events.go`).
 
 use serde::Serialize;
 use trunkline_protocols::events::client_info::ClientInfo;
@@ -10,24 +9,24 @@ use trunkline_protocols::events::{EventServer, Heading};
 pub(super) const CONNECT: &str = "io.nats.server.advisory.v1.client_connect";
 pub(super) const DISCONNECT: &str = "io.nats.server.advisory.v1.client_disconnect";
 
-/// A client has connected or disconnected, or was refused.
+/// A client connected, disconnected or was rejected.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct ClientEvent<'a> {
     #[serde(flatten)]
     pub heading: Heading<'a>,
     pub server: EventServer<'a>,
     pub client: &'a ClientInfo,
-    /// `None` for a client that has connected.
+    /// `None` in a connect event.
     #[serde(flatten)]
     pub details: Option<DisconnectDetails<'a>>,
 }
 
-/// The last part of the event when a client disconnects or is refused.
+/// The additional fields of a disconnect or rejection event.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub(super) struct DisconnectDetails<'a> {
-    /// What the client has sent.
+    /// Traffic from the client.
     pub sent: Amount,
-    /// What the client has received.
+    /// Traffic to the client.
     pub received: Amount,
     pub reason: &'a str,
     /// For a client that was closed because it was too slow.
@@ -35,21 +34,21 @@ pub(super) struct DisconnectDetails<'a> {
     pub slow_consumer: Option<&'a SlowConsumer>,
 }
 
-/// Why a client was too slow. nats-server does not tell it.
+/// Details of a slow consumer's backlog. nats-server does not report them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct SlowConsumer {
     pub pending_bytes: usize,
-    /// The subject of most of these messages, if there is one.
+    /// The dominant subject among the pending messages, if any.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subject: String,
-    /// The pattern of the subscription that they are for.
+    /// The pattern of the subscription that those messages are for.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub subscription: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub sid: String,
     #[serde(skip_serializing_if = "String::is_empty")]
     pub queue: String,
-    /// The part of a sample of the waiting messages that is on this subject.
+    /// This subject's share of a sample of the pending messages.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub percent: Option<u8>,
 }

@@ -4,11 +4,12 @@ use std::fmt;
 use trunkline_protocols::protocol::reply::ErrorReply;
 use trunkline_routing::auth::LoginFault;
 
-/// nats-server's close reasons, as far as they can happen here (`monitor.go`).
+/// nats-server's close reasons, as far as they apply here (`monitor.go`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CloseReason {
     ClientClosed,
-    /// A reload has changed or removed the user or the link. nats-server shows the reason above.
+    /// A reload changed or removed the user or the link. Displayed as `ClientClosed`, as in
+    /// nats-server.
     Reconfigured,
     AuthenticationTimeout,
     AuthenticationFailure(LoginFault),
@@ -22,8 +23,8 @@ pub enum CloseReason {
     ProtocolViolation,
     BadClientProtocolVersion,
     MaximumConnectionsExceeded,
-    /// More TLS handshakes than are allowed in a second. nats-server shows the reason above for
-    /// this.
+    /// The limit of TLS handshakes per second was exceeded. Displayed as
+    /// `MaximumConnectionsExceeded`, as in nats-server.
     ConnectionThrottled,
     MaximumAccountConnectionsExceeded,
     MaximumSubscriptionsExceeded,
@@ -31,18 +32,18 @@ pub enum CloseReason {
     MaximumControlLineExceeded,
     NoRespondersRequiresHeaders,
     ServerShutdown,
-    /// A request of an operator.
+    /// Closed at an operator's request.
     Kicked,
     ProxyNotTrusted,
     ProxyRequired,
-    /// The token of the user has expired.
+    /// The user JWT expired.
     UserExpired,
-    /// The token of the account has expired.
+    /// The account JWT expired.
     AccountExpired,
-    /// The account has revoked the token of the user.
+    /// The account revoked the user JWT.
     CredentialsRevoked,
-    /// The account does not know the key any more that has signed the user's token. nats-server
-    /// tells the client nothing.
+    /// The account no longer has the key that signed the user JWT. nats-server sends the client no
+    /// error.
     SignerGone,
     /// Another link to the same server has taken the slot.
     DuplicateRoute,
@@ -53,18 +54,18 @@ pub enum CloseReason {
     DuplicateLeafnode,
     /// The peer has dialled the port for another kind of connection.
     WrongPort,
-    /// A leaf node is in a cluster with the name of this one.
+    /// A leaf node's cluster has the same name as this one.
     ClusterNamesIdentical,
     MinimumVersionRequired,
-    /// This server does not have the account of a link that it has dialled.
+    /// This server lacks the account of a link that it dialled.
     MissingAccount,
-    /// Another MQTT client has come with the same id.
+    /// Another MQTT client connected with the same ID.
     DuplicateClientId,
-    /// The stream of MQTT sessions does not answer, or is full.
+    /// The MQTT session stream is unresponsive or full.
     SessionUnavailable,
 }
 
-// Each operation of a session returns one.
+// Every operation of a session returns this type, so keep it small.
 const _: () = assert!(size_of::<Result<(), CloseReason>>() == 1);
 
 impl CloseReason {
@@ -129,8 +130,8 @@ impl CloseReason {
         self == CloseReason::StaleConnection || self.is_slowness()
     }
 
-    /// Whether the rest of the outbox cannot be sent any more. A client that has only closed its
-    /// own direction still reads.
+    /// Whether the rest of the outbox can no longer be sent. A client that has only half-closed the
+    /// connection still reads.
     pub fn is_beyond_sending(self) -> bool {
         matches!(
             self,
@@ -144,7 +145,7 @@ impl CloseReason {
 }
 
 impl CloseReason {
-    /// The status by which a WebSocket is closed (nats-server `wsEnqueueCloseMessage`).
+    /// The WebSocket close status (nats-server's `wsEnqueueCloseMessage`).
     pub fn websocket_status(self) -> u16 {
         match self {
             CloseReason::ClientClosed | CloseReason::Reconfigured => 1000,

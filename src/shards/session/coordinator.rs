@@ -1,8 +1,8 @@
-//! The coordinator of a server in a JetStream cluster, as a session of the system account. *Control
+//! Runs a server's JetStream cluster coordinator as a session of the system account. *Control
 //! path.*
 //!
-//! Like the JetStream of an account, it has a port in place of a socket, and is no client. It lives
-//! on the first shard.
+//! Like an account's JetStream, it has a port instead of a socket, and is not a client. It lives on
+//! the first shard.
 
 use super::close::CloseReason;
 use super::endpoint::Endpoint;
@@ -36,7 +36,7 @@ pub struct ClusterCoordinator {
     coordinator: Coordinator,
     port: Port,
     intake: Intake,
-    /// The deadline that the shard knows.
+    /// The deadline that was reported to the shard.
     wakes_at: Now,
 }
 
@@ -69,7 +69,7 @@ impl Receiver for Coordinator {
     }
 }
 
-/// The shard, as the coordinator asks it.
+/// The coordinator's view of the shard.
 struct Surroundings<'a, 'b> {
     system: AccountId,
     context: &'a mut Context<'b>,
@@ -86,7 +86,7 @@ impl Network for Surroundings<'_, '_> {
     fn account(&mut self, name: &str) -> Option<AccountId> {
         let accounts = &self.context.settings.accounts;
         let id = accounts.named(name.as_bytes());
-        // Also one that is loaded, so that it stays.
+        // Request the account even if it is already loaded, so that it stays.
         self.context.requests.wanted_accounts.push(name.to_owned());
         id.filter(|id| {
             accounts
@@ -108,7 +108,7 @@ impl Network for Surroundings<'_, '_> {
 }
 
 impl ClusterCoordinator {
-    /// Its outbox is open. It begins with its first [`Role::resume`].
+    /// Creates the session, whose outbox must be open. It starts with its first [`Role::resume`].
     pub(super) fn new(
         id: ConnectionId,
         account: AccountId,
@@ -133,14 +133,14 @@ impl ClusterCoordinator {
         &self.coordinator
     }
 
-    /// For a change, after which it has work.
+    /// Returns the coordinator for modification, and schedules it to run.
     pub(crate) fn get_mut(&mut self) -> &mut Coordinator {
         self.intake.fall_behind();
         &mut self.coordinator
     }
 
     fn work(&mut self, context: &mut Context<'_>) {
-        // Without its subscriptions and beats, the other servers count this one as down.
+        // Without its subscriptions and heartbeats, other servers consider this one down.
         if context.settings.options.jetstream.is_none() {
             return self.port.rest(context);
         }
@@ -213,7 +213,7 @@ impl Role for ClusterCoordinator {
         self.account
     }
 
-    /// It has no peer that could send bytes.
+    /// Ignores bytes: there is no peer that could send any.
     fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
         Ok(bytes.len())
     }

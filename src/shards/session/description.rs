@@ -1,4 +1,4 @@
-//! What the monitor, the log, `$SYS` and other clients' services may know of a client.
+//! A read-only view of a client for monitoring, the log, `$SYS` and other clients' services.
 
 use super::connected_user::ConnectedUser;
 use super::intake::Intake;
@@ -16,19 +16,19 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::interest::SubscriptionId;
 use trunkline_routing::router::{Outboxes, Traffic};
 
-/// A view of a client. It reads nothing before it is asked.
+/// A lazy view of a client.
 #[derive(Clone, Copy, Debug)]
 pub struct Description<'a> {
     pub(super) user: &'a ConnectedUser,
     pub(super) intake: &'a Intake,
     /// When the client last published, subscribed, or sent `CONNECT`.
     pub(super) active_at: &'a Now,
-    /// For a leaf node: its link, which counts in place of its user.
+    /// The link of a leaf node, whose statistics replace those of its user.
     pub(super) link: Option<&'a Route>,
 }
 
 impl<'a> Description<'a> {
-    /// Where the answer for the subject of its last message is.
+    /// The cached routing result for the subject of the client's last message.
     pub fn memo(self) -> Memo {
         self.user.member.memo
     }
@@ -49,7 +49,7 @@ impl<'a> Description<'a> {
         self.user.member.rules.account
     }
 
-    /// The user that the client is, or says it is.
+    /// The authenticated user, or the one that the client claims to be.
     pub fn user(self) -> &'a str {
         self.user.profile.user()
     }
@@ -62,12 +62,12 @@ impl<'a> Description<'a> {
         self.user.profile.has_nkey()
     }
 
-    /// What the client calls itself.
+    /// The name from `CONNECT`.
     pub fn name(self) -> &'a str {
         &self.user.profile.options.name
     }
 
-    /// The client id, if it speaks MQTT.
+    /// The client ID of an MQTT client.
     pub fn mqtt_client(self) -> Option<&'a str> {
         self.user.endpoint.kind.is_mqtt().then(|| self.name())
     }
@@ -84,13 +84,13 @@ impl<'a> Description<'a> {
         self.user.endpoint.started_at
     }
 
-    /// When anything but pings last happened on the connection.
+    /// The time of the last activity other than pings.
     pub fn active_at(self, outboxes: &Outboxes) -> Now {
         let delivered_at = outboxes.delivered_at(self.user.endpoint.id.slot);
         delivered_at.map_or(*self.active_at, |at| at.max(*self.active_at))
     }
 
-    /// Zero while it is not known.
+    /// Zero if unknown.
     pub fn round_trip(self) -> Duration {
         self.link
             .map_or(self.user.endpoint.round_trip, Route::round_trip)
@@ -102,7 +102,7 @@ impl<'a> Description<'a> {
             .map_or(self.user.member.published, Route::received)
     }
 
-    /// How often a consumer of its messages has paused it.
+    /// How often a consumer of the client's messages has paused it.
     pub fn pauses(self) -> u64 {
         self.intake.pauses()
     }
@@ -112,12 +112,12 @@ impl<'a> Description<'a> {
         self.link.map_or(own, Route::subscription_count)
     }
 
-    /// In no order.
+    /// The client's subscriptions, in arbitrary order.
     pub fn subscriptions(self) -> impl Iterator<Item = SubscriptionId> {
         self.user.member.subscriptions.ids()
     }
 
-    /// What the configuration lets the client do; `None` is everything.
+    /// The configured permissions. `None` allows everything.
     pub fn permissions(self) -> Option<&'a model::Permissions> {
         let granted = self.user.granted.as_deref()?;
         Some(granted.permissions().written())
@@ -132,7 +132,7 @@ impl<'a> Description<'a> {
         self.user.endpoint.line(text)
     }
 
-    /// The client and its outbox at this moment.
+    /// A snapshot of the client and its outbox.
     pub fn record(self, outboxes: &Outboxes) -> ConnectionRecord {
         let slot = self.user.endpoint.id.slot;
         ConnectionRecord {

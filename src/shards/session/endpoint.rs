@@ -1,5 +1,5 @@
-//! The other end of a session's connection: its address, how log lines name it, and what is sent to
-//! it besides messages.
+//! The remote end of a session's connection: its address, its name in log lines, and the sending of
+//! control lines.
 
 use super::failures;
 use super::role::Context;
@@ -22,16 +22,15 @@ pub struct Endpoint {
     pub(super) id: ConnectionId,
     pub(super) number: ClientNumber,
     pub(super) address: PeerAddress,
-    /// How the peer has come.
     pub(super) kind: ConnectionType,
-    /// The peer is another server.
+    /// Set if the peer is another server.
     pub(super) link: Option<Family>,
-    /// What its request for a WebSocket has said.
+    /// Information from the peer's WebSocket upgrade request.
     pub(super) introduction: Option<Box<Introduction>>,
     pub(super) started_at: Now,
-    /// How long a message takes to the peer and back; zero while it is not known.
+    /// The round-trip time, or zero if unknown.
     pub(super) round_trip: Duration,
-    /// How log lines name the peer, once it has been let in.
+    /// The peer's name in log lines, once it has been admitted.
     pub(super) party: Option<Arc<Party>>,
 }
 
@@ -55,7 +54,7 @@ impl Endpoint {
         }
     }
 
-    /// What nats-server calls the way on which the peer has come.
+    /// nats-server's name for the connection's protocol.
     pub(super) fn protocol(&self) -> &'static str {
         match self.kind {
             ConnectionType::Websocket | ConnectionType::Console => "websocket",
@@ -65,7 +64,7 @@ impl Endpoint {
         }
     }
 
-    /// What nats-server calls such a peer.
+    /// nats-server's name for this kind of peer.
     pub(super) fn role(&self) -> &'static str {
         if self.kind.is_leaf() {
             "Leafnode"
@@ -74,12 +73,12 @@ impl Endpoint {
         }
     }
 
-    /// Whether the peer has been let in.
+    /// Whether the peer has been admitted.
     pub fn is_known(&self) -> bool {
         self.party.is_some() || self.link.is_some()
     }
 
-    /// Whether the peer is no other server.
+    /// Whether the peer is a client rather than another server.
     pub fn is_client(&self) -> bool {
         self.link.is_none()
     }
@@ -88,7 +87,7 @@ impl Endpoint {
         &self.address
     }
 
-    /// A proxy in front of the server has told the address of the peer.
+    /// Sets the peer's real address, as reported by a proxy.
     pub fn relocate(&mut self, address: SocketAddr) {
         self.address = PeerAddress::Network(address);
     }
@@ -129,7 +128,7 @@ impl Endpoint {
         Line::about(about, line)
     }
 
-    /// Logs an error that the peer may cause a million times a second.
+    /// Logs, with rate limiting, an error that the peer may cause a million times per second.
     pub(super) fn log_seldom(&self, text: &str, context: &mut Context<'_>) {
         let line = self.line(text);
         context
@@ -137,8 +136,8 @@ impl Endpoint {
             .add_seldom_of_client(context.now, Level::Error, line);
     }
 
-    /// Logs an error that many clients of an account may cause at the same time: one line stands
-    /// for all.
+    /// Logs an error that many clients of an account may cause at once, with one line for all of
+    /// them.
     pub(super) fn log_once_for_account(
         &self,
         text: &str,
@@ -153,7 +152,7 @@ impl Endpoint {
             .add_seldom(context.now, Level::Error, &key, line);
     }
 
-    /// Sends a short answer, such as `PONG`.
+    /// Sends a short response, such as `PONG`.
     pub(super) fn send(&self, bytes: &[u8], context: &mut Context<'_>) {
         context.log.trace(|| {
             let text = String::from_utf8_lossy(bytes);
@@ -173,7 +172,7 @@ impl Endpoint {
         self.write_error(error, context);
     }
 
-    /// Sends an error whose failure the caller counts.
+    /// Sends an error without counting it as a failure, which is left to the caller.
     pub(super) fn write_error(&self, error: &ErrorReply<'_>, context: &mut Context<'_>) {
         context.router.charge(price::ERROR);
         if self.kind.is_mqtt() {

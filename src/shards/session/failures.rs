@@ -1,7 +1,7 @@
-//! The errors that sessions send, and the reasons for which they end, as failures for the monitor.
+//! Maps the errors that sessions send, and their close reasons, to failures for monitoring.
 //! *Control path.*
 //!
-//! Both tables name each variant, so a new error does not compile until it has its row here.
+//! Both matches are exhaustive, so a new error does not compile until it is classified here.
 
 use super::close::CloseReason;
 use super::description::Description;
@@ -16,20 +16,20 @@ use trunkline_routing::auth::LoginFault;
 const LOGIN_REFUSED: &str = "authentication_failure";
 const LOGIN_LATE: &str = "authentication_timeout";
 
-/// A client's permissions forbid a publish, or a subscription.
+/// The failure for a publish or subscription that a client's permissions forbid.
 pub(super) fn forbidden(outcome: Outcome, subject: &[u8]) -> Failure {
     let reason = Reason::new(outcome, "permissions_violation");
     Failure::new(reason, "permissions violation").of_message(subject, b"")
 }
 
-/// The rules of a link keep a message or a subscription out. The other server may not know them,
-/// so that is expected.
+/// The failure for a message or subscription that a link's rules filter out. It is expected, since
+/// the remote server may not know the rules.
 pub(super) fn filtered_by_link(outcome: Outcome, subject: &[u8]) -> Failure {
     let reason = Reason::new(outcome, "link_permissions").expected_if(true);
     Failure::new(reason, "the link does not carry the subject").of_message(subject, b"")
 }
 
-/// A message is dropped for a subject that is not valid, or not for its sender.
+/// The failure for a message whose subject is invalid, or reserved for another sender.
 pub(super) fn misaddressed(subject: &[u8]) -> Failure {
     dropped(
         "invalid_subject",
@@ -38,17 +38,18 @@ pub(super) fn misaddressed(subject: &[u8]) -> Failure {
     .of_message(subject, b"")
 }
 
-/// A subscription that is refused for a reason other than permissions.
+/// The failure for a subscription that is rejected for a reason other than permissions.
 pub(super) fn refused_subscription(name: &'static str, text: &'static str) -> Failure {
     Failure::new(Reason::new(Outcome::RefusedSubscription, name), text)
 }
 
-/// A message that is dropped without an error for its publisher.
+/// The failure for a message that is dropped without an error to its publisher.
 pub(super) fn dropped(name: &'static str, text: &'static str) -> Failure {
     Failure::new(Reason::new(Outcome::Dropped, name), text)
 }
 
-/// `None` for an error that ends the connection, which [`of_close`] counts.
+/// The failure for an `-ERR`. `None` if the error closes the connection, since [`of_close`] counts
+/// those.
 pub(super) fn of_error(error: &ErrorReply<'_>) -> Option<Failure> {
     use ErrorReply as E;
     use Outcome::{RefusedPublish, RefusedSubscription};
@@ -90,29 +91,29 @@ pub(super) fn of_error(error: &ErrorReply<'_>) -> Option<Failure> {
     })
 }
 
-/// `None` if the end of a connection is no failure, or is counted elsewhere.
+/// The failure for a close. `None` if the close is not a failure, or is counted elsewhere.
 fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     use CloseReason as C;
     let is_link = !peer.is_client();
     let is_stranger = !peer.is_known();
     let (name, is_expected) = match reason {
         C::ClientClosed | C::ReadError | C::WriteError | C::ServerShutdown => return None,
-        // Another link to the same server stays.
+        // Another link to the same server remains.
         C::DuplicateRoute => return None,
-        // An operator has asked for these.
+        // An operator requested these.
         C::Kicked => ("kicked", true),
         C::Reconfigured | C::RouteRemoved => ("reconfigured", true),
-        // A handshake that fails brings its own failure.
+        // A failed handshake reports its own failure, so this one is a withdrawn certificate.
         C::TlsHandshakeFailure => ("certificate_withdrawn", false),
-        // Slow clients have troubles of their own.
+        // Slow clients have their own alerts.
         C::SlowConsumerPendingBytes | C::SlowConsumerWriteDeadline => ("slow_consumer", !is_link),
-        // Phones and laptops vanish.
+        // Phones and laptops routinely vanish.
         C::StaleConnection => ("stale_connection", !is_link),
         // `of_mqtt_fault` counts it, with its cause.
         C::ProtocolViolation if peer.kind.is_mqtt() => return None,
-        // Probes and port scanners speak other protocols.
+        // Probes and port scanners use other protocols.
         C::ParseError | C::ProtocolViolation => ("protocol_violation", is_stranger),
-        // A client with a token of a short life fetches the next one.
+        // A client with a short-lived JWT fetches a new one.
         C::UserExpired => ("user_expired", !is_stranger),
         C::AccountExpired => ("account_expired", false),
         C::AuthenticationTimeout => (LOGIN_LATE, false),
@@ -155,7 +156,7 @@ fn of_close(reason: CloseReason, peer: &Endpoint) -> Option<Failure> {
     Some(Failure::new(reason, text))
 }
 
-/// An MQTT client is closed for a packet that the server cannot take.
+/// The failure for an MQTT client that is closed for an unacceptable packet.
 pub(super) fn of_mqtt_fault(peer: &Endpoint, why: &'static str) -> Failure {
     let reason = Reason::new(outcome_of_close(peer), "mqtt_protocol");
     Failure::new(reason, format!("MQTT: {why}"))
@@ -170,7 +171,7 @@ fn outcome_of_close(peer: &Endpoint) -> Outcome {
 }
 
 impl Endpoint {
-    /// The failure with this peer as the party that it has hit.
+    /// Attributes `failure` to this peer.
     pub fn hit_by(&self, mut failure: Failure) -> Failure {
         let whom = &mut failure.whom;
         if let Some(party) = &self.party {
@@ -181,13 +182,13 @@ impl Endpoint {
         if whom.client.is_empty() {
             whom.client = self.address.host();
         }
-        // Routes and gateways are not among the connections that the monitor lists.
+        // Routes and gateways are not in the monitor's list of connections.
         failure.example.connection =
             (self.link.is_none() || self.party.is_some()).then_some(self.number);
         failure
     }
 
-    /// Counts a failure that has hit this peer.
+    /// Counts a failure that affected this peer.
     #[cold]
     pub(super) fn count(&self, failure: Failure, context: &mut Context<'_>) {
         context.router.charge(price::LOOK_UP);
@@ -195,7 +196,7 @@ impl Endpoint {
         failures.add(self.hit_by(failure), context.now);
     }
 
-    /// The login has run out of time during its check.
+    /// The failure for a login that timed out during its check.
     pub(crate) fn failure_of_late_login(&self, fault: LoginFault) -> Failure {
         self.failure_of_login(fault, LOGIN_LATE)
     }
@@ -208,8 +209,8 @@ impl Endpoint {
         )
     }
 
-    /// The failure that the end of its connection is, if it is one. `client` describes the peer.
-    /// A `cause` is more exact than the reason, and counts in its place.
+    /// The failure for the close of this connection, if it counts as one. `client` describes the
+    /// peer. A `cause` is more precise than the reason, and takes precedence.
     pub fn failure_of_close(
         &self,
         reason: CloseReason,

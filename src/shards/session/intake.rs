@@ -1,7 +1,15 @@
-//! Whether a session takes in what its peer sends, and if not, what it waits for.
+//! Tracks whether a session handles its peer's input, and if not, what it is waiting for.
 //!
-//! A session that is not open keeps the bytes that still come, and handles them when it is resumed
+//! A session that is not open buffers any further input, and handles it when it is resumed
 //! ([`Role::resume`]).
+//!
+//! ```text
+//! Open           ──fall_behind────► Behind
+//! Open, Behind   ──pause──────────► Paused
+//! Behind, Paused ──resume─────────► Open
+//! any state      ──begin_check────► Checking  ──end_check──► Behind
+//! any state      ──begin_inquiry──► Inquiring ──end_check──► Behind
+//! ```
 //!
 //! [`Role::resume`]: super::role::Role::resume
 
@@ -11,11 +19,11 @@ use trunkline_base::clock::Now;
 #[derive(Debug, Default)]
 pub struct Intake {
     state: State,
-    /// It is in the shard's queue of sessions that are behind.
+    /// Whether the session is in the shard's queue of sessions that are behind.
     is_queued: bool,
-    /// The peer has hung up while the session was not open. What it had sent before still counts.
+    /// Set if the peer hung up while the session was not open. Its earlier input is still handled.
     hung_up: Option<CloseReason>,
-    /// A stream has asked for the present pause.
+    /// Whether a stream requested the current pause.
     is_held: bool,
     pauses: u64,
 }
@@ -24,13 +32,13 @@ pub struct Intake {
 enum State {
     #[default]
     Open,
-    /// A consumer of its messages has asked for a pause.
+    /// A consumer of the session's messages requested a pause.
     Paused { until: Now },
-    /// It has more to do than the budget of a turn allowed.
+    /// The session has more work than the turn's budget allowed.
     Behind,
-    /// Its credentials are being checked.
+    /// The credentials are being checked.
     Checking,
-    /// JetStream is being asked what the grants need to know for the next message.
+    /// A JetStream lookup is in flight, to authorize the next message.
     Inquiring,
 }
 
@@ -40,17 +48,17 @@ impl Intake {
         matches!(self.state, State::Open)
     }
 
-    /// Whether the session could go on if it had a budget.
+    /// Whether the session only lacks budget to continue.
     pub fn is_behind(&self) -> bool {
         self.state == State::Behind
     }
 
-    /// Whether it waits for a check of its credentials.
+    /// Whether the session is waiting for a credentials check.
     pub fn is_checking(&self) -> bool {
         self.state == State::Checking
     }
 
-    /// When the pause ends that a consumer has asked for.
+    /// When the pause that a consumer requested ends.
     pub fn paused_until(&self) -> Option<Now> {
         match self.state {
             State::Paused { until } => Some(until),
@@ -58,12 +66,13 @@ impl Intake {
         }
     }
 
-    /// How often a consumer has paused it.
+    /// How often a consumer has paused the session.
     pub fn pauses(&self) -> u64 {
         self.pauses
     }
 
-    /// Begins a pause, unless one has begun already or a check has to end first. Says whether.
+    /// Starts a pause, unless the session is already paused or waiting for a check. Returns whether
+    /// it did.
     pub fn pause(&mut self, until: Now) -> bool {
         let may_pause = matches!(self.state, State::Open | State::Behind);
         if may_pause {
@@ -73,7 +82,8 @@ impl Intake {
         may_pause
     }
 
-    /// Moves the end of a pause to a later time. Says whether there was one that ends earlier.
+    /// Extends the current pause to `until`. Returns whether there was a pause that would have
+    /// ended earlier.
     pub fn prolong_pause(&mut self, until: Now) -> bool {
         let ends_earlier = self.paused_until().is_some_and(|end| end < until);
         if ends_earlier {
@@ -82,34 +92,34 @@ impl Intake {
         ends_earlier
     }
 
-    /// Makes the present pause a hold, which consumers cannot end.
+    /// Turns the current pause into a hold, which consumers cannot end.
     pub fn hold(&mut self) {
         self.is_held = self.paused_until().is_some();
     }
 
-    /// Whether a stream has asked for the present pause.
+    /// Whether a stream requested the current pause.
     pub fn is_held(&self) -> bool {
         self.is_held
     }
 
-    /// The budget was not enough: the rest waits.
+    /// Records that the budget ran out before the work did.
     pub fn fall_behind(&mut self) {
         if self.is_open() {
             self.state = State::Behind;
         }
     }
 
-    /// A check of the credentials begins.
+    /// Closes the intake for a credentials check.
     pub fn begin_check(&mut self) {
         self.state = State::Checking;
     }
 
-    /// The check is over; the bytes that came meanwhile still wait.
+    /// Ends a check. The input received in the meantime is still buffered.
     pub fn end_check(&mut self) {
         self.state = State::Behind;
     }
 
-    /// The next message waits for an answer of JetStream.
+    /// Closes the intake until JetStream has answered a lookup for the next message.
     pub fn begin_inquiry(&mut self) {
         self.state = State::Inquiring;
     }
@@ -118,7 +128,7 @@ impl Intake {
         self.state == State::Inquiring
     }
 
-    /// Ends a pause. Says whether the session was not open, and can go on now.
+    /// Reopens a session that is paused or behind. Returns whether it did.
     pub fn resume(&mut self) -> bool {
         let can_go_on = matches!(self.state, State::Paused { .. } | State::Behind);
         if can_go_on {
@@ -128,7 +138,8 @@ impl Intake {
         can_go_on
     }
 
-    /// The peer has hung up. Says whether the session has to handle earlier bytes before it ends.
+    /// Records that the peer hung up. Returns whether the session must handle earlier input before
+    /// it ends.
     pub fn hang_up(&mut self, reason: CloseReason) -> bool {
         if !self.is_open() {
             self.hung_up = Some(reason);
@@ -136,17 +147,17 @@ impl Intake {
         !self.is_open()
     }
 
-    /// Why the session has to end now that it has handled everything.
+    /// The close reason, if the peer hung up and the session has now handled all its input.
     pub fn hung_up(&self) -> Option<CloseReason> {
         self.hung_up.filter(|_| self.is_open())
     }
 
-    /// Notes that the shard has queued the session; says whether it was not queued yet.
+    /// Marks the session as queued by the shard. Returns `false` if it already was.
     pub fn enqueue(&mut self) -> bool {
         !std::mem::replace(&mut self.is_queued, true)
     }
 
-    /// It is the session's turn.
+    /// Marks the session as no longer queued.
     pub fn dequeue(&mut self) {
         self.is_queued = false;
     }

@@ -1,8 +1,8 @@
-//! The server as its own client, over a connection that never leaves the process. It answers
-//! requests in the system account (`system`), and asks services in any account (`lookup`).
+//! The server as its own client, over an in-process connection. It answers requests in the system
+//! account (`system`), and calls services in any account (`lookup`).
 //!
-//! Its subscriptions and its messages take the same ways as those of other clients. But it does not
-//! log in, gets no pings, is never paused, and has limits of its own; and nothing that it does is
+//! Its subscriptions and messages take the same paths as those of other clients. However, it does
+//! not log in, is not pinged, is never paused, and has its own limits. Nothing that it does is
 //! counted or logged.
 
 use super::carry::{self, Carry, Ingest};
@@ -28,10 +28,10 @@ use trunkline_protocols::protocol::reply;
 use trunkline_routing::interest::{Memo, SubscriptionId};
 use trunkline_routing::services;
 
-/// No connection from outside has this number.
+/// No external connection has this number.
 const NUMBER: ClientNumber = ClientNumber(0);
 const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-/// An answer may be longer than any message of a client: it may list all of them.
+/// A response may be larger than any client's message, since it may list all clients.
 const LIMITS: Limits = Limits {
     control_line: 1 << 20,
     payload: 1 << 30,
@@ -46,7 +46,7 @@ pub struct InternalClient {
 }
 
 impl InternalClient {
-    /// The server in `account`. Its outbox is open.
+    /// Creates the internal client of `account`, whose outbox must be open.
     pub(super) fn new(
         id: ConnectionId,
         account: AccountId,
@@ -177,8 +177,8 @@ impl Role for InternalClient {
         self.member.subscriptions.ids().collect()
     }
 
-    /// The other end runs when nothing else needs the core. What waits for it has a limit all the
-    /// same.
+    /// No deadline, because the other end only runs when the core is otherwise idle. The outbox
+    /// size limit still applies.
     fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
         None
     }

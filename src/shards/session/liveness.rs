@@ -1,14 +1,14 @@
-//! Pings: whether the peer is still there, and how long a message takes to it and back.
+//! Pings, which detect dead peers and measure the round-trip time.
 
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
 /// How often the round trip is measured even on a busy connection.
 const ROUND_TRIP_EVERY: Duration = Duration::from_secs(3600);
-/// A round trip that was too short to measure counts as this (nats-server `computeRTT`).
+/// The value used for a round trip that is too short to measure (nats-server's `computeRTT`).
 const ROUND_TRIP_MIN: Duration = Duration::from_nanos(1);
-/// The first ping after `CONNECT` comes early, to measure the round trip (nats-server
-/// `firstClientPingInterval`).
+/// Delay of the first ping after `CONNECT`, which comes early to measure the round trip
+/// (nats-server's `firstClientPingInterval`).
 const FIRST_PING_AFTER: Duration = Duration::from_secs(2);
 
 #[derive(Debug)]
@@ -21,17 +21,17 @@ pub(super) struct Liveness {
     pings_unanswered: u32,
 }
 
-/// What is to be done when a ping is due.
+/// What to do when a ping is due.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ping {
-    /// The client has been heard lately.
+    /// The client was active recently.
     Skip,
     Send,
-    /// The client has not answered for too long.
+    /// Too many pings went unanswered.
     GiveUp,
 }
 
-/// The time between a message to the peer and its answer.
+/// The time between a message to the peer and its response.
 pub(super) fn round_trip(asked_at: Now, now: Now) -> Duration {
     now.since(asked_at).max(ROUND_TRIP_MIN)
 }
@@ -46,8 +46,8 @@ impl Liveness {
         }
     }
 
-    /// The session is open. A client that has not sent `CONNECT` yet may wait for the `PONG` of its
-    /// own first `PING`, and take nothing else for it. So it gets no early ping.
+    /// Starts the ping timer when the session opens. There is no early ping yet, because a client
+    /// that has not sent `CONNECT` may accept nothing but the `PONG` for its own first `PING`.
     pub(super) fn open(&mut self, now: Now, interval: Duration) {
         self.heard_at = now;
         self.ping_at = now.after(interval);
@@ -61,35 +61,35 @@ impl Liveness {
         self.ping_at
     }
 
-    /// Bytes have come.
+    /// Records that bytes were received.
     #[inline]
     pub(super) fn hear(&mut self, now: Now) {
         self.heard_at = now;
     }
 
-    /// The client has been let in: the early ping is due soon.
+    /// Schedules the early ping, once the client has been admitted.
     pub(super) fn expect_first_ping(&mut self, now: Now, interval: Duration) {
         self.ping_at = now.after(FIRST_PING_AFTER.min(interval));
     }
 
-    /// Says how long the round trip was, if the `PONG` answers a ping.
+    /// Handles a `PONG`. Returns the round-trip time if it answers a ping.
     pub(super) fn hear_pong(&mut self, now: Now) -> Option<Duration> {
         // A `PONG` without a ping measures nothing.
         let was_asked = std::mem::take(&mut self.pings_unanswered) > 0;
         let pinged_at = self.pinged_at.filter(|_| was_asked)?;
-        // An answer is no sign of life of its own: a client that only answers gets a ping in each
-        // interval (nats-server's `lastIn`).
+        // A `PONG` does not count as activity, so a client that only answers pings gets one in
+        // every interval (nats-server's `lastIn`).
         self.heard_at = pinged_at;
         Some(round_trip(pinged_at, now))
     }
 
-    /// Puts the ping off for an interval.
+    /// Postpones the ping by one interval.
     pub(super) fn put_off_ping(&mut self, now: Now, interval: Duration) {
         self.ping_at = now.after(interval);
     }
 
-    /// A ping is due. `active_at` is when the client last published or subscribed, and so many
-    /// pings may be without an answer.
+    /// Decides what to do when a ping is due. `active_at` is when the client last published or
+    /// subscribed. At most `unanswered_max` pings may be outstanding.
     pub(super) fn next_ping(
         &mut self,
         active_at: Now,

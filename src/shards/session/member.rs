@@ -1,4 +1,5 @@
-//! A session's part in an account: what it may do there, its subscriptions, and what it publishes.
+//! A session's membership in an account: its limits there, its subscriptions, and its publish
+//! counters.
 
 use super::endpoint::Endpoint;
 use super::settings::Settings;
@@ -14,27 +15,27 @@ pub(super) struct Member {
     pub(super) rules: Rules,
     /// Whether the account counts the session among its connections.
     pub(super) is_counted: bool,
-    /// It counts among the leaf nodes instead.
+    /// Whether the session counts as a leaf node instead.
     pub(super) is_leaf: bool,
     pub(super) subscriptions: Subscriptions,
-    /// Where the answer for the last subject was found.
+    /// The cached routing result for the last subject.
     pub(super) memo: Memo,
     /// Messages that the session has published.
     pub(super) published: Traffic,
 }
 
-/// What the account and the server allow a session.
+/// The limits and features that the account and the server set for a session.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Rules {
     pub(super) account: AccountId,
     pub(super) has_mappings: bool,
-    /// Whether headers can ask for the QoS of MQTT.
+    /// Whether headers can request an MQTT QoS.
     pub(super) has_mqtt: bool,
     /// Whether messages with a trace context may have to be traced.
     pub(super) traces_contexts: bool,
     /// Whether messages get the header `Nats-Sender`.
     pub(super) stamps_sender: bool,
-    /// Bytes of headers and payload together.
+    /// Maximum combined size of headers and payload.
     pub(super) payload_max: usize,
     /// `None` is unlimited.
     pub(super) subscriptions_max: Option<usize>,
@@ -52,8 +53,8 @@ impl Member {
         }
     }
 
-    /// Moves the session to an account; says whether there was room for it. Subscriptions do not
-    /// move: the session may have some only if it stays in its account.
+    /// Moves the session to an account. Returns whether the account's connection limit allowed it.
+    /// Subscriptions do not move, so the session may only have any if it stays in the same account.
     pub(super) fn join(&mut self, account: AccountId, settings: &Settings) -> bool {
         assert!(
             self.subscriptions.is_empty() || account == self.rules.account,
@@ -69,7 +70,7 @@ impl Member {
         self.is_counted || joined.is_none()
     }
 
-    /// Says whether the account has counted the session until now.
+    /// Leaves the account. Returns whether the account was counting the session.
     pub(super) fn leave(&mut self, settings: &Settings) -> bool {
         let was_counted = std::mem::take(&mut self.is_counted);
         let account = settings.accounts.get(self.rules.account);
@@ -86,7 +87,7 @@ impl Member {
         }
     }
 
-    /// Leaves the account if it has more connections than it may have; says whether.
+    /// Leaves the account if it is over its connection limit. Returns whether it did.
     pub(super) fn give_way(&mut self, settings: &Settings) -> bool {
         let account = settings.accounts.get(self.rules.account);
         let gives_way = if self.is_leaf {
@@ -122,7 +123,7 @@ impl Rules {
 }
 
 impl Rules {
-    /// Applies the limits of a user's token, if they are lower.
+    /// Applies the limits of a user JWT, where they are lower.
     pub(super) fn keep_to(&mut self, user: &TokenUser) {
         let payload_max = user.payload_max.unwrap_or(usize::MAX);
         self.payload_max = self.payload_max.min(payload_max);
@@ -131,7 +132,7 @@ impl Rules {
     }
 }
 
-/// What the router must know of a session that publishes.
+/// Describes a publishing session to the router.
 #[inline]
 pub(super) fn publisher<'m>(
     endpoint: &Endpoint,

@@ -1,53 +1,51 @@
-//! Protocol state of one peer, in its role.
+//! The protocol state of one peer, by role.
 //!
-//! A shard speaks to a [`Session`] through [`Role`], and does not know which role it is. To add a
-//! role:
-//! 1. write its file here, and implement [`Role`] in it;
-//! 2. add a variant to [`Session`], a function that makes it, and an arm to each `match` below.
+//! A shard drives a [`Session`] through [`Role`], without knowing which role it has. To add a role:
+//! 1. add its file here, and implement [`Role`] in it;
+//! 2. add a variant to [`Session`], a constructor, and an arm to each `match` below.
 //!
 //! | roles | |
 //! |---|---|
 //! | `client` | a NATS or MQTT client, and in `mqtt` the agent of MQTT clients |
-//! | `client::leaf` | the login of a leaf node that has dialled, until it becomes a link |
+//! | `client::leaf` | the login of an inbound leaf node, until it becomes a link |
 //! | `internal_client` | the server as a client of its own system account |
 //! | `jetstream` | the streams of an account |
 //! | `coordinator` | the server as a member of a JetStream cluster |
 //! | `route` | a link to another server: a route, a leaf node or a gateway |
-//! | `replica_link` | a link to a shard of another server, for the frames of streams |
+//! | `replica_link` | a link to a shard of another server, for the Raft frames of streams |
 //!
-//! | parts that roles are made of | |
+//! | building blocks of roles | |
 //! |---|---|
-//! | `connected_user` | who a client is, what it may do, what it publishes and subscribes to |
-//! | `profile`, `permissions` | parts of it: what the client says of itself; what it may publish |
+//! | `connected_user` | a client's identity, permissions, publishes and subscriptions |
+//! | `profile`, `permissions` | its parts: the client's self-description; its publish permissions |
 //! | `revocation` | closes a client whose certificate is revoked |
-//! | `endpoint` | the address of the peer, its name in the log, short answers to it |
+//! | `endpoint` | the peer's address, its name in the log, and short responses to it |
 //! | `member` | the account that a session acts in, with its limits |
-//! | `subscriptions` | subscriptions, by the identifiers that the peer gives them |
-//! | `port` | the way into and out of streams, in place of a socket |
-//! | `carry` | bytes that cannot be handled yet |
-//! | `intake` | whether bytes are handled at all, or wait |
+//! | `subscriptions` | subscriptions, by the peer's identifiers |
+//! | `port` | the streams' replacement for a socket |
+//! | `carry` | input that cannot be handled yet |
+//! | `intake` | whether input is handled or buffered |
 //! | `liveness` | pings |
 //! | `throttle` | rate limits: when a client may publish its next message |
 //! | `session_move` | why a session cannot move to another shard |
-//! | `client_event` | the JSON of events about clients |
+//! | `client_event` | the JSON of client events |
 //!
 //! | between a session and its shard | |
 //! |---|---|
 //! | `role` | the calls that a shard makes to a session of any role |
-//! | `settings` | the options, and all that was compiled from them |
-//! | `status` | the state of the server that no configuration decides, such as lame duck mode |
+//! | `settings` | the options, and everything compiled from them |
+//! | `status` | server state that is not configuration, such as lame duck mode |
 //! | `places` | the shards of the coordinator and of each account's front |
 //! | `close` | why a connection is closed |
 //!
-//! | for the monitor, the log and events | |
+//! | for monitoring, the log and events | |
 //! |---|---|
-//! | `description` | the facts about a client that others may know |
-//! | `record` | connections and subscriptions, as values that leave their shard |
-//! | `slow_consumer` | a client that did not keep up, and what was too much for it |
+//! | `description` | a read-only view of a client |
+//! | `record` | snapshots of connections and subscriptions, which can leave their shard |
+//! | `slow_consumer` | a client that did not keep up, and its backlog |
 //!
-//! Invariant: a session is one owned value. It knows its shard's tables by ids only: its own
-//! [`ConnectionId`], those of its subscriptions, and a memo of the answer cache that may be out of
-//! date.
+//! Invariant: a session is one owned value. It refers to its shard's tables only by ID: its own
+//! [`ConnectionId`], those of its subscriptions, and a possibly stale memo into the routing cache.
 
 mod carry;
 pub(crate) mod client;
@@ -97,7 +95,7 @@ use trunkline_jetstream::host::JetStreamAccount;
 use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::links::{LinkFacts, ReplicaLinkFacts};
 
-// Another path to the module, for code outside this repository.
+// An alias of the module, for code outside this repository.
 #[doc(hidden)]
 pub use session_move as moving;
 
@@ -113,8 +111,8 @@ pub enum Session {
     ReplicaLink(Box<ReplicaLink>),
 }
 
-/// A session that can go on on another shard. Hosts cannot: their streams count references without
-/// atomic operations.
+/// A session that can migrate to another shard. Hosts cannot, because their streams use non-atomic
+/// reference counts.
 #[derive(Debug)]
 pub enum MovableSession {
     Client(Box<Client>),
@@ -122,7 +120,7 @@ pub enum MovableSession {
 }
 
 impl Session {
-    /// A client that has to be greeted and opened yet. Its outbox is open.
+    /// Creates a client that has yet to be greeted and opened. Its outbox must be open.
     pub fn client(
         id: ConnectionId,
         number: ClientNumber,
@@ -133,7 +131,7 @@ impl Session {
         Session::Client(Box::new(Client::new(id, number, address, kind, context)))
     }
 
-    /// A client with nothing between its socket and its session.
+    /// Creates a client without any stage between its socket and its session.
     pub fn plain_client(
         id: ConnectionId,
         number: ClientNumber,
@@ -189,7 +187,7 @@ impl Session {
         Session::Route(Box::new(Route::of_handshake(id, facts, context)))
     }
 
-    /// A link to a shard of another server, for the frames of streams.
+    /// A link to a shard of another server, for the Raft frames of streams.
     pub fn replica_link(
         id: ConnectionId,
         facts: ReplicaLinkFacts,
@@ -198,12 +196,12 @@ impl Session {
         Session::ReplicaLink(Box::new(ReplicaLink::new(id, facts, context)))
     }
 
-    /// Whether it is a leaf node that has logged in, and is to become a link.
+    /// Whether this is a logged-in leaf node that must become a link.
     pub fn is_admitted_leaf(&self) -> bool {
         matches!(self, Session::Client(client) if client.is_admitted_leaf())
     }
 
-    /// The link of such a leaf node.
+    /// Converts an admitted leaf node into its link.
     pub fn into_link(self, context: &mut Context<'_>) -> Session {
         match self {
             Session::Client(client) => Session::Route(Box::new(Route::of_leaf(client, context))),
@@ -248,7 +246,7 @@ impl Session {
         }
     }
 
-    /// The session as it moves to another shard, if [`Role::may_move`] allows it.
+    /// Converts the session for a move to another shard, if [`Role::may_move`] allows it.
     pub fn into_movable(self) -> Option<MovableSession> {
         match self {
             Session::Client(client) => Some(MovableSession::Client(client)),
@@ -265,7 +263,7 @@ impl Session {
         self.endpoint().id
     }
 
-    /// [`Role::receive`], without a call through a table.
+    /// [`Role::receive`] with static dispatch.
     #[inline]
     pub fn receive(
         &mut self,

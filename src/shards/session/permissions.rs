@@ -1,13 +1,13 @@
-//! What a client may publish, remembered subject by subject. *Hot path*, for clients with
-//! permissions only.
+//! A per-subject cache of what a client may publish. *Hot path*, but only for clients with
+//! permissions.
 //!
 //! Invariants
-//! - A run of messages is one question. A subject that was asked about lately costs a look into a
-//!   small table.
-//! - Permission to respond is used up by asking ([`Granted::admit_publish`]), one message at a
+//! - A run of messages needs one check. A recently checked subject costs one lookup in a small
+//!   table.
+//! - Checking a response permission consumes it ([`Granted::admit_publish`]), one message at a
 //!   time.
-//! - Both memories have limits. When they are full, the oldest entries go: a subject is checked
-//!   anew, and a response that comes that late is refused.
+//! - Both caches are bounded, and evict their oldest entries when full. An evicted subject is
+//!   checked again, and a response to an evicted request is rejected.
 
 use crate::grants::{AckRoute, Attempt, Passes, is_plain_envelope};
 use hashbrown::HashMap;
@@ -25,7 +25,7 @@ use trunkline_configuration::model::AllowResponses;
 use trunkline_routing::auth::grants::{is_of_jetstream, private_inbox, user_inbox};
 use trunkline_routing::auth::{Finding, Permissions, Topic};
 
-/// The permissions of a client, and the subjects that it has lately used.
+/// A client's permissions, with a cache of its recently used subjects.
 #[derive(Debug)]
 pub(super) struct Granted {
     permissions: Arc<Permissions>,
@@ -34,26 +34,27 @@ pub(super) struct Granted {
     remembered: HashMap<Box<[u8]>, bool, Keyed>,
     remembered_bytes: usize,
     responses: Option<Responses>,
-    /// The work of searches that is not paid for.
+    /// The cost of searches that has not been charged yet.
     steps: usize,
     /// A subscription has overlapped a denied subject ([`Permissions::overlaps_hidden`]).
     pub(super) hides_shown: bool,
     pub(super) grants: Option<Box<GrantState>>,
 }
 
-/// What a client with grants for streams remembers, in place of subjects.
+/// The state of a client with grants for streams, which replaces the subject cache.
 #[derive(Debug, Default)]
 pub(super) struct GrantState {
     pub(super) passes: Passes,
     private_inbox: Box<[u8]>,
     pub(super) inbox: UserInbox,
-    /// The first two tokens of the last reply subject that was its own, with their dot.
+    /// The first two tokens, with the trailing dot, of the last reply subject that was the client's
+    /// own.
     own_inbox: Vec<u8>,
-    /// The route of the last ack that was judged.
+    /// The route of the last authorized ack.
     pub(super) ack_route: AckRoute,
-    /// What JetStream has answered for the present message.
+    /// The JetStream lookup results for the current message.
     pub(super) asked: Vec<(Topic, Finding)>,
-    /// That message is still among the client's bytes.
+    /// The current message has not been consumed from the client's input yet.
     pub(super) is_waiting: bool,
 }
 
@@ -76,7 +77,7 @@ impl GrantState {
         }
     }
 
-    /// Forgets the answers for an earlier message.
+    /// Discards the lookup results of the previous message.
     #[inline]
     pub(super) fn begin_message(&mut self) {
         if !self.is_waiting && !self.asked.is_empty() {
@@ -126,7 +127,7 @@ impl Granted {
         Some((&self.permissions, self.grants.as_mut()?))
     }
 
-    /// Whether the client has grants, and these have lately allowed such a message.
+    /// Whether the client has grants, and they recently allowed such a message.
     #[inline(always)]
     pub(super) fn has_pass(&self, attempt: Attempt<'_>) -> bool {
         let Some(state) = self.grants.as_deref() else {
@@ -142,19 +143,19 @@ impl Granted {
             && (self.grants.as_deref()).is_some_and(|it| it.has_plain_envelope(attempt))
     }
 
-    /// Whether the judgement of a message needs nothing from JetStream, as far as one look shows.
+    /// A quick check whether a message can be authorized without a JetStream lookup.
     #[inline]
     pub(super) fn is_routine(&self, attempt: Attempt<'_>) -> bool {
         self.has_pass(attempt) || attempt.subject.starts_with(b"_") && self.may_be_response(attempt)
     }
 
-    /// The steps of a budget that its questions have taken since the last call.
+    /// Returns the budget steps that checks have used since the last call.
     #[inline]
     pub(super) fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.steps)
     }
 
-    /// Whether messages to `subject` may always be published, however many.
+    /// Whether any number of messages may be published to `subject`.
     #[inline]
     pub(super) fn may_always_publish(&mut self, subject: &[u8]) -> bool {
         if self.last == subject && !subject.is_empty() {
@@ -168,7 +169,7 @@ impl Granted {
         self.may_always_publish(subject) || self.admit_response(subject, now)
     }
 
-    /// Whether a request that the client has got allows one message to `subject`.
+    /// Whether a request that the client received allows one message to `subject`.
     pub(super) fn admit_response(&mut self, subject: &[u8], now: Now) -> bool {
         (self.responses.as_mut()).is_some_and(|responses| responses.admit_response(subject, now))
     }
@@ -179,13 +180,13 @@ impl Granted {
         self.permissions.may_publish(reply) || self.responses.as_ref().is_some_and(has_it)
     }
 
-    /// Whether the client may respond to requests at all. Then messages must be asked about one by
-    /// one.
+    /// Whether the client has response permissions. If so, messages must be checked one by one.
     pub(super) fn may_respond(&self) -> bool {
         self.responses.is_some()
     }
 
-    /// A message with this reply subject was delivered to the client, which may respond.
+    /// Records that a message with this reply subject was delivered to the client, which may
+    /// therefore respond.
     pub(super) fn note_reply(&mut self, reply: &[u8], now: Now) {
         let is_for_grants = self.grants.is_some() && is_of_jetstream(reply);
         if !is_for_grants
@@ -230,8 +231,8 @@ impl Granted {
     }
 }
 
-/// Reply subjects of delivered messages, in two generations. When the younger one is full, or as
-/// old as a reply may get, it takes the place of the older one.
+/// The reply subjects of delivered messages, in two generations. The young generation replaces the
+/// old one when it is full, or older than the response expiry.
 #[derive(Debug)]
 struct Responses {
     limits: AllowResponses,
@@ -267,7 +268,7 @@ impl Responses {
         let is_full = self.young.len() >= self.generation_max
             || self.young_bytes + bytes > REMEMBERED_REPLIES_BYTES_MAX / 2;
         if is_full || self.limits.expires.is_some_and(is_aged) {
-            // A table that grows hashes all its subjects again.
+            // Preallocate, since a growing table rehashes all its subjects.
             let next = HashMap::with_capacity_and_hasher(self.young.len(), Keyed::default());
             self.old = std::mem::replace(&mut self.young, next);
             self.young_since = now;

@@ -1,5 +1,5 @@
-//! Who a client is: what it says of itself in `CONNECT`, the certificate it has shown, and the user
-//! that follows from both.
+//! A client's identity: its `CONNECT` options, its certificate, and the user that follows from
+//! both.
 
 use super::endpoint::Endpoint;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use trunkline_routing::auth::{CertificateFacts, Claim, Directory, Identity, Name
 
 #[derive(Debug, Default)]
 pub(super) struct Profile {
-    /// It stands for a remote that this server has dialled, and has had no login.
+    /// The profile represents a remote that this server dialled, and involved no login.
     pub(super) is_remote: bool,
     pub(super) options: Box<ConnectOptions>,
-    /// The user of the configuration. Valid once the client has been let in.
+    /// The authenticated user. Valid once the client has been admitted.
     pub(super) identity: Identity,
     certificate: Option<Box<CertificateFacts>>,
     /// The result of the TLS handshake, if there was one.
@@ -26,8 +26,7 @@ pub(super) struct Profile {
 }
 
 impl Profile {
-    /// The user that the client is, or says it is, without any secret (nats-server
-    /// `getRawAuthUser`).
+    /// The authenticated or claimed user, without any secret (nats-server's `getRawAuthUser`).
     pub(super) fn user(&self) -> &str {
         match &self.identity.name {
             Some(Name::User(name) | Name::Nkey(name)) => name,
@@ -36,7 +35,8 @@ impl Profile {
         }
     }
 
-    /// The `user` of its `CONNECT`. A leaf node sends its token there too, and so do some clients.
+    /// The `user` field of `CONNECT`, or empty if it holds a token. Leaf nodes and some clients
+    /// send their token there too.
     fn said_user(&self) -> &str {
         let user = &*self.options.user;
         if user == self.options.token.expose() || looks_like_jwt(user.as_bytes()) {
@@ -46,7 +46,7 @@ impl Profile {
         }
     }
 
-    /// The user that its `CONNECT` names, without any secret.
+    /// The user that `CONNECT` names, without any secret.
     pub(super) fn named_user(&self) -> &str {
         if !self.options.nkey.is_empty() {
             return &self.options.nkey;
@@ -62,7 +62,7 @@ impl Profile {
         matches!(self.identity.name, Some(Name::Nkey(_)))
     }
 
-    /// The user's token, in operator mode.
+    /// The user's JWT claims, in operator mode.
     pub(super) fn token_user(&self) -> Option<&Arc<TokenUser>> {
         match &self.identity.name {
             Some(Name::Token(user)) => Some(user),
@@ -70,7 +70,8 @@ impl Profile {
         }
     }
 
-    /// The user's token for pages and events. That of a bearer is as good as a password.
+    /// The user JWT for monitoring pages and events. A bearer token is as good as a password, and
+    /// is withheld.
     pub(super) fn shown_token(&self) -> &str {
         match self.token_user() {
             Some(user) if !user.is_bearer && !user.is_delegated => self.options.jwt.expose(),
@@ -82,14 +83,14 @@ impl Profile {
         self.secured.as_deref()
     }
 
-    /// Notes the result of the TLS handshake, with the certificate that the client has shown.
+    /// Records the result of the TLS handshake, including the client's certificate.
     pub(super) fn note_handshake(&mut self, secured: Box<Secured>) {
         let own = secured.peer.first();
         self.certificate = own.map(|own| Box::new(CertificateFacts::from(own)));
         self.secured = Some(secured);
     }
 
-    /// What the client says and shows, for a question to the directory of users.
+    /// Calls `ask` with the client's credentials, for a query to the user directory.
     pub(super) fn claim<T>(
         &self,
         endpoint: &Endpoint,
@@ -112,7 +113,7 @@ impl Profile {
         })
     }
 
-    /// The user that the client says it is, for the log.
+    /// The claimed user, for the log.
     pub(super) fn claimed_user(&self) -> Option<String> {
         let options = &self.options;
         Some(
@@ -125,7 +126,7 @@ impl Profile {
         )
     }
 
-    /// The user that the client is, for the log.
+    /// The authenticated user, for the log.
     pub(super) fn proven_user(&self) -> String {
         match &self.identity.name {
             Some(Name::User(name)) => format!("User {}", quoted(name.as_bytes())),
@@ -140,7 +141,7 @@ impl Profile {
         }
     }
 
-    /// How log lines name the client from now on: its program and its user.
+    /// The client's name in subsequent log lines: its program and its user.
     pub(super) fn party(&self, accounts: &Accounts) -> Party {
         let options = &self.options;
         let program = options.label();

@@ -1,7 +1,7 @@
-//! What the monitor shows of connections and subscriptions: values that have left their shard.
-//! *Control path.*
+//! Snapshots of connections and subscriptions for monitoring, which can leave their shard. *Control
+//! path.*
 //!
-//! Times are points of the shards' clock, and accounts are numbers. The monitor knows their names.
+//! Times are on the shards' clock, and accounts are IDs, which the monitor resolves to names.
 
 use super::close::CloseReason;
 use std::sync::Arc;
@@ -13,38 +13,37 @@ use trunkline_protocols::wire::tls::Secured;
 use trunkline_routing::auth::TokenUser;
 use trunkline_routing::router::Traffic;
 
-/// One connection at one moment.
+/// A snapshot of one connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectionRecord {
     pub id: ConnectionId,
     pub number: ClientNumber,
     pub origin: PeerAddress,
     pub is_leaf: bool,
-    /// `nats`, `websocket`, `http` or `mqtt`. The name of an MQTT client is its id.
+    /// `nats`, `websocket`, `http` or `mqtt`. An MQTT client's `name` is its client ID.
     pub protocol: &'static str,
     pub account: AccountId,
-    /// The user, in nats-server's words; empty for none.
+    /// The user as nats-server reports it, or empty.
     pub user: Box<str>,
-    /// The user has an nkey, and not a name.
+    /// The user is identified by an nkey rather than a name.
     pub has_nkey: bool,
-    /// In operator mode.
-    /// The text is the token itself; empty if that is a secret.
+    /// Set in operator mode. The string is the JWT itself, or empty if that is a secret.
     pub token_user: Option<(Arc<TokenUser>, Box<str>)>,
     pub name: Box<str>,
     pub language: Box<str>,
     pub version: Box<str>,
     pub started_at: Now,
-    /// When messages, subscriptions or `CONNECT` last came or messages last went.
+    /// When the client last published, subscribed, sent `CONNECT` or received a message.
     pub active_at: Now,
-    /// Zero while it is not known.
+    /// Zero if unknown.
     pub rtt: Duration,
     pub pending_bytes: usize,
     /// Messages that the client has published.
     pub received: Traffic,
-    /// Messages that were delivered to it.
+    /// Messages delivered to the client.
     pub sent: Traffic,
     pub stalls: u64,
-    /// Messages that its policy as a slow consumer has dropped.
+    /// Messages dropped by the client's slow consumer policy.
     pub dropped: u64,
     pub subscriptions: usize,
     /// The result of the TLS handshake, if there was one.
@@ -52,12 +51,12 @@ pub struct ConnectionRecord {
 }
 
 impl ConnectionRecord {
-    /// The client id, if it speaks MQTT.
+    /// The client ID of an MQTT client.
     pub fn mqtt_client(&self) -> Option<&str> {
         (self.protocol == "mqtt").then_some(&self.name)
     }
 
-    /// The memory that the record takes.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         let texts = [&self.user, &self.name, &self.language, &self.version];
         let texts: usize = texts.iter().map(|text| text.len()).sum();
@@ -75,8 +74,8 @@ impl ConnectionRecord {
     }
 }
 
-/// Whether a search for `text` finds a connection: `text` is its number, or a part of one of its
-/// names or of its address, in any case. `text` is in lower case.
+/// Whether a search for `text` matches a connection: it equals the connection's number, or is a
+/// case-insensitive substring of one of its names or its address. `text` must be in lower case.
 pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerAddress) -> bool {
     let is_in = |name: &str| name.to_ascii_lowercase().contains(text);
     names.iter().any(|name| is_in(name))
@@ -84,21 +83,21 @@ pub fn mentions(text: &str, number: ClientNumber, names: &[&str], origin: &PeerA
         || is_in(&origin.to_string())
 }
 
-/// One connection that has ended.
+/// A closed connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ClosedConnection {
-    /// The connection at its end.
+    /// The connection's final state.
     pub record: ConnectionRecord,
     pub stopped_at: Now,
     pub reason: CloseReason,
-    /// As many as are remembered of one connection; none when there was no more room.
+    /// The subscriptions, up to the limit per connection. Empty if there was no capacity left.
     pub subscriptions: Vec<SubscriptionRecord>,
 }
 
-/// One subscription at one moment.
+/// A snapshot of one subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SubscriptionRecord {
-    /// The client that has made it.
+    /// The client that owns the subscription.
     pub client: ClientNumber,
     pub account: AccountId,
     pub subject: Box<[u8]>,
@@ -106,13 +105,13 @@ pub struct SubscriptionRecord {
     pub queue: Box<[u8]>,
     pub sid: Box<[u8]>,
     pub delivered: u64,
-    /// Messages that stream imports have brought; `delivered` does not count them.
+    /// Messages received through stream imports, which `delivered` does not count.
     pub imported: u64,
     /// The subscription ends after this many deliveries.
     pub limit: Option<u64>,
 }
 
-/// The most that some texts take as JSON, where an escaped byte takes six.
+/// An upper bound on the JSON size of `texts`, where an escaped byte takes six.
 pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
     let is_plain = |byte: &u8| byte.is_ascii_graphic() && !b"\"\\<>&".contains(byte);
     let all = texts.iter().copied().flatten();
@@ -120,17 +119,17 @@ pub(super) fn json_bytes(texts: &[&[u8]]) -> usize {
 }
 
 impl SubscriptionRecord {
-    /// The most that its texts take as JSON.
+    /// An upper bound on the JSON size of the record's strings.
     pub fn json_bytes(&self) -> usize {
         json_bytes(&[&self.subject, &self.queue, &self.sid])
     }
 
-    /// The memory that a record takes with so many bytes of texts.
+    /// The memory usage of a record whose strings have `texts` bytes.
     pub fn bytes_with(texts: usize) -> usize {
         size_of::<SubscriptionRecord>() + texts
     }
 
-    /// The memory that the record takes.
+    /// Memory usage in bytes.
     pub fn bytes(&self) -> usize {
         SubscriptionRecord::bytes_with(self.subject.len() + self.queue.len() + self.sid.len())
     }

@@ -1,8 +1,8 @@
 //! Closes the connection of a client whose certificate is revoked. *Off the hot path: when a
-//! session begins, and after a reload.*
+//! session starts, and after a reload.*
 //!
-//! A handshake refuses such a certificate. But the list may be newer than the handshake, and one
-//! HTTP connection may begin many sessions.
+//! The TLS handshake already rejects such a certificate, but the CRL may be newer than the
+//! handshake, and one HTTP connection may start many sessions.
 
 use super::close::CloseReason;
 use super::connected_user::ConnectedUser;
@@ -11,7 +11,7 @@ use trunkline_base::log::Level;
 use trunkline_protocols::wire::tls::revocation::DISCONNECTED;
 
 impl ConnectedUser {
-    /// Closes the connection if the lists of its listener revoke its certificate.
+    /// Closes the connection if its listener's CRLs revoke its certificate.
     pub(super) fn check_revocation(&self, context: &mut Context<'_>) -> Handled {
         let Some(revocations) = context.settings.revocations(self.endpoint.kind) else {
             return Ok(());

@@ -1,7 +1,7 @@
-//! What a shard asks of a session, whatever its role.
+//! The interface between a shard and a session of any role.
 //!
-//! A role has a file or a folder of its own in `session`, and implements [`Role`] there. Most
-//! methods do nothing unless a role needs them.
+//! Each role has its own file or folder in `session`, where it implements [`Role`]. Most methods do
+//! nothing by default.
 
 use super::client::mqtt::uplink::Uplinks;
 use super::close::CloseReason;
@@ -41,47 +41,48 @@ use trunkline_routing::tracing::Traces;
 /// `Err`: the connection must be closed.
 pub type Handled = Result<(), CloseReason>;
 
-/// The protocol of one kind of peer, and its state for one connection.
+/// The protocol for one kind of peer, and its state for one connection.
 ///
-/// `receive`, `deadline` and `tick` drive it: bytes and time go in, and what it has to say goes
-/// into its outbox. The other methods tell it what else has happened.
+/// `receive`, `deadline` and `tick` drive it: bytes and time go in, and its output goes to its
+/// outbox. The other methods notify it of other events.
 ///
-/// It does not require `Debug`, because each crate that uses `dyn Role` would then compile the
-/// `Debug` of all types in a shard.
+/// The trait does not require `Debug`, because every crate that uses `dyn Role` would then compile
+/// the `Debug` implementations of all types in a shard.
 pub trait Role {
     fn endpoint(&self) -> &Endpoint;
 
     fn endpoint_mut(&mut self) -> &mut Endpoint;
 
-    /// The account that the session acts in. If it changes, the session says so in
-    /// [`Requests::changed`].
+    /// The account that the session acts in. The session reports a change in [`Requests::changed`].
     fn account(&self) -> AccountId;
 
-    /// What the monitor may show. `None` if the peer is no client of the server: then the session
-    /// does not count towards limits on clients, and lame duck mode does not close it.
+    /// The session as monitoring shows it. `None` if the peer is not a client, in which case the
+    /// session does not count towards client limits, and lame duck mode does not close it.
     fn describe(&self) -> Option<Description<'_>> {
         None
     }
 
-    /// Sends the first line, before any byte of the peer is taken in.
+    /// Sends the first line, before any input is handled.
     fn greet(&mut self, _how: Greeting, _context: &mut Context<'_>) {}
 
-    /// The stages below the session are ready: from now on bytes may come, and timers run.
+    /// Called when the stages below the session are ready. Input may arrive from now on, and timers
+    /// run.
     fn open(&mut self, _facts: ClientFacts, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// Takes in bytes of the peer; says how many. It takes all of them unless the budget of the
-    /// router is spent. The shard hands in the rest again, before any later byte.
+    /// Handles input from the peer, and returns the number of bytes consumed. That is all of them
+    /// unless the router's budget is exhausted. The shard resubmits the rest before any later
+    /// input.
     fn receive(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Result<usize, CloseReason>;
 
-    /// Messages have come to its sink. Only a session without a socket has one.
+    /// Called when messages have arrived in the session's sink. Only socketless sessions have one.
     fn take_in(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// The session's account has JetStream with these limits from now on, on a server with those
-    /// settings, or has none any more. Only hosts are told.
+    /// Sets the JetStream limits and server settings for the session's account, or disables
+    /// JetStream with `None`. Only called for hosts.
     fn serve_account(
         &mut self,
         _terms: Option<(JetstreamLimits, Arc<Server>)>,
@@ -89,73 +90,75 @@ pub trait Role {
     ) {
     }
 
-    /// Clients of the session's account have begun or ended subscriptions, on any shard, of the
-    /// patterns with these hashes. Only hosts are told.
+    /// Called when clients of the session's account, on any shard, have subscribed to or
+    /// unsubscribed from the patterns with these hashes. Only called for hosts.
     fn clients_changed(&mut self, _patterns: &[u64]) {}
 
-    /// The system's clock has stepped, so what is due at a date is due at another [`Now`].
+    /// Called when the system clock has stepped, so that wall-clock deadlines map to a different
+    /// [`Now`].
     fn follow_clock(&mut self, _context: &Context<'_>) {}
 
-    /// The server stops. Only hosts are told: they have to write what clients have said.
+    /// Called when the server stops. Only called for hosts, which must write out what clients have
+    /// sent.
     fn stop(&mut self, _context: &mut Context<'_>) {}
 
-    /// Work on a file is done that the session has given to [`Requests::wal`].
+    /// Called when a file operation that the session submitted to [`Requests::wal`] has completed.
     fn file_done(&mut self, _done: FileDone, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// The shard's write-ahead log has news about a stream of the session.
+    /// Handles an event from the shard's write-ahead log about one of the session's streams.
     fn hear_wal(&mut self, _stream: StreamId, _news: WalNews) {}
 
-    /// When [`Role::tick`] has something to do.
+    /// When [`Role::tick`] must next be called.
     fn deadline(&self) -> Now {
         Now::NEVER
     }
 
-    /// Does what is due.
+    /// Handles expired timers.
     fn tick(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// The connection is closed when its peer takes nothing for this time. `None` for never.
+    /// How long the peer may accept no data before the connection is closed. `None` means no limit.
     fn write_deadline(&self, settings: &Settings) -> Option<Duration> {
         Some(settings.options.write_deadline)
     }
 
-    /// Whether the session takes in bytes at present. `None` for a role that is never paused.
+    /// The state of the session's input. `None` for a role that is never paused.
     fn intake(&mut self) -> Option<&mut Intake> {
         None
     }
 
-    /// Ends a pause, and handles the bytes that came meanwhile.
+    /// Ends a pause, and handles the input received in the meantime.
     fn resume(&mut self, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// A check that the session has given to [`Requests::checks`] has ended.
+    /// Handles the result of a check that the session submitted to [`Requests::checks`].
     fn checked(&mut self, _result: CheckResult, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// The settings of the context have taken the place of those `before`. The session hears this
-    /// before it does anything under the new ones.
+    /// Called when the context's settings have replaced those `before`, and before the session does
+    /// anything under the new ones.
     fn reload(&mut self, _before: &Settings, _context: &mut Context<'_>) -> Handled {
         Ok(())
     }
 
-    /// Fails if the new settings leave no room for this session. Says `false` if it has to be asked
-    /// again, because the session has not taken over its new permissions yet.
+    /// Fails if the session exceeds the limits of the new settings. Returns `false` if it must be
+    /// called again, because the session has not applied its new permissions yet.
     fn keep_to_limits(&mut self, _context: &mut Context<'_>) -> Result<bool, CloseReason> {
         Ok(true)
     }
 
-    /// Sends `INFO` because something in it has changed. Says `false` if the peer would not
-    /// understand it.
+    /// Sends an `INFO` update. Returns `false` if the peer does not support updates.
     fn send_info(&self, _info: &ServerInfo, _context: &mut Context<'_>) -> bool {
         false
     }
 
-    /// A message with this reply subject was delivered to the peer: it may answer.
+    /// Records that a message with this reply subject was delivered to the peer, which may
+    /// therefore respond.
     fn note_request(&mut self, _asked: &Asked, _context: &mut Context<'_>) {}
 
     /// Writes a delivered message to the log. Called with trace logging only.
@@ -172,13 +175,13 @@ pub trait Role {
     /// Ends a subscription that has had its last delivery.
     fn end_subscription(&mut self, _id: SubscriptionId, _context: &mut Context<'_>) {}
 
-    /// Whether the session can go on on another shard.
+    /// Checks whether the session can migrate to another shard.
     fn may_move(&self) -> Result<(), Immovable> {
         Err(Immovable::NoSuchClient)
     }
 
-    /// The session has come to the shard of the context. There it has this name, and these
-    /// subscriptions in the place of its former ones.
+    /// Called when the session has migrated to the context's shard, where it has this ID and these
+    /// subscription IDs.
     fn arrive(
         &mut self,
         id: ConnectionId,
@@ -188,22 +191,21 @@ pub trait Role {
         self.endpoint_mut().id = id;
     }
 
-    /// The connection is about to be closed: says goodbye, ends the subscriptions, and reports the
-    /// end where it has to be reported. Says `false` if the budget was not enough for all
-    /// subscriptions.
+    /// Called before the connection is closed: sends any final message, ends the subscriptions, and
+    /// reports the close. Returns `false` if the budget did not suffice for all subscriptions.
     fn end(&mut self, ending: Ending<'_>, context: &mut Context<'_>) -> bool;
 
-    /// Ends more subscriptions after [`Role::end`]; says whether all have ended.
+    /// Ends more subscriptions after [`Role::end`]. Returns whether all have ended.
     fn end_subscriptions(&mut self, _context: &mut Context<'_>) -> bool {
         true
     }
 }
 
-/// What a session may use while it runs.
+/// The shard's resources that a session may use while it runs.
 #[derive(Debug)]
 pub struct Context<'a> {
     pub router: &'a mut Router,
-    /// For messages that may go on into another account.
+    /// Routes messages that may cross into another account.
     pub services: &'a mut Services,
     pub traces: &'a mut Traces,
     pub settings: &'a Settings,
@@ -229,16 +231,16 @@ impl Context<'_> {
     }
 }
 
-/// What sessions want from their shard. The shard sees to it when the session has returned.
+/// Requests from sessions to their shard, which processes them after the session returns.
 #[derive(Debug, Default)]
 pub struct Requests {
-    /// What logins and grants need from other threads.
+    /// Checks that logins and grants need other threads to perform.
     pub checks: Vec<(ConnectionId, Check)>,
-    /// What JetStream has lately told grants of its streams and consumers.
+    /// The cache of stream and consumer metadata for grants.
     pub recent_facts: RecentFacts,
-    /// What the shard has refused, dropped or given up.
+    /// The shard's rejections, drops and other failures.
     pub failures: FailureTable,
-    /// Accounts that have one client more or less.
+    /// Accounts that a client joined or left.
     pub account_changes: Vec<Change>,
     /// New events for the history of streams.
     #[allow(
@@ -250,23 +252,23 @@ pub struct Requests {
     pub wanted_accounts: Vec<String>,
     /// Messages for a host or the coordinator on this shard, each with the account of the host.
     pub host_messages: VecDeque<(AccountId, Box<dyn Any + Send>)>,
-    /// Work on the files of streams, and all else for the write-ahead log.
+    /// File operations of streams, and all other requests for the write-ahead log.
     pub wal: Vec<(ConnectionId, WalRequest)>,
-    /// What the membership of the cluster must know of links.
+    /// Link events for the cluster membership.
     pub links: Vec<(ClientNumber, LinkNews)>,
-    /// The replica links of the shard, with the frames that have come on them.
+    /// The shard's replica links, with the frames received on them.
     pub replica_links: ReplicaLinks,
-    /// Links that begin or cease to compress what they send.
+    /// Links that start or stop compressing their output.
     pub compressions: Vec<(ConnectionId, bool)>,
-    /// Leaf nodes that begin the frames of S2, and whether what is sent is compressed.
+    /// Leaf nodes that start S2 framing, and whether their output is compressed.
     pub framings: Vec<(ConnectionId, bool)>,
-    /// Links that want to know how far their bytes have come.
+    /// Links that request a measurement of their socket's send queue.
     pub measurements: Vec<ConnectionId>,
-    /// What MQTT clients have for their session stores.
+    /// The requests of MQTT clients to their session stores.
     pub uplinks: Uplinks,
-    /// Other sessions that are to be closed.
+    /// Other sessions to close.
     pub dismissed: Vec<(ConnectionId, CloseReason)>,
-    /// Sessions that have another deadline, another account, or more to do than their turn allowed.
+    /// Sessions that have a new deadline, a new account, or more work than their turn allowed.
     pub changed: Vec<ConnectionId>,
 }
 
@@ -274,7 +276,7 @@ pub struct Requests {
 #[derive(Clone, Copy, Debug)]
 pub struct Ending<'a> {
     pub reason: CloseReason,
-    /// For a slow consumer: what was too much for it.
+    /// The backlog of a slow consumer.
     pub slow: Option<&'a SlowConsumer>,
 }
 

@@ -1,10 +1,11 @@
-//! Which session is to move to another shard, and why it cannot. *Per move.*
+//! Identifies a session to move to another shard, and the reasons why it may be unable to. *Per
+//! move.*
 
 use std::fmt;
 use trunkline_base::ids::ClientNumber;
 use trunkline_base::limits::{MOVED_LINK_SUBSCRIPTIONS_MAX, MOVED_SUBSCRIPTIONS_MAX};
 
-/// A connection by the number that the monitor shows. Routes are numbered apart from all others.
+/// A connection, by the number that monitoring shows. Routes are numbered separately.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mover {
     /// A client, a leaf node or a gateway, by its `cid`.
@@ -19,24 +20,24 @@ impl From<ClientNumber> for Mover {
     }
 }
 
-/// Why a connection does not move to another shard.
+/// Why a connection cannot move to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Immovable {
     NoSuchClient,
     NoSuchShard,
     AlreadyThere,
-    /// The client has not logged in, or its password is being compared.
+    /// The client has not logged in, or its password is being verified.
     NotLoggedIn,
     TooManySubscriptions,
     LinkTooLarge,
-    /// Its messages name it by shard and slot. One that is handed on within a queue group would not
-    /// know it on another shard, and reach it.
+    /// The client's messages identify it by shard and slot. After a move, a message that is handed
+    /// on within a queue group would not recognize it, and could be echoed to it.
     WithoutEcho,
-    /// Its window, and its requests to the session store, are bound to its shard.
+    /// The client's window and its session store requests are bound to its shard.
     Mqtt,
     /// The server is about to stop.
     Stopping,
-    /// It can move as soon as it has finished something.
+    /// The connection can move once it has finished some work.
     Busy,
 }
 

@@ -1,7 +1,8 @@
-//! What all shards and their sessions follow: the options, and what was compiled from them.
+//! The settings that all shards and sessions follow: the options, and everything compiled from
+//! them.
 //!
-//! *Read-only.* All shards share one value. A reload makes the next one. State that changes while
-//! the server runs is in [`super::status`].
+//! *Read-only.* All shards share one value, which a reload replaces. State that changes at run time
+//! is in [`super::status`].
 
 use super::throttle::Limiters;
 use crate::grants::ConfiguredOwners;
@@ -25,58 +26,58 @@ use trunkline_routing::router::{LinkTerms, OutboxLimits};
 
 #[derive(Clone, Debug)]
 pub struct Settings {
-    /// The sessions that a reload visits.
+    /// The sessions that a reload to these settings must visit.
     pub concerned: Concerned,
-    /// Options that need no conversion are read here.
+    /// Options that need no conversion are read from here.
     pub options: Arc<Options>,
     pub info: ServerInfo,
     directory: Arc<Directory>,
-    /// For the kinds of connections for which other rules hold.
+    /// The user directories of connection types that have their own access rules.
     other_directories: Vec<(ConnectionType, Arc<Directory>)>,
     pub accounts: Arc<Accounts>,
     /// The system account, if the server publishes events and answers requests there.
     pub system: Option<AccountId>,
-    /// Bytes of arguments on a control line.
+    /// Maximum size of the arguments on a control line.
     pub control_line_max: usize,
-    /// Bytes of headers and payload together.
+    /// Maximum combined size of headers and payload.
     pub payload_max: usize,
-    /// Subscriptions of one connection. `None` means no limit.
+    /// Maximum number of subscriptions per connection. `None` means no limit.
     pub subscriptions_max: Option<usize>,
-    /// Tokens of a subscription's subject. `None` means no limit.
+    /// Maximum number of tokens in a subscription's subject. `None` means no limit.
     pub subscription_tokens_max: Option<usize>,
     /// Whether clients may use headers.
     pub headers: bool,
     pub outbox: OutboxLimits,
     pub routes: RouteSettings,
     gateways: RouteSettings,
-    /// For leaf nodes that have dialled this server, and for the remotes that it has dialled.
+    /// For inbound leaf nodes, and for remotes that this server dialled.
     leafs: [RouteSettings; 2],
-    /// What the streams of all accounts may store. It stays the same over reloads.
+    /// The storage capacity shared by the streams of all accounts. Preserved across reloads.
     pub capacity: Arc<Capacity>,
-    /// The bytes that wait in the outboxes of all shards. It stays the same over reloads.
+    /// Total bytes pending in the outboxes of all shards. Preserved across reloads.
     pub backlogs: Arc<AtomicU64>,
-    /// The rate limits. They stay the same over reloads that do not change them.
+    /// The rate limits. Preserved across reloads that do not change them.
     pub limiters: Arc<Limiters>,
-    /// Closed connections that a shard remembers for the monitor.
+    /// Maximum number of closed connections that a shard remembers for monitoring.
     pub closed_connections_max: usize,
     revocations: ListenerRevocations,
 }
 
-/// The lists of each listener that has a `crl_file`.
+/// The revocation lists of each listener that has a `crl_file`.
 pub type ListenerRevocations = Vec<(ConnectionType, Arc<Revocations>)>;
 
-/// What holds for links to other servers.
+/// The settings for links to other servers.
 #[derive(Clone, Debug)]
 pub struct RouteSettings {
     pub terms: LinkTerms,
-    /// Bytes of memory for what one link announces.
+    /// Maximum memory for the interest that one link announces.
     pub interest_max: usize,
     pub ping_interval: Duration,
     pub ping_max: u32,
     pub write_deadline: Duration,
 }
 
-/// With the default `ping_max`, a server that has gone silent is given up after 15 to 20 seconds.
+/// With the default `ping_max`, a silent server is disconnected after 15 to 20 seconds.
 const ROUTE_PING_INTERVAL: Duration = Duration::from_secs(5);
 const REMOTE_PING_INTERVAL: Duration = Duration::from_secs(20);
 
@@ -113,7 +114,7 @@ impl RouteSettings {
         }
     }
 
-    /// A hub may have very many leaf nodes, so it leaves the frequent pings to them.
+    /// A hub may have very many leaf nodes, so it leaves the frequent pinging to them.
     fn of_leafs(options: &Options, is_dialled: bool) -> RouteSettings {
         let usual = RouteSettings::of_gateways(options);
         let Some(own) = &options.leafnodes else {
@@ -136,13 +137,13 @@ impl RouteSettings {
         }
     }
 
-    /// The subjects that other servers are asked for. `None` for all.
+    /// The subjects that are imported from other servers. `None` means all.
     pub fn import(&self) -> Option<&model::SubjectRules> {
         Some(&self.terms.permissions.as_ref()?.written().publish)
     }
 }
 
-/// The sessions for which new settings are not the same as those before.
+/// The sessions that are affected by a change of settings.
 #[derive(Clone, Debug)]
 pub enum Concerned {
     All,
@@ -151,7 +152,7 @@ pub enum Concerned {
 }
 
 impl Concerned {
-    /// The first account from `account` on whose sessions are concerned.
+    /// The first affected account at or after `account`.
     pub fn first_from(&self, account: AccountId) -> Option<AccountId> {
         match self {
             Concerned::All => Some(account),
@@ -161,10 +162,10 @@ impl Concerned {
 }
 
 impl Settings {
-    /// The settings of a server that starts. `key` makes the nonces.
+    /// Builds the initial settings of a server. `key` generates the nonces.
     ///
     /// # Errors
-    /// What is wrong with an account.
+    /// If an account is invalid.
     pub fn new(
         options: &Options,
         info: ServerInfo,
@@ -199,10 +200,10 @@ impl Settings {
         ))
     }
 
-    /// The settings that follow these after a reload. `key` must be the same as before.
+    /// Builds the settings that replace these in a reload. `key` must be the same as before.
     ///
     /// # Errors
-    /// What is wrong with an account.
+    /// If an account is invalid.
     pub fn renewed(
         &self,
         options: &Options,
@@ -220,7 +221,8 @@ impl Settings {
         let accounts = self.accounts.with(&changes)?;
         let of_users = directory.accounts_changed_since(&self.directory);
         let concerned = match of_users {
-            // Users may have changed in another directory. Then every session looks itself.
+            // With other directories, users may have changed there too, so every session must check
+            // for itself.
             Some(mut changed)
                 if others.is_empty() && changes_accounts_only(&self.options, options) =>
             {
@@ -244,11 +246,11 @@ impl Settings {
         Ok(next)
     }
 
-    /// The settings that follow these after a step of the account loader
-    /// (`account_loader::Changes`). The cost does not depend on the accounts that stay as they are.
+    /// Builds the settings that replace these after a step of the account loader
+    /// (`account_loader::Changes`). The cost does not depend on the number of unchanged accounts.
     ///
     /// # Errors
-    /// What is wrong with an account.
+    /// If an account is invalid.
     pub fn with_accounts(
         &self,
         changed: &[(AccountId, model::Account)],
@@ -273,18 +275,17 @@ impl Settings {
         })
     }
 
-    /// The settings that follow these when the cluster has changed. They concern no session.
+    /// Builds the settings that replace these after a topology change. They affect no session.
     ///
     /// # Errors
-    /// What is wrong with an account.
+    /// If an account is invalid.
     pub fn with_topology(&self, topology: Topology) -> Result<Settings, AccountError> {
         let mut next = self.with_accounts(&[], &[])?;
         next.info.topology = Arc::new(topology);
         Ok(next)
     }
 
-    /// These settings with the revocation lists that were read last. New lists concern all
-    /// sessions.
+    /// Sets the most recently read revocation lists. Changed lists affect all sessions.
     pub fn with_revocations(mut self, revocations: ListenerRevocations) -> Settings {
         if revocations != self.revocations {
             self.concerned = Concerned::All;
@@ -293,7 +294,7 @@ impl Settings {
         self
     }
 
-    /// The shortest time for which a send may be stuck.
+    /// The shortest write deadline of any kind of connection.
     pub fn write_deadline_min(&self) -> Duration {
         let links = [&self.routes, &self.gateways, &self.leafs[0]];
         links
@@ -302,7 +303,7 @@ impl Settings {
             .fold(self.options.write_deadline, Duration::min)
     }
 
-    /// What holds for a link.
+    /// The settings that apply to a link.
     #[inline]
     pub fn links(&self, facts: &LinkFacts) -> &RouteSettings {
         match facts.kind().family() {
@@ -312,16 +313,17 @@ impl Settings {
         }
     }
 
-    /// The users that clients can be that come this way.
+    /// The user directory for connections of this type.
     #[inline]
     pub fn directory(&self, kind: ConnectionType) -> &Arc<Directory> {
         let other = self.other_directories.iter().find(|(of, _)| *of == kind);
         other.map_or(&self.directory, |(_, other)| other)
     }
 
-    /// The users, for the streams whose consumers they own.
+    /// The users, for streams to check the owners of their consumers.
     pub fn owners(&self) -> AccountOwners {
-        // An operator's server has no users, and each account would keep a version of all others.
+        // In operator mode there are no configured users, and each account would keep an old
+        // version of all others alive.
         if self.options.trust().is_some() {
             return AccountOwners::default();
         }
@@ -332,12 +334,12 @@ impl Settings {
         }))
     }
 
-    /// SHA-256 of the keys that clients with TLS may have. `None` allows any key.
+    /// The SHA-256 hashes of the keys that TLS clients may use. `None` allows any key.
     pub fn pinned_keys(&self, kind: ConnectionType) -> Option<&BTreeSet<[u8; 32]>> {
         self.options.tls_of(kind)?.pinned_certs.as_ref()
     }
 
-    /// The revocation lists for clients that come this way.
+    /// The revocation lists for connections of this type.
     pub fn revocations(&self, kind: ConnectionType) -> Option<&Revocations> {
         let listener = match kind {
             ConnectionType::LeafnodeWebsocket | ConnectionType::MqttWebsocket => {
@@ -349,7 +351,7 @@ impl Settings {
         Some(lists.as_ref())
     }
 
-    /// The time within which a client has to log in.
+    /// The authentication timeout for connections of this type.
     pub fn auth_timeout(&self, kind: ConnectionType) -> Duration {
         let own = self.websocket(kind);
         let own = own.and_then(|websocket| websocket.auth_timeout);
@@ -360,14 +362,14 @@ impl Settings {
             .unwrap_or(self.options.auth_timeout)
     }
 
-    /// The time between pings to a quiet client.
+    /// The interval between pings to an idle client.
     pub fn ping_interval(&self, kind: ConnectionType) -> Duration {
         let own = self.websocket(kind);
         let own = own.and_then(|websocket| websocket.ping_interval);
         own.unwrap_or(self.options.ping_interval)
     }
 
-    /// The options of the listener, for connections of this kind.
+    /// The WebSocket listener's options, if `kind` is a WebSocket client.
     fn websocket(&self, kind: ConnectionType) -> Option<&Websocket> {
         let websocket = self.options.websocket.as_ref();
         websocket.filter(|_| kind == ConnectionType::Websocket)

@@ -1,5 +1,4 @@
-//! A client that did not keep up, and what was too much for it: for the log, events and the
-//! monitor.
+//! A slow consumer and its backlog, for the log, events and monitoring.
 
 use super::client_event;
 use super::close::CloseReason;
@@ -11,39 +10,39 @@ use trunkline_base::peer_address::PeerAddress;
 use trunkline_protocols::protocol::reply::quoted;
 use trunkline_routing::router::{BacklogSource, Router};
 
-/// A client that was closed because it did not take what it had subscribed to.
+/// A client that was closed because it did not keep up with its subscriptions.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SlowConsumer {
     pub number: ClientNumber,
     pub origin: PeerAddress,
     pub account: AccountId,
-    /// One of the two reasons for which a client is slow.
+    /// One of the two slow consumer reasons.
     pub reason: CloseReason,
     pub closed_at: Now,
     pub pending_bytes: usize,
-    /// `None` if the kernel had all waiting bytes already.
+    /// `None` if all pending bytes had already been passed to the kernel.
     pub backlog_sample: Option<BacklogSample>,
 }
 
-/// What most of the waiting bytes were.
+/// What dominated the pending bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BacklogSample {
-    /// The subject with most of the messages, as they are delivered. `None` if there are many
-    /// subjects with few messages each.
+    /// The most frequent subject, as delivered. `None` if there are many subjects with few messages
+    /// each.
     pub subject: Option<Box<[u8]>>,
-    /// The subscription of these messages. Its pattern is `None` if it has ended meanwhile.
+    /// The subscription of those messages. Its pattern is `None` if it has ended since.
     pub sid: Box<[u8]>,
     pub pattern: Option<Box<[u8]>>,
     /// Empty without a queue group.
     pub queue: Box<[u8]>,
-    /// The share of the sample that is on that subject, and the share of everything that was for
-    /// this subscription. Without a subject both are the same.
+    /// The subject's share of the sample, and the subscription's total share. Without a subject,
+    /// the two are equal.
     pub percent: u8,
     pub subscription_percent: u8,
 }
 
 impl SlowConsumer {
-    /// A client that is about to be closed.
+    /// Describes a client that is about to be closed.
     pub fn new(
         client: Description<'_>,
         reason: CloseReason,
@@ -63,8 +62,8 @@ impl SlowConsumer {
         }
     }
 
-    /// The line for the log, given the account's name. It has no words of nats-server's line,
-    /// because tools count slow consumers by those.
+    /// The log line, given the account's name. It avoids the wording of nats-server's line, because
+    /// tools count slow consumers by that.
     pub fn told(&self, account: &str) -> String {
         let bytes = self.pending_bytes;
         let what = match &self.backlog_sample {
@@ -74,7 +73,7 @@ impl SlowConsumer {
         format!("Did not keep up in account {account}: {bytes} bytes waiting, {what}")
     }
 
-    /// As text, for events and pages: subjects may be no UTF-8.
+    /// Converts to text for events and pages. Subjects may not be valid UTF-8.
     pub fn report(&self) -> client_event::SlowConsumer {
         let sample = self.backlog_sample.as_ref();
         let text =

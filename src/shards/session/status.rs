@@ -1,9 +1,9 @@
-//! What changes while the server runs, and no configuration decides. *Off the hot path.*
+//! Run-time server state that is not determined by the configuration. *Off the hot path.*
 
 use trunkline_base::clock::WallClock;
 use trunkline_base::sequence::Sequence;
 
-/// Known to every session of a shard.
+/// The server state that every session of a shard can see.
 #[derive(Clone, Debug, Default)]
 pub struct ServerStatus {
     /// The simulator has no wall clock, so its times begin in 1970.

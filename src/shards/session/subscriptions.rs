@@ -1,8 +1,8 @@
-//! The subscriptions of a session, by the identifiers that the peer gives them.
+//! A session's subscriptions, keyed by the peer's sids.
 //!
-//! A subscription that has had its last delivery is spent. The shard ends it a little later, off
-//! the path of the message. For the peer it has ended already, so an operation that meets a spent
-//! subscription ends it first. The shard then skips it.
+//! A subscription that has had its last delivery is *spent*. The shard removes it a little later,
+//! off the message's path. To the peer it has already ended, so an operation that encounters a
+//! spent subscription removes it first, and the shard then skips it.
 
 use super::endpoint::Endpoint;
 use super::role::Context;
@@ -17,11 +17,11 @@ use trunkline_routing::router::Router;
 #[derive(Debug)]
 pub(super) struct Subscriptions {
     by_sid: KeyTable,
-    /// Tokens of wildcard subscriptions beyond the usual number.
+    /// Total number of tokens by which wildcard subscriptions exceed the usual depth.
     deep_tokens: usize,
 }
 
-/// What the peer asks for with `SUB`.
+/// The arguments of a `SUB`.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Subscribe<'a> {
     pub(super) subject: &'a [u8],
@@ -46,7 +46,7 @@ impl Subscriptions {
         self.by_sid.is_empty()
     }
 
-    /// In no order.
+    /// The subscription IDs, in arbitrary order.
     pub(super) fn ids(&self) -> impl Iterator<Item = SubscriptionId> {
         self.by_sid.keys()
     }
@@ -57,7 +57,7 @@ impl Subscriptions {
         self.by_sid.find(interest.hash(sid), is_it)
     }
 
-    /// Adds a subscription, unless its identifier is in use.
+    /// Adds a subscription, unless its sid is in use.
     pub(super) fn add(
         &mut self,
         account: AccountId,
@@ -91,8 +91,8 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Ends a subscription after `max` deliveries in all, or at once. With trace logging, the log
-    /// names `traced` as the peer whose subscription ends.
+    /// Ends a subscription after `max` deliveries in total, or immediately. The trace log
+    /// attributes this to the peer `traced`.
     pub(super) fn end_after(
         &mut self,
         sid: &[u8],
@@ -114,7 +114,7 @@ impl Subscriptions {
         }
     }
 
-    /// Frees an identifier, if its subscription is spent.
+    /// Frees a sid if its subscription is spent.
     pub(super) fn end_if_spent(&mut self, sid: &[u8], peer: &Endpoint, context: &mut Context<'_>) {
         if context.router.has_spent()
             && let Some(id) = self.find(sid, context.router)
@@ -155,7 +155,7 @@ impl Subscriptions {
         context.services.unsubscribe(context.router, id);
     }
 
-    /// The session has moved to another shard, where its subscriptions have these numbers.
+    /// Sets the subscriptions' new IDs after the session has moved to another shard.
     pub(super) fn renumber(&mut self, ids: &[SubscriptionId], interest: &Interest) {
         self.by_sid = KeyTable::new();
         for id in ids {
@@ -164,7 +164,7 @@ impl Subscriptions {
         }
     }
 
-    /// Ends subscriptions, as many as the budget allows; says whether all have ended.
+    /// Ends as many subscriptions as the budget allows. Returns whether all have ended.
     pub(super) fn end_some(
         &mut self,
         traced: Option<&Endpoint>,
@@ -204,7 +204,7 @@ fn refusal(too_much: LimitExceeded) -> ErrorReply<'static> {
     }
 }
 
-/// Tokens of a pattern beyond [`DEEP_FROM`]. Every shard has to keep them.
+/// Number of a pattern's tokens beyond [`DEEP_FROM`]. Every shard has to store them.
 fn deep_tokens(pattern: Pattern<'_>) -> usize {
     if pattern.is_literal() {
         return 0;

@@ -1,10 +1,11 @@
-//! Rate limits: when a client may publish its next message. *Hot path* of clients with a limit.
+//! Rate limits, which determine when a client may publish its next message. *Hot path* for
+//! rate-limited clients.
 //!
-//! Each limit is a bucket that shards share: the time at which all messages so far are paid for
-//! (GCRA). A message pays before it is published, and waits if the bucket is too far ahead. So the
-//! connections of one user or account take turns.
+//! Each limit is a bucket shared by all shards, which stores the time at which all messages so far
+//! are paid for (GCRA). A message is charged before it is published, and waits if the bucket is too
+//! far ahead. The connections of one user or account therefore take turns.
 //!
-//! Invariant: a message pays once, however often its client looks at it.
+//! Invariant: a message is charged once, however often it is retried.
 
 use std::collections::BTreeMap;
 use std::num::NonZeroU64;
@@ -15,13 +16,14 @@ use trunkline_base::clock::Now;
 use trunkline_configuration::config::flow::{Rate, RateLimits};
 
 const NANOS_A_SECOND: u64 = 1_000_000_000;
-/// A client that has been quiet may publish the messages of so long a time at once.
+/// The burst size, as a duration: an idle client may publish this much time's worth of messages at
+/// once.
 const BURST_NANOS: u64 = NANOS_A_SECOND;
 
-/// The limits of the server, and how often they have made clients wait.
+/// The server's rate limits, and how often they have delayed clients.
 #[derive(Debug, Default)]
 pub struct Limiters {
-    /// All connections count their waits here, but each has buckets of its own.
+    /// All connections count their waits here, but each has its own buckets.
     connection: Option<Arc<Limiter>>,
     users: BTreeMap<String, Arc<Limiter>>,
     accounts: BTreeMap<String, Arc<Limiter>>,
@@ -35,7 +37,7 @@ pub struct Limiter {
     waits: AtomicU64,
 }
 
-/// For messages, and for bytes.
+/// The buckets for messages and for bytes.
 #[derive(Debug, Default)]
 struct Buckets([AtomicU64; 2]);
 
@@ -45,7 +47,8 @@ pub(super) struct Throttle {
     connection: Option<Arc<Limiter>>,
     own: Buckets,
     shared: Vec<Arc<Limiter>>,
-    /// Messages that have paid and are not published yet, and when the last of them may be.
+    /// Number of messages that were charged but not yet published, and when the last of them is
+    /// due.
     paid: usize,
     due: Now,
 }
@@ -65,7 +68,7 @@ impl Limiters {
         }
     }
 
-    /// All limits, each with its scope, and with the name of its user or account.
+    /// Iterates over all limits, each with its scope and the name of its user or account.
     pub fn iter(&self) -> impl Iterator<Item = (&'static str, &str, &Limiter)> {
         let connection = self.connection.iter().map(|one| ("connection", "", &**one));
         let users = self
@@ -79,8 +82,8 @@ impl Limiters {
         connection.chain(users).chain(accounts)
     }
 
-    /// The limits of a client, which has had those `before`. `None` if it has none. The system
-    /// account has only limits that name it or its users.
+    /// Builds a client's limits, reusing its previous state `before`. `None` if it has no limits.
+    /// The system account is only subject to limits that name it or its users.
     pub(super) fn throttle(
         &self,
         (user, account): (&str, &str),
@@ -101,7 +104,7 @@ impl Limiters {
         let old = throttle.connection.iter().chain(&throttle.shared);
         let new = connection.iter().chain(&shared);
         if !old.map(rate).eq(new.map(rate)) {
-            // A raised limit holds at once.
+            // A raised limit takes effect immediately.
             throttle.paid = 0;
             throttle.due = Now::ZERO;
         }
@@ -120,12 +123,12 @@ impl Limiter {
         })
     }
 
-    /// How often a client has had to wait for it.
+    /// How often this limit has delayed a client.
     pub fn waits(&self) -> u64 {
         self.waits.load(Relaxed)
     }
 
-    /// Pays for a message from these buckets. Returns when it may be published.
+    /// Charges a message to these buckets. Returns when it may be published.
     fn pay(&self, buckets: &Buckets, bytes: usize, now: Now) -> Now {
         let [of_messages, of_bytes] = &buckets.0;
         let messages = self
@@ -148,16 +151,16 @@ fn pay(bucket: &AtomicU64, units: u64, rate: NonZeroU64, now: Now) -> Now {
     let price = units.saturating_mul(NANOS_A_SECOND).div_ceil(rate.get());
     let add = |paid_until: u64| Some(paid_until.max(now.nanos()).saturating_add(price));
     let (Ok(before) | Err(before)) = bucket.fetch_update(Relaxed, Relaxed, add);
-    // The message itself is a part of the burst, unless it is more than that.
+    // The message itself counts towards the burst, unless it exceeds the whole burst.
     let ahead = BURST_NANOS.saturating_sub(price);
     Now::from_duration(Duration::from_nanos(before.saturating_sub(ahead)))
 }
 
 impl Throttle {
-    /// Lets a message pay, which comes behind so many that are not published yet.
+    /// Charges a message that is queued after `behind` unpublished ones.
     ///
     /// # Errors
-    /// How long it must wait.
+    /// How long the message must wait.
     pub(super) fn admit(&mut self, behind: usize, bytes: usize, now: Now) -> Result<(), Duration> {
         if behind >= self.paid {
             let own = self
@@ -182,7 +185,7 @@ impl Throttle {
         self.paid = self.paid.saturating_sub(messages);
     }
 
-    /// Whether a message has paid, and waits.
+    /// Whether a message has been charged, and is waiting.
     pub(super) fn is_waiting(&self) -> bool {
         self.paid > 0
     }

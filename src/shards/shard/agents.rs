@@ -1,4 +1,4 @@
-//! Between the MQTT clients of this shard and their agents (`session::client::mqtt`). *Hot path* of
+//! Connects this shard's MQTT clients with their agents (`session::client::mqtt`). *Hot path* of
 //! QoS 1 and 2.
 
 use super::sessions::Sessions;
@@ -23,7 +23,7 @@ fn connection_of(handle: u64) -> ConnectionId {
 }
 
 impl Sessions {
-    /// Does a slice of what one uplink has to do.
+    /// Runs one slice of one uplink's pending work.
     pub(super) fn run_uplink(&mut self) {
         let Some(account) = self.requests.uplinks.due.pop_front() else {
             return;
@@ -53,11 +53,11 @@ impl Sessions {
         self.requests.uplinks.by_account.get_mut(&account)
     }
 
-    /// Gives connections the news of all session stores, as far as the budget allows. Returns
-    /// whether all.
+    /// Dispatches the events of all session stores to their connections, as far as the budget
+    /// allows. Returns whether all were dispatched.
     fn hand_out_news(&mut self, account: AccountId) -> bool {
         let count = self.uplink(account).map_or(0, |uplink| uplink.stores.len());
-        // Each store gets a record through, so a busy one keeps no other from being heard.
+        // Each store gets at least one record through, so a busy one cannot starve the others.
         let indexes = (0..).take(count);
         indexes
             .filter(|index| !self.hand_out_news_of(account, *index))
@@ -99,7 +99,7 @@ impl Sessions {
         is_all
     }
 
-    /// Tells some connections of others with their client ids. Returns whether more are left.
+    /// Notifies some connections of rivals with the same client ID. Returns whether more remain.
     fn show_rivals(&mut self, account: AccountId) -> bool {
         while let Some((handle, rival)) =
             (self.uplink(account)).and_then(|uplink| uplink.outage.rivals.pop_front())
@@ -116,7 +116,7 @@ impl Sessions {
         false
     }
 
-    /// Lets a connection act, if it is still a device of this account.
+    /// Runs `act` on a connection, if it is still a device of this account.
     #[inline]
     fn step_device(
         &mut self,
@@ -130,7 +130,7 @@ impl Sessions {
         });
     }
 
-    /// Lets some connections claim their sessions on a new channel. Returns whether more are left.
+    /// Lets some connections reclaim their sessions on a new channel. Returns whether more remain.
     fn renew_some(&mut self, account: AccountId) -> bool {
         let Some(from) = self.uplink(account).and_then(|uplink| uplink.renews_from) else {
             return false;

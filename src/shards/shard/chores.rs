@@ -1,27 +1,27 @@
-//! Long work, cut into slices that run between the steps of turns. *Off the hot path.*
+//! Long-running work, cut into slices that run between the steps of a turn. *Off the hot path.*
 //!
 //! | chore | what may take long |
 //! |---|---|
-//! | a session that is behind | bytes from a pause, or subscriptions that a `CONNECT` ends |
-//! | messages for a session without a socket | it stores them (`jetstream`) |
-//! | requests and news of MQTT clients | a session store may have megabytes for them (`agents`) |
-//! | a session that has ended | its subscriptions: a million of them take a second |
-//! | subscriptions after their last delivery | one message can end all of its subject |
-//! | slow consumers | one message can be too much for thousands of them (`slow`) |
-//! | a new configuration | bringing it to all sessions and subscriptions (`reload`) |
+//! | a session that is behind | input buffered in a pause, or subscriptions that a `CONNECT` ends |
+//! | messages for a socketless session | storing them (`jetstream`) |
+//! | MQTT requests and store events | a session store may have megabytes of them (`agents`) |
+//! | a session that has ended | removing its subscriptions: a million take a second |
+//! | spent subscriptions | one message can end all subscriptions to its subject |
+//! | slow consumers | one message can overflow thousands of them (`slow`) |
+//! | a new configuration | applying it to all sessions and subscriptions (`reload`) |
 //! | clients beyond a new limit | listing all clients (`surplus`) |
-//! | lame duck mode | telling all clients (`lame_duck`) |
-//! | servers that join or leave the cluster | telling all clients |
-//! | a step of the system's clock | telling all sessions |
-//! | subscriptions that have ended on other shards | telling other servers |
+//! | lame duck mode | notifying all clients (`lame_duck`) |
+//! | servers that join or leave the cluster | notifying all clients |
+//! | a step of the system clock | notifying all sessions |
+//! | subscriptions that ended on other shards | notifying other servers |
 //! | the end of a shard's standby | learning the subscriptions of all other shards |
 //! | a shard's first link | announcing all subscriptions again (`link_mail`) |
 //!
 //! Invariants
-//! - A slice begins only while the budget lasts, and not while the lanes are full, because the
-//!   slice may make announcements.
-//! - Unfinished work does no harm. Nothing is delivered to a session that has ended, nor to a
-//!   subscription that has had its last message.
+//! - A slice only starts while there is budget, and not while the lanes are full, because it may
+//!   make announcements.
+//! - Unfinished work is harmless. Nothing is delivered to a session that has ended, or to a spent
+//!   subscription.
 
 use super::lame_duck::LameDuck;
 use super::reload::Reloading;
@@ -30,7 +30,7 @@ use super::surplus::Surplus;
 use trunkline_base::budget::price;
 use trunkline_routing::router::{announcer, standby};
 
-/// Long work for all sessions, as far as any is unfinished.
+/// The progress of unfinished chores that visit all sessions.
 #[derive(Debug, Default)]
 pub(super) struct Chores {
     pub(super) reloading: Option<Reloading>,
@@ -38,7 +38,7 @@ pub(super) struct Chores {
     pub(super) lame_duck: Option<LameDuck>,
     /// The next slot whose client gets a new `INFO`.
     pub(super) informing: Option<u32>,
-    /// The next slot whose session hears of a step of the system's clock.
+    /// The next slot whose session is notified of a step of the system clock.
     pub(super) following_clock: Option<u32>,
 }
 
@@ -59,13 +59,12 @@ impl Chores {
             || self.lame_duck.as_ref().is_some_and(LameDuck::has_to_warn)
     }
 
-    /// Whether the last configuration, or the last limit on connections, has not reached all
-    /// sessions.
+    /// Whether the latest configuration or connection limit has yet to reach all sessions.
     pub(super) fn are_reloading(&self) -> bool {
         self.reloading.is_some() || self.surplus.is_some()
     }
 
-    /// Makes a small step of each chore.
+    /// Advances each chore by a small step.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) {
         sessions.tell_jetstream_of_clients();
         match sessions.router.outboxes.next_unread() {
@@ -89,7 +88,7 @@ impl Chores {
     }
 }
 
-/// Sends `INFO` to the clients in the next slots from `from` on. Gives the slot to go on with.
+/// Sends `INFO` to the clients in some slots starting at `from`. Returns the slot to continue with.
 pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
     sessions.for_some(from, |sessions, id| {
         sessions.step(id, |session, context| {
@@ -102,7 +101,8 @@ pub(super) fn inform_some(sessions: &mut Sessions, from: u32) -> Option<u32> {
     })
 }
 
-/// Tells the sessions in the next slots that the clock has stepped. Gives the slot to go on with.
+/// Notifies the sessions in some slots that the clock has stepped. Returns the slot to continue
+/// with.
 fn follow_clock(sessions: &mut Sessions, from: u32) -> Option<u32> {
     sessions.for_some(from, |sessions, id| {
         sessions.step(id, |session, context| {

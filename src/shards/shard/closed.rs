@@ -1,10 +1,10 @@
-//! The connections that were closed last, for the monitor. *Per closed connection.*
+//! The most recently closed connections, for monitoring. *Per closed connection.*
 //!
 //! Invariants
-//! - Their number is limited (`max_closed_clients`), and so is their memory. The oldest ones are
-//!   dropped first (nats-server `ring.go`).
-//! - The subscriptions of all of them together take at most
-//!   [`CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX`]. The oldest connections lose theirs first.
+//! - Their number is limited (`max_closed_clients`), and so is their memory. The oldest are dropped
+//!   first (nats-server's `ring.go`).
+//! - Their subscriptions take at most [`CLOSED_SUBSCRIPTIONS_OF_ALL_BYTES_MAX`] in total. The
+//!   oldest connections lose theirs first.
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
@@ -25,11 +25,11 @@ use trunkline_routing::router::Traffic;
 #[derive(Debug)]
 pub(super) struct Closed {
     room: usize,
-    // Shared with answers to the monitor, which copy pointers only.
+    // Shared with monitoring responses, which only copy the pointers.
     connections: VecDeque<Arc<ClosedConnection>>,
-    /// The number of the first one, counted from the start of the shard.
+    /// The sequence number of the first entry, counted since the shard started.
     first: u64,
-    /// The connections up to this number have no subscriptions.
+    /// The entries before this sequence number have no subscriptions.
     bare_until: u64,
     /// The memory of the connections without their subscriptions, and that of the subscriptions.
     bytes: usize,
@@ -57,7 +57,7 @@ impl Closed {
         self.bytes += connection.record.bytes();
         self.subscription_bytes += bytes_of(&connection.subscriptions);
         self.connections.push_back(Arc::new(connection));
-        // The last one stays, however large it is.
+        // Always keep the latest entry, however large it is.
         while self.connections.len() > 1 && self.is_full() {
             self.forget_oldest();
         }
@@ -76,18 +76,18 @@ impl Closed {
         }
     }
 
-    /// The number of the next one.
+    /// The sequence number of the next entry.
     pub(super) fn next_number(&self) -> u64 {
         self.first + self.connections.len() as u64
     }
 
-    /// The first number from `from` on that is still here.
+    /// The first sequence number at or after `from` that has not been dropped.
     pub(super) fn first_from(&self, from: u64) -> u64 {
         from.max(self.first)
     }
 
-    /// The connections from number `from` on, `count` at most, and the number to go on with if
-    /// there are more.
+    /// Returns at most `count` entries starting at sequence number `from`, and the number to
+    /// continue with if there are more.
     pub(super) fn from(
         &self,
         from: u64,
@@ -127,12 +127,12 @@ impl Closed {
 }
 
 impl Sessions {
-    /// Keeps what is known of a connection that is about to end.
+    /// Records a connection that is about to end.
     pub(super) fn remember(&mut self, id: ConnectionId, reason: CloseReason) {
         let sent = self.router.outboxes.traffic(id.slot);
         let history = &mut self.history;
         let Some(client) = self.slots.client(id) else {
-            // Messages for links are not among the deliveries.
+            // Messages for links do not count as deliveries.
             if self.router.links.get(id.slot).is_none() {
                 history.delivered_to_others.add(sent);
             }
@@ -159,7 +159,8 @@ impl Sessions {
         self.router.charge(work);
     }
 
-    /// The messages of links are counted by account as they pass, so none are added here.
+    /// Records a closed link. Its messages were counted per account as they passed, so none are
+    /// added here.
     fn remember_link(&mut self, id: ConnectionId, reason: CloseReason) {
         let Some(link) = self.router.links.get(id.slot) else {
             return;
@@ -184,7 +185,7 @@ impl Sessions {
         }
     }
 
-    /// The subscriptions that are remembered with a client: as many as there is room for.
+    /// The subscriptions to remember with a closed client: as many as fit in the limits.
     fn worth_keeping(&self, client: Description<'_>) -> Vec<SubscriptionId> {
         let interest = &self.router.interest;
         let mut room = CLOSED_SUBSCRIPTIONS_BYTES_MAX;

@@ -1,4 +1,4 @@
-//! What the system services have a shard do, or ask it, beside what the monitor asks. *Control
+//! Commands and queries from the system services to a shard, other than the monitor's. *Control
 //! path, between the steps of a turn.*
 
 use super::sessions::Sessions;
@@ -15,57 +15,57 @@ use trunkline_configuration::model;
 use trunkline_routing::auth::{Explanation, Operation};
 use trunkline_routing::links::Family;
 
-/// Something to do or to tell.
+/// A command or query for a shard.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// Close this client or leaf node.
     Kick(ClientNumber),
-    /// Tell this client that the server is about to go.
+    /// Send this client a lame duck `INFO`.
     Warn(ClientNumber),
-    /// What this client may do.
+    /// Get this client's permissions.
     Permissions(ClientNumber),
-    /// Why this client may do something, or may not.
+    /// Explain why this client may or may not perform an operation.
     Explain(ClientNumber, Operation),
-    /// Which of these subjects of the system account have subscribers.
+    /// Check which of these subjects in the system account have subscribers.
     Wanted(Vec<Box<[u8]>>),
-    /// The newest clients of an account, so many at most.
+    /// List the newest clients of an account, up to the given number.
     Newest(AccountId, usize),
-    /// Close this client if its account has too many.
+    /// Close this client if its account has too many connections.
     KeepToLimits(ConnectionId),
-    /// The same two for leaf nodes.
+    /// Like `Newest` and `KeepToLimits`, for leaf nodes.
     NewestLeafs(AccountId, usize),
     KeepLeafToLimits(ConnectionId),
-    /// The routes of the shard.
+    /// List the shard's routes.
     Routes,
-    /// Begins a flush of each of them.
+    /// Start a flush of every route.
     FlushRoutes,
-    /// A page of the subscriptions behind a link. The first one begins at 0.
+    /// List one page of the subscriptions behind a link. The first page starts at 0.
     RouteSubscriptions(ClientNumber, u32),
 }
 
-/// The answer to a [`Command`].
+/// The response to a [`Command`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
     /// The client is not on this shard.
     NoSuchClient,
     Done,
-    /// The client would not understand.
+    /// The client does not accept `INFO` updates.
     NotReady,
     Permissions {
-        /// `None` is everything.
+        /// `None` allows everything.
         allowed: Option<model::Permissions>,
-        /// When the user's token ends, as time since the Unix epoch.
+        /// When the user JWT expires, as time since the Unix epoch.
         until: Option<Duration>,
     },
     Explained(Box<Explanation>),
-    /// For each of the subjects.
+    /// One flag per subject.
     Wanted(Vec<bool>),
     Clients(Vec<(ClientNumber, ConnectionId)>),
-    /// The routes of the shard, and the last records of those that have just left it.
+    /// The shard's routes, and the final records of those that have just moved away.
     Routes(Vec<RouteRecord>, Vec<RouteRecord>),
-    /// For each link: the value of [`RouteRecord::flushed`] at which its flush is over.
+    /// For each link, the value of [`RouteRecord::flushed`] at which its flush is complete.
     Flushing(Vec<(ClientNumber, u64)>),
-    /// With the beginning of the next page, if there is one.
+    /// One page, and the start of the next if there is one.
     RouteSubscriptions(Vec<RemoteSubscription>, Option<u32>),
 }
 

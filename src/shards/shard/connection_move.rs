@@ -1,40 +1,40 @@
-//! Moving a connection to another shard. *Per move, not per message.*
+//! Moves a connection to another shard. *Per move, not per message.*
 //!
-//! The driver stops reading, and hands the session, the socket and unread bytes to the new shard as
-//! one value. The session goes on there. But other shards still send messages for it to its old
-//! shard. So the old shard keeps its subscriptions and its outbox for a moment:
+//! The driver stops reading, and passes the session, the socket and any unread bytes to the new
+//! shard as one value. The session continues there, but other shards still send its messages to the
+//! old shard. The old shard therefore keeps its subscriptions and its outbox for a moment:
 //!
-//! 1. The session leaves when everything that the old shard has packed is on the lanes
+//! 1. The session leaves once everything that the old shard has packed is on the lanes
 //!    ([`Shard::depart`]).
 //! 2. The new shard subscribes for it ([`Shard::arrive`]), and sends a [`Move`] to all other
 //!    shards.
-//! 3. Each shard that takes in the `Move` passes it on to the old and to the new shard. On its
-//!    lanes, this separates the messages that the connection gets from its old shard from those
-//!    that it gets from the new one.
-//! 4. When the old shard has the `Move` from all others, it has everything that is for it to
-//!    deliver. It ends the subscriptions, and sends the rest of the outbox to the new shard
+//! 3. Each shard that receives the `Move` forwards it to the old and the new shard. On that shard's
+//!    lanes, it separates the messages that the connection gets through its old shard from those
+//!    that it gets through the new one.
+//! 4. Once the old shard has the `Move` from all others, it has every message that it must deliver.
+//!    It ends the subscriptions, and sends the rest of the outbox to the new shard
 //!    ([`Effect::SendRest`]).
-//! 5. When the new shard has the rest, and the `Move` from all others, it puts the rest before what
-//!    it has gathered itself. Now the client is served again ([`Effect::Arrived`]). No shard has
-//!    waited for another one.
+//! 5. Once the new shard has that rest, and the `Move` from all others, it prepends the rest to
+//!    what it has gathered itself, and resumes serving the client ([`Effect::Arrived`]). No shard
+//!    has blocked on another.
 //!
-//! **No message is missed or doubled.** Each shard publishes some messages before it takes in the
-//! `Move`, and the others afterwards. The former are for the old shard: it still has the
-//! subscriptions. The latter are for the new one: its subscriptions are known, because
-//! announcements overtake messages. A shard may send a message to both, because of other
-//! subscriptions. Then the gates of the two outboxes decide (`router::outbox`), and they follow the
+//! **No message is lost or duplicated.** Each shard publishes some messages before it receives the
+//! `Move`, and the others afterwards. The former are for the old shard, which still has the
+//! subscriptions. The latter are for the new one, whose subscriptions are already known, because
+//! announcements overtake messages. A shard may send a message to both because of other
+//! subscriptions. The gates of the two outboxes then decide (`router::outbox`), and they follow the
 //! same `Move`.
 //!
-//! **The order holds.** The client gets everything of the old shard first. Say that message `q`
-//! follows from message `p`, and `p` is for the new shard. Then the publisher of `p` had taken in
-//! the `Move`, or sent it. So `q` follows from the `Move`, too, and the publisher of `q` took in
-//! the `Move` first (`lanes`). So `q` is also for the new shard. What the client published itself
-//! is on the lanes before it goes on.
+//! **Order is preserved.** The client receives everything from the old shard first. Suppose that
+//! message `q` causally follows message `p`, and `p` is for the new shard. Then the publisher of
+//! `p` had received the `Move`, or sent it. So `q` also follows the `Move`, and the publisher of
+//! `q` received the `Move` first (`lanes`). So `q` is for the new shard too. The client's own
+//! publishes are on the lanes before it resumes.
 //!
-//! A message for a queue group is handed on if the picked member does not get it on that shard, as
-//! if the member had left.
+//! If the picked member of a queue group does not receive a message on that shard, the message is
+//! handed on, as if the member had left.
 //!
-//! A link moves in the same steps. `router::link_move` has what is special about it.
+//! A link moves in the same steps. `router::link_move` has its specifics.
 
 use super::sessions::Sessions;
 use super::{Effect, Shard};
@@ -55,16 +55,16 @@ use trunkline_routing::router::{
     Asked, Delivery, LinkRest, MovedLink, MovedOutbox, link_preparation,
 };
 
-/// Connections that are between this shard and another one.
+/// Connections that are in transit between this shard and another.
 #[derive(Debug, Default)]
 pub(super) struct Transit {
     departed: Vec<Departed>,
     arrived: Vec<Arrived>,
-    /// They leave when everything that was packed is on the lanes.
+    /// Outbox remainders, which are sent once everything that was packed is on the lanes.
     rests: Vec<(ShardId, Box<Rest>)>,
 }
 
-/// A connection whose session has left this shard. Messages for it still come.
+/// A connection whose session has left this shard, but whose messages still arrive here.
 #[derive(Debug)]
 struct Departed {
     id: ConnectionId,
@@ -73,57 +73,58 @@ struct Departed {
     news: News,
 }
 
-/// A connection whose session has come.
+/// A connection whose session has arrived on this shard.
 #[derive(Debug)]
 struct Arrived {
     id: ConnectionId,
     subscriptions: Vec<SubscriptionId>,
-    /// `None` until it comes from the old shard.
+    /// `None` until it arrives from the old shard.
     rest: Option<Box<Rest>>,
-    /// The session of a link that has ended meanwhile. Its subscriptions end after the move.
+    /// The session of a link that was closed during the move. Its subscriptions end after the move.
     ended: Option<Session>,
 }
 
-/// What the session learns of deliveries.
+/// The deliveries that the session must still be notified of.
 #[derive(Debug, Default)]
 pub(super) struct News {
-    /// Reply subjects.
+    /// The reply subjects of delivered requests.
     pub(super) requests: Vec<Asked>,
-    /// For the log.
+    /// Deliveries for the trace log.
     pub(super) traced: Vec<Delivery>,
 }
 
 /// A session on its way to another shard.
 #[derive(Debug)]
 pub struct MovedSession {
-    /// The old shard, and the name of its connection there.
+    /// The old shard, and the connection's ID there.
     from: (ShardId, ConnectionId),
     session: MovableSession,
     subscriptions: Vec<SubscriptionRecord>,
     link: Option<MovedLink>,
     outbox: MovedOutbox,
-    /// The settings that it follows, and their number.
+    /// The settings that the session follows, and their version number.
     settings: Arc<Settings>,
     settings_number: u32,
 }
 
-/// What has come to the old shard for a connection since its session left.
+/// Everything that the old shard received for a connection after its session left.
 #[derive(Debug)]
 pub struct Rest {
-    /// The name of the connection on its new shard.
+    /// The connection's ID on its new shard.
     to: ConnectionId,
     outbox: MovedOutbox,
-    /// The deliveries of each subscription on the old shard.
+    /// The delivery count of each subscription on the old shard.
     deliveries: Vec<u64>,
     link: Option<LinkRest>,
     news: News,
 }
 
 impl Shard {
-    /// The connection that is to move to another shard.
+    /// Finds the connection to move to another shard. One that is merely busy is returned too,
+    /// since it may be able to move later.
     ///
     /// # Errors
-    /// When it cannot move. It may be able to later if it is only busy.
+    /// If the connection cannot move for any other reason.
     pub fn find_movable(
         &self,
         mover: impl Into<Mover>,
@@ -145,10 +146,10 @@ impl Shard {
         }
     }
 
-    /// How many subscriptions go along if a connection moves to another shard.
+    /// The cost of moving a connection, as a number of subscriptions.
     ///
     /// # Errors
-    /// When it cannot move now.
+    /// If it cannot move now.
     pub fn weigh_move(&self, id: ConnectionId, to: ShardId) -> Result<usize, Immovable> {
         let subscriptions = self.sessions.check_move(id, to)?;
         match self.sessions.route(id) {
@@ -157,8 +158,8 @@ impl Shard {
         }
     }
 
-    /// The client of this shard that was the only recipient of a client's last message. It is a
-    /// hint: the answer may be outdated.
+    /// The local client that was the only recipient of a client's last message. This is only a
+    /// hint, and may be stale.
     pub fn last_recipient(&self, id: ConnectionId) -> Option<ConnectionId> {
         let slots = &self.sessions.slots;
         let memo = slots.client(id)?.memo();
@@ -166,12 +167,12 @@ impl Shard {
         slots.client_in(slot).map(|_| slots.id_of(slot))
     }
 
-    /// Takes the session of a connection away from this shard, after [`Shard::push_parcels`]. The
-    /// driver has nothing of the connection in flight, and receives nothing from it. It gives the
-    /// session to [`Shard::arrive`] on the other shard.
+    /// Detaches a connection's session from this shard. Call this after [`Shard::push_parcels`].
+    /// The driver must have no I/O in flight for the connection, and must not receive from it. It
+    /// passes the session to [`Shard::arrive`] on the other shard.
     ///
     /// # Errors
-    /// When the connection cannot move now.
+    /// If the connection cannot move now.
     pub fn depart(
         &mut self,
         id: ConnectionId,
@@ -180,19 +181,19 @@ impl Shard {
         self.sessions.depart(id, to)
     }
 
-    /// Takes in a session of another shard. The driver reads nothing for it before
+    /// Adopts a session from another shard. The driver must not read for it before
     /// [`Effect::Arrived`].
     ///
     /// # Errors
-    /// Gives the session back if it has newer settings than this shard. The driver tries again
-    /// after the next reload.
+    /// Returns the session if it has newer settings than this shard. The driver retries after the
+    /// next reload.
     pub fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
         let arrived = self.sessions.arrive(moved);
         self.sessions.settle();
         arrived
     }
 
-    /// The rest of the outbox of such a session has come ([`Effect::SendRest`]).
+    /// Handles the rest of a moved session's outbox ([`Effect::SendRest`]).
     pub fn complete_move(&mut self, rest: Box<Rest>) {
         let id = rest.to;
         let mut arrived = self.sessions.waiting.transit.arrived.iter_mut();
@@ -204,9 +205,9 @@ impl Shard {
     }
 }
 
-/// The old shard.
+/// The old shard's part.
 impl Sessions {
-    /// The subscriptions of a connection, if it can move to this shard now.
+    /// Checks that a connection can move to shard `to` now, and returns its subscriptions.
     fn check_move(&self, id: ConnectionId, to: ShardId) -> Result<Vec<SubscriptionId>, Immovable> {
         let session = self.slots.get(id).ok_or(Immovable::NoSuchClient)?;
         if to == self.router.lanes.shard() {
@@ -222,14 +223,14 @@ impl Sessions {
             Some(route) => route.weigh_move(to, &self.router).map(|_| Vec::new())?,
             None => subscriptions_that_move(session)?,
         };
-        // Two shards cannot count to a limit together.
+        // Two shards cannot count towards one delivery limit.
         let interest = &self.router.interest;
         let is_limited = subscriptions.iter().any(|id| interest.is_limited(*id));
         let is_moving =
             self.router.outboxes.has_gate(id.slot) || self.waiting.transit.has_arrived(id);
-        // It may be a slow consumer that is not closed yet.
+        // The connection may be a slow consumer that has not been closed yet.
         let may_be_slow = self.router.outboxes.has_overflowed();
-        // The driver has yet to switch its compression.
+        // The driver has yet to switch the connection's compression.
         let switches = self.requests.compressions.iter().any(|(it, _)| *it == id);
         if is_limited || is_moving || may_be_slow || switches || self.settings_before.is_some() {
             Err(Immovable::Busy)
@@ -253,7 +254,7 @@ impl Sessions {
         let session = self.slots.begin_closing(id);
         let session = session.and_then(Session::into_movable);
         let mut session = session.ok_or(Immovable::NoSuchClient)?;
-        // The slot stays taken because of the subscriptions.
+        // The slot stays occupied because of the subscriptions.
         self.slots.socket_closed(id);
         self.members.leave(id.slot);
         let (link, departed_link) = match &mut session {
@@ -295,16 +296,16 @@ impl Sessions {
         all
     }
 
-    /// What the session in this slot would have to learn, if it has left.
+    /// The pending notifications for the session in this slot, if it has departed.
     pub(super) fn news_for(&mut self, slot: Slot) -> Option<&mut News> {
         let mut departed = self.waiting.transit.departed.iter_mut();
         let departed = departed.find(|departed| departed.id.slot == slot)?;
         Some(&mut departed.news)
     }
 
-    /// All messages have come that this shard delivers to a connection.
+    /// Finishes the old shard's part, once all messages that it must deliver have arrived.
     fn finish_move(&mut self, moved: Move) {
-        // They belong to this connection, and its slot may have another one soon.
+        // Pending delivery reports belong to this connection, and its slot may soon be reused.
         self.report_deliveries();
         let id = moved.old_id;
         let departed = &mut self.waiting.transit.departed;
@@ -338,7 +339,7 @@ impl Sessions {
         self.waiting.transit.rests.push((moved.to, Box::new(rest)));
     }
 
-    /// Everything that was packed is on the lanes.
+    /// Sends the outbox remainders. Everything that was packed must be on the lanes.
     pub(super) fn send_rests(&mut self) {
         for (to, rest) in self.waiting.transit.rests.drain(..) {
             self.effects.push(Effect::SendRest(to, rest));
@@ -346,9 +347,9 @@ impl Sessions {
     }
 }
 
-/// All shards.
+/// The part of every shard.
 impl Sessions {
-    /// The next messages of a shard are for the new shard of a connection.
+    /// Handles a `Move` from `peer`, whose subsequent messages are for the connection's new shard.
     #[cold]
     pub(super) fn note_move(&mut self, peer: ShardId, moved: Move) {
         let this_shard = self.router.lanes.shard();
@@ -380,7 +381,7 @@ impl Sessions {
     }
 }
 
-/// The new shard.
+/// The new shard's part.
 impl Sessions {
     fn arrive(&mut self, moved: Box<MovedSession>) -> Result<ConnectionId, Box<MovedSession>> {
         let lead = moved.settings_number.wrapping_sub(self.settings_number);
@@ -438,7 +439,7 @@ impl Sessions {
             ended: None,
         });
         if lead != 0 {
-            // The reload has passed this slot already.
+            // The reload has already passed this slot.
             self.step(id, |session, context| {
                 if let Some(route) = session.as_route_mut() {
                     route.catch_up_on_accounts(&settings, context);
@@ -451,14 +452,15 @@ impl Sessions {
         Ok(id)
     }
 
-    /// Serves a connection that has come, if nothing of its move is missing.
+    /// Resumes serving an arrived connection, if its move is complete.
     fn serve_arrived(&mut self, id: ConnectionId) {
         if self.router.outboxes.has_gate(id.slot) {
-            // What has caused its unread bytes may still be on a lane.
+            // The messages that caused its unread input may still be on a lane.
             return;
         }
         if self.settings_before.is_some() {
-            // A link that the reload closes must still be found among those that have arrived.
+            // Apply the reload first: a link that it closes must still be found among the arrived
+            // connections.
             self.take_settings(id);
         }
         let is_complete = |arrived: &mut Arrived| arrived.id == id && arrived.rest.is_some();
@@ -506,7 +508,7 @@ impl Sessions {
     }
 }
 
-/// The subscriptions of a client, if they and its session can move.
+/// The subscriptions of a client, if both they and its session can move.
 fn subscriptions_that_move(session: &Session) -> Result<Vec<SubscriptionId>, Immovable> {
     session.may_move()?;
     if session.subscription_count() > MOVED_SUBSCRIPTIONS_MAX {
@@ -522,7 +524,8 @@ impl Transit {
     pub(super) fn has_rests(&self) -> bool {
         !self.rests.is_empty()
     }
-    /// Keeps the session of a link that has ended before its move is over. Gives back any other.
+    /// Keeps the session of a link that was closed before its move completed. Returns any other
+    /// session.
     pub(super) fn keep_ended(&mut self, session: Session) -> Option<Session> {
         let is_it = |one: &&mut Arrived| session.as_route().is_some() && one.id == session.id();
         match self.arrived.iter_mut().find(is_it) {

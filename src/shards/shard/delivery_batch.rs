@@ -1,8 +1,8 @@
-//! Takes in consecutive messages that another shard has packed in a delivery batch. *Hot path* of
-//! the messages of streams.
+//! Receives consecutive messages that another shard packed into a delivery batch. *Hot path* for
+//! stream messages.
 //!
-//! The recipient is looked up here, once for all of them, because the other shard knows only that
-//! this one has wanted them.
+//! The recipient is looked up here, once for all of them, because the other shard only knows that
+//! this one has interest.
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
@@ -11,8 +11,8 @@ use trunkline_routing::lanes::{Carried, Items};
 use trunkline_routing::router::DeliveryBatch;
 
 impl Sessions {
-    /// Delivers a message, and those of a delivery batch that follow it in `items`, as far as the
-    /// budget allows. Returns the items that are left.
+    /// Delivers a message, and the rest of its delivery batch in `items`, as far as the budget
+    /// allows. Returns the remaining items.
     #[inline(never)]
     pub(super) fn receive_delivery_batch<'p>(
         &mut self,

@@ -1,13 +1,13 @@
-//! Messages of connections that have ended, by account. Together with the open connections this
-//! gives the messages of an account, without a count per message. *Per closed connection.*
+//! The traffic of closed connections, by account. Added to that of the open connections, it gives
+//! an account's total without a counter update per message. *Per closed connection.*
 //!
-//! A connection that has moved from one account to another counts for the last one.
+//! A connection that changed accounts counts towards its last one.
 
 use trunkline_base::ids::AccountId;
 use trunkline_base::key_map::KeyMap;
 use trunkline_routing::router::Traffic;
 
-/// The ended connections of one account.
+/// The totals of one account's closed connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Ended {
     pub received: Traffic,
@@ -24,7 +24,7 @@ impl Ended {
     }
 }
 
-/// By account. Accounts without ended connections are not here.
+/// Accounts without closed connections have no entry.
 #[derive(Debug, Default)]
 pub(super) struct EndedByAccount(KeyMap<AccountId, Ended>);
 

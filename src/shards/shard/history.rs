@@ -1,4 +1,4 @@
-//! What has become of the connections of a shard.
+//! Counters and records of a shard's past connections.
 
 use super::closed::Closed;
 use super::ended::EndedByAccount;
@@ -11,17 +11,17 @@ pub(super) struct History {
     pub(super) closed: Closed,
     pub(super) ended: EndedByAccount,
     pub(super) slow_consumers: SlowConsumers,
-    /// Deliveries to connections that were no clients, and have ended.
+    /// Deliveries to closed connections that were not clients.
     pub(super) delivered_to_others: Traffic,
 }
 
-/// What a shard has counted.
+/// A shard's event counters.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     pub connected: u64,
-    /// Those of them that have come to the port for leaf nodes.
+    /// The part of `connected` that came to the leaf node port.
     pub connected_as_leafs: u64,
-    /// Leaf nodes that have logged in, and are no clients since.
+    /// Leaf nodes that have logged in, and so stopped being clients.
     pub linked: u64,
     pub slow_consumers_pending: u64,
     pub slow_consumers_deadline: u64,
@@ -30,12 +30,12 @@ pub struct Tally {
     pub slow_links: [u64; 3],
     pub stale_links: [u64; 3],
     pub pauses: u64,
-    /// Connections whose session is over.
+    /// Connections whose session has ended.
     pub ended: u64,
-    /// Connections that have moved here from another shard, and from here to another one.
+    /// Connections that moved here from another shard, and from here to another.
     pub moved_here: u64,
     pub moved_away: u64,
-    /// Parcels taken in from the other shards, and runs of messages in them.
+    /// Parcels received from other shards, and the runs of messages in them.
     pub parcels: u64,
     pub runs_from_lanes: u64,
 }
@@ -54,7 +54,7 @@ impl History {
 }
 
 impl Tally {
-    /// Clients whose sessions are not over.
+    /// Number of clients whose sessions have not ended.
     pub(super) fn client_count(&self) -> usize {
         let came = self.connected + self.moved_here;
         usize::try_from(came - self.linked - self.ended - self.moved_away).unwrap_or(usize::MAX)

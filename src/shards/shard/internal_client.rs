@@ -1,6 +1,6 @@
-//! The server's own connections to this shard (`session::internal_client`). *Control path.*
+//! The server's internal connections to this shard (`session::internal_client`). *Control path.*
 //!
-//! Their subscriptions and messages are left out of all figures.
+//! Their subscriptions and messages are excluded from all statistics.
 
 use super::sessions::Sessions;
 use crate::session::Session;
@@ -9,7 +9,7 @@ use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::router::{Counters, Traffic};
 
 impl Sessions {
-    /// Takes in a connection of the server itself.
+    /// Adds an internal connection.
     pub(super) fn add_internal(&mut self, account: AccountId) -> ConnectionId {
         let id = self.add(|id, context| Session::internal(id, account, context));
         let of_account = self.internal_clients.entry(account).or_default();
@@ -29,21 +29,21 @@ impl Sessions {
         ids.filter_map(|id| self.slots.get(*id))
     }
 
-    /// Subscriptions of clients and of other servers in an account.
+    /// Number of subscriptions of clients and other servers in an account.
     pub(super) fn subscriptions_of(&self, account: AccountId) -> usize {
         let interest = &self.router.interest;
         interest.subscriptions_of(account) + interest.remote_subscriptions_of(account)
             - self.internal_subscriptions(account..=account)
     }
 
-    /// The server's own subscriptions in these accounts.
+    /// Number of internal subscriptions in these accounts.
     pub(super) fn internal_subscriptions(&self, accounts: impl RangeBounds<AccountId>) -> usize {
         self.internal_sessions(accounts)
             .map(|session| session.subscription_count())
             .sum()
     }
 
-    /// What this shard has routed, without deliveries to the server itself.
+    /// The shard's routing counters, excluding deliveries to the server itself.
     pub(super) fn counters_of_clients(&self) -> Counters {
         let mut counters = self.router.counters;
         let mut others = self.history.delivered_to_others;

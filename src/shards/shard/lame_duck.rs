@@ -1,8 +1,8 @@
 //! Lame duck mode: the server tells its clients that it will stop, waits, and then closes them one
-//! by one, so that they do not all reconnect elsewhere at once (nats-server `lameDuckMode`).
+//! by one, so that they do not all reconnect elsewhere at once (nats-server's `lameDuckMode`).
 //!
-//! Invariant: no step lists all clients. They are told slot by slot, as a chore, and closed in the
-//! same order.
+//! Invariant: no single step iterates over all clients. They are notified slot by slot as a chore,
+//! and closed in the same order.
 
 use super::chores::inform_some;
 use super::sessions::Sessions;
@@ -12,25 +12,25 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::{ConnectionId, Slot};
 use trunkline_base::rng::Rng;
 
-/// The longest time between two clients that a shard closes.
+/// Maximum interval between two closes on a shard.
 const STEP_MAX: Duration = Duration::from_secs(1);
-/// The time for closing when the grace period leaves none.
+/// The time allowed for closing if the grace period leaves none.
 const CLOSING_MIN: Duration = Duration::from_secs(1);
 
-/// When to close the next client.
+/// The schedule for closing clients.
 #[derive(Debug)]
 pub(super) struct LameDuck {
     next_at: Now,
     step: Duration,
     batch: u32,
-    /// The clients from this slot on have not been told.
+    /// The first slot whose client has not been notified.
     warn_from: Option<u32>,
-    /// Where to look for the next one to close.
+    /// The slot at which to search for the next client to close.
     close_from: u32,
 }
 
 impl LameDuck {
-    /// Tells some more clients that the server is about to stop.
+    /// Notifies some more clients that the server is about to stop.
     pub(super) fn warn_some(&mut self, sessions: &mut Sessions) {
         let Some(from) = self.warn_from else {
             return;
@@ -38,12 +38,12 @@ impl LameDuck {
         self.warn_from = inform_some(sessions, from);
     }
 
-    /// Whether clients are still to be told.
+    /// Whether any clients have yet to be notified.
     pub(super) fn has_to_warn(&self) -> bool {
         self.warn_from.is_some()
     }
 
-    /// Closes the clients whose time has come. Says whether the last one has gone.
+    /// Closes the clients that are due. Returns whether the last one is gone.
     pub(super) fn close_due(&mut self, sessions: &mut Sessions, rng: &mut Rng) -> bool {
         let count = self.due(sessions.now, rng);
         if count == 0 {
@@ -64,20 +64,21 @@ impl LameDuck {
         }
         let bound = sessions.slots.bound();
         let from = self.close_from.min(bound);
-        // New clients may have come to slots that were passed.
+        // Wrap around, since new clients may occupy slots that were already passed.
         let mut slots = (from..bound).chain(0..from);
         let next = slots.find_map(|slot| sessions.slots.client_in(Slot(slot)))?;
         self.close_from = next.id().slot.0 + 1;
         Some(next.id())
     }
 
-    /// A plan for `clients` clients: nothing during `grace`, then evenly until `duration` is over.
+    /// Plans the closing of `clients` clients: none during `grace`, and then evenly until
+    /// `duration` is over.
     pub(super) fn new(now: Now, duration: Duration, grace: Duration, clients: u32) -> LameDuck {
         let closing = match duration.saturating_sub(grace) {
             Duration::ZERO => CLOSING_MIN,
             closing => closing,
         };
-        // Timers are a millisecond apart at least. More clients than that go in batches.
+        // Timers are at least a millisecond apart, so a higher rate needs batches.
         let slots = u32::try_from(closing.as_millis())
             .unwrap_or(u32::MAX)
             .max(1);
@@ -96,7 +97,7 @@ impl LameDuck {
         self.next_at
     }
 
-    /// How many clients to close now; sets the time of the next closing.
+    /// Returns how many clients to close now, and schedules the next batch.
     pub(super) fn due(&mut self, now: Now, rng: &mut Rng) -> u32 {
         if now < self.next_at {
             return 0;
@@ -111,7 +112,7 @@ impl LameDuck {
 mod tests {
     use super::*;
 
-    /// Runs a plan to its end; gives when the first and the last client went.
+    /// Runs a plan to its end. Returns when the first and the last client were closed.
     fn run(duration_s: u64, grace_s: u64, clients: u32) -> (Duration, Duration) {
         let seconds = Duration::from_secs;
         let mut duck = LameDuck::new(Now::ZERO, seconds(duration_s), seconds(grace_s), clients);

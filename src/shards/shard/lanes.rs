@@ -1,15 +1,15 @@
-//! A shard's end of the lanes: it takes in the parcels of other shards, and pushes its own. *Hot
+//! A shard's end of the lanes: receives the parcels of other shards, and pushes its own. *Hot
 //! path.*
 //!
 //! Invariants
-//! - Announcements come before messages. Messages come in the order in which their parcels were
-//!   pushed, whichever shards pushed them (`lanes`).
-//! - A drain takes in as much as the budget allows. The next turn goes on where it stopped, which
-//!   may be within a parcel or within a uniform batch of messages. The next drain begins only when
-//!   this one has taken in everything that it noted.
-//! - Until then the shard takes in no bytes of clients ([`Shard::is_congested`]): a client may have
-//!   sent them because of a message that is noted and not delivered yet. Bytes that the driver
-//!   reaps meanwhile wait for the next drain, which sees what caused them
+//! - Announcements are handled before messages. Messages are handled in the order in which their
+//!   parcels were pushed, whichever shards pushed them (`lanes`).
+//! - A drain first takes a snapshot of (*notes*) what is on the lanes, and then handles as much as
+//!   the budget allows. The next turn resumes where it stopped, possibly within a parcel or a
+//!   uniform batch. The next drain only starts once this one has handled its whole snapshot.
+//! - Until then, the shard handles no client input ([`Shard::is_congested`]), because a client may
+//!   have sent it in reaction to a message that is in the snapshot but not delivered yet. Bytes
+//!   that the driver reaps in the meantime wait for the next drain, which sees what caused them
 //!   ([`Shard::puts_off_bytes`]).
 
 use super::Shard;
@@ -25,24 +25,25 @@ use trunkline_routing::router::relay::message_origin;
 use trunkline_routing::router::{HoldNotice, LinkMail, standby};
 use trunkline_routing::services::Requester;
 
-/// A parcel that is being taken in.
+/// A partially handled parcel.
 #[derive(Debug)]
 pub(super) struct Unpacking {
     from: ShardId,
     parcel: Parcel,
     left: Left,
-    /// How many messages of the next uniform batch have been delivered.
+    /// Number of messages of the next uniform batch that have already been delivered.
     delivered: usize,
 }
 
 impl Unpacking {
-    /// The next noted parcel.
+    /// Takes the next parcel of the current drain.
     fn next(sessions: &mut Sessions, lane_times: &mut Histogram) -> Option<Unpacking> {
         let (from, parcel) = sessions.router.lanes.next_arrival()?;
         standby::note_parcel(&mut sessions.router, from, &parcel);
         sessions.history.tally.parcels += 1;
         let began = sessions.router.lanes.drain_began();
-        // An unused shard may sleep through announcements. That delays no client.
+        // An unused shard may sleep through announcements, which delays no client, so record no
+        // latency.
         let is_awaited = !(sessions.slots.is_empty() && parcel.announces());
         lane_times.record(
             if is_awaited {
@@ -62,8 +63,8 @@ impl Unpacking {
 }
 
 impl Shard {
-    /// Takes in what is on the lanes now, as far as the budget allows. What is pushed meanwhile
-    /// waits for the next turn; otherwise a busy peer could keep this shard from ever sending.
+    /// Handles what is on the lanes now, as far as the budget allows. Parcels pushed in the
+    /// meantime wait for the next turn, or a busy peer could keep this shard from ever sending.
     ///
     /// The clock must be read after the driver has reaped, which is later than the start of the
     /// turn.
@@ -73,7 +74,7 @@ impl Shard {
         while self.drain_next() {}
     }
 
-    /// Notes what is on the lanes now, for [`Shard::drain_next`]. Does nothing while
+    /// Takes a snapshot of what is on the lanes, for [`Shard::drain_next`]. Does nothing while
     /// [`Shard::is_draining`].
     pub fn begin_drain(&mut self, clock: impl FnOnce() -> Now) {
         if !self.is_draining() {
@@ -81,8 +82,8 @@ impl Shard {
         }
     }
 
-    /// The two steps of [`Shard::begin_drain`] are this one and [`Shard::note_announcements`].
-    /// Other shards may push between them, and the simulator lets them.
+    /// The first half of [`Shard::begin_drain`]; [`Shard::note_announcements`] is the second. Other
+    /// shards may push between the two, and the simulator exercises that.
     pub fn note_messages(&mut self, clock: impl FnOnce() -> Now) {
         self.sessions.router.lanes.note_messages(clock);
     }
@@ -92,19 +93,20 @@ impl Shard {
         self.sessions.router.lanes.note_announcements();
     }
 
-    /// Whether the last drain has noted something that is not taken in yet.
+    /// Whether part of the last drain's snapshot has not been handled yet.
     pub fn is_draining(&self) -> bool {
         self.unpacking.is_some() || self.sessions.router.lanes.has_noted()
     }
 
-    /// Whether the last drain is not over: it has more to take in, or waits for a parcel that is
-    /// owed. Meanwhile the driver keeps the bytes that it reaps until the next drain begins.
+    /// Whether the last drain is unfinished, because it has more to handle or is waiting for an
+    /// outstanding parcel. If so, the driver holds the bytes that it reaps until the next drain
+    /// starts.
     pub fn puts_off_bytes(&self) -> bool {
         self.is_draining() || self.sessions.router.lanes.is_held()
     }
 
-    /// Takes in the next noted parcel, or a part of it. Says whether there was one, and a budget
-    /// for it. Between two calls, the driver may send heavy outboxes.
+    /// Handles the drain's next parcel, or part of it. Returns whether there was one, and budget
+    /// for it. The driver may send heavy outboxes between two calls.
     #[inline]
     pub fn drain_next(&mut self) -> bool {
         self.is_draining() && self.take_in_next()
@@ -204,7 +206,7 @@ impl Shard {
                 }
                 Item::Pause(publisher, pause) => self.sessions.pause(publisher, pause),
                 Item::Resume(publisher) => {
-                    // It may publish now, as a connection of this shard.
+                    // The publisher may publish now, as a connection of this shard.
                     let this_shard = self.id();
                     self.sessions.router.outboxes.set_source(this_shard);
                     self.sessions.resume(publisher);
@@ -244,8 +246,8 @@ impl Shard {
         }
     }
 
-    /// Puts what is packed on the lanes, and returns the shards to wake. The clock must be read
-    /// now, and not earlier in the turn.
+    /// Pushes the packed parcels onto the lanes, and returns the shards to wake. The clock must be
+    /// read now, not earlier in the turn.
     pub fn push_parcels(&mut self, clock: impl FnOnce() -> Now) -> ShardSet {
         let pushed = self.sessions.router.lanes.push(clock);
         if !self.sessions.router.lanes.is_congested() {
@@ -254,32 +256,32 @@ impl Shard {
         pushed
     }
 
-    /// Those of the shards of the last [`Shard::push_parcels`] that may sleep on if they are
+    /// The shards of the last [`Shard::push_parcels`] that need not be woken if they are
     /// [unused](Shard::is_unused).
     pub fn unhurried(&self) -> ShardSet {
         self.sessions.router.lanes.unhurried()
     }
 
-    /// Whether it has no session, so that nothing here acts on an announcement.
+    /// Whether the shard has no session, so that nothing here acts on an announcement.
     pub fn is_unused(&self) -> bool {
         self.sessions.slots.is_empty()
     }
 
-    /// Whether the driver may send to clients. It may not while an announcement waits for room on a
-    /// lane.
+    /// Whether the driver may send to clients. It may not while an announcement is waiting for
+    /// space on a lane.
     pub fn may_send(&self) -> bool {
         !self.sessions.router.lanes.announcements_wait()
     }
 
-    /// Whether bytes of clients should wait. One reason is a lane that is full, or whose reader has
-    /// much to do. The other is a message that may have caused the bytes: it is on its way, or not
-    /// taken in completely.
+    /// Whether client input should wait. One reason is a lane that is full, or whose reader is
+    /// overloaded. The other is that a message that may have caused the input is still in transit,
+    /// or only partly handled.
     pub fn is_congested(&self) -> bool {
         let lanes = &self.sessions.router.lanes;
         lanes.is_congested() || lanes.is_burdening() || self.puts_off_bytes()
     }
 
-    /// Whether an open parcel should leave before the turn ends.
+    /// Whether an open parcel should be pushed before the turn ends.
     pub fn has_heavy_parcel(&self) -> bool {
         self.sessions.router.lanes.is_heavy()
     }
@@ -288,19 +290,19 @@ impl Shard {
         self.sessions.router.lanes.has_arrivals()
     }
 
-    /// Where the messages from other shards have come from.
+    /// Which shards the received messages came from.
     pub fn fed(&self) -> Fed {
         self.sessions.router.lanes.fed()
     }
 
-    /// Whether parcels are packed that [`Shard::push_parcels`] has not taken yet.
+    /// Whether any packed parcels have yet to be taken by [`Shard::push_parcels`].
     pub fn has_open_parcels(&self) -> bool {
         self.sessions.router.lanes.has_open_parcels()
     }
 }
 
 impl Sessions {
-    /// Gives the value of an [`Item::HostMessage`] to the part of the shard that it is for.
+    /// Dispatches the value of an [`Item::HostMessage`] by its type.
     fn take_value(&mut self, peer: ShardId, account: AccountId, value: Box<dyn Any + Send>) {
         let value = match value.downcast::<Requester>() {
             Ok(requester) => return self.services.note_requester(account, *requester),
@@ -317,8 +319,8 @@ impl Sessions {
     }
 }
 
-/// A message may come back to its publisher's shard. A publisher without echo does not get it,
-/// but another client that has the publisher's slot by now does.
+/// A message may return to its publisher's shard. A publisher without echo must not receive it, but
+/// another client that has since taken over the publisher's slot must.
 #[inline]
 fn allow_echo_if_publisher_left(sessions: &Sessions, carried: &mut Carried<'_>) {
     let publisher = carried.publisher;

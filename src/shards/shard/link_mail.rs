@@ -1,4 +1,4 @@
-//! The work of a shard for the links of other shards, and while it prepares for its own
+//! A shard's work for the links of other shards, and while it prepares for its own
 //! (`router::link_preparation`). *Control path.*
 
 use super::Effect;
@@ -16,29 +16,31 @@ use trunkline_routing::router::{
     LinkMail, LinkMove, OpenLink, link_directory, link_mail, link_move, link_preparation, standby,
 };
 
-/// Patterns that one slice of an introduction looks at.
+/// Number of patterns that one slice of an introduction scans.
 const PATTERNS_AT_ONCE: usize = 256;
-/// The monitor asks one shard after another. For so long, a link that has left is still shown, so
-/// that it is not missed on both of its shards.
+/// How long a link that has moved away is still reported. The monitor queries one shard after
+/// another, and could otherwise miss it on both.
 const SHOWN_FOR: Duration = Duration::from_secs(1);
 
-/// Work for links that cannot be done at once.
+/// Deferred work for links.
 #[derive(Debug, Default)]
 pub(super) struct LinkWork {
-    /// The links that wait until this shard is prepared.
+    /// The links that are waiting until this shard is prepared.
     unopened: VecDeque<ConnectionId>,
     introduction: Option<Introduction>,
-    /// For links that have left, until their new shard has said so.
+    /// Commands for links that have moved away, kept until their new shard confirms the move.
     orders: Vec<(ClientNumber, LinkOrder)>,
-    /// The last records of links that have left, and when they did.
+    /// The final records of links that have moved away, and when they did.
     left: VecDeque<(Now, RouteRecord)>,
 }
 
-/// Announces all subscriptions of this shard to those that prepare for links.
+/// The progress of announcing all of this shard's subscriptions to the shards that are preparing
+/// for links.
 #[derive(Debug)]
 struct Introduction {
     to: ShardSet,
-    /// The next pattern of the clients, and after those the next slot that may have a link.
+    /// The next client pattern to announce. After those, `slot` is the next slot that may hold a
+    /// link.
     pattern: Option<u32>,
     slot: u32,
 }
@@ -59,7 +61,7 @@ impl LinkWork {
 }
 
 impl Sessions {
-    /// Follows the mail of another shard.
+    /// Handles link mail from another shard.
     #[cold]
     pub(super) fn take_link_mail(&mut self, shard: ShardId, mail: LinkMail) {
         let router = &mut self.router;
@@ -102,7 +104,7 @@ impl Sessions {
         }
     }
 
-    /// Judges the leaf nodes of this shard that lead to the same cluster as one of another shard.
+    /// Checks this shard's leaf nodes that lead to the same cluster as a link of another shard.
     fn judge_twins_of(&mut self, link: &OpenLink) {
         let Some((account, origin)) = link.leaf_of() else {
             return;
@@ -114,7 +116,7 @@ impl Sessions {
         }
     }
 
-    /// Returns whether a new link waits until this shard is prepared. It is opened then.
+    /// Queues a new link if it must wait until this shard is prepared, and returns whether it must.
     pub(super) fn let_wait(&mut self, id: ConnectionId) -> bool {
         let is_waiting = self.route(id).is_some_and(Route::is_waiting);
         if is_waiting {
@@ -123,7 +125,7 @@ impl Sessions {
         is_waiting
     }
 
-    /// Whether [`Sessions::work_for_links`] has something to do.
+    /// Whether [`Sessions::work_for_links`] has work to do.
     pub(super) fn has_work_for_links(&self) -> bool {
         let work = &self.waiting.links;
         work.introduction.is_some()
@@ -131,7 +133,7 @@ impl Sessions {
             || !work.unopened.is_empty() && self.router.links.takes_links()
     }
 
-    /// Makes a small step of each kind of [`LinkWork`].
+    /// Advances each kind of [`LinkWork`] by a small step.
     pub(super) fn work_for_links(&mut self) {
         if let Some(introduction) = self.waiting.links.introduction.take() {
             self.waiting.links.introduction = self.introduce_some(introduction);
@@ -148,7 +150,7 @@ impl Sessions {
         }
     }
 
-    /// Returns the introduction, unless it is complete.
+    /// Runs one slice of an introduction. Returns it unless it is complete.
     fn introduce_some(&mut self, mut own: Introduction) -> Option<Introduction> {
         if own.pattern.is_some() {
             for _ in 0..PATTERNS_AT_ONCE {
@@ -176,7 +178,8 @@ impl Sessions {
         next.map(|slot| Introduction { slot, ..own })
     }
 
-    /// The last records of the links that have just left this shard, and are still open.
+    /// The final records of the links that have just moved away from this shard, and are still
+    /// open.
     pub(super) fn links_just_left(&self, family: Family) -> impl Iterator<Item = &RouteRecord> {
         let links = &self.router.links;
         let left = self.waiting.links.left.iter();

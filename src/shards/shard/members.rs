@@ -1,12 +1,12 @@
-//! Which sessions act in an account. *Per login, not per message.*
+//! An index of sessions by account. *Per login, not per message.*
 //!
-//! A reload that changes some accounts visits their sessions, and no others.
+//! It lets a reload that changes some accounts visit only their sessions.
 
 use crate::shard::jetstream::JetStreamAccounts;
 use std::collections::BTreeSet;
 use trunkline_base::ids::{AccountId, Slot};
 
-/// A session, by its account and its slot. The order is that in which a reload visits sessions.
+/// A session, identified by its account and slot. A reload visits sessions in this order.
 pub(super) type Member = (AccountId, Slot);
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ impl Members {
         }
     }
 
-    /// The session in a slot acts in this account from now on, and in no other.
+    /// Records that the session in `slot` now belongs to `account`, and to no other.
     pub(super) fn join(&mut self, slot: Slot, account: AccountId) {
         if self.accounts.len() <= slot.index() {
             self.accounts.resize(slot.index() + 1, account);
@@ -38,17 +38,17 @@ impl Members {
         self.all.insert((account, slot));
     }
 
-    /// The session in a slot has ended.
+    /// Removes the session in `slot`, which has ended.
     pub(super) fn leave(&mut self, slot: Slot) {
         self.all.remove(&(self.account(slot), slot));
     }
 
-    /// The account of the session in a slot, which has one.
+    /// The account of the session in `slot`, which must be occupied.
     pub(super) fn account(&self, slot: Slot) -> AccountId {
         self.accounts[slot.index()]
     }
 
-    /// The first session that is not before `from`.
+    /// The first session at or after `from`.
     pub(super) fn first_from(&self, from: Member) -> Option<Member> {
         self.all.range(from..).next().copied()
     }

@@ -1,46 +1,45 @@
-//! The state machine of one core. *Hot path.* Sans-IO: the runtime drives it, and so does the
-//! simulator.
+//! The state machine of one core. *Hot path.* Sans-IO: both the runtime and the simulator drive it.
 //!
-//! A turn, in this order (docs/internals/architecture.md says why):
-//! 1. the driver reaps what the kernel has done, without looking at received bytes;
-//! 2. [`Shard::drain_lanes`]: announcements and messages of the other shards;
-//! 3. [`Shard::receive`] for the reaped bytes, unless [`Shard::is_congested`]. What was reaped
-//!    while [`Shard::puts_off_bytes`] is not handed in before the next drain;
+//! A turn runs in this order (docs/internals/architecture.md explains why):
+//! 1. the driver reaps the kernel's completions, without handling the received bytes;
+//! 2. [`Shard::drain_lanes`] handles the announcements and messages of the other shards;
+//! 3. [`Shard::receive`] handles the reaped bytes, unless [`Shard::is_congested`]. Bytes reaped
+//!    while [`Shard::puts_off_bytes`] are held until the next drain;
 //! 4. [`Shard::run_timers`], then [`Shard::run_chores`];
-//! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], each outbox of
-//!    [`Shard::next_dirty`] once. [`Shard::grant_sends`] says how many bytes a turn sends.
+//! 5. [`Shard::push_parcels`], and then, only while [`Shard::may_send`], one send for each outbox
+//!    from [`Shard::next_dirty`]. [`Shard::grant_sends`] limits the bytes that a turn sends.
 //!
 //! Invariants
-//! - Reap before drain, drain before ingest, parcels before sends. So a subscription counts on
-//!   every shard before the `PONG` behind it is on the wire. A driver that swaps two of these steps
-//!   breaks promise 1.
-//! - A client hears nothing before the messages that it has published earlier are on their lanes.
-//!   Otherwise it could tell another client to unsubscribe, and that one would miss them.
-//! - [`Shard::grant`] says how much work may begin. The driver hands in the bytes that
-//!   [`Shard::receive`] has not taken again, before any later byte of the same connection. So order
-//!   holds wherever a turn ends.
-//! - The driver reads the clock for a drain after reaping, and the clock for a push at the push.
-//!   The order of these times is the order in which messages of different shards are delivered
+//! - Reap before drain, drain before ingest, parcels before sends. A subscription is therefore
+//!   effective on every shard before the `PONG` that follows it is on the wire. A driver that swaps
+//!   two of these steps breaks promise 1.
+//! - Nothing is sent to a client before the messages that it published earlier are on their lanes.
+//!   Otherwise it could tell another client to unsubscribe, which would then miss them.
+//! - [`Shard::grant`] limits how much work may start. The driver resubmits the bytes that
+//!   [`Shard::receive`] did not consume before any later bytes of the same connection, so order is
+//!   preserved wherever a turn ends.
+//! - The driver reads the clock for a drain after reaping, and for a push at the time of the push.
+//!   These timestamps determine the order in which messages from different shards are delivered
 //!   (`lanes`).
-//! - Nothing here awaits, reads a clock, or knows sockets.
-//! - A shard does not know the roles of its sessions: it speaks to all of them through
+//! - Nothing here awaits, reads a clock, or touches a socket.
+//! - A shard does not know the roles of its sessions, and drives them all through
 //!   `session::role::Role`.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `sessions` | steps of sessions, and what follows from them |
-//! | `slots`, `members` | which connection has which slot, and which account |
-//! | `timers`, `waiting` | sessions that have something to do later |
-//! | `lanes`, `delivery_batch`, `publish_batch` | parcels of other shards |
-//! | `sends` | bytes for the kernel |
-//! | `connection_move` | connections that move to another shard |
+//! | `sessions` | runs sessions, and processes their requests |
+//! | `slots`, `members` | maps connections to slots and to accounts |
+//! | `timers`, `waiting` | sessions that have deferred work |
+//! | `lanes`, `delivery_batch`, `publish_batch` | parcels from other shards |
+//! | `sends` | outgoing bytes for the kernel |
+//! | `connection_move` | moves connections to other shards |
 //! | `jetstream` | the accounts whose streams live here, and the write-ahead log |
-//! | `agents` | between MQTT clients and their session stores |
+//! | `agents` | connects MQTT clients with their session stores |
 //! | `routes` | links to other servers |
-//! | `chores` | long work in slices: `reload`, `lame_duck`, `surplus` |
-//! | `history`, `closed`, `ended`, `slow` | what has become of connections |
-//! | `survey`, `command` | questions of the monitor, orders of the system services |
-//! | `internal_client` | the server's own connections to this shard |
+//! | `chores` | long-running work in slices: `reload`, `lame_duck`, `surplus` |
+//! | `history`, `closed`, `ended`, `slow` | records of past connections |
+//! | `survey`, `command` | monitoring queries, and commands from the system services |
+//! | `internal_client` | the server's internal connections to this shard |
 
 mod agents;
 mod chores;
@@ -113,51 +112,52 @@ use trunkline_routing::router::standby::{self, SharedInterest};
 use trunkline_routing::router::{Counters, Outboxes, Router, link_preparation};
 use trunkline_routing::services::{ServiceCounters, Services};
 
-// Another path to the module, for code outside this repository.
+// An alias of the module, for code outside this repository.
 #[doc(hidden)]
 pub use connection_move as moving;
 
-/// What the shard asks its driver to do.
+/// A request from the shard to its driver.
 #[derive(Debug)]
 pub enum Effect {
-    /// Send what the outbox still holds, close the socket, and say [`Shard::release`].
+    /// Flush the outbox, close the socket, and call [`Shard::release`].
     Close(ConnectionId, CloseReason),
-    /// Follows [`Effect::Close`]: the client is still sending a message that was refused. Read it
-    /// and drop it for a moment, so that the client reads the error before its connection breaks.
+    /// Follows [`Effect::Close`] if the client is still sending a rejected message. Read and
+    /// discard its input for a moment, so that the client can read the error before its connection
+    /// is reset.
     Drain(ConnectionId),
-    /// Take nothing more from the socket. Bytes that have arrived already may still be handed in.
+    /// Stop reading from the socket. Bytes that were already received may still be submitted.
     PauseReading(ConnectionId),
     ResumeReading(ConnectionId),
-    /// Do this check, which takes long, and say [`Shard::checked`] or [`Shard::unchecked`].
+    /// Run this slow check, and call [`Shard::checked`] or [`Shard::unchecked`].
     Check(ConnectionId, Check),
-    /// Give this to [`Shard::complete_move`] of that shard, to which its connection has moved.
+    /// Pass this to [`Shard::complete_move`] on the given shard, to which the connection has moved.
     SendRest(ShardId, Box<Rest>),
-    /// A connection has come from another shard with everything that belongs to it. Read again.
+    /// A connection's move to this shard is complete. Resume reading from it.
     Arrived(ConnectionId),
-    /// In lame duck mode: the last client has gone.
+    /// The last client has gone in lame duck mode.
     Deserted,
-    /// An account has one client more or less.
+    /// A client joined or left an account.
     AccountChanged(Change),
     /// Pass this event to the monitor, which stores the history of streams.
     History(Box<trunkline_jetstream::history::Event>),
     /// In operator mode: load the account with this public nkey, for its streams or for links.
     AccountWanted(String),
-    /// Do this work on a file, and say [`Shard::file_done`]. Linked orders are done in this
-    /// order.
+    /// Perform this file operation, and call [`Shard::file_done`]. Linked operations must run in
+    /// the order of their effects.
     File(FileWork),
-    /// Write this batch of the write-ahead log durably, and say [`Shard::wal_written`].
+    /// Write this batch of the write-ahead log durably, and call [`Shard::wal_written`].
     WalWrite(trunkline_wal::Write),
-    /// Have a worker do this for the write-ahead log, and say [`Shard::wal_chore_done`].
+    /// Have a worker run this for the write-ahead log, and call [`Shard::wal_chore_done`].
     WalChore(trunkline_wal::ChoreId, trunkline_wal::Chore),
-    /// Tell the membership of the cluster about the link with this number.
+    /// Pass this event about the link with this number to the cluster membership.
     Link(ClientNumber, LinkNews),
-    /// Whether the S2 stage of this link compresses from now on.
+    /// Enable or disable compression in this link's S2 stage.
     Compress(ConnectionId, bool),
-    /// Give this connection an S2 stage, which compresses or not. Then say [`Shard::greet`].
+    /// Add an S2 stage to this connection, with or without compression. Then call [`Shard::greet`].
     Frame(ConnectionId, bool),
-    /// This connection is a link from now on, and no client. Read from it.
+    /// This connection has turned from a client into a link. Read from it.
     Linked(ConnectionId),
-    /// Ask the kernel how far the bytes of this link have come, and say [`Shard::note_send_queue`].
+    /// Query the kernel for this link's send queue, and call [`Shard::note_send_queue`].
     MeasureSendQueue(ConnectionId),
 }
 
@@ -165,33 +165,33 @@ pub enum Effect {
 #[derive(Debug)]
 pub struct Shard {
     sessions: Sessions,
-    /// How long parcels were on their way here.
+    /// The transit times of received parcels.
     lane_times: Histogram,
-    /// Where the last answers for each peer's messages were found.
+    /// The cached routing result for each peer shard's last message.
     lane_memos: Vec<Memo>,
-    /// A parcel for which the budget was not enough.
+    /// A parcel that was interrupted when the budget ran out.
     unpacking: Option<Unpacking>,
-    /// When to look for stuck sends next; `None` while nothing is in flight.
+    /// When to check for stuck sends next. `None` while nothing is in flight.
     stuck_check_at: Option<Now>,
     chores: Chores,
     rng: Rng,
 }
 
-/// A read-only picture of a shard.
+/// A snapshot of a shard's statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     pub connections: usize,
-    /// Those that are logged in and speak MQTT.
+    /// The logged-in MQTT clients among `connections`.
     pub mqtt_connections: usize,
     pub subscriptions: usize,
     pub patterns: usize,
     pub cached_subjects: usize,
     pub usage: Usage,
-    /// Requests to other accounts that wait for a response.
+    /// Cross-account requests that are awaiting a response.
     pub responses_awaited: usize,
-    /// Traced messages for which reports of other shards are missing.
+    /// Traced messages that are awaiting reports from other shards.
     pub traces_waiting: usize,
-    /// Traced messages whose event was not complete.
+    /// Traced messages whose event was incomplete.
     pub traces_cut_short: u64,
     pub routed: Counters,
     pub services: ServiceCounters,
@@ -200,7 +200,8 @@ pub struct Snapshot {
 }
 
 impl Shard {
-    /// A shard on its ends of the lanes. `secrets` decide every choice it will make.
+    /// Creates a shard on its ends of the lanes. `secrets` seed every random choice that it will
+    /// make.
     pub fn new(settings: impl Into<Arc<Settings>>, lanes: Lanes, mut secrets: Secrets) -> Shard {
         let settings = settings.into();
         let shards = lanes.peers().count() + 1;
@@ -233,7 +234,8 @@ impl Shard {
         }
     }
 
-    /// Lets a new shard do without an index of the other shards' subscriptions until it has work.
+    /// Puts a new shard in standby, where it keeps no index of the other shards' subscriptions
+    /// until it has work.
     #[must_use]
     pub fn standing_by(mut self, shared: SharedInterest) -> Shard {
         standby::begin(&mut self.sessions.router, shared);
@@ -247,19 +249,19 @@ impl Shard {
         self.sessions.router.lanes.shard()
     }
 
-    /// How large its tables are, roughly. A session counts as eight subscriptions.
+    /// The approximate size of the shard's tables. A session counts as eight subscriptions.
     pub fn table_entries(&self) -> usize {
         let interest = &self.sessions.router.interest;
         8 * self.sessions.slots.len() + interest.subscription_count() + interest.pattern_count()
     }
 
-    /// Whether so much waits for disks and replicas that the streams pause their publishers.
+    /// Whether the backlog for disks and replicas is so large that streams pause their publishers.
     #[inline]
     pub fn is_crowded(&self) -> bool {
         self.sessions.settings.capacity.replication.is_crowded()
     }
 
-    /// Whether more waits for disks and replicas than the server's budget for that allows.
+    /// Whether the backlog for disks and replicas exceeds the server's budget for it.
     pub fn is_over_budget(&self) -> bool {
         let budget = &self.sessions.settings.capacity.replication;
         budget.used() > budget.limit()
@@ -270,7 +272,7 @@ impl Shard {
         self.sessions.status.wall
     }
 
-    /// Sets the time of day, at the start and after each step.
+    /// Sets the wall clock, at startup and whenever the system clock steps.
     pub fn set_wall_clock(&mut self, wall: WallClock) {
         self.sessions.services.set_wall_clock(wall);
         self.sessions.traces.set_wall_clock(wall);
@@ -278,19 +280,19 @@ impl Shard {
         self.chores.following_clock = (!self.sessions.slots.is_empty()).then_some(0);
     }
 
-    /// Numbers the events of this shard together with those of other threads.
+    /// Sets the event sequence, which this shard shares with other threads.
     pub fn number_events(&mut self, events: Sequence) {
         self.sessions.traces.number_events(events.clone());
         self.sessions.status.events = events;
     }
 
-    /// Sets the time for everything that follows, until the next call.
+    /// Sets the current time for subsequent calls.
     pub fn set_now(&mut self, now: Now) {
         self.sessions.now = now;
         self.sessions.router.set_now(now);
     }
 
-    /// Takes a new client in and greets it.
+    /// Adds a new client, and sends its `INFO`.
     pub fn connect(
         &mut self,
         number: ClientNumber,
@@ -301,8 +303,8 @@ impl Shard {
             .add(|id, context| Session::plain_client(id, number, address, context))
     }
 
-    /// Takes a new client in that has stages before its session: [`Shard::greet`] and
-    /// [`Shard::open`] follow.
+    /// Adds a new client that has stages before its session. [`Shard::greet`] and [`Shard::open`]
+    /// must follow.
     pub fn admit(
         &mut self,
         number: ClientNumber,
@@ -314,7 +316,7 @@ impl Shard {
             .add(|id, context| Session::client(id, number, address, kind, context))
     }
 
-    /// Sends the first `INFO` to a client that was admitted.
+    /// Sends the first `INFO` to a client added by `admit`.
     pub fn greet(&mut self, id: ConnectionId, how: Greeting) {
         self.sessions.step(id, |session, context| {
             session.greet(how, context);
@@ -322,26 +324,26 @@ impl Shard {
         });
     }
 
-    /// A proxy has told the address of its client.
+    /// Sets a client's real address, as reported by a proxy.
     pub fn relocate(&mut self, id: ConnectionId, address: SocketAddr) {
         if let Some(session) = self.sessions.slots.get_mut(id) {
             session.endpoint_mut().relocate(address);
         }
     }
 
-    /// Begins the session of a client that was admitted.
+    /// Starts the session of a client added by `admit`.
     pub fn open(&mut self, id: ConnectionId, facts: ClientFacts) {
         self.sessions
             .step(id, |session, context| session.open(facts, context));
         self.sessions.set_timer(id);
     }
 
-    /// The other end of a connection.
+    /// The remote end of a connection.
     pub fn endpoint(&self, id: ConnectionId) -> Option<&Endpoint> {
         Some(self.sessions.slots.get(id)?.endpoint())
     }
 
-    /// Logs something about a connection.
+    /// Logs a message about a connection.
     pub fn note(&mut self, id: ConnectionId, level: Level, text: &str) {
         if level == Level::Debug && !self.sessions.log.debug {
             return;
@@ -352,7 +354,7 @@ impl Shard {
         }
     }
 
-    /// Counts a failure that has hit a connection below its session.
+    /// Counts a failure that affected a connection below its session.
     pub fn count_failure(&mut self, id: ConnectionId, failure: Failure) {
         let sessions = &mut self.sessions;
         if let Some(session) = sessions.slots.get(id) {
@@ -361,18 +363,18 @@ impl Shard {
         }
     }
 
-    /// Counts a failure that has hit no known connection.
+    /// Counts a failure that is not tied to a known connection.
     pub fn count_failure_of_server(&mut self, failure: Failure) {
         let sessions = &mut self.sessions;
         sessions.requests.failures.add(failure, sessions.now);
     }
 
-    /// Takes in a connection of the server itself, as a client of `account`.
+    /// Adds an internal connection, as a client of `account`.
     pub fn host(&mut self, account: AccountId) -> ConnectionId {
         self.sessions.add_internal(account)
     }
 
-    /// Takes a client in only to tell it that there are too many.
+    /// Adds a client only to reject it because there are too many connections.
     pub fn turn_away(
         &mut self,
         number: ClientNumber,
@@ -388,23 +390,24 @@ impl Shard {
         id
     }
 
-    /// How much work may begin from now on, until the next call. Without one there is no limit.
+    /// Sets the budget for the work that may start until the next call. By default there is no
+    /// limit.
     pub fn grant(&mut self, steps: u32) {
         self.sessions.router.grant(Budget::of(steps));
     }
 
-    /// What is left of it.
+    /// The remaining budget.
     pub fn budget(&self) -> Budget {
         self.sessions.router.budget()
     }
 
-    /// Takes the price of what its driver has done for a connection.
+    /// Charges the budget for work that the driver did for a connection.
     pub fn charge(&mut self, steps: usize) {
         self.sessions.router.charge(steps);
     }
 
-    /// Takes in bytes that a connection has sent; says how many. It takes all of them unless the
-    /// budget is spent. The driver hands in the rest again, before any later byte of the
+    /// Handles a connection's input, and returns the number of bytes consumed. That is all of them
+    /// unless the budget is exhausted. The driver resubmits the rest before any later bytes of the
     /// connection.
     pub fn receive(&mut self, id: ConnectionId, bytes: &[u8]) -> usize {
         let mut taken = bytes.len();
@@ -419,19 +422,19 @@ impl Shard {
         taken
     }
 
-    /// Whether a rate limit can hold back what the connection has sent, also after its end.
+    /// Whether a rate limit may hold back the connection's input, even after the peer has closed
+    /// it.
     pub fn is_rate_limited(&mut self, id: ConnectionId) -> bool {
         let session = self.sessions.slots.get_mut(id);
         matches!(session, Some(Session::Client(client)) if client.is_rate_limited())
     }
 
-    /// The connection is gone: the peer has closed it, or the kernel reports an error.
+    /// Reports that the peer closed the connection, or that the kernel returned an error.
     pub fn hang_up(&mut self, id: ConnectionId, reason: CloseReason) {
         if reason == CloseReason::ClientClosed
             || reason == CloseReason::ReadError && self.is_rate_limited(id)
         {
-            // The peer may leave at once after its last message. A pause must not lose that
-            // message.
+            // The peer may close right after its last message, which a pause must not lose.
             self.sessions.resume(id);
             let intake = self.sessions.intake(id);
             if intake.is_some_and(|intake| intake.hang_up(reason)) {
@@ -442,13 +445,13 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// Closes a connection for a cause that its session does not know.
+    /// Closes a connection for a cause outside of its session.
     pub fn refuse(&mut self, id: ConnectionId, reason: CloseReason, cause: Failure) {
         self.sessions.close_for(id, reason.into(), Some(cause));
         self.sessions.settle();
     }
 
-    /// The check of a connection has ended.
+    /// Handles the result of a connection's check.
     pub fn checked(&mut self, id: ConnectionId, result: CheckResult) {
         if let CheckResult::Inquiry(answered) = &result {
             let (inquiry, finding) = &**answered;
@@ -464,7 +467,7 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// So many checks wait that this one would be too late.
+    /// Reports that a check was dropped, because so many are queued that it would finish too late.
     pub fn unchecked(&mut self, id: ConnectionId) {
         if let Some(endpoint) = self.endpoint(id) {
             let cause = endpoint.failure_of_late_login(LoginFault::Overloaded);
@@ -472,7 +475,7 @@ impl Shard {
         }
     }
 
-    /// Does what is due.
+    /// Runs expired timers.
     pub fn run_timers(&mut self) {
         let sessions = &mut self.sessions;
         let now = sessions.now;
@@ -514,12 +517,13 @@ impl Shard {
         sessions.settle();
     }
 
-    /// Whether [`Shard::run_chores`] has something to do.
+    /// Whether [`Shard::run_chores`] has work to do.
     pub fn has_chores(&self) -> bool {
         self.chores.are_unfinished(&self.sessions)
     }
 
-    /// Goes on with long work, as far as the budget allows. Each chore makes a small step at least.
+    /// Continues long-running work, as far as the budget allows. Each chore makes at least a small
+    /// step.
     pub fn run_chores(&mut self) {
         while self.has_chores() && !self.is_congested() {
             self.chores.go_on(&mut self.sessions);
@@ -527,13 +531,13 @@ impl Shard {
                 break;
             }
         }
-        // The budget may have ended before a session's turn. A lane to a shard that has stopped
-        // stays full, so no stop waits for that.
+        // The budget may have run out before a session's turn. A lane to a stopped shard stays
+        // full, so shutdown must not wait for congestion to clear.
         let are_waiting = self.sessions.waiting.has_work() && !self.is_congested();
         self.sessions.wal().has_woken &= are_waiting;
     }
 
-    /// When [`Shard::run_timers`] has something to do next.
+    /// When [`Shard::run_timers`] must next be called.
     pub fn deadline(&self) -> Option<Now> {
         let Sessions {
             router,
@@ -565,24 +569,25 @@ impl Shard {
         .min()
     }
 
-    /// The driver has closed the socket and holds nothing of the connection any more.
+    /// Reports that the driver has closed the socket, and no longer holds anything of the
+    /// connection.
     pub fn release(&mut self, id: ConnectionId) {
         self.sessions.slots.socket_closed(id);
         self.sessions.router.outboxes.close(id.slot);
         self.sessions.settle();
     }
 
-    /// What the driver has to do, oldest first.
+    /// Takes the pending effects, oldest first.
     pub fn take_effects(&mut self, into: &mut Vec<Effect>) {
         self.sessions.take_effects(into);
     }
 
-    /// Whether [`Shard::take_effects`] has something to give.
+    /// Whether [`Shard::take_effects`] has anything to return.
     pub fn has_effects(&self) -> bool {
         self.sessions.has_effects()
     }
 
-    /// Lines for the log.
+    /// Takes the pending log lines.
     pub fn take_log(&mut self) -> Vec<Record> {
         self.sessions.log.take()
     }
@@ -591,7 +596,7 @@ impl Shard {
         !self.sessions.log.is_empty()
     }
 
-    /// Messages that have come from connections or gone to them, in all.
+    /// Total number of messages received from and sent to connections.
     pub fn messages(&self) -> u64 {
         let counters = &self.sessions.router.counters;
         let of_links = counters.from_links.messages + counters.to_links.messages;
@@ -635,17 +640,17 @@ impl Shard {
         }
     }
 
-    /// Follows an order of the system services, or answers their question.
+    /// Executes a command or query from the system services.
     pub fn run(&mut self, command: &Command) -> Outcome {
         self.sessions.run(command)
     }
 
-    /// The consumers that were too slow lately, the last one at the end.
+    /// The recent slow consumers, oldest first.
     pub fn slow_consumers(&self) -> impl Iterator<Item = &SlowConsumer> {
         self.sessions.history.slow_consumers.iter()
     }
 
-    /// Takes over new settings. Chores bring them to the sessions that are here.
+    /// Switches to new settings. Chores apply them to the existing sessions.
     pub fn reload(&mut self, settings: impl Into<Arc<Settings>>) {
         // The supervisor waits for the end of one reload before it begins another.
         if let Some(mut unfinished) = self.chores.reloading.take() {
@@ -663,8 +668,7 @@ impl Shard {
         }
     }
 
-    /// Whether the last configuration, or the last limit on connections, has not reached all
-    /// sessions.
+    /// Whether the latest configuration or connection limit has yet to reach all sessions.
     pub fn is_reloading(&self) -> bool {
         self.chores.are_reloading()
     }
@@ -674,7 +678,7 @@ impl Shard {
         self.chores.surplus = Surplus::new(clients_max, &self.sessions);
     }
 
-    /// Tells every client that the server is about to go, and begins to close them after the grace
+    /// Tells every client that the server is about to stop, and starts closing them after the grace
     /// period.
     pub fn enter_lame_duck(&mut self) {
         if self.chores.lame_duck.is_some() {
@@ -696,10 +700,10 @@ impl Shard {
         }
     }
 
-    /// Ends every session, but for those of streams: they may have something to write. The driver
-    /// goes on while [`Shard::has_files_out`].
+    /// Ends every session except those of streams, which may still have data to write. The driver
+    /// keeps running while [`Shard::has_files_out`].
     pub fn shut_down(&mut self) {
-        // Nothing else is left to do, so nothing else has to wait.
+        // Lift the budget, since there is no other work left to be fair to.
         self.sessions.router.grant(Budget::default());
         let slots = &self.sessions.slots;
         let clients = slots.clients().map(|client| client.id());

@@ -1,4 +1,4 @@
-//! Takes in a batch of messages from another shard. *Hot path* of streams.
+//! Receives a publish batch from another shard. *Hot path* of streams.
 
 use super::sessions::Sessions;
 use trunkline_base::budget::price;
@@ -7,8 +7,8 @@ use trunkline_routing::lanes::CarriedPublishBatch;
 use trunkline_routing::router::PublishBatchTries;
 
 impl Sessions {
-    /// Delivers the messages together where they go one way, and else one by one. Returns how many
-    /// the budget sufficed for, which is at least one.
+    /// Delivers the messages together where they share a route, and otherwise one by one. Returns
+    /// how many the budget sufficed for, which is at least one.
     #[inline(never)]
     pub(super) fn receive_publish_batch(
         &mut self,

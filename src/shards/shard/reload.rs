@@ -1,25 +1,25 @@
-//! A new configuration: taken over in one turn of each shard, and brought to its sessions and
-//! subscriptions in slices. *Off the hot path.*
+//! Applies a new configuration. Each shard switches to it in one turn, and applies it to its
+//! sessions and subscriptions in slices. *Off the hot path.*
 //!
-//! Every shard gets the same settings as a directive, and takes them over between two turns. So for
-//! a while some sessions follow the new settings and some the old ones, on this shard and on
-//! others.
+//! Every shard receives the same settings as a directive, and switches to them between two turns.
+//! For a while, some sessions therefore follow the new settings and some the old, both on this
+//! shard and on others.
 //!
 //! Invariants
-//! - Each side of a message follows one configuration. On the publisher's side that configuration
-//!   says whether the message may be published, how its subject is mapped, and which services it
-//!   goes to. A session takes over the new settings before it does anything else
+//! - Each side of a message follows one configuration. On the publisher's side, it determines
+//!   whether the message may be published, how its subject is mapped, and which services it goes
+//!   to. A session applies the new settings before it does anything else
 //!   ([`Sessions::take_settings`]).
-//! - On the subscriber's side the configuration says which subscriptions exist, what they hear
-//!   through stream imports, and which subjects are hidden from them. This changes at once for each
-//!   client, and then for each subscription.
-//! - So a client never hears what both configurations keep from it. That is why stream imports
-//!   change last, when every session has the new settings.
-//! - Shards tell each other the same things under every configuration: an account keeps its number
-//!   as long as the process lives. So no promise of docs/internals/architecture.md needs two shards
-//!   with the same settings.
-//! - When the last shard says that it has finished ([`Shard::is_reloading`]), the old settings are
-//!   gone.
+//! - On the subscriber's side, the configuration determines which subscriptions exist, what they
+//!   receive through stream imports, and which subjects are hidden from them. This changes
+//!   atomically for each client, and then for each subscription.
+//! - A client therefore never receives a message that both configurations forbid. That is why
+//!   stream imports change last, once every session has the new settings.
+//! - The messages between shards mean the same under every configuration, because an account keeps
+//!   its ID for the lifetime of the process. No promise in docs/internals/architecture.md therefore
+//!   needs two shards to have the same settings.
+//! - Once the last shard reports that it has finished ([`Shard::is_reloading`]), the old settings
+//!   are gone.
 //!
 //! [`Shard::is_reloading`]: super::Shard::is_reloading
 
@@ -30,33 +30,33 @@ use std::sync::Arc;
 use trunkline_base::ids::{AccountId, ConnectionId};
 use trunkline_routing::interest::SubscriptionId;
 
-/// A configuration that has not reached all sessions and subscriptions that it concerns.
+/// A reload that has not reached all affected sessions and subscriptions.
 #[derive(Debug)]
 pub(super) struct Reloading {
     phase: Phase,
     concerned: Concerned,
-    /// The accounts that have other stream imports than before.
+    /// The accounts whose stream imports changed.
     streams: Concerned,
-    /// Subscriptions of a session in one of these accounts.
+    /// The remaining subscriptions of the current session in one of those accounts.
     subscriptions: Vec<SubscriptionId>,
 }
 
-/// What is being done, and the session to go on with.
+/// The phase of a reload, with the next session to visit.
 #[derive(Clone, Copy, Debug)]
 enum Phase {
     Settings(Member),
-    /// Clients go if their accounts have too many. Those that have gone by now take no room from
-    /// those that stay.
+    /// Clients are closed if their accounts have too many. Those closed in the previous phase no
+    /// longer count against the rest.
     Limits(Member),
     /// `None` when no session is left.
     Streams(Option<Member>),
 }
 
-/// Subscriptions that get new stream imports in one slice.
+/// Number of subscriptions whose stream imports are updated in one slice.
 const SUBSCRIPTIONS_AT_ONCE: usize = 64;
 
 impl Reloading {
-    /// Puts the new settings in the place of the old ones.
+    /// Replaces the shard's settings, and starts the reload.
     pub(super) fn begin(settings: Arc<Settings>, sessions: &mut Sessions) -> Reloading {
         let before = std::mem::replace(&mut sessions.settings, settings);
         let settings = &sessions.settings;
@@ -68,7 +68,7 @@ impl Reloading {
         };
         sessions.concerned = concerned.clone();
         let before_accounts = Arc::clone(&before.accounts);
-        // Without an operator, an account that was left out would keep these options in memory.
+        // Outside operator mode, an account that was skipped would keep the old options in memory.
         let has_same_jetstream = before.options.jetstream == settings.options.jetstream
             && before.options.streaming == settings.options.streaming
             && (Arc::ptr_eq(&before.options, &settings.options)
@@ -93,8 +93,8 @@ impl Reloading {
         }
     }
 
-    /// Brings the new settings to some more sessions or subscriptions. Says whether there is more
-    /// to do.
+    /// Applies the new settings to some more sessions or subscriptions. Returns whether there is
+    /// more to do.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
         let first = Member::default();
         self.phase = match self.phase {
@@ -138,7 +138,7 @@ impl Reloading {
             Phase::Streams(None) => {
                 sessions.settings_before = None;
                 if self.streams.first_from(AccountId::default()).is_some() {
-                    // Some answers were made while the imports changed.
+                    // Some routing results were cached while the imports were changing.
                     sessions.router.interest.outdate_all();
                 }
                 return false;
@@ -149,8 +149,7 @@ impl Reloading {
 }
 
 impl Sessions {
-    /// Closes a session if the new limits leave no room for it. Says `false` if that cannot be said
-    /// yet.
+    /// Closes a session that exceeds the new limits. Returns `false` if that cannot be decided yet.
     fn keep_to_limits(&mut self, id: ConnectionId) -> bool {
         let mut is_known = true;
         self.step(id, |session, context| {

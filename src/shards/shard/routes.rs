@@ -1,4 +1,4 @@
-//! The links of this shard to other servers (`session::route`). *Control path.*
+//! This shard's links to other servers (`session::route`). *Control path.*
 
 use super::sessions::Sessions;
 use super::{Effect, Shard};
@@ -16,10 +16,10 @@ use trunkline_base::ids::{AccountId, ClientNumber, ConnectionId};
 use trunkline_routing::links::{LinkFacts, LinkOrder};
 use trunkline_routing::router::{Edge, LinkMail, LinkName, Router, link_mail, relay};
 
-/// Patterns that one page of a link's subscriptions looks at.
+/// Number of patterns scanned for one page of a link's subscriptions.
 const PATTERNS_AT_ONCE: u32 = 512;
 
-/// Gives the router its relay, if the server has leaf nodes or gateways.
+/// Enables the router's relay, if the server has leaf nodes or gateways.
 pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
     let options = &settings.options;
     if options.has_edges() {
@@ -30,8 +30,8 @@ pub(super) fn relay_if_needed(settings: &Settings, router: &mut Router) {
 }
 
 impl Shard {
-    /// Takes in a connection whose handshake is over. The first subscriptions of this server are
-    /// written before any byte of the other server is read.
+    /// Adopts a link whose handshake is complete. This server's first subscriptions are written
+    /// before any input from the remote server is read.
     pub fn adopt_link(&mut self, facts: LinkFacts) -> ConnectionId {
         let id = self
             .sessions
@@ -46,7 +46,7 @@ impl Shard {
         id
     }
 
-    /// The answer to [`Effect::MeasureSendQueue`].
+    /// Handles the result of [`Effect::MeasureSendQueue`].
     pub fn note_send_queue(&mut self, id: ConnectionId, queue: SendQueue) {
         self.sessions.step(id, |session, context| {
             if let Session::ReplicaLink(link) = session {
@@ -58,7 +58,7 @@ impl Shard {
         });
     }
 
-    /// Follows an order of the membership, unless the link has ended.
+    /// Executes a command from the cluster membership, unless the link has ended.
     pub fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
         self.sessions.follow_link_order(number, order);
         self.sessions.settle();
@@ -66,7 +66,7 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Follows an order, or passes it on to the shard to which the link has moved.
+    /// Executes a command, or forwards it to the shard to which the link has moved.
     pub(super) fn follow_link_order(&mut self, number: ClientNumber, order: &LinkOrder) {
         let shard = self.router.links.shard_of(ordered(number));
         let leaving = self
@@ -77,7 +77,7 @@ impl Sessions {
         if let Some(id) = self.numbered_link(number) {
             self.step_route(id, |route, context| route.follow(order, context));
         } else if let (Some(slot), LinkOrder::Send(line)) = (leaving, order) {
-            // Later lines may go straight to its new shard.
+            // Later lines may go straight to the link's new shard.
             self.router.write_to_link(slot, line);
         } else if let Some(shard) = shard {
             let mail = LinkMail::Order(number, order.clone());
@@ -91,7 +91,7 @@ impl Sessions {
         }
     }
 
-    /// Tells all links of accounts that are new or have changed.
+    /// Notifies all links of new or changed accounts.
     pub(super) fn tell_routes_of_accounts(&mut self, changed: &BTreeSet<AccountId>) {
         let links = self.router.links.iter().chain(self.router.links.gateways());
         for id in links.map(|link| link.id).collect::<Vec<_>>() {
@@ -114,7 +114,7 @@ impl Sessions {
         }
     }
 
-    /// Begins a flush of each link. Returns the links, and the ends of their flushes.
+    /// Starts a flush of each link. Returns each link with the mark at which its flush is complete.
     pub(super) fn flush_routes(&mut self) -> Vec<(ClientNumber, u64)> {
         let links = self.router.links.iter().map(|link| (link.id, link.number));
         let mut ends = Vec::new();
@@ -134,7 +134,7 @@ impl Sessions {
         routes.map(|route| route.record(router)).collect()
     }
 
-    /// A page of the subscriptions behind a link, and where the next page begins.
+    /// One page of the subscriptions behind a link, and the start of the next.
     pub(super) fn route_subscriptions(
         &mut self,
         number: ClientNumber,
@@ -150,7 +150,7 @@ impl Sessions {
         self.numbered_edge(number)?.describe_leaf()
     }
 
-    /// The leaf node or the gateway with a `cid`.
+    /// The leaf node or gateway with this `cid`.
     pub(super) fn numbered_edge(&self, number: ClientNumber) -> Option<&Route> {
         let named = |is_accepted_leaf| {
             self.router.links.named(LinkName {
@@ -177,8 +177,7 @@ impl Sessions {
         newest
     }
 
-    /// The session of a link that the membership knows. That is none of a leaf node that has
-    /// dialled.
+    /// The connection of a link that the membership knows, which excludes inbound leaf nodes.
     pub(super) fn numbered_link(&self, number: ClientNumber) -> Option<ConnectionId> {
         let open = self.router.links.named(ordered(number)).map(|link| link.id);
         let is_it = |id: &ConnectionId| {

@@ -1,7 +1,7 @@
-//! The way of outgoing bytes from the outboxes to the kernel. *Hot path.*
+//! Hands outgoing bytes from the outboxes to the driver. *Hot path.*
 //!
-//! Invariant: at most one batch of a connection is in flight. What the driver reports late, about a
-//! connection that no longer exists, only gives the memory back.
+//! Invariant: at most one batch per connection is in flight. A late report from the driver about a
+//! connection that no longer exists only frees the memory.
 
 use super::Shard;
 use bytes::Bytes;
@@ -14,12 +14,12 @@ impl Shard {
         self.sessions.router.outboxes.dirty_count() > 0
     }
 
-    /// Whether something waits to be pushed or sent.
+    /// Whether anything is waiting to be pushed or sent.
     pub fn has_output(&self) -> bool {
         self.has_dirty() || self.has_open_parcels()
     }
 
-    /// Bytes that a connection is still owed.
+    /// Number of bytes that have yet to be sent to a connection.
     pub fn pending(&self, id: ConnectionId) -> usize {
         if self.sessions.slots.is_current(id) {
             self.sessions.router.outboxes.pending(id.slot)
@@ -28,48 +28,50 @@ impl Shard {
         }
     }
 
-    /// Sets the budget for the sends of a new turn, in bytes. What is beyond it stays dirty.
+    /// Sets the send budget of a new turn, in bytes. Outboxes beyond it stay dirty.
     #[inline]
     pub fn grant_sends(&mut self, bytes: usize) {
         self.sessions.router.outboxes.grant(bytes);
     }
 
-    /// Whether the last turn's budget for sends was not enough.
+    /// Whether the last turn's send budget was insufficient.
     #[inline]
     pub fn is_behind_with_sends(&self) -> bool {
         self.sessions.router.outboxes.is_behind()
     }
 
-    /// Whether the budget allows to send the rest of the batch in flight. Charges it.
+    /// Charges the rest of the batch in flight to the send budget. Returns whether the budget
+    /// allows sending it.
     pub fn charge_rest(&mut self, id: ConnectionId) -> bool {
         !self.sessions.slots.is_current(id) || self.sessions.router.outboxes.charge_rest(id.slot)
     }
 
-    /// The next bytes for [`Shard::receive`] are in this receive buffer. Large messages can be sent
-    /// from there, until [`Shard::end_borrowing`].
+    /// Sets the receive buffer that holds the next bytes for [`Shard::receive`]. Large messages can
+    /// be sent directly from it, until [`Shard::end_borrowing`].
     pub fn set_receive_buffer(&mut self, buffer: Option<Bytes>) {
         self.sessions.router.outboxes.set_receive_buffer(buffer);
     }
 
-    /// Copies what is still in receive buffers, at the end of the turn.
+    /// Copies any outgoing bytes that still borrow from receive buffers. Call this at the end of
+    /// the turn.
     #[inline]
     pub fn end_borrowing(&mut self) {
         self.sessions.router.outboxes.end_borrowing();
     }
 
-    /// A connection whose outbox should be sent now, at the end of the turn.
+    /// The next connection whose outbox should be sent at the end of the turn.
     pub fn next_dirty(&mut self) -> Option<ConnectionId> {
         let slot = self.sessions.router.outboxes.next_dirty()?;
         Some(self.sessions.slots.id_of(slot))
     }
 
-    /// How many connections wait for a send, in this turn or a later one.
+    /// Number of connections that are waiting for a send, in this turn or a later one.
     #[inline]
     pub fn dirty_count(&self) -> usize {
         self.sessions.router.outboxes.dirty_count()
     }
 
-    /// A connection whose outbox is worth a send in the middle of a turn.
+    /// The next connection whose outbox is full enough to be sent in the middle of a turn.
     pub fn next_heavy(&mut self) -> Option<ConnectionId> {
         loop {
             let slot = self.sessions.router.outboxes.next_heavy()?;
@@ -80,8 +82,8 @@ impl Shard {
         }
     }
 
-    /// Lets a session read its sink at the cost of the work that has filled it. So no publisher
-    /// outruns the processor, not even one that cannot be paused.
+    /// Lets a session read its sink, charging the work that filled it. No publisher can therefore
+    /// outrun the CPU, not even one that cannot be paused.
     #[inline(never)]
     fn read_heavy_sink(&mut self, slot: Slot) {
         let router = &mut self.sessions.router;
@@ -94,49 +96,50 @@ impl Shard {
         self.sessions.router.grant(budget);
     }
 
-    /// Whether nothing may be sent to a connection now, because messages that its client has caused
-    /// wait for room on a lane. Its outbox is dirty again once they have left. Ask before each
-    /// [`Shard::take_batch`].
+    /// Whether nothing may be sent to a connection now, because messages that its client caused are
+    /// waiting for space on a lane. Its outbox becomes dirty again once they have been pushed. Call
+    /// this before each [`Shard::take_batch`].
     pub fn holds_back(&mut self, id: ConnectionId) -> bool {
         self.sessions.holds_back(id)
     }
 
-    /// The next batch of a connection, unless one is in flight.
+    /// Takes a connection's next batch, unless one is in flight.
     pub fn take_batch(&mut self, id: ConnectionId) -> Option<SendBatch> {
         if !self.sessions.slots.is_current(id) {
             return None;
         }
         let router = &mut self.sessions.router;
         let batch = router.outboxes.take(id.slot)?;
-        // Copied bytes were paid for at their delivery.
+        // Copied bytes were charged when they were delivered.
         router.charge(batch.spliced_bytes() / price::COPIED);
         Some(batch)
     }
 
-    /// Makes sure that the next batch of a connection is short, even with a large message in it.
+    /// Ensures that a connection's next batch is short, even if it contains a large message.
     pub fn cut_next_batch(&mut self, id: ConnectionId) {
         if self.sessions.slots.is_current(id) {
             self.sessions.router.outboxes.cut_next(id.slot);
         }
     }
 
-    /// The kernel did not take the whole batch at once. From now on the shard watches its progress.
+    /// Reports that the kernel did not accept a whole batch at once. The shard starts checking for
+    /// stuck sends.
     pub fn batch_delayed(&mut self) {
         let deadline = self.sessions.settings.write_deadline_min();
         let next = self.sessions.now.after(deadline / 8);
         self.stuck_check_at.get_or_insert(next);
     }
 
-    /// The kernel has taken that many bytes of the batch in flight.
+    /// Reports that the kernel accepted `bytes` of the batch in flight.
     pub fn batch_progressed(&mut self, id: ConnectionId, bytes: usize) {
         if self.sessions.slots.is_current(id) {
-            // A publisher that may go on now does so in `Shard::run_timers`. Between two sends is
-            // too late for its announcements: they could no longer leave first.
+            // A publisher that this unblocks is resumed in `Shard::run_timers`. Resuming it between
+            // two sends would be too late for its announcements, which must be pushed first.
             self.sessions.router.outboxes.sent(id.slot, bytes);
         }
     }
 
-    /// The batch in flight has been sent, or never will be.
+    /// Reports that the batch in flight was sent, or never will be.
     pub fn batch_finished(&mut self, id: ConnectionId, batch: SendBatch) {
         let outboxes = &mut self.sessions.router.outboxes;
         if self.sessions.slots.is_current(id) {

@@ -1,14 +1,13 @@
-//! The sessions of a shard, and everything that a session may touch. *Hot path:
-//! [`Sessions::step`].*
+//! A shard's sessions, and everything that a session may access. *Hot path: [`Sessions::step`].*
 //!
-//! Whatever happens to a connection becomes a step of its session. When the step is over,
-//! [`Sessions::settle`] sees to what it has left behind: deliveries to report, publishers to pause,
-//! connections that are too slow.
+//! Every event on a connection becomes a step of its session. After the step, [`Sessions::settle`]
+//! handles its consequences: deliveries to report, publishers to pause, and connections that are
+//! too slow.
 //!
 //! Invariants
-//! - During a reload a session takes over the new settings before its next step
+//! - During a reload, a session applies the new settings before its next step
 //!   ([`Sessions::take_settings`]).
-//! - A session ends once. Its slot is free when the socket is closed and its last subscription has
+//! - A session ends once. Its slot is freed when the socket is closed and its last subscription has
 //!   ended ([`Slots`]).
 
 use super::Effect;
@@ -41,11 +40,11 @@ use trunkline_routing::tracing::{Connection, Traces};
 #[derive(Debug)]
 pub(super) struct Sessions {
     pub(super) settings: Arc<Settings>,
-    /// During a reload: the settings that some sessions still follow.
+    /// During a reload, the old settings that some sessions still follow.
     pub(super) settings_before: Option<Arc<Settings>>,
-    /// The sessions for which the settings are not the same as those before.
+    /// The sessions that the latest change of settings affects.
     pub(super) concerned: Concerned,
-    /// How many settings the shard has had.
+    /// The version of the settings, incremented by each reload.
     pub(super) settings_number: u32,
     pub(super) status: ServerStatus,
     pub(super) router: Router,
@@ -56,20 +55,20 @@ pub(super) struct Sessions {
     pub(super) timers: Timers,
     pub(super) waiting: Waiting,
     pub(super) history: History,
-    /// The server's own connection, if it is here.
+    /// The server's internal connections on this shard, by account.
     pub(super) internal_clients: BTreeMap<AccountId, Vec<ConnectionId>>,
     pub(super) log: Log,
     pub(super) now: Now,
-    /// What the driver has to do.
+    /// Pending effects for the driver.
     pub(super) effects: Vec<Effect>,
     pub(super) requests: Requests,
-    /// How often everything that was packed has found room on the lanes.
+    /// Number of pushes that got everything that was packed onto the lanes.
     pushes: u64,
-    /// Outboxes that wait for the next such push.
+    /// Outboxes that are held back until the next such push.
     held: Vec<Slot>,
 }
 
-/// Slots looked at in one slice of a chore.
+/// Number of slots visited in one slice of a chore.
 const SLOTS_AT_ONCE: u32 = 64;
 
 impl Sessions {
@@ -127,7 +126,7 @@ impl Sessions {
         id
     }
 
-    /// Lets a session do something. If that fails, the connection is closed.
+    /// Runs one step of a session. If the step fails, the connection is closed.
     pub(super) fn step(
         &mut self,
         id: ConnectionId,
@@ -150,7 +149,7 @@ impl Sessions {
         self.split().1
     }
 
-    /// The sessions, and what a session may use while it runs.
+    /// Borrows the slots and a session context at the same time.
     #[inline]
     fn split(&mut self) -> (&mut Slots, Context<'_>) {
         let context = Context {
@@ -184,7 +183,8 @@ impl Sessions {
         self.close_for(id, ending, cause);
     }
 
-    /// Each session ends here. Without a `cause`, the reason of the ending decides on the failure.
+    /// The single place where sessions end. Without a `cause`, the close reason determines the
+    /// failure that is counted.
     pub(super) fn close_for(
         &mut self,
         id: ConnectionId,
@@ -237,7 +237,7 @@ impl Sessions {
         }
     }
 
-    /// Goes on with a session that has ended and still has subscriptions.
+    /// Removes more subscriptions of a session that has ended.
     pub(super) fn end_subscriptions(&mut self) {
         let Some(mut session) = self.waiting.next_ending() else {
             return;
@@ -245,13 +245,13 @@ impl Sessions {
         if session.end_subscriptions(&mut self.context()) {
             self.slots.subscriptions_ended(session.id());
         } else {
-            // Many that end at once take turns.
+            // Requeue it, so that sessions that end together take turns.
             self.waiting.end_later(session);
         }
     }
 
-    /// Sees to what steps and deliveries have left behind. To be called after each of them. Most of
-    /// them leave nothing.
+    /// Handles the consequences of steps and deliveries. Call this after each of them; most have
+    /// none.
     #[inline]
     pub(super) fn settle(&mut self) {
         if self.is_unsettled() {
@@ -326,7 +326,8 @@ impl Sessions {
         }
     }
 
-    /// A session has another deadline, another account, or more to do than its turn allowed.
+    /// Handles a session that has a new deadline, a new account, or more work than its turn
+    /// allowed.
     fn follow_change(&mut self, id: ConnectionId) {
         if self.slots.get(id).is_some_and(Session::is_admitted_leaf) {
             self.link_leaf(id);
@@ -340,7 +341,7 @@ impl Sessions {
         }
     }
 
-    /// A leaf node has logged in: it is no client any more.
+    /// Turns a logged-in leaf node from a client into a link.
     #[cold]
     fn link_leaf(&mut self, id: ConnectionId) {
         let (slots, mut context) = self.split();
@@ -351,14 +352,15 @@ impl Sessions {
         self.let_wait(id);
     }
 
-    /// Sets the timer of a session for its present deadline.
+    /// Sets a session's timer to its current deadline.
     pub(super) fn set_timer(&mut self, id: ConnectionId) {
         if let Some(session) = self.slots.get(id) {
             self.timers.set(id, session.deadline());
         }
     }
 
-    /// Reports what became of traced messages, while the connections that got them still exist.
+    /// Reports the outcome of traced messages, while the connections that received them still
+    /// exist.
     #[cold]
     fn write_up_traces(&mut self) {
         let slots = &self.slots;
@@ -383,7 +385,7 @@ impl Sessions {
         }
     }
 
-    /// Delivers a traced message of another shard.
+    /// Delivers a traced message from another shard.
     #[cold]
     pub(super) fn receive_traced(&mut self, ticket: Ticket, carried: &Carried<'_>) {
         let origin = carried.publisher.shard;
@@ -393,7 +395,7 @@ impl Sessions {
         self.traces.keep(journal, &mut self.router);
     }
 
-    /// Takes in what another shard reports of a traced message.
+    /// Handles another shard's report on a traced message.
     #[cold]
     pub(super) fn hear_report(&mut self, report: Report<'_>) {
         let server = &self.settings.info;
@@ -438,7 +440,7 @@ impl Sessions {
         });
     }
 
-    /// Has a session take over the settings of a reload, if it has not.
+    /// Has a session apply the settings of a reload, unless it already has.
     #[cold]
     pub(super) fn take_settings(&mut self, id: ConnectionId) {
         let number = self.settings_number;
@@ -449,7 +451,8 @@ impl Sessions {
         if self.concerned.first_from(account) != Some(account) {
             return;
         }
-        // All shards count the references to these settings: only a session that needs them does.
+        // The reference count of these settings is shared by all shards, so clone them only for a
+        // session that needs them.
         let Some(before) = self.settings_before.clone() else {
             return;
         };
@@ -462,8 +465,9 @@ impl Sessions {
         }
     }
 
-    /// Calls `act` for the sessions in the next slots from `from` on. Gives the slot to go on with,
-    /// if there are more. That is the slot of a session for which `act` says `false`: not done yet.
+    /// Calls `act` for the sessions in some slots starting at `from`. Returns the slot to continue
+    /// with, if there are more. If `act` returns `false`, its session is not done, and iteration
+    /// stops at that slot.
     pub(super) fn for_some(
         &mut self,
         from: u32,
@@ -484,9 +488,9 @@ impl Sessions {
         (end < bound).then_some(end)
     }
 
-    /// Calls `act` for the next sessions of some accounts, from `from` on. Returns the session to
-    /// go on with, if there are more. That is a session for which `act` returns `false`: it is not
-    /// done yet.
+    /// Calls `act` for some sessions of `accounts`, starting at `from`. Returns the session to
+    /// continue with, if there are more. If `act` returns `false`, its session is not done, and
+    /// iteration stops there.
     pub(super) fn visit_some(
         &mut self,
         accounts: &Concerned,
@@ -512,13 +516,13 @@ impl Sessions {
         Some(next)
     }
 
-    /// Clients whose sessions are not over.
+    /// Number of clients whose sessions have not ended.
     pub(super) fn client_count(&self) -> usize {
         self.history.tally.client_count()
     }
 
-    /// Whether nothing may be sent to a connection now, because messages that its client has caused
-    /// wait for room on a lane. Then its outbox is sent when they have left.
+    /// Whether nothing may be sent to a connection now, because messages that its client caused are
+    /// waiting for space on a lane. If so, its outbox is sent once they have been pushed.
     pub(super) fn holds_back(&mut self, id: ConnectionId) -> bool {
         let is_held = self.slots.is_current(id)
             && self.slots.acted_after(id) == self.pushes
@@ -529,7 +533,7 @@ impl Sessions {
         is_held
     }
 
-    /// Everything that was packed has found room on the lanes.
+    /// Records that everything that was packed is now on the lanes.
     #[inline]
     pub(super) fn all_pushed(&mut self) {
         self.pushes += 1;
@@ -546,7 +550,7 @@ impl Sessions {
         self.send_rests();
     }
 
-    /// What the driver has to do, oldest first.
+    /// Takes the pending effects, oldest first.
     pub(super) fn take_effects(&mut self, into: &mut Vec<Effect>) {
         self.take_wal_effects();
         for (id, check) in self.requests.checks.drain(..) {
@@ -576,7 +580,7 @@ impl Sessions {
         into.append(&mut self.effects);
     }
 
-    /// Whether [`Sessions::take_effects`] has something to give.
+    /// Whether [`Sessions::take_effects`] has anything to return.
     pub(super) fn has_effects(&self) -> bool {
         let Requests {
             checks,

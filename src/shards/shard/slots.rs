@@ -1,10 +1,16 @@
-//! Which connection has which slot of a shard. *Hot path.*
+//! The slot table that maps a shard's connections to their sessions. *Hot path.*
+//!
+//! ```text
+//! free ──insert──► Open ──begin_closing──► Closing
+//!   ▲                                         │ socket_closed and subscriptions_ended,
+//!   └─────────────── reuse + 1 ◄──────────────┘ in either order
+//! ```
 //!
 //! Invariants
-//! - A slot belongs to its connection until the driver has closed the socket and the last
-//!   subscription of the session has ended.
-//! - A [`ConnectionId`] from before finds nothing, because the next connection in the slot has
-//!   another `reuse` number.
+//! - A slot belongs to its connection until the driver has closed the socket and the session's last
+//!   subscription has ended.
+//! - A stale [`ConnectionId`] finds nothing, because the slot's next connection has a different
+//!   `reuse` number.
 
 use crate::session::Session;
 use crate::session::description::Description;
@@ -24,26 +30,26 @@ enum Entry {
     Closing(Closing),
 }
 
-/// A connection whose session is over.
+/// A connection whose session has ended.
 #[derive(Debug)]
 struct Closing {
     has_socket: bool,
     has_subscriptions: bool,
 }
 
-/// What is known of the present or the last connection in a slot.
+/// Metadata about the current or last connection in a slot.
 #[derive(Clone, Copy, Debug, Default)]
 struct Use {
-    /// How often the slot has been used before.
+    /// The slot's generation: how often it has been used before.
     reuse: u32,
-    /// The number of the settings that its session follows.
+    /// The version of the settings that the session follows.
     settings: u32,
-    /// The last push of parcels before its session last did something.
+    /// The number of the last parcel push before the session's last step.
     acted_after: u64,
 }
 
 impl Slots {
-    /// The name of the next connection.
+    /// The ID that the next connection will get.
     pub(super) fn next_id(&mut self) -> ConnectionId {
         let slot = Slot(self.entries.next_key());
         if self.uses.len() <= slot.index() {
@@ -52,7 +58,8 @@ impl Slots {
         self.id_of(slot)
     }
 
-    /// Gives [`Slots::next_id`] its session, which follows the settings of this number.
+    /// Inserts the session for [`Slots::next_id`], which follows version `settings` of the
+    /// settings.
     pub(super) fn insert(&mut self, session: Session, settings: u32) {
         let id = session.id();
         let slot = Slot(self.entries.insert(Entry::Open(session)));
@@ -60,7 +67,7 @@ impl Slots {
         self.uses[slot.index()].settings = settings;
     }
 
-    /// The session of a connection, unless it is over.
+    /// The session of a connection, unless it has ended.
     #[inline]
     pub(super) fn get(&self, id: ConnectionId) -> Option<&Session> {
         self.in_slot(id.slot).filter(|_| self.has_reuse_of(id))
@@ -77,8 +84,8 @@ impl Slots {
         }
     }
 
-    /// The session of a connection that is about to do something. What follows from it leaves with
-    /// the next push of parcels.
+    /// Returns a session that is about to take a step, recording that the step's output leaves with
+    /// the next parcel push.
     #[inline]
     pub(super) fn begin_step(&mut self, id: ConnectionId, pushes: u64) -> Option<&mut Session> {
         if !self.has_reuse_of(id) {
@@ -91,12 +98,12 @@ impl Slots {
         Some(session)
     }
 
-    /// The push after which the session of a connection last did something.
+    /// The number of the last push before the session's last step.
     pub(super) fn acted_after(&self, id: ConnectionId) -> u64 {
         self.uses[id.slot.index()].acted_after
     }
 
-    /// The session in a slot, unless it is over.
+    /// The session in a slot, unless it has ended.
     pub(super) fn in_slot(&self, slot: Slot) -> Option<&Session> {
         match self.entries.get(slot.0) {
             Some(Entry::Open(session)) => Some(session),
@@ -104,12 +111,12 @@ impl Slots {
         }
     }
 
-    /// The client in a slot, as the monitor shows it.
+    /// The monitoring view of the client in a slot.
     pub(super) fn client_in(&self, slot: Slot) -> Option<Description<'_>> {
         self.in_slot(slot)?.describe()
     }
 
-    /// The client of a connection, as the monitor shows it.
+    /// The monitoring view of a connection's client.
     pub(super) fn client(&self, id: ConnectionId) -> Option<Description<'_>> {
         self.get(id)?.describe()
     }
@@ -121,7 +128,7 @@ impl Slots {
         session.describe().or_else(leaf)
     }
 
-    /// All clients. That takes long when there are many.
+    /// Iterates over all clients, which is slow if there are many.
     pub(super) fn clients(&self) -> impl Iterator<Item = Description<'_>> {
         (0..self.bound()).filter_map(|slot| self.client_in(Slot(slot)))
     }
@@ -134,12 +141,12 @@ impl Slots {
         self.entries.is_empty()
     }
 
-    /// All slots in use lie below this one.
+    /// An exclusive upper bound on the slots in use.
     pub(super) fn bound(&self) -> u32 {
         self.entries.bound()
     }
 
-    /// The present connection in a slot, or the last or the next one.
+    /// The ID of the current connection in a slot, or of the last or next one.
     pub(super) fn id_of(&self, slot: Slot) -> ConnectionId {
         ConnectionId {
             slot,
@@ -168,7 +175,8 @@ impl Slots {
         self.has_reuse_of(id) && self.entries.get(id.slot.0).is_some_and(is_open)
     }
 
-    /// Notes that the session of a connection follows these settings; says whether it did not yet.
+    /// Records that a connection's session follows this version of the settings. Returns whether
+    /// that is a change.
     pub(super) fn take_settings(&mut self, id: ConnectionId, number: u32) -> bool {
         let settings = &mut self.uses[id.slot.index()].settings;
         std::mem::replace(settings, number) != number
@@ -181,7 +189,7 @@ impl Slots {
         }
     }
 
-    /// Takes the session of a connection away: its slot is closing from now on.
+    /// Removes a connection's session, and marks its slot as closing.
     pub(super) fn begin_closing(&mut self, id: ConnectionId) -> Option<Session> {
         let entry = self.entries.get_mut(id.slot.0)?;
         if !matches!(entry, Entry::Open(session) if session.id() == id) {
@@ -197,7 +205,7 @@ impl Slots {
         }
     }
 
-    /// The driver has closed the socket.
+    /// Records that the driver has closed the socket.
     pub(super) fn socket_closed(&mut self, id: ConnectionId) {
         assert!(self.is_current(id), "a slot is released once");
         let closing = self.closing_mut(id);
@@ -206,7 +214,7 @@ impl Slots {
         self.free_if_unused(id);
     }
 
-    /// The last subscription of a closing connection has ended.
+    /// Records that the last subscription of a closing connection has ended.
     pub(super) fn subscriptions_ended(&mut self, id: ConnectionId) {
         self.closing_mut(id).has_subscriptions = false;
         self.free_if_unused(id);

@@ -1,7 +1,7 @@
-//! Slow consumers: found, logged, closed, remembered. *Off the hot path.*
+//! Detects, logs, closes and remembers slow consumers. *Off the hot path.*
 //!
-//! The first log line is nats-server's. A second one says what most of the waiting bytes were. That
-//! is read from the outbox, so that deliveries need not note anything.
+//! The first log line matches nats-server's. A second one describes what dominated the pending
+//! bytes. That is sampled from the outbox, so deliveries need not record anything.
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
@@ -15,20 +15,21 @@ use trunkline_base::log::Level;
 use trunkline_configuration::config::duration::GoDuration;
 use trunkline_routing::router::{BacklogEntry, BacklogLimits};
 
-/// Slow consumers that a shard remembers.
+/// Maximum number of slow consumers that a shard remembers.
 const REMEMBERED_MAX: usize = 64;
 
-/// However short memory is, an outbox may hold this much beside a message of the largest size.
+/// The bytes that an outbox may always hold in addition to one maximum-size message, however short
+/// memory is.
 const PENDING_BYTES_MIN: usize = 1 << 20;
 
-/// The slow consumers that were closed last, oldest first.
+/// The most recently closed slow consumers, oldest first.
 pub(super) type SlowConsumers = VecDeque<SlowConsumer>;
 
 impl Sessions {
-    /// Closes connections whose batch in flight has not moved for the write deadline. Says when to
-    /// look again; never, if nothing is in flight.
+    /// Closes connections whose batch in flight has made no progress for the write deadline.
+    /// Returns when to check again, or `None` if nothing is in flight.
     pub(super) fn close_stuck(&mut self) -> Option<Now> {
-        // Backlogs that have drained make room for those of other shards.
+        // Drained backlogs free capacity for those of other shards.
         self.count_backlogs();
         let mut any_in_flight = false;
         let mut stuck = Vec::new();
@@ -62,7 +63,7 @@ impl Sessions {
         any_in_flight.then(|| self.now.after(self.settings.write_deadline_min() / 8))
     }
 
-    /// Fits the outboxes into their part of `memory_limit`.
+    /// Keeps the outboxes within their share of `memory_limit`.
     #[cold]
     pub(super) fn count_backlogs(&mut self) {
         let settings = &self.settings;
@@ -78,10 +79,10 @@ impl Sessions {
         outboxes.count_backlogs(limits, &settings.backlogs, is_client);
     }
 
-    /// Closes connections for which more bytes wait than the limit allows, at least one. One
-    /// message can be too much for thousands, so those beyond the budget are a chore.
+    /// Closes connections whose pending bytes exceed the limit, handling at least one. One message
+    /// can overflow thousands, so those beyond the budget are left to a chore.
     pub(super) fn close_overflowed(&mut self) {
-        // The event about one closed connection may be too much for another one.
+        // The event about one closed connection may overflow another.
         while let Some(slot) = self.router.outboxes.next_overflowed() {
             if let Some(shelved) = self.router.outboxes.move_to_lossy_backlog(slot) {
                 self.note_drops(slot, shelved);
@@ -106,7 +107,7 @@ impl Sessions {
         }
     }
 
-    /// A slow consumer stays, and may have lost messages.
+    /// Counts the messages that a slow consumer lost under a policy that keeps it connected.
     fn note_drops(&mut self, slot: Slot, shelved: BacklogEntry) {
         self.router.charge(price::OPERATION + shelved.steps);
         self.router.counters.dropped_slow += shelved.dropped;

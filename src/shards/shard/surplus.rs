@@ -1,5 +1,5 @@
-//! Clients beyond a new limit on connections. They are closed as a chore, the newest first. *Off
-//! the hot path.*
+//! Closes the clients that exceed a lowered connection limit, newest first, as a chore. *Off the
+//! hot path.*
 
 use super::sessions::Sessions;
 use crate::session::close::CloseReason;
@@ -11,14 +11,14 @@ use trunkline_base::log::Level;
 pub(super) struct Surplus {
     /// How many clients may stay.
     clients_max: usize,
-    /// Clients from this slot on have not been listed.
+    /// The first slot that has not been listed yet.
     list_from: Option<u32>,
     /// Clients with their slots, the newest first.
     listed: BinaryHeap<(ClientNumber, Slot)>,
 }
 
 impl Surplus {
-    /// `None` if there are no more than `clients_max`.
+    /// Returns `None` if there are no more than `clients_max` clients.
     pub(super) fn new(clients_max: usize, sessions: &Sessions) -> Option<Surplus> {
         let is_surplus = sessions.client_count() > clients_max;
         is_surplus.then(|| Surplus {
@@ -28,7 +28,7 @@ impl Surplus {
         })
     }
 
-    /// Lists some more clients, or closes the newest. Says whether there is more to do.
+    /// Lists some more clients, or closes the newest. Returns whether there is more to do.
     pub(super) fn go_on(&mut self, sessions: &mut Sessions) -> bool {
         if let Some(from) = self.list_from {
             let listed = &mut self.listed;
@@ -43,7 +43,7 @@ impl Surplus {
         if sessions.client_count() <= self.clients_max {
             return false;
         }
-        // Clients that came after the list was made were let in under the new limit.
+        // Clients that connected after the list was made were admitted under the new limit.
         let Some((number, slot)) = self.listed.pop() else {
             return false;
         };
@@ -57,7 +57,7 @@ impl Surplus {
 }
 
 impl Sessions {
-    /// Closes a client because there are more than the limit allows.
+    /// Closes a client because the connection limit is exceeded.
     pub(super) fn close_as_too_many(&mut self, id: ConnectionId) {
         if let Some(client) = self.slots.client(id) {
             let text = "maximum connections exceeded";

@@ -1,7 +1,7 @@
-//! When sessions have something to do. *Per timer, not per message.*
+//! Session timers. *Per timer, not per message.*
 //!
-//! A session has one timer. Setting it anew leaves the old entry in the heap, where it is passed
-//! over when its time comes.
+//! Each session has one timer. Resetting it leaves the old entry in the heap, where it is skipped
+//! when it expires.
 
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -12,12 +12,12 @@ use trunkline_base::ids::{ConnectionId, Slot};
 pub(super) struct Timers {
     /// Time, slot and `reuse` number.
     heap: BinaryHeap<Reverse<(Now, Slot, u32)>>,
-    /// By slot: the entry that counts.
+    /// The time of each slot's current entry.
     set_for: Vec<Now>,
 }
 
 impl Timers {
-    /// Sets the timer of a session; `Now::NEVER` for none.
+    /// Sets a session's timer. `Now::NEVER` cancels it.
     pub(super) fn set(&mut self, id: ConnectionId, at: Now) {
         let slot = id.slot.index();
         if self.set_for.len() <= slot {
@@ -29,14 +29,14 @@ impl Timers {
         }
     }
 
-    /// Sets the timer of a session if it would go off later than this.
+    /// Sets a session's timer, unless it already fires at or before `at`.
     pub(super) fn set_earlier(&mut self, id: ConnectionId, at: Now) {
         if at < self.set_for[id.slot.index()] {
             self.set(id, at);
         }
     }
 
-    /// Takes an entry whose time has come.
+    /// Pops an expired entry.
     pub(super) fn next_due(&mut self, now: Now) -> Option<Due> {
         let Reverse((at, slot, reuse)) = *self.heap.peek()?;
         if at > now {
@@ -55,10 +55,10 @@ impl Timers {
     }
 }
 
-/// A timer that has gone off.
+/// An expired timer entry.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Due {
     pub(super) id: ConnectionId,
-    /// The timer has not been set anew since.
+    /// The entry is still current: the timer has not been reset since.
     pub(super) counts: bool,
 }

@@ -1,5 +1,5 @@
-//! Sessions that cannot go on at present: paused publishers, sessions with more to do than a turn
-//! allows, and sessions that have ended but still have subscriptions.
+//! Sessions that cannot proceed at the moment: paused publishers, sessions with more work than a
+//! turn allows, and ended sessions that still have subscriptions.
 
 use super::Effect;
 use super::connection_move::Transit;
@@ -15,12 +15,11 @@ use trunkline_routing::lanes::Pause;
 /// Queues of sessions, oldest first.
 #[derive(Debug, Default)]
 pub(super) struct Waiting {
-    /// Paused publishers and the end of their pause, in the order of these ends. Some of these
-    /// sessions may have been resumed already.
+    /// Paused publishers, sorted by the end of their pause. Some may already have been resumed.
     paused: VecDeque<(Now, ConnectionId)>,
     behind: VecDeque<ConnectionId>,
     ending: VecDeque<Session>,
-    /// Connections that are between this shard and another one.
+    /// Connections that are in transit between this shard and another.
     pub(super) transit: Transit,
     pub(super) links: LinkWork,
 }
@@ -31,13 +30,13 @@ impl Waiting {
         self.paused.front().map(|(until, _)| *until)
     }
 
-    /// A session whose pause is over, and when it ended.
+    /// Pops a session whose pause is over, with the time at which it ended.
     pub(super) fn next_paused(&mut self, now: Now) -> Option<(Now, ConnectionId)> {
         let is_over = self.pause_ends_at().is_some_and(|until| until <= now);
         is_over.then(|| self.paused.pop_front()).flatten()
     }
 
-    /// Whether a session could go on with a budget.
+    /// Whether any session only lacks budget to continue.
     pub(super) fn has_work(&self) -> bool {
         !self.behind.is_empty() || !self.ending.is_empty()
     }
@@ -52,7 +51,7 @@ impl Waiting {
 }
 
 impl Sessions {
-    /// Pauses a publisher because its messages cannot be sent as fast as they come.
+    /// Pauses a publisher because its messages cannot be sent as fast as they arrive.
     pub(super) fn pause(&mut self, id: ConnectionId, pause: Pause) {
         let until = self.now.after(pause.duration());
         let Some(intake) = self.intake(id) else {
@@ -60,7 +59,7 @@ impl Sessions {
         };
         if pause == Pause::Lifted {
             if intake.is_held() {
-                // The session goes on in its turn: many may be lifted at once.
+                // Queue the session instead of running it, since many holds may be lifted at once.
                 intake.resume();
                 intake.fall_behind();
                 self.enqueue(id);
@@ -85,7 +84,7 @@ impl Sessions {
         }
     }
 
-    /// Ends the pause of a publisher, if a consumer has asked for one.
+    /// Ends a publisher's pause, if a consumer requested it.
     pub(super) fn resume(&mut self, id: ConnectionId) {
         let intake = self.intake(id);
         if intake.is_some_and(|intake| intake.paused_until().is_some() && !intake.is_held()) {
@@ -93,13 +92,13 @@ impl Sessions {
         }
     }
 
-    /// Lets a session handle the bytes that came during a pause.
+    /// Lets a session handle the input received during a pause.
     pub(super) fn go_on(&mut self, id: ConnectionId) {
         self.step(id, |session, context| session.resume(context));
         self.read_on(id);
     }
 
-    /// Reads from a connection again, unless its session has to wait for something else.
+    /// Resumes reading from a connection, unless its session must wait for something else.
     pub(super) fn read_on(&mut self, id: ConnectionId) {
         match self.intake(id) {
             Some(intake) if intake.is_behind() => self.enqueue(id),
@@ -108,32 +107,33 @@ impl Sessions {
         }
     }
 
-    /// Whether a session could go on if it had a budget.
+    /// Whether a session only lacks budget to continue.
     pub(super) fn is_behind(&mut self, id: ConnectionId) -> bool {
         self.intake(id).is_some_and(|intake| intake.is_behind())
     }
 
-    /// Reads no more from a connection until its session has caught up.
+    /// Stops reading from a connection until its session has caught up.
     pub(super) fn wait_for_turn(&mut self, id: ConnectionId) {
         self.effects.push(Effect::PauseReading(id));
         self.enqueue(id);
     }
 
-    /// Lets a session go on in its turn if it is behind.
+    /// Queues a session to be resumed if it is behind.
     pub(super) fn enqueue(&mut self, id: ConnectionId) {
         if self.intake(id).is_some_and(Intake::enqueue) {
             self.waiting.behind.push_back(id);
         }
     }
 
-    /// Lets the session go on that has waited longest for its turn.
+    /// Resumes the session that has waited longest.
     pub(super) fn catch_up(&mut self) {
         let Some(id) = self.waiting.behind.pop_front() else {
             return;
         };
         if let Some(intake) = self.intake(id) {
             intake.dequeue();
-            // A consumer may have asked for a pause meanwhile. Then the session goes on after that.
+            // A consumer may have requested a pause in the meantime. The session then resumes after
+            // that.
             if intake.is_behind() {
                 self.go_on(id);
             }
@@ -145,7 +145,7 @@ impl Sessions {
     }
 }
 
-/// Tells the driver whether to read from a connection, if it has a socket.
+/// Tells the driver to pause or resume reading from a connection, if it has a socket.
 fn tell_reader(sessions: &mut Sessions, id: ConnectionId, what: fn(ConnectionId) -> Effect) {
     if !sessions.router.outboxes.is_sink(id.slot) {
         sessions.effects.push(what(id));

@@ -1,12 +1,12 @@
-//! Neither `publish.allow` nor a grant opens the JetStream that an account imports.
+//! Tests that neither `publish.allow` nor a grant gives access to an imported JetStream.
 
 use super::*;
 use trunkline_configuration::model::{
     Export, ExportKind, Import, ImportKind, RESPONSE_THRESHOLD, ResponseKind,
 };
 
-/// With a `chain` of imports, the last account is that of the user. Each imports a service of the
-/// account before it: the subject there, and the subject here.
+/// Builds accounts linked by a `chain` of imports, the last being the user's. Each imports a
+/// service from the previous one, given as the exported and the local subject.
 fn importing(chain: &[(&str, &str)]) -> Vec<model::Account> {
     let named = |number: usize| model::Account {
         name: format!("A{number}"),
@@ -42,7 +42,7 @@ fn importing(chain: &[(&str, &str)]) -> Vec<model::Account> {
     all
 }
 
-/// The ruling for a user who may do everything with the streams of its own account.
+/// The decision for a user with all rights on its own account's streams.
 fn ruling_with(chain: &[(&str, &str)], subject: &str, reply: &str, body: &str) -> Option<Ruling> {
     let all = importing(chain);
     let own = AccountId::at(all.len() - 1).expect("they are few");
@@ -108,7 +108,7 @@ fn no_pass_covers_imported_jetstream() {
         assert_eq!(pass(chain, "s.x"), below("s."), "{chain:?}");
     }
 
-    // The subjects of the user's own stream have the import.
+    // The import lies within the subjects of the user's own stream.
     let within_stream = [("$JS.API.>", "s.far.>")];
     assert_eq!(pass(&within_stream, "s.x"), exactly("s.x"));
     assert_eq!(pass(&within_stream, "s.far.INFO"), None);

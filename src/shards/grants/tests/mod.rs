@@ -1,4 +1,4 @@
-//! Goes through the whole API, and through the ways in which a request can reach other data.
+//! Tests the whole API, and every way in which a request can reach other data.
 
 use super::*;
 use trunkline_configuration::model::{self, predefined};
@@ -6,8 +6,8 @@ use trunkline_routing::auth::{ConsumerFacts, StreamFacts};
 
 mod imports;
 
-/// Whether user `ann` with these grants may send a message. The stream `S` has `s.>`, and `W` is a
-/// work queue. The names of consumers say what they are.
+/// Whether user `ann` with these grants may send a message. Stream `S` has `s.>`, and `W` is a work
+/// queue. Consumers are named after their properties.
 fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> Option<Ruling> {
     let [subject, reply, headers, body] = [subject, reply, headers, body].map(str::as_bytes);
     let attempt = Attempt {
@@ -19,7 +19,7 @@ fn ruling(tags: &str, subject: &str, reply: &str, headers: &str, body: &str) -> 
     ruling_in(&predefined(), AccountId::GLOBAL, tags, attempt)
 }
 
-/// Judges an attempt of a user of the account `own`, whose grants are in `tags`.
+/// Authorizes an attempt by a user of the account `own`, whose grants are in `tags`.
 fn ruling_in(
     accounts: &[model::Account],
     own: AccountId,
@@ -306,7 +306,7 @@ fn a_writer_stays_on_its_subjects() {
         let headers = format!("NATS/1.0\r\n{header}\r\n\r\n");
         let found = ruling(TAG, subject, reply, &headers, "");
         assert_eq!(found.is_some(), expected, "{subject} {reply} {header}");
-        // A pass for the subject must not let a refused message through.
+        // A pass for the subject must not let a rejected message through.
         let is_plain = is_plain_envelope(reply.as_bytes(), headers.as_bytes(), b"_INBOX_ann.");
         assert!(expected || !is_plain || ruling(TAG, subject, "", "", "").is_none());
     }
@@ -403,7 +403,7 @@ fn a_writer_of_objects_reads_their_descriptions_and_not_their_chunks() {
             "{request}"
         );
     }
-    // The pass for one description admits the others, and no chunk.
+    // The pass for one object's metadata admits that of the others, but no chunks.
     let descriptions = Pass::Below("$JS.API.DIRECT.GET.OBJ_x.$O.x.M.".as_bytes().into());
     assert_eq!(
         ruling(WRITER, "$JS.API.DIRECT.GET.OBJ_x.$O.x.M.a", "", "", ""),

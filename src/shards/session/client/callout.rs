@@ -1,4 +1,4 @@
-//! What the service of an auth callout learns about a client. The names are those of ADR-26.
+//! The client information sent to an auth callout service. Field names follow ADR-26.
 
 use super::Client;
 use crate::session::settings::Settings;
@@ -8,7 +8,7 @@ use trunkline_configuration::model::Credentials;
 use trunkline_routing::auth::{Delegation, Nonce};
 
 impl Client {
-    /// Server and client, for the request.
+    /// Describes the server and the client for the callout request.
     pub(super) fn introduce(&self, delegation: &Delegation, settings: &Settings) -> Value {
         let endpoint = &self.user.endpoint;
         let profile = &self.user.profile;
@@ -21,7 +21,7 @@ impl Client {
             Some(shown) => delegation.named_user(options).unwrap_or(&shown.key),
             None => delegation.shown_user(options),
         };
-        // The service sees the defaults of the configuration as if the client had sent them.
+        // The service sees configured defaults as if the client had sent them.
         let jwt = delegation.sentinel.as_ref().unwrap_or(&options.jwt);
         let (nkey, name, password) = match &delegation.default_user {
             Some(Credentials::Password { name, password }) => (&*options.nkey, &**name, password),
@@ -66,7 +66,8 @@ impl Client {
             about["client_tls"] = without_empty(json!({
                 "version": secured.version,
                 "cipher": secured.cipher_suite,
-                // The client chooses the certificates behind its own, so they prove nothing.
+                // Send only the leaf: the client chooses the rest of its chain, so that proves
+                // nothing.
                 "verified_chains": secured.leaf.as_deref().map(|leaf| [[pem(leaf)]]),
             }));
         }
@@ -82,7 +83,7 @@ fn without_empty(mut object: Value) -> Value {
 }
 
 fn pem(der: &[u8]) -> String {
-    /// Bytes that make a line of 64 characters.
+    /// Number of bytes that encode to a line of 64 characters.
     const LINE: usize = 48;
     let lines: String = der
         .chunks(LINE)

@@ -1,8 +1,7 @@
-//! The rate limits of a client, and its policy as a slow consumer. *Hot path* of clients with a
-//! rate limit.
+//! A client's rate limits and slow consumer policy. *Hot path* for rate-limited clients.
 //!
-//! A limited client's bytes are cut before the first message that must wait. The rest is carried,
-//! and the client is paused, so TCP slows it down.
+//! A limited client's input is cut before the first message that must wait. The rest is buffered
+//! and the client is paused, so that TCP applies backpressure.
 
 use super::Client;
 use super::login::Stage;
@@ -14,12 +13,12 @@ use trunkline_protocols::protocol::op::Op;
 use trunkline_protocols::protocol::parser::{self, LineMemo, Step};
 use trunkline_routing::lanes::{Pause, Sender};
 
-/// Operations that are looked at in one go.
+/// Maximum number of operations scanned at once.
 const AHEAD_MAX: usize = 4096;
-/// A pause is not shorter, because each one copies the carried bytes.
+/// Minimum length of a pause, because each pause copies the buffered bytes.
 const PAUSE_MILLIS_MIN: u8 = 25;
 
-/// Where the bytes of a client are cut, and how long the rest waits.
+/// Where a client's input is cut, and how long the rest must wait.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Cut {
     pub(super) at: usize,
@@ -27,9 +26,9 @@ pub(super) struct Cut {
 }
 
 impl Client {
-    /// Takes over the limits and the policy that the settings give to its user.
+    /// Applies the user's rate limits and slow consumer policy from the settings.
     pub(super) fn follow_flow_rules(&mut self, context: &mut Context<'_>) {
-        // A leaf node speaks for many clients, which have the limits of their own server.
+        // A leaf node carries many clients, which are limited by their own server.
         if self.user.endpoint.kind.is_leaf() {
             return;
         }
@@ -56,7 +55,8 @@ impl Client {
         self.throttle.is_some()
     }
 
-    /// Takes them over at a login. What came together with it must pay too.
+    /// Applies the flow rules at login. Input that arrived together with the login is rate-limited
+    /// too.
     pub(super) fn begin_flow_rules(&mut self, context: &mut Context<'_>) {
         self.follow_flow_rules(context);
         if self.throttle.is_some() && self.device.is_none() {
@@ -64,14 +64,16 @@ impl Client {
         }
     }
 
-    /// The same before a login, or after a reload. A stranger pays from no bucket.
+    /// Applies the flow rules at the start of a session or after a reload. An unauthenticated
+    /// client is not charged to any bucket.
     pub(super) fn renew_flow_rules(&mut self, context: &mut Context<'_>) {
         if self.login.stage != Stage::Unauthorized {
             self.follow_flow_rules(context);
         }
     }
 
-    /// Lets the messages that `bytes` begin with pay. `None` if all of them may be published.
+    /// Charges the messages at the start of `bytes` to the rate limit. Returns `None` if all of
+    /// them may be published.
     #[inline(never)]
     pub(super) fn find_cut(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Option<Cut> {
         let limits = self.parse_limits(context);
@@ -89,7 +91,7 @@ impl Client {
                     Ok(Step::Op(Op::PublishLoose(loose), len)) => {
                         (Some(loose.tighten(&mut Vec::new()).size()), len)
                     }
-                    // The client falls behind after a login, and other limits may hold then.
+                    // The session yields after a login, and different limits may apply then.
                     Ok(Step::Op(Op::Connect(_), _) | Step::More(_)) | Err(_) => return None,
                     Ok(Step::Op(_, len)) => (None, len),
                 },
@@ -108,7 +110,7 @@ impl Client {
         })
     }
 
-    /// So many messages are published. `cut` is the one that the client has reached.
+    /// Records that `messages` were published, and pauses if the client has reached a `cut`.
     #[inline(never)]
     pub(super) fn follow_cut(
         &mut self,
@@ -124,7 +126,7 @@ impl Client {
         }
     }
 
-    /// Lets one message pay. Returns `false` if it must wait.
+    /// Charges one message to the rate limit. Returns `false` if it must wait.
     #[inline(never)]
     pub(super) fn admit_one(&mut self, bytes: usize, context: &mut Context<'_>) -> bool {
         let Some(throttle) = &mut self.throttle else {
@@ -138,7 +140,8 @@ impl Client {
         verdict.is_ok()
     }
 
-    /// A long wait is several pauses, after each of which the message asks again.
+    /// Pauses for the rate limit. A long wait is split into several pauses, and the message is
+    /// retried after each.
     fn wait_for_rate(&mut self, wait: Duration, context: &mut Context<'_>) {
         let millis = u8::try_from(wait.as_millis() + 1).unwrap_or(u8::MAX);
         let pause = if wait.is_zero() {
@@ -149,7 +152,7 @@ impl Client {
         self.pause_self(pause, context);
     }
 
-    /// The bytes that are not handled yet wait for the end of a pause.
+    /// Pauses this client. Unhandled input is buffered until the pause ends.
     pub(super) fn pause_self(&mut self, pause: Pause, context: &mut Context<'_>) {
         let id = self.user.endpoint.id;
         let own = Sender::new(context.router.lanes.shard(), id);

@@ -1,5 +1,5 @@
-//! A client's message waits while its stream changes its leader on purpose. The message and all
-//! later bytes stay where they are, so their order is kept. *Off the hot path.*
+//! Holds a client's message back during a planned leadership transfer of its stream. The message
+//! and all later input stay buffered, which preserves their order. *Off the hot path.*
 
 use super::Client;
 use crate::session::role::Context;
@@ -17,11 +17,11 @@ impl Client {
             && (self.awaits_leader_since.is_some() || is_any_under_way(context))
     }
 
-    /// Returns whether the client is paused, and comes again with the same message.
+    /// Returns whether the client was paused, and will retry the same message.
     pub(super) fn waits_for_leader(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
         let since = self.awaits_leader_since;
         if since.is_some_and(|since| context.now.since(since) >= WAIT_MAX) {
-            // The announcement of a server that hangs lasts as long as its route.
+            // Give up, since a hung server's announcement lasts as long as its route.
             self.awaits_leader_since = since.filter(|_| is_any_under_way(context));
             return false;
         }
@@ -39,7 +39,7 @@ impl Client {
                 .interest
                 .is_heard(scope, subject, &mut Memo::default())
         };
-        // The announcement ends on another route than the next leader's subscription begins.
+        // The announcement may end before the new leader's subscription arrives on another route.
         let waits = is_heard(accounts.system(), &announced)
             || since.is_some() && !is_heard(account, subject);
         self.awaits_leader_since = waits.then(|| since.unwrap_or(context.now));

@@ -1,4 +1,4 @@
-//! `INFO`: what the server tells a client about itself and about the client.
+//! Sends a client its `INFO`, which describes the server and the client.
 
 use super::Client;
 use crate::session::role::Context;
@@ -9,7 +9,7 @@ use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::Nonce;
 
 impl Client {
-    /// Sends an `INFO` after the first one.
+    /// Sends an `INFO` update.
     pub(super) fn renew_info(
         &self,
         info: &ServerInfo,

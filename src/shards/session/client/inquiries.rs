@@ -1,5 +1,5 @@
-//! A client with grants waits while JetStream is asked about its next message. That message and all
-//! later bytes stay where they are, so their order is kept. *Control path.*
+//! Suspends a client with grants during a JetStream lookup for its next message. That message and
+//! all later input stay buffered, which preserves their order. *Control path.*
 
 use super::Client;
 use crate::grants::Attempt;
@@ -15,7 +15,7 @@ impl Client {
         !self.unacked.is_empty() || self.may_meet_handover(context)
     }
 
-    /// Returns whether the client waits from now on.
+    /// Returns whether the client must wait before this message is handled.
     #[inline(never)]
     pub(super) fn waits_for_jetstream(
         &mut self,
@@ -32,7 +32,7 @@ impl Client {
         self.user.has_grants() && self.attempt_waits(message.into(), context)
     }
 
-    /// The same for a message that is not written in the usual way.
+    /// Like `waits_for_jetstream`, for an operation from the slow path of the parser.
     #[inline(never)]
     pub(super) fn op_waits(&mut self, op: &Op<'_>, context: &mut Context<'_>) -> bool {
         match op {
@@ -56,7 +56,7 @@ impl Client {
         waits
     }
 
-    /// Goes on with the message. A reload may have begun a check of the login meanwhile.
+    /// Resumes with the waiting message. A reload may have started a login check in the meantime.
     pub(super) fn end_inquiry(
         &mut self,
         (inquiry, finding): (Inquiry, Finding),

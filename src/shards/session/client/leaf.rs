@@ -1,15 +1,16 @@
-//! A leaf node that has dialled this server. It logs in as a client does, with another `INFO` and
-//! another `CONNECT`. Then its session becomes a link, which keeps the client for its user.
+//! The login of a leaf node that dialled this server. It logs in like a client, but with a
+//! different `INFO` and `CONNECT`. Its session then becomes a link, which keeps the client to
+//! represent its user.
 //!
 //! ```text
-//! INFO with a nonce ─────────►      TLS before or behind it
+//! INFO with a nonce ─────────►      TLS before or after it
 //!        ◄─────────────────── INFO  } only if both want compression;
 //! INFO ══════════════════════►      } from here on, S2
 //!        ◄═══════════════════ CONNECT
-//! INFO with permissions ═════►      the link says this
+//! INFO with permissions ═════►      sent by the link
 //! ```
 //!
-//! Invariant: it handles nothing but one `INFO` and one `CONNECT`.
+//! Invariant: the session handles nothing but one `INFO` and one `CONNECT`.
 
 use super::Client;
 use super::login::Stage;
@@ -30,10 +31,11 @@ use trunkline_protocols::wire::handshake::Greeting;
 use trunkline_routing::auth::{Identity, Nonce, Refusal};
 use trunkline_routing::links::{EdgeFacts, Link, LinkFacts, LinkKind, Share, SizeLimit};
 
-/// Its name, its cluster and its account stay in memory, and go into lines of interest.
+/// Maximum length of a leaf node's name, cluster and account, which stay in memory and appear in
+/// interest updates.
 const NAME_BYTES_MAX: usize = 1024;
 
-/// What a leaf node has said so far.
+/// What a leaf node has sent so far.
 #[derive(Debug, Default)]
 pub(super) struct LeafLogin {
     /// `None` until it has sent an `INFO`.
@@ -42,7 +44,7 @@ pub(super) struct LeafLogin {
 }
 
 impl Client {
-    /// The user of a link that this server has dialled.
+    /// Creates the client that represents the user of a link that this server dialled.
     pub(in crate::session) fn of_remote(
         id: ConnectionId,
         facts: &LinkFacts,
@@ -68,12 +70,12 @@ impl Client {
         self.user.endpoint.kind.is_leaf()
     }
 
-    /// Whether its session is to become a link.
+    /// Whether this is a logged-in leaf node, whose session must become a link.
     pub(in crate::session) fn is_admitted_leaf(&self) -> bool {
         self.is_leaf() && self.login.stage == Stage::Connected
     }
 
-    /// The first `INFO`, or the one that begins the frames of S2.
+    /// Sends the first `INFO`, or the one that starts the S2 stream.
     pub(super) fn greet_leaf(&mut self, how: Greeting, context: &mut Context<'_>) {
         if self.leaf.is_none() {
             if how.is_leaf {
@@ -100,7 +102,7 @@ impl Client {
         endpoint.send(&info.line(), context);
     }
 
-    /// What each `INFO` for a leaf node says.
+    /// The fields common to every `INFO` for a leaf node.
     pub(in crate::session) fn leaf_info(&self, context: &Context<'_>) -> RouteInfo {
         let info = &context.settings.info;
         let topology = &context.settings.info.topology;
@@ -156,7 +158,7 @@ impl Client {
         }
     }
 
-    /// The leaf node wants compression.
+    /// Handles the `INFO` by which the leaf node requests compression.
     pub(super) fn hear_leaf_info(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         let info = serde_json::from_slice::<RouteInfo>(json).ok();
         let Some(theirs) = info.and_then(|info| Compression::named(&info.compression)) else {
@@ -174,7 +176,7 @@ impl Client {
         Ok(())
     }
 
-    /// Checks what only leaf nodes say in a `CONNECT`.
+    /// Validates the leaf-specific fields of a `CONNECT`.
     pub(super) fn hear_leaf_connect(&mut self, json: &[u8], context: &mut Context<'_>) -> Handled {
         let connect = serde_json::from_slice::<LeafConnect>(json);
         let connect = connect.map_err(|error| {
@@ -185,7 +187,7 @@ impl Client {
         });
         match connect.and_then(|connect| check(connect, context.settings)) {
             Ok(connect) => {
-                // The profile has the credentials.
+                // Drop the credentials, which the profile already has.
                 self.leaf.get_or_insert_default().connect = LeafConnect {
                     pass: String::new(),
                     auth_token: String::new(),
@@ -212,7 +214,7 @@ impl Client {
         reason
     }
 
-    /// It has been let in. Nothing more is handled until the session is a link.
+    /// Completes the login. Nothing more is handled until the session has become a link.
     pub(super) fn admit_leaf(&mut self, context: &mut Context<'_>) {
         self.login.stage = Stage::Connected;
         let party = self.user.profile.party(&context.settings.accounts);
@@ -220,7 +222,7 @@ impl Client {
         self.intake.fall_behind();
     }
 
-    /// The facts of its link, and the bytes that have come for that.
+    /// Returns the description of the new link, and the input already received for it.
     pub(in crate::session) fn take_link(
         &mut self,
         settings: &Settings,
@@ -288,13 +290,13 @@ impl Client {
         &mut self.user
     }
 
-    /// When its token expires, and the reason to close it then.
+    /// When the client's JWT expires, and the close reason to use then.
     pub(in crate::session) fn login_ends(&self) -> (Now, CloseReason) {
         self.login.ends
     }
 
-    /// Judges the login of a link again after a reload. It must log in anew if it has other
-    /// permissions now, since the other server learns these only then.
+    /// Revalidates a link's login after a reload. If its permissions changed, it must reconnect,
+    /// since the remote server only learns them at login.
     pub(in crate::session) fn confirm_leaf(
         &mut self,
         before: &Settings,
@@ -318,7 +320,8 @@ fn own_compression(settings: &Settings) -> Compression {
     own.map_or(Compression::Off, |own| own.compression)
 }
 
-/// The texts are those by which nats-server knows how long to wait before it dials again.
+/// Validates a leaf node's `CONNECT`. nats-server uses the error texts to decide how long to wait
+/// before redialling.
 fn check(connect: LeafConnect, settings: &Settings) -> Result<LeafConnect, (String, CloseReason)> {
     let least = settings
         .options
@@ -341,7 +344,7 @@ fn check(connect: LeafConnect, settings: &Settings) -> Result<LeafConnect, (Stri
             let why = format!("Rejecting connection from gateway {name:.64?} on the leafnode port");
             (why, CloseReason::WrongPort)
         }
-        // A route sends neither.
+        // A route sends neither a server ID nor a version.
         _ if connect.server_id.is_empty()
             && connect.version.is_empty()
             && !connect.cluster.is_empty() =>
@@ -371,7 +374,7 @@ fn check(connect: LeafConnect, settings: &Settings) -> Result<LeafConnect, (Stri
     Err((why, reason))
 }
 
-/// The numbers of a version. What is no number counts as 0.
+/// Parses a version. Non-numeric parts count as 0.
 fn version_of(text: &str) -> [u32; 3] {
     let mut parts = text.trim_start_matches('v').split(['.', '-', '+']);
     [(); 3].map(|()| parts.next().and_then(|part| part.parse().ok()).unwrap_or(0))

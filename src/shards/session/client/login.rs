@@ -1,11 +1,11 @@
-//! `CONNECT`: which user a client is, and whether it is let in.
+//! Handles `CONNECT`: authenticates a client and decides whether to admit it.
 //!
-//! A bcrypt hash, an account that is not loaded and an auth callout take longer than a shard has
-//! time. Meanwhile the session handles nothing: it keeps what the client has sent already, the rest
-//! stays in the socket, and the time limit for logging in goes on. Afterwards the directory and the
-//! time of that moment decide, not those of the `CONNECT`.
+//! Verifying a bcrypt hash, loading an account and an auth callout all take too long for a shard,
+//! and run asynchronously. Meanwhile the session handles nothing: it buffers what the client has
+//! already sent, the rest stays in the socket, and the authentication timeout keeps running. The
+//! result is evaluated against the directory and time at completion, not those of the `CONNECT`.
 //!
-//! nats-server allows more than one `CONNECT`. The subscriptions of the user before then end.
+//! nats-server allows more than one `CONNECT`. A new one ends the previous user's subscriptions.
 
 use super::Client;
 use crate::session::close::CloseReason;
@@ -25,31 +25,32 @@ use trunkline_routing::auth::{
     Name, OIDC_TOKEN_BYTES_MAX, Refusal, ReloadVerdict, Verdict,
 };
 
-/// How much longer than its callout a session waits. So the callout says why the login fails.
+/// How much longer a session waits than its callout does, so that the callout reports why the login
+/// failed.
 const CALLOUT_GRACE: Duration = Duration::from_secs(1);
 
-/// How far a client has come with logging in.
+/// The login state of a client.
 #[derive(Debug)]
 pub(super) struct Login {
     pub(super) stage: Stage,
-    /// When the client must have logged in.
+    /// The authentication deadline.
     pub(super) deadline: Option<Now>,
-    /// When a token expires that the client has logged in with, and the reason to close it then.
+    /// When a JWT that the client logged in with expires, and the close reason to use then.
     pub(super) ends: (Now, CloseReason),
-    /// While the session waits for it, the intake is closed.
+    /// The check in flight. The intake is closed while there is one.
     check: Option<Box<PendingCheck>>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stage {
-    /// Before `CONNECT`, on a server that wants credentials.
+    /// Before `CONNECT`, on a server that requires credentials.
     Unauthorized,
-    /// Before `CONNECT`, on a server that does not.
+    /// Before `CONNECT`, on a server that requires none.
     Unconnected,
     Connected,
 }
 
-/// A check that is not finished.
+/// An asynchronous login check in flight.
 #[derive(Debug)]
 struct PendingCheck {
     awaited: Awaited,
@@ -59,30 +60,30 @@ struct PendingCheck {
     _claimant: Arc<Claimant>,
 }
 
-/// What the session waits for, with what it needs to go on.
+/// What the session is waiting for, with the state that it needs to resume.
 #[derive(Debug)]
 enum Awaited {
-    /// The user that the client is if its password or its token is right, and the directory that
-    /// has said so. A reload may bring another directory meanwhile.
+    /// The client's identity if its password or token is correct, and the directory that it came
+    /// from. A reload may replace the directory in the meantime.
     Password(Identity, Arc<Directory>),
-    /// The account of the client's token.
+    /// The account of the client's JWT.
     Account,
     Callout(Box<Delegation>),
-    /// The account into which a callout has put the client.
+    /// The account to which a callout assigned the client.
     GrantedAccount(Box<Delegation>, Box<Grant>),
 }
 
-/// Whether the server has looked for the account of this login, and what it has found.
+/// The result of loading this login's account, or `None` if that has not been tried.
 type Search = Option<Result<(), String>>;
 
 /// Why credentials are being checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// The client wants to be let in.
+    /// The client is logging in.
     Admission,
-    /// The same for a client that has sent no `CONNECT`.
+    /// The client is logging in without having sent `CONNECT`.
     AdmissionWithoutConnect,
-    /// The client is connected, and its user has another password since a reload.
+    /// The client is connected, but a reload changed its user's password.
     Confirmation,
 }
 
@@ -136,7 +137,7 @@ impl Client {
         self.log_in(context)
     }
 
-    /// The limit of a line before the login. A token of OpenID Connect may be longer than
+    /// Maximum control line length before login. An OpenID Connect token may exceed
     /// `max_control_line`, and some clients send it in two fields.
     pub(super) fn connect_line_max(&self, context: &Context<'_>) -> usize {
         let has_oidc = context
@@ -146,12 +147,12 @@ impl Client {
         context.settings.control_line_max + usize::from(has_oidc) * 2 * OIDC_TOKEN_BYTES_MAX
     }
 
-    /// The cause of a timeout of the login, if the client waits for a check.
+    /// The cause to report if the login times out during a check.
     pub(crate) fn fault_if_late(&self) -> Option<LoginFault> {
         self.login.check.as_ref().map(|check| check.fault_if_late)
     }
 
-    /// The client has said who it is.
+    /// Starts the login, once the client has presented its credentials.
     pub(super) fn log_in(&mut self, context: &mut Context<'_>) -> Handled {
         let deadline = self.login.deadline.take();
         self.prove(Purpose::Admission, context)?;
@@ -164,9 +165,8 @@ impl Client {
         Ok(())
     }
 
-    /// Whether a `CONNECT` has to wait because subscriptions of the user before have to end, and
-    /// are too many for one turn. Then the session falls behind, and sees the `CONNECT` again when
-    /// it goes on.
+    /// Whether a `CONNECT` must wait because the previous user has too many subscriptions to end in
+    /// one turn. If so, the session yields, and reparses the `CONNECT` when it resumes.
     pub(super) fn must_end_first(&mut self, context: &mut Context<'_>) -> bool {
         if self.login.stage != Stage::Connected {
             return false;
@@ -179,7 +179,7 @@ impl Client {
         !have_ended
     }
 
-    /// Finds out which user the client is. If that needs a check, it is known later.
+    /// Authenticates the client. If that needs an asynchronous check, the result arrives later.
     pub(super) fn prove(&mut self, purpose: Purpose, context: &mut Context<'_>) -> Handled {
         self.examine(None, purpose, context)
     }
@@ -244,7 +244,7 @@ impl Client {
         }
     }
 
-    /// Asks the service of an auth callout. It has the whole time limit, as in nats-server.
+    /// Sends the login to the auth callout service, which gets the full timeout, as in nats-server.
     fn delegate(
         &mut self,
         delegation: Box<Delegation>,
@@ -274,7 +274,7 @@ impl Client {
         )
     }
 
-    /// The service of an auth callout wants to let the client in.
+    /// Handles a callout's response that admits the client.
     fn accept(
         &mut self,
         (delegation, grant): (Box<Delegation>, Box<Grant>),
@@ -301,8 +301,8 @@ impl Client {
         }
     }
 
-    /// Where certificates stand for users, the certificate says which user the client is, whatever
-    /// `CONNECT` says.
+    /// If certificates are mapped to users, takes the user from the certificate, whatever `CONNECT`
+    /// says.
     fn take_user_of_certificate(&mut self, directory: &Directory, context: &mut Context<'_>) {
         let certified = self.user.claim(context, |claim| directory.certified(claim));
         let Some((user, lines)) = certified else {
@@ -349,7 +349,7 @@ impl Client {
         Ok(())
     }
 
-    /// Goes on after a check, first with the `CONNECT` and then with the bytes that came meanwhile.
+    /// Resumes after a check: first the `CONNECT`, then the input received in the meantime.
     pub(super) fn end_check(&mut self, result: CheckResult, context: &mut Context<'_>) -> Handled {
         let Some(check) = self.login.check.take() else {
             return Ok(());
@@ -378,13 +378,14 @@ impl Client {
             (Awaited::GrantedAccount(delegation, grant), CheckResult::Account(found)) => {
                 self.accept((delegation, grant), Some(found), purpose, context)
             }
-            // The result of another kind of check proves nothing.
+            // A result of the wrong kind proves nothing.
             _ => Err(CloseReason::AuthenticationFailure(LoginFault::Credentials)),
         }?;
         self.go_on(context)
     }
 
-    /// A password has been compared. If there is another directory by now, that one decides.
+    /// Handles the result of a password check. If a reload has replaced the directory, the new one
+    /// decides.
     fn conclude(
         &mut self,
         (identity, before): (&Identity, &Arc<Directory>),
@@ -436,9 +437,9 @@ impl Client {
         }
     }
 
-    /// The first operation is not `CONNECT`. That is allowed if the configuration has a user for
-    /// clients without credentials. The client passes the same checks as with an empty `CONNECT`,
-    /// and may have to wait for one.
+    /// Handles a first operation other than `CONNECT`, which is allowed if the configuration has a
+    /// user for clients without credentials. The client passes the same checks as with an empty
+    /// `CONNECT`, and may have to wait for one.
     #[cold]
     pub(super) fn begin_without_connect(
         &mut self,
@@ -461,7 +462,7 @@ impl Client {
         self.enter(identity, context)
     }
 
-    /// Makes the client this user, until a token of the user expires.
+    /// Binds the client to `identity`, until one of the user's JWTs expires.
     fn enter(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if self.user.endpoint.kind.is_leaf() && identity.has_grants() {
             let why = "A leaf node cannot be a user with grants: give them to its own clients";
@@ -478,14 +479,14 @@ impl Client {
         self.login.ends = self.user.end(context);
         context.requests.changed.push(self.user.endpoint.id);
         self.user.report_connected(context);
-        // What the client has sent meanwhile would be handled before the timer.
+        // Check the expiry now, since buffered input would be handled before the timer fires.
         match self.login.ends {
             (at, reason) if at <= context.now => Err(reason),
             _ => Ok(()),
         }
     }
 
-    /// Lets the client in.
+    /// Admits the client.
     fn admit(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         let options = &self.user.profile.options;
         if !options.account.is_empty() || options.new_account {
@@ -525,7 +526,8 @@ impl Client {
     }
 }
 
-/// The check that may lift a refusal. A login looks for its account once.
+/// Turns a rejection for an unknown account into a request to load it. A login tries that only
+/// once.
 fn account_to_load(refusal: Refusal, search: Search) -> Result<Check, Refusal> {
     match (refusal, search) {
         (Refusal::NoAccount { key: Some(key), .. }, None) => Ok(Check::Account(key)),

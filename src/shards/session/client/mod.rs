@@ -1,11 +1,11 @@
-//! A NATS client on its connection. *Hot path: [`Client::handle_each`].*
+//! The session of a NATS client. *Hot path: [`Client::handle_each`].*
 //!
-//! The order of checks, the texts, and what closes a connection are nats-server's (`client.go`,
-//! `parser.go`).
+//! The order of checks, the error texts, and which errors close a connection match nats-server
+//! (`client.go`, `parser.go`).
 //!
-//! What a client is, what it may do, and what it does in its account is the matter of its
-//! [`ConnectedUser`]. The rest is what it is doing at present: logging in ([`Login`]), taking over
-//! new permissions ([`Revision`]), waiting ([`Intake`], [`Carry`]), answering pings ([`Liveness`]).
+//! A client's identity, permissions and state in its account are in its [`ConnectedUser`]. The rest
+//! is connection state: logging in ([`Login`]), applying new permissions ([`Revision`]), waiting
+//! ([`Intake`], [`Carry`]) and pings ([`Liveness`]).
 //!
 //! Invariant: a client that has not logged in can neither publish nor subscribe.
 
@@ -63,25 +63,26 @@ pub struct Client {
     liveness: Liveness,
     /// When the client last published, subscribed, or sent `CONNECT`.
     active_at: Now,
-    /// Whether it has sent its first `PING`, which is answered with its account too.
+    /// Whether the client has sent its first `PING`, which also triggers an `INFO` with its
+    /// account.
     has_pinged: bool,
-    /// What its listener offers, for later lines of `INFO`.
+    /// The listener's TLS settings, for later `INFO` updates.
     tls_offer: TlsOffer,
-    /// While a leaf node logs in.
+    /// Set while a leaf node logs in.
     leaf: Option<Box<leaf::LeafLogin>>,
-    /// If it speaks MQTT.
+    /// Set for an MQTT client.
     device: Option<Box<mqtt::Device>>,
-    /// If it has a rate limit.
+    /// Set if the client has a rate limit.
     throttle: Option<Box<Throttle>>,
-    /// It has had a policy that drops messages, which keeps it on its shard.
+    /// Whether the client has ever had a policy that drops messages, which pins it to its shard.
     may_lose: bool,
     unacked: unacked::Unacked,
-    /// Its next message waits for the new leader of a stream.
+    /// Since when the next message has been waiting for a stream's new leader.
     awaits_leader_since: Option<Now>,
 }
 
 impl Client {
-    /// A client on a new connection. Its outbox is open.
+    /// Creates the client for a new connection, whose outbox is already open.
     pub(super) fn new(
         id: ConnectionId,
         number: ClientNumber,
@@ -132,9 +133,9 @@ impl Client {
         }
     }
 
-    /// Begins the session: timers run from now on. The connection is as old as its socket, as in
-    /// nats-server. `CONNECT` may come with the end of the TLS handshake, so the time since then
-    /// would be no round trip.
+    /// Starts the session and its timers. As in nats-server, the connection's age is that of its
+    /// socket. `CONNECT` may arrive with the end of the TLS handshake, so measuring from here would
+    /// not give a round-trip time.
     pub(super) fn begin(&mut self, context: &mut Context<'_>) {
         self.active_at = context.now;
         self.renew_flow_rules(context);
@@ -250,8 +251,8 @@ impl Client {
         Ok(taken)
     }
 
-    /// Whether messages may be handled a uniform batch at a time. That is so if nothing is sent or
-    /// logged for each of them.
+    /// Whether messages may be handled in uniform batches, which requires that nothing is sent or
+    /// logged per message.
     fn takes_uniform_batches(&self, context: &Context<'_>) -> bool {
         let options = &self.user.profile.options;
         !options.verbose && !context.log.trace
@@ -344,8 +345,8 @@ impl Client {
         Ok(())
     }
 
-    /// Logs, and tells the client where nats-server does, what is wrong with the operation that
-    /// `bytes` begin with. `offset` bytes of the same read came before it.
+    /// Logs the error in the operation at the start of `bytes`, and reports it to the client where
+    /// nats-server does. `offset` bytes of the same read preceded the operation.
     #[cold]
     fn refuse_operation(
         &self,
@@ -399,8 +400,8 @@ impl Client {
         let is_throttled = self.throttle.as_ref().is_some_and(|own| own.is_waiting());
         let is_waiting = self.intake.is_checking() || self.intake.is_inquiring();
         if is_waiting || self.intake.is_held() || is_throttled {
-            // Nothing that the client sends is handled now, and its first `PING` has to be answered
-            // before it gets one. A check, a hold and the wait for a rate end by themselves.
+            // The client's input is not being handled, and its first `PING` must be answered before
+            // it is sent one. Checks, holds and rate limit waits all end by themselves.
             self.liveness.put_off_ping(now, interval);
             return Ok(());
         }
@@ -419,8 +420,8 @@ impl Client {
         Ok(())
     }
 
-    /// Ends a pause, and handles the bytes that came meanwhile. If the budget is not enough for
-    /// them, the session falls behind.
+    /// Ends a pause, and handles the buffered input. If the budget does not suffice, the session
+    /// falls behind.
     fn go_on(&mut self, context: &mut Context<'_>) -> Handled {
         if self.is_admitted_leaf() || !self.intake.resume() || !self.revise(context) {
             return Ok(());
@@ -451,8 +452,8 @@ impl Ingest for Client {
         whole: Option<&Bytes>,
         context: &mut Context<'_>,
     ) -> Result<usize, CloseReason> {
-        // Counted here and added up once: for each message it would be two more memory operations
-        // that wait for each other.
+        // Count locally and add once. Updating the counters per message would add two dependent
+        // memory operations.
         let mut published = Traffic::default();
         let cut = match self.throttle {
             Some(_) => self.find_cut(bytes, context),
@@ -472,7 +473,7 @@ impl Ingest for Client {
         taken
     }
 
-    /// Reading is paused too, so this will not be much.
+    /// Reading from the socket is paused too, so little is buffered here.
     #[cold]
     fn keep_for_later(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         if self.intake.is_checking() && self.carry.len() + bytes.len() > UNPROVEN_BYTES_MAX {
@@ -485,8 +486,8 @@ impl Ingest for Client {
     }
 }
 
-/// Takes back the bytes, and the counts, of messages at the end of a uniform batch that the budget
-/// was not enough for.
+/// Undoes the counting of the trailing messages of a uniform batch that exceeded the budget.
+/// Returns their length in bytes.
 #[cold]
 fn held_back(
     uniform: &UniformBatch<'_>,
@@ -499,7 +500,7 @@ fn held_back(
     len / uniform.count * held_back
 }
 
-/// The price of an operation, besides the price of what follows from it.
+/// The base cost of an operation, excluding the work that it triggers.
 pub(super) fn price_of(op: &Op<'_>) -> usize {
     match op {
         Op::Connect(_) => price::CONNECT,

@@ -1,13 +1,13 @@
-//! What a new configuration changes for a connected client (nats-server `reloadAuthorization`).
-//! *Off the hot path.*
+//! Applies a new configuration to a connected client (nats-server's `reloadAuthorization`). *Off
+//! the hot path.*
 //!
 //! Invariants
-//! - What a client hears changes from what the old configuration allows to what the new one allows,
-//!   and is never a mixture. First the subscriptions end that the new permissions forbid, then the
-//!   new permissions take effect. Until then the client does nothing, and is the user that it was.
-//!   The same holds while a changed password is being compared.
-//! - A client that is still logging in is judged by the new configuration when it has sent its
-//!   credentials.
+//! - A client receives either what the old configuration allows or what the new one allows, never a
+//!   mixture. Forbidden subscriptions are ended first, and only then do the new permissions take
+//!   effect. Until then, the client's input is not handled, and it keeps its old identity. The same
+//!   holds while a changed password is being verified.
+//! - A client that is still logging in is checked against the new configuration once it has sent
+//!   its credentials.
 
 use super::Client;
 use super::login::{Purpose, Stage};
@@ -27,18 +27,18 @@ use trunkline_routing::interest::SubscriptionId;
 #[derive(Debug)]
 pub(super) struct Revision {
     permissions: Option<Arc<Permissions>>,
-    /// Subscriptions that have not been looked at. Some may have ended meanwhile.
+    /// Subscriptions that have not been checked yet. Some may have ended in the meantime.
     unseen: Vec<SubscriptionId>,
-    /// One that stays overlaps a denied subject.
+    /// Whether a surviving subscription overlaps a denied subject.
     hides_shown: bool,
 }
 
-/// With more subscriptions than this, they end in any order: sorting a million takes longer than a
-/// turn.
+/// Maximum number of subscriptions that are ended in sorted order. Sorting a million takes longer
+/// than a turn.
 const SORTED_MAX: usize = 4096;
 
 impl Client {
-    /// The settings have changed from those `before` to those of the context.
+    /// Applies the change from the settings `before` to those in the context.
     pub(super) fn take_settings(
         &mut self,
         before: &Settings,
@@ -77,7 +77,7 @@ impl Client {
         }
     }
 
-    /// The client's account does not accept its token any more.
+    /// Closes a client whose account no longer accepts its JWT.
     fn evict(&self, why: Eviction, context: &mut Context<'_>) -> CloseReason {
         match why {
             Eviction::Revoked => CloseReason::CredentialsRevoked,
@@ -91,7 +91,7 @@ impl Client {
         }
     }
 
-    /// The client goes on as this user, which may have other permissions than before.
+    /// Continues the session with `identity`, which may have different permissions.
     pub(super) fn stay_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         if identity.account != self.user.profile.identity.account {
             return Err(self.dismiss("the user was removed"));
@@ -112,7 +112,8 @@ impl Client {
             .as_deref()
             .is_some_and(|it| self.loses_filter(it, context))
         {
-            // MQTT cannot end one subscription, and the client would wait for messages for ever.
+            // MQTT has no way to end a single subscription, and the client would wait for messages
+            // forever.
             return Err(self.dismiss("a subscription is no longer allowed"));
         }
         let mut unseen = Vec::new();
@@ -131,9 +132,9 @@ impl Client {
         Ok(())
     }
 
-    /// Ends subscriptions that the new permissions forbid: one at least, and more as far as the
-    /// budget allows. Says whether the new permissions have taken effect. If not, the session falls
-    /// behind, and calls this again.
+    /// Ends subscriptions that the new permissions forbid, checking at least one, and more as the
+    /// budget allows. Returns whether the new permissions have taken effect. If not, the session
+    /// falls behind, and calls this again.
     pub(super) fn revise(&mut self, context: &mut Context<'_>) -> bool {
         let Some(mut revision) = self.revision.take() else {
             return true;
@@ -156,8 +157,8 @@ impl Client {
         true
     }
 
-    /// The client has not logged in. nats-server closes the connection if the client has to log in
-    /// now.
+    /// Applies a reload to a client that has not logged in. nats-server closes the connection if
+    /// credentials are now required.
     fn reconsider_login(&mut self, context: &mut Context<'_>) -> Handled {
         let kind = self.user.endpoint.kind;
         let wants_credentials = context.settings.directory(kind).wants_credentials();

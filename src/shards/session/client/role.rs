@@ -1,4 +1,4 @@
-//! What the shard asks of a client.
+//! The `Role` implementation of a client.
 
 use super::login::{Login, Stage};
 use super::mqtt::Device;
@@ -66,7 +66,7 @@ impl Role for Client {
     fn open(&mut self, facts: ClientFacts, context: &mut Context<'_>) -> Handled {
         if let Some(introduction) = facts.introduction {
             self.user.endpoint.introduction = Some(introduction);
-            // Only now does the log know how to name the client.
+            // Only now is it known how to name the client in the log.
             self.log_beginning(context);
         }
         if let Some(mut secured) = facts.secured {
@@ -88,7 +88,7 @@ impl Role for Client {
             self.user.profile.note_handshake(secured);
         }
         self.begin(context);
-        // A reload may have come between the beginning and the end of the handshake.
+        // A reload may have happened during the handshake.
         self.user.check_revocation(context)?;
         self.user.compare_key(context)
     }
@@ -163,8 +163,7 @@ impl Role for Client {
     }
 
     fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Result<bool, CloseReason> {
-        // This does not wait for the client's turn, because the client may be paused for another
-        // reason.
+        // Do not wait for the client to resume, because it may be paused for another reason.
         if !self.revise(context) {
             return Ok(false);
         }
@@ -220,7 +219,7 @@ impl Role for Client {
         subscriptions: &[SubscriptionId],
         context: &mut Context<'_>,
     ) {
-        // The queue of its old shard does not count any more.
+        // The client is no longer in its old shard's queue.
         self.intake.dequeue();
         self.user.arrive(id, subscriptions, context);
     }

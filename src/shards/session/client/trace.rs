@@ -1,8 +1,8 @@
-//! What `-V` logs of a client: operations that come in, replies and deliveries that go out, in
-//! nats-server's words.
+//! The `-V` trace log of a client: incoming operations, and outgoing replies and deliveries, in
+//! nats-server's format.
 //!
-//! Secrets are left out even here. The callers ask first whether trace logging is on, where that
-//! matters.
+//! Secrets are redacted even here. Where the cost matters, callers check first whether tracing is
+//! enabled.
 
 use crate::session::endpoint::Endpoint;
 use crate::session::role::Context;
@@ -42,7 +42,7 @@ pub(super) fn operation(endpoint: &Endpoint, op: &Op<'_>, context: &mut Context<
             sid,
             max: Some(max),
         } => format!("{} {max}", text(sid)),
-        // nats-server traces neither. What is wrong with them is logged as an error.
+        // nats-server traces neither. Problems with them are logged as errors.
         Op::Err(_) | Op::Info(_) => return,
         Op::Ping | Op::Pong | Op::Ok => String::new(),
     };
@@ -73,7 +73,7 @@ pub(super) fn publish(
     payload(endpoint, "<<-", body, message.headers().len(), context);
 }
 
-/// A message that has been put into the outbox.
+/// Traces a message that was written to the outbox.
 #[cold]
 pub(super) fn delivery(endpoint: &Endpoint, delivery: &Delivery, context: &mut Context<'_>) {
     let line = String::from_utf8_lossy(&delivery.line);
@@ -98,7 +98,7 @@ fn payload(
     }
 }
 
-/// Headers and payload for a trace line, as far as the options allow to show them.
+/// Formats the headers and payload for a trace line, as far as the options allow.
 fn shown_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option<String> {
     let shown = if settings.options.trace_headers {
         body.get(..header_len)?.strip_suffix(b"\r\n\r\n")?
@@ -116,9 +116,9 @@ fn shown_payload(body: &[u8], header_len: usize, settings: &Settings) -> Option<
     }
 }
 
-/// The text of a `CONNECT` for a trace line. It shows the values of fields that are known to hold
-/// no secret, because clients have sent keys and passwords in fields of their own. Anything but a
-/// JSON object is not shown at all: its secrets could be anywhere.
+/// Redacts a `CONNECT` for a trace line. Only the values of fields known to hold no secret are
+/// shown, because clients have sent keys and passwords in custom fields. Anything but a JSON object
+/// is hidden entirely, since its secrets could be anywhere.
 fn redacted(json: &[u8]) -> String {
     let text = String::from_utf8_lossy(json);
     if serde_json::from_str::<IgnoredAny>(&text).is_err() {
@@ -172,8 +172,7 @@ fn is_shown(name: &str) -> bool {
     known.iter().any(|known| known.eq_ignore_ascii_case(name))
 }
 
-/// The fields that nats-server knows in the `CONNECT` of a client or of another server, without
-/// those that prove the identity.
+/// The fields that nats-server knows in a client's or server's `CONNECT`, excluding credentials.
 const SHOWN_FIELDS: &[&str] = &[
     "verbose",
     "pedantic",

@@ -1,8 +1,9 @@
-//! The deliveries that a worker has not answered, for consumers with
+//! Tracks a worker's unacknowledged deliveries, for consumers with
 //! `trunkline.redeliver_on_disconnect`. *Hot path* of such workers.
 //!
-//! Only the worker's server knows which connection has got a message, and when that ends. It then
-//! answers for the worker. The consumer ignores an answer for a message that has come again since.
+//! Only the worker's server knows which connection received a message, and when that connection
+//! ends. It then responds on the worker's behalf. The consumer ignores a response for a message
+//! that was redelivered in the meantime.
 
 use super::Client;
 use crate::session::role::Context;
@@ -10,7 +11,8 @@ use std::collections::BTreeSet;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::route::delivery::{DISCONNECTED, is_ack};
 
-/// A worker that never answers loses its oldest subjects when it has two such sets.
+/// Maximum number of ack subjects per set. A worker that never acks loses its oldest subjects once
+/// both sets are full.
 const SUBJECTS_A_SET: usize = 16 << 10;
 
 /// The ack subjects, in a newer and an older set. It is `None` while both would be empty.
@@ -33,7 +35,7 @@ impl Unacked {
         newer.insert(ack_subject.into());
     }
 
-    /// Forgets the delivery that a message answers, unless it only reports progress.
+    /// Forgets the delivery that `message` acknowledges, unless it is only a progress report.
     pub(super) fn untrack(&mut self, message: &Message<'_>) {
         if let Some([newer, older]) = self.0.as_deref_mut()
             && is_ack(message.subject)
@@ -47,7 +49,7 @@ impl Unacked {
 }
 
 impl Client {
-    /// The connection ends, or is about to.
+    /// Reports all unacknowledged deliveries for redelivery, because the connection is closing.
     pub(crate) fn give_back_deliveries(&mut self, context: &mut Context<'_>) {
         let all = self.unacked.0.take();
         let mut tail = Vec::new();

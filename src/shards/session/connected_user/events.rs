@@ -1,13 +1,12 @@
-//! Events in the system account: a client has connected, disconnected, or was not let in; an
-//! account has one client more or less.
+//! System account events: a client connected, disconnected or was rejected, or an account's
+//! connection count changed.
 //!
 //! Invariants
-//! - No event is made that has no subscriber. During a storm of connections, each costs one look at
-//!   a remembered answer.
-//! - The shard of the client publishes the events, so they come in the order in which things happen
-//!   to the client.
+//! - No event is built unless it has a subscriber. During a connection storm, each event costs one
+//!   cached lookup.
+//! - The client's shard publishes the events, so each client's events are in order.
 //! - Events contain no secrets.
-//! - The event about a slow consumer says what was too much for it. nats-server's does not.
+//! - A slow consumer's event describes its backlog, unlike nats-server's.
 
 use super::ConnectedUser;
 use crate::session::client_event::{Amount, CONNECT, ClientEvent, DISCONNECT, DisconnectDetails};
@@ -20,13 +19,13 @@ use trunkline_protocols::events::{EventServer, Heading, LeafConnected, rfc3339};
 use trunkline_routing::account::Change;
 use trunkline_routing::router::Traffic;
 
-/// Published in the account of the client, for the operator of that account.
+/// Published in the client's account, for that account's operator.
 const REFUSED_IN_ACCOUNT: &str = "$SYS.ACCOUNT.CLIENT.AUTH.ERR";
 
-/// Why a client has gone, and for a slow consumer what was too much for it.
+/// Why a client disconnected, and the backlog of a slow consumer.
 type Why<'a> = (&'a dyn std::fmt::Display, Option<&'a SlowConsumer>);
 
-/// The client has been let in.
+/// Reports that the client was admitted.
 pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) {
     let account = context.settings.accounts.name(user.account());
     let subject = format!("$SYS.ACCOUNT.{account}.CONNECT");
@@ -36,7 +35,8 @@ pub(super) fn report_connected(user: &ConnectedUser, context: &mut Context<'_>) 
     }
 }
 
-/// Tells the other clusters that an account has a leaf node. A nats-server loads the account then.
+/// Notifies other clusters that an account has a leaf node, which makes nats-server load the
+/// account.
 fn report_leaf(account: &str, context: &mut Context<'_>) {
     let settings = context.settings;
     let status = context.status;
@@ -53,7 +53,7 @@ fn report_leaf(account: &str, context: &mut Context<'_>) {
     }
 }
 
-/// The client has gone, or has never been let in.
+/// Reports that the client disconnected, whether or not it was ever admitted.
 pub(super) fn report_disconnected(
     user: &ConnectedUser,
     ending: Ending<'_>,
@@ -64,14 +64,14 @@ pub(super) fn report_disconnected(
     report(user, &subject, Some(ending), context);
 }
 
-/// The client is not let in.
+/// Reports that the client was rejected.
 pub(super) fn report_refused(user: &ConnectedUser, reason: CloseReason, context: &mut Context<'_>) {
     let server = &context.settings.info.server_id;
     let subject = format!("$SYS.SERVER.{server}.CLIENT.AUTH.ERR");
     report(user, &subject, Some(reason.into()), context);
 }
 
-/// The client is not let in because its credentials are wrong.
+/// Reports in `account` that the client was rejected for wrong credentials.
 pub(super) fn report_refused_in_account(
     user: &ConnectedUser,
     account: AccountId,
@@ -89,7 +89,7 @@ pub(super) fn report_refused_in_account(
     }
 }
 
-/// An account has one client more or less. nats-server reports no counts of `$G`.
+/// Reports that a client joined or left an account. nats-server reports no counts for `$G`.
 pub(super) fn report_account_change(
     user: &ConnectedUser,
     has_joined: bool,
@@ -108,7 +108,7 @@ pub(super) fn report_account_change(
     });
 }
 
-/// Whether the number of clients of `account` has a subscriber in the system account.
+/// Whether anyone in the system account subscribes to the connection count of `account`.
 fn is_count_wanted(account: AccountId, context: &mut Context<'_>) -> bool {
     let Some(system) = context.settings.system else {
         return false;

@@ -1,5 +1,5 @@
-//! Publishing in steps, for MQTT: the session store needs the subject after the mappings, and only
-//! of messages that are allowed. *Hot path* of MQTT.
+//! Publishing split into separate steps for MQTT, because the session store needs the mapped
+//! subject, and must only get allowed messages. *Hot path* of MQTT.
 
 use super::ConnectedUser;
 use crate::grants::Attempt;
@@ -19,8 +19,8 @@ use trunkline_protocols::protocol::route::delivery::is_ack;
 use trunkline_protocols::protocol::route::marks::may_be_marked;
 use trunkline_routing::router::Sender;
 
-/// Begin the subjects of the server's own services, and of replies. Their messages are never for
-/// the session store, whatever their headers say.
+/// Subject prefixes of the server's own services and of replies. Such messages never go to the
+/// session store, whatever their headers say.
 const NOT_FOR_STORE: [&[u8]; 6] = [
     b"$JS.",
     b"$KV.",
@@ -33,12 +33,12 @@ const NOT_FOR_STORE: [&[u8]; 6] = [
 /// Why a message is not published.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::session) enum Withheld {
-    /// A mapping leads nowhere.
+    /// A mapping dropped the message.
     Unmapped,
     Forbidden,
 }
 
-/// Whether only the server may choose such a reply subject.
+/// Whether this reply subject is reserved for the server.
 pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
     is_imported_reply(reply)
         || is_ack(reply)
@@ -48,7 +48,7 @@ pub(in crate::session) fn is_reserved_reply(reply: &[u8]) -> bool {
 }
 
 impl ConnectedUser {
-    /// The subject under which a message of the user is published.
+    /// Applies the mappings and checks the permissions. Returns the subject to publish under.
     #[inline]
     pub(in crate::session) fn admit<'s>(
         &mut self,
@@ -110,8 +110,8 @@ impl ConnectedUser {
         !self.has_grants() || self.grants_allow(attempt, context)
     }
 
-    /// Publishes the messages of a NATS client, if they have headers of MQTT that the server must
-    /// act on. Returns whether they do.
+    /// Publishes a NATS client's messages if they have MQTT headers that the server must act on.
+    /// Returns whether it handled them.
     #[inline(never)]
     pub(super) fn publish_for_devices(
         &mut self,

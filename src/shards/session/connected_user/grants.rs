@@ -1,8 +1,9 @@
-//! The publishes of a user with grants. *Hot path* of such users: a subject with a pass costs one
-//! comparison, and all else goes to [`crate::grants`].
+//! Enforces grants on a user's publishes. *Hot path* for such users: a subject with a pass costs
+//! one comparison, and everything else goes to [`crate::grants`].
 //!
-//! A message is looked at twice. Before it is taken from the client's bytes, JetStream is asked for
-//! what its judgement will need. It is judged where all permissions are, after the mappings.
+//! Each message is examined twice. Before it is consumed from the client's input, the facts needed
+//! to authorize it are fetched from JetStream. It is then authorized where all other permissions
+//! are checked, after the mappings.
 
 use super::ConnectedUser;
 use crate::grants::{Attempt, Judge, Outlet, Refusal, Ruling, Stop, api_of, without_domain};
@@ -22,7 +23,7 @@ use trunkline_protocols::protocol::reply::{ErrorReply, quoted};
 use trunkline_routing::auth::grants::is_of_jetstream;
 use trunkline_routing::auth::{Check, Finding, Inquiry, Purpose, Topic};
 
-/// No request to JetStream has a longer body.
+/// Maximum body size of a JetStream request.
 const BODY_BYTES_MAX: usize = 256 << 10;
 
 impl<'a> From<&Message<'a>> for Attempt<'a> {
@@ -43,7 +44,7 @@ impl ConnectedUser {
         (self.granted.as_ref()).is_some_and(|it| it.grants.is_some())
     }
 
-    /// Bytes of the client are about to be handled.
+    /// Expires stale passes. Call this before handling the client's input.
     #[inline(always)]
     pub(in crate::session) fn expire_passes(&mut self, context: &Context<'_>) {
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
@@ -51,8 +52,8 @@ impl ConnectedUser {
         }
     }
 
-    /// Asks JetStream what the judgement of a message needs. Returns whether the message must wait
-    /// for the answer. Its subject is not mapped yet.
+    /// Starts any JetStream lookup that is needed to authorize a message, whose subject is not
+    /// mapped yet. Returns whether the message must wait for the result.
     #[inline(never)]
     pub(in crate::session) fn asks_first(
         &mut self,
@@ -96,7 +97,7 @@ impl ConnectedUser {
             .is_some()
     }
 
-    /// JetStream has answered. What it says for other permissions or another account is dropped.
+    /// Stores the result of a lookup. A result for other permissions or another account is dropped.
     pub(in crate::session) fn hear_finding(&mut self, inquiry: Inquiry, finding: Finding) {
         let is_own = inquiry.account == self.account();
         if let Some(granted) = self.granted.as_deref_mut().filter(|_| is_own)
@@ -126,7 +127,7 @@ impl ConnectedUser {
         (context.requests.checks).push((self.endpoint.id, Check::Inquiry(Box::new(inquiry))));
     }
 
-    /// Judges a message, and keeps the pass that it earns.
+    /// Authorizes a message, and caches any resulting pass.
     fn judge(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> Result<Ruling, Stop> {
         let id = self.account();
         let now = context.now;
@@ -170,8 +171,8 @@ impl ConnectedUser {
         Ok(Ruling::Route)
     }
 
-    /// Refuses, answers or rewrites what the grants do not let pass as it is. Returns whether it
-    /// has dealt with the messages.
+    /// Rejects, answers or rewrites messages that the grants do not allow unchanged. Returns
+    /// whether it handled them.
     #[inline]
     pub(super) fn enforce_grants<const TRACED: bool>(
         &mut self,
@@ -215,8 +216,8 @@ impl ConnectedUser {
         true
     }
 
-    /// The same for a message that can only be stored, such as that of a device. Returns whether it
-    /// is allowed.
+    /// Authorizes a message that can only be stored, such as a device's. Returns whether it is
+    /// allowed.
     pub(super) fn grants_allow(&mut self, attempt: Attempt<'_>, context: &mut Context<'_>) -> bool {
         let granted = self.granted.as_deref().expect("it has grants");
         !attempt.subject.starts_with(b"$JS.")
@@ -242,7 +243,7 @@ impl ConnectedUser {
                 self.forget_changed(attempt.subject, context);
                 return Ok(ruling);
             }
-            // It has come on a way that cannot wait, such as a mapping with weights.
+            // The message came by a path that cannot wait, such as a weighted mapping.
             Err(Stop::Ask(topic)) => {
                 self.inquire(topic, Purpose::Renewal, context);
                 CLUSTER_NOT_AVAILABLE
@@ -257,7 +258,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Whether the user's grants, if it has any, let the server send trace events to a subject.
+    /// Whether the user's grants, if any, allow trace events to be sent to `destination`.
     pub(super) fn grants_allow_trace(&self, destination: &[u8], context: &Context<'_>) -> bool {
         let Settings {
             accounts, options, ..
@@ -276,7 +277,7 @@ impl ConnectedUser {
         })
     }
 
-    /// Forgets the facts that this request may make untrue.
+    /// Invalidates the cached facts that this request may change.
     fn forget_changed(&mut self, subject: &[u8], context: &mut Context<'_>) {
         let account = context.settings.accounts.get(self.account());
         let plain = account.and_then(|it| without_domain(subject, it));
@@ -305,14 +306,14 @@ impl ConnectedUser {
         let mut failure = failures::of_error(Outcome::RefusedRequest, &error);
         failure.reason = failure.reason.expected_if(error.code == 404);
         if is_forbidden {
-            // Its text names the subject.
+            // Use a fixed text, because the error's own names the subject.
             failure.text = "the user lacks a grant".into();
         }
         let failure = failure
             .of_message(subject, b"")
             .with_detail(&error.description);
         self.endpoint.count(failure, context);
-        // The ack for a consumer that has gone is no violation.
+        // An ack for a deleted consumer is not a violation.
         if is_forbidden || error.code >= 500 {
             let text = format!(
                 "Publish Violation - Subject {}: {}",
@@ -326,7 +327,7 @@ impl ConnectedUser {
             return self.endpoint.write_error(&line, context);
         };
         let refusal = Refusal::new(subject, account, error);
-        // A session of the HTTP gateway takes an error behind the answer for its next request's.
+        // Send the error first, or an HTTP gateway session would attribute it to its next request.
         if refusal.needs_error_line {
             self.endpoint.write_error(&line, context);
         }
@@ -336,8 +337,8 @@ impl ConnectedUser {
         }
     }
 
-    /// Answers the client itself, if it has subscribed to `reply`. No other client gets the answer.
-    /// Returns whether it could.
+    /// Responds directly to the client if it has subscribed to `reply`, and returns whether it
+    /// could. No other client receives the response.
     fn answer(&self, reply: &[u8], headers: &[u8], body: &[u8], context: &mut Context<'_>) -> bool {
         let slot = self.endpoint.id.slot;
         let takes_headers = self.profile.options.headers && context.settings.headers;

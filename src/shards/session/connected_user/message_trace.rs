@@ -1,7 +1,7 @@
-//! Messages that ask to be traced. *Off the hot path: only messages whose headers look like it come
-//! here.*
+//! Handles messages that request tracing. *Off the hot path: only messages whose headers appear to
+//! request it come here.*
 //!
-//! The order of checks, and what becomes of a message that cannot be traced, are nats-server's
+//! The order of checks, and the handling of messages that cannot be traced, match nats-server
 //! (`msgtrace.go`).
 
 use super::ConnectedUser;
@@ -19,9 +19,9 @@ use trunkline_routing::tracing::{Connection, Traced};
 
 /// What to do with a message that may ask for a trace.
 enum Treatment {
-    /// It asks for nothing that is valid: deliver it as it is.
+    /// There is no valid trace request, so deliver the message unchanged.
     Plain,
-    /// Deliver it, with a header that keeps other servers from tracing it.
+    /// Deliver the message with a header that prevents other servers from tracing it.
     Marked,
     Drop,
     Traced(Box<Traced>),
@@ -95,7 +95,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Reports a message that is too large, with the headers that have come with its line. The
+    /// Traces an oversized message, using the headers that arrived with its control line. The
     /// connection is closed for it.
     #[cold]
     pub(in crate::session) fn trace_oversized(&mut self, bytes: &[u8], context: &mut Context<'_>) {
@@ -125,7 +125,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Routes a message with its trace; says whether a subscription was reached.
+    /// Routes a traced message. Returns whether it reached a subscription.
     #[cold]
     pub(super) fn publish_traced(
         &mut self,
@@ -228,13 +228,13 @@ impl ConnectedUser {
     }
 }
 
-/// Whether another server could find a destination in a message that this one does not trace. That
-/// destination has not been checked against the permissions of the publisher.
+/// Whether another server could find a trace destination in a message that this one does not trace.
+/// That destination would not have been checked against the publisher's permissions.
 fn may_be_traced_elsewhere(block: &[u8], context: &Context<'_>) -> bool {
     context.settings.options.has_peers() && headers::has(block, DESTINATION)
 }
 
-/// Where an account wants to hear of messages with a trace context, and whether this one is
+/// The account's destination for messages with a trace context, and whether this message is
 /// sampled.
 fn destination_of(account: AccountId, context: &mut Context<'_>) -> Option<(Vec<u8>, bool)> {
     let account = context.settings.accounts.get(account)?;

@@ -1,6 +1,6 @@
-//! The user of a connection: who it is, what it may do, and what it does in its account.
+//! The user of a connection: its identity, permissions, and state in its account.
 //!
-//! Roles of clients have one. It publishes and subscribes for them, with all checks.
+//! Every client role has one, through which it publishes and subscribes with all checks applied.
 
 mod events;
 mod for_devices;
@@ -42,7 +42,7 @@ pub(crate) struct ConnectedUser {
     pub(super) endpoint: Endpoint,
     pub(super) profile: Profile,
     pub(super) member: Member,
-    /// `None` is everything.
+    /// `None` allows everything.
     pub(super) granted: Option<Box<Granted>>,
 }
 
@@ -61,27 +61,27 @@ impl ConnectedUser {
         self.member.rules.account
     }
 
-    /// What the client says and shows, for a question to the directory of users.
+    /// Calls `ask` with the client's credentials, for a query to the user directory.
     pub(super) fn claim<T>(&self, context: &Context<'_>, ask: impl FnOnce(&Claim<'_>) -> T) -> T {
         let directory = context.settings.directory(self.endpoint.kind);
         let now = context.status.wall.at(context.now);
         self.profile.claim(&self.endpoint, directory, now, ask)
     }
 
-    /// Takes over what the account, the server and the user's token allow now.
+    /// Reapplies the current limits of the account, the server and the user JWT.
     pub(super) fn renew_rules(&mut self, settings: &Settings) {
         self.member.rules = Rules::new(self.account(), settings);
         if let Some(user) = self.profile.token_user() {
             self.member.rules.keep_to(user);
         }
         self.make_room_for_stamp(settings);
-        // New imports and mappings may lead elsewhere.
+        // New imports and mappings may route subjects differently, so drop the passes.
         if let Some(state) = self.granted.as_mut().and_then(|it| it.grants.as_mut()) {
             state.passes = Default::default();
         }
     }
 
-    /// When the user has to leave because a token expires, and what the client hears then.
+    /// When the user must be disconnected because a JWT expires, and the close reason.
     pub(super) fn end(&self, context: &Context<'_>) -> (Now, CloseReason) {
         let Some(user) = self.profile.token_user() else {
             return (Now::NEVER, CloseReason::UserExpired);
@@ -98,7 +98,7 @@ impl ConnectedUser {
         }
     }
 
-    /// From here on the client acts as this user.
+    /// Binds the client to `identity`.
     pub(super) fn act_as(&mut self, identity: Identity, context: &mut Context<'_>) -> Handled {
         self.take_permissions(identity.permissions.clone(), context);
         let account = identity.account;
@@ -129,10 +129,10 @@ impl ConnectedUser {
         }
     }
 
-    /// Fails if the limits of now leave no room for the client or for its subscriptions.
+    /// Fails if the client or its subscriptions exceed the current limits.
     pub(super) fn keep_to_limits(&mut self, context: &mut Context<'_>) -> Handled {
-        // When a token lowers the limit, the newest clients go. No shard knows which these are, so
-        // the system services choose them.
+        // When a JWT lowers the limit, the newest clients are closed. No shard knows which those
+        // are, so the system services choose them.
         let is_chosen_elsewhere = context.settings.system.is_some()
             && context.settings.options.trust().is_some()
             && !self.member.is_leaf;
@@ -151,7 +151,7 @@ impl ConnectedUser {
         Ok(())
     }
 
-    /// The client has as many subscriptions as it may have, or more.
+    /// Logs that the client has reached or exceeded its subscription limit.
     #[cold]
     pub(super) fn refuse_subscriptions(&self, context: &mut Context<'_>) -> CloseReason {
         let line = self.endpoint.line("maximum subscriptions exceeded");
@@ -159,14 +159,14 @@ impl ConnectedUser {
         CloseReason::MaximumSubscriptionsExceeded
     }
 
-    /// The client has logged in.
+    /// Publishes the connect event.
     pub(super) fn report_connected(&self, context: &mut Context<'_>) {
         events::report_connected(self, context);
     }
 
-    /// The connection is about to be closed.
+    /// Leaves the account and publishes the disconnect event, before the connection is closed.
     pub(super) fn leave(&mut self, ending: Ending<'_>, context: &mut Context<'_>) {
-        // The permissions of a token end with their connection, and may be thousands.
+        // A JWT's permissions are freed with their connection, and there may be thousands.
         if let (Some(_), Some(granted)) = (self.profile.token_user(), &self.granted) {
             let size = granted.permissions().size();
             context.router.charge(size * price::PERMISSION_FREED);
@@ -176,8 +176,8 @@ impl ConnectedUser {
         events::report_disconnected(self, ending, context);
     }
 
-    /// From now on the client may do what `permissions` allow. If it has subscriptions, remembered
-    /// answers are wrong then.
+    /// Replaces the client's permissions. If it has subscriptions, cached routing results become
+    /// stale.
     pub(super) fn take_permissions(
         &mut self,
         permissions: Option<Arc<Permissions>>,
@@ -190,7 +190,7 @@ impl ConnectedUser {
         self.granted = permissions.map(|permissions| Box::new(Granted::new(permissions)));
     }
 
-    /// Until the client gets other permissions, it gets no stored message with a denied subject.
+    /// Filters out stored messages with a denied subject, until the client's permissions change.
     pub(super) fn hide_shown(&mut self, context: &mut Context<'_>) {
         if let Some(granted) = &mut self.granted {
             granted.hides_shown = true;
@@ -198,10 +198,10 @@ impl ConnectedUser {
         }
     }
 
-    /// Tells the router what the permissions mean for deliveries to the client.
+    /// Configures the router's delivery filtering for these permissions.
     fn limit_deliveries(&self, granted: Option<&Arc<Permissions>>, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
-        // The terms of its link judge what a leaf node gets.
+        // Deliveries to a leaf node are filtered by its link's own rules.
         let hidden = granted
             .and_then(|granted| granted.hidden())
             .filter(|_| !self.endpoint.kind.is_leaf())
@@ -222,7 +222,8 @@ impl ConnectedUser {
         context.router.watch_replies(slot, may_respond);
     }
 
-    /// The client has come to the shard of the context, with this name and these subscriptions.
+    /// Reattaches the user after the client migrated to this shard, with a new ID and new
+    /// subscription IDs.
     pub(super) fn arrive(
         &mut self,
         id: ConnectionId,
@@ -244,7 +245,7 @@ impl ConnectedUser {
         }
     }
 
-    /// The options of the `CONNECT` do not fit together. The log says what the client hears.
+    /// Rejects inconsistent `CONNECT` options, and logs the error that the client will receive.
     #[cold]
     pub(super) fn refuse_options(
         &self,
@@ -258,7 +259,7 @@ impl ConnectedUser {
         reason
     }
 
-    /// The account has too many connections.
+    /// Rejects the client because its account has too many connections.
     #[cold]
     fn refuse_for_account(&self, context: &mut Context<'_>) -> CloseReason {
         let text = "maximum account active connections exceeded";
@@ -267,7 +268,7 @@ impl ConnectedUser {
         CloseReason::MaximumAccountConnectionsExceeded
     }
 
-    /// The credentials are wrong.
+    /// Rejects the client for wrong credentials.
     #[cold]
     pub(super) fn refuse_claim(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
         let reason = reason_of(&refusal).to_string();
@@ -275,7 +276,8 @@ impl ConnectedUser {
         self.refuse(refusal, context)
     }
 
-    /// An auth callout has not let the client in. The `account` of its service learns why.
+    /// Rejects a client that an auth callout did not admit. The reason is reported in the service's
+    /// `account`.
     #[cold]
     pub(super) fn refuse_delegated(
         &self,
@@ -289,14 +291,14 @@ impl ConnectedUser {
         match refusal {
             Refusal::ProxyRequired => self.refuse(refusal, context),
             _ => {
-                // The log has the cause already.
+                // The cause has already been logged.
                 self.refuse(Refusal::Credentials(""), context);
                 CloseReason::AuthenticationFailure(refusal.fault())
             }
         }
     }
 
-    /// Logs why the client is not let in. The client hears no reason.
+    /// Logs why the client is rejected. The client is not told the reason.
     #[cold]
     pub(super) fn refuse(&self, refusal: Refusal, context: &mut Context<'_>) -> CloseReason {
         let reason = reason_of(&refusal);
@@ -315,9 +317,9 @@ impl ConnectedUser {
         reason
     }
 
-    /// Closes the connection if the key of its certificate is not among the pinned ones.
+    /// Closes the connection if its certificate's key is not pinned.
     ///
-    /// nats-server means to do this after a reload too, and compares with the old pins.
+    /// nats-server intends to do this after a reload too, but compares with the old pins.
     pub(super) fn compare_key(&self, context: &mut Context<'_>) -> Handled {
         let pinned = context.settings.pinned_keys(self.endpoint.kind);
         let (Some(pinned), Some(secured)) = (pinned, self.profile.secured()) else {
@@ -334,7 +336,8 @@ impl ConnectedUser {
         Err(CloseReason::TlsHandshakeFailure)
     }
 
-    /// Returns whether the subscription stays, and overlaps a denied subject.
+    /// Ends a subscription that `permissions` forbid. Returns whether it survives and overlaps a
+    /// denied subject.
     pub(super) fn end_if_forbidden(
         &mut self,
         id: SubscriptionId,
@@ -344,8 +347,8 @@ impl ConnectedUser {
         let steps = permissions.price_of_subscribe() + permissions.price_of_overlap();
         context.router.charge(price::LOOK_UP + steps);
         let interest = &context.router.interest;
-        // The subscription may have had its last delivery meanwhile, and another one may have its
-        // number. That one is not this client's, because the client makes no subscriptions now.
+        // The subscription may have had its last delivery in the meantime, and its ID may have been
+        // reused. The new one cannot be this client's, which cannot subscribe at the moment.
         let is_own = |(_, slot)| slot == self.endpoint.id.slot;
         if !interest.subscriptions_in(id..id + 1).any(is_own) {
             return false;
@@ -386,7 +389,7 @@ impl ConnectedUser {
         false
     }
 
-    /// What services and events may say of the client.
+    /// Describes the client for services and events.
     pub(super) fn info(
         &self,
         detail: Detail,

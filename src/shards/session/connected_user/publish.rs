@@ -1,7 +1,7 @@
-//! What a client publishes. *Hot path.*
+//! The publish path of a client. *Hot path.*
 //!
-//! The order is nats-server's: first the mappings of the account, then the permissions of the
-//! client, then the subjects and replies that are reserved for the server.
+//! The order matches nats-server: the account's mappings, then the client's permissions, then the
+//! check for subjects and reply subjects that are reserved for the server.
 
 use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
@@ -184,7 +184,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Says whether the messages have reached a subscription.
+    /// Routes the messages. Returns whether they reached a subscription.
     #[inline(always)]
     pub(in crate::session) fn route(
         &mut self,
@@ -206,15 +206,14 @@ impl ConnectedUser {
         }
     }
 
-    /// What the router must know of this user, with a memo that is not kept.
+    /// Describes this user to the router, with a temporary memo.
     pub(super) fn publisher<'m>(&self, memo: &'m mut Memo, router: &Router) -> Publisher<'m> {
         let account = self.member.rules.account;
         let echo = self.profile.options.echo;
         publisher(&self.endpoint, account, echo, memo, router)
     }
 
-    /// Publishes through the service imports of the account. Says whether a subscription was
-    /// reached.
+    /// Publishes through the account's service imports. Returns whether a subscription was reached.
     #[cold]
     fn publish_imported(
         &mut self,
@@ -232,8 +231,8 @@ impl ConnectedUser {
             .publish(context.router, publisher, uniform, shared, &describe)
     }
 
-    /// Refuses what the client may not publish. A uniform batch of responses is published message
-    /// by message.
+    /// Rejects messages that the client may not publish, and returns whether it handled the batch.
+    /// A uniform batch of responses is published one message at a time.
     #[inline(never)]
     fn enforce_permissions<const TRACED: bool>(
         &mut self,
@@ -278,8 +277,9 @@ impl ConnectedUser {
         true
     }
 
-    /// Refuses subjects and replies that are reserved for the server, and returns whether it has.
-    /// Before some other messages, it says who publishes them.
+    /// Rejects subjects and reply subjects that are reserved for the server, and returns whether it
+    /// did. For measured responses and JetStream requests, passes on the publisher's identity
+    /// first.
     #[inline(never)]
     fn handle_special(&self, uniform: &UniformBatch<'_>, context: &mut Context<'_>) -> bool {
         let message = &uniform.first;
@@ -308,8 +308,7 @@ impl ConnectedUser {
         is_reserved
     }
 
-    /// The message is a response whose latency is measured, perhaps on another shard: says who
-    /// responds.
+    /// Identifies the responder of a response whose latency is measured, possibly on another shard.
     #[cold]
     fn introduce_as_responder(&self, subject: &[u8], context: &mut Context<'_>) {
         let settings = context.settings;
@@ -331,7 +330,7 @@ impl ConnectedUser {
         is_server_subject(subject, is_system) || self.member.rules.has_mqtt && is_copy(subject)
     }
 
-    /// Answers a request that no subscription has got.
+    /// Handles a request that reached no subscription.
     #[cold]
     pub(super) fn answer_unheard(&self, message: &Message<'_>, context: &mut Context<'_>) {
         let is_for_streams = message.subject.starts_with(b"$JS.");
@@ -342,7 +341,8 @@ impl ConnectedUser {
         if let Some(call) = Call::of(message.subject) {
             failure = failures::of_call(failure, &call);
         }
-        // Tools ask which services there are, and what the servers of a system account offer.
+        // Tools probe for services and for what a system account's servers offer, so these failures
+        // are expected.
         let is_discovery = [b"$SRV.", b"$SYS."]
             .iter()
             .any(|it| message.subject.starts_with(*it));
@@ -353,8 +353,7 @@ impl ConnectedUser {
         }
     }
 
-    /// Tells a requester that its subject has no subscriber, if it has subscribed to its own reply
-    /// subject.
+    /// Sends a no-responders status, if the requester has subscribed to its own reply subject.
     fn send_no_responders(&self, message: &Message<'_>, context: &mut Context<'_>) {
         let reply = message.reply();
         let slot = self.endpoint.id.slot;

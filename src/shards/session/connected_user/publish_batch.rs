@@ -1,8 +1,9 @@
-//! Publishes a batch: the messages of a window, or a worker's acks. *Hot path* of streams.
+//! Publishes a publish batch, such as a window of pipelined publishes or a worker's acks. *Hot
+//! path* of streams.
 //!
 //! Invariant: a publish batch ends before any message for which `publish` would do more than route
-//! it. The router takes no subject that is reserved for the server, or that introduces its
-//! publisher.
+//! it. The router accepts no subject that is reserved for the server, or that requires the
+//! publisher's identity.
 
 use super::stamps::needs_no_stamp;
 use super::{ConnectedUser, is_reserved_reply};
@@ -17,8 +18,8 @@ use trunkline_routing::router::PublishBatchTaken;
 use trunkline_routing::tracing::request::TraceRequest;
 
 impl ConnectedUser {
-    /// Publishes the batch that `bytes` begin with, if there is one. `subject` is that of
-    /// its first message. The client is not verbose, and its operations are not logged.
+    /// Publishes the batch at the start of `bytes`, if there is one. `subject` is that of its first
+    /// message. The client must not be verbose or traced.
     #[inline]
     pub(in crate::session) fn publish_batch(
         &mut self,
@@ -33,7 +34,7 @@ impl ConnectedUser {
         }
     }
 
-    /// The user's grants, if it has any, allow all of `bytes`.
+    /// Routes a publish batch. The user's grants, if any, must allow all of `bytes`.
     #[inline(never)]
     pub(super) fn route_publish_batch(
         &mut self,

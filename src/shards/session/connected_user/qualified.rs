@@ -1,6 +1,6 @@
-//! Gives the allowed messages of a user with grants subjects that lead only where they were judged
-//! to lead: an inbox gets the user's name, and an ack gets its domain and account. *Hot path* of
-//! such users.
+//! Qualifies the subjects in allowed messages of a user with grants, so that they can only reach
+//! what was authorized: an inbox gets the user's name, and an ack gets its domain and account. *Hot
+//! path* for such users.
 
 use super::ConnectedUser;
 use crate::grants::AckRoute;
@@ -15,11 +15,10 @@ use trunkline_routing::router::PublishBatchTaken;
 
 const ACK: &[u8] = b"$JS.ACK.";
 const NEXT: &[u8] = b"+NXT";
-/// The bytes that are copied for one publish batch. The router may take only a few of its messages.
+/// Number of bytes copied for one publish batch. The router may accept only a few of its messages.
 const PUBLISH_BATCH_BYTES: usize = 8 << 10;
 
-/// The place in the subject of an ack, or of an answer to flow control, where it lacks its domain
-/// and account.
+/// The offset at which an ack or flow control subject lacks its domain and account.
 #[inline]
 fn origin_missing_at(subject: &[u8]) -> Option<usize> {
     let is_short = |(prefix, dots): &(&[u8], usize)| {
@@ -36,7 +35,7 @@ fn asks_for_next(message: &Message<'_>) -> bool {
 }
 
 impl ConnectedUser {
-    /// The servers' name for an inbox of this user. `None` for a subject that stays as it is.
+    /// The server-side name of one of this user's inboxes. `None` if the subject needs no change.
     pub(super) fn qualified_inbox(&self, subject: &[u8]) -> Option<Vec<u8>> {
         self.granted
             .as_ref()?
@@ -46,8 +45,8 @@ impl ConnectedUser {
             .qualified(subject)
     }
 
-    /// [`ConnectedUser::qualified_inbox`] for a reply subject. A service may pass a request on with
-    /// the inbox of its caller, if it could answer there itself.
+    /// [`ConnectedUser::qualified_inbox`] for a reply subject. A service may forward a request with
+    /// its caller's inbox, if it could respond there itself.
     pub(super) fn qualified_reply(
         &mut self,
         reply: &[u8],
@@ -75,7 +74,7 @@ impl ConnectedUser {
         Some(own)
     }
 
-    /// Publishes allowed messages if they need other subjects. Returns whether it has.
+    /// Publishes allowed messages if their subjects need rewriting. Returns whether it did.
     #[inline]
     pub(super) fn publish_qualified<const TRACED: bool>(
         &mut self,
@@ -136,8 +135,8 @@ impl ConnectedUser {
         true
     }
 
-    /// Publishes a copy of the publish batch that `bytes` begin with, as far as its messages have
-    /// passes.
+    /// Publishes a rewritten copy of the publish batch at the start of `bytes`, as far as its
+    /// messages have passes.
     pub(super) fn publish_qualified_batch(
         &mut self,
         bytes: &[u8],

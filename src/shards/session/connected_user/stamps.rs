@@ -1,8 +1,8 @@
-//! Gives the messages of a client the header `Nats-Sender`. *Hot path* of the accounts that ask for
-//! it.
+//! Adds the `Nats-Sender` header (the *stamp*) to a client's messages. *Hot path* for accounts that
+//! enable it.
 //!
-//! Invariant: a stamped message fits `max_payload`, because the client's own limit is lower by the
-//! size of its stamp.
+//! Invariant: a stamped message fits in `max_payload`, because the client's own limit is reduced by
+//! the size of its stamp.
 
 use super::ConnectedUser;
 use crate::session::role::Context;
@@ -12,9 +12,9 @@ use trunkline_configuration::model::Auth;
 use trunkline_protocols::protocol::message::{Message, UniformBatch};
 use trunkline_protocols::protocol::sender;
 
-/// Whether only JetStream reads a message, and it has no header that could pass for a stamp. Acks
-/// and pulls so keep their short ways. Other subjects below `$JS.` can lead into a stream, as that
-/// of a key with a domain does.
+/// Whether only JetStream reads this message, and it has no headers that could be mistaken for a
+/// stamp. This keeps acks and pulls on their fast paths. Other `$JS.` subjects can end up in a
+/// stream, such as a key with a domain.
 #[inline]
 pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
     const NEVER_STORED: [&[u8]; 4] = [b"$JS.ACK.", b"$JS.API.", b"$JS.FC.", b"$JS.SNAPSHOT."];
@@ -23,7 +23,7 @@ pub(in crate::session) fn needs_no_stamp(message: &Message<'_>) -> bool {
 }
 
 impl ConnectedUser {
-    /// Leaves room for the stamp in the rules that the user has just got.
+    /// Reduces the payload limit in the user's new rules by the size of the stamp.
     pub(super) fn make_room_for_stamp(&mut self, settings: &Settings) {
         let is_trusted = self.endpoint.kind.is_leaf() && self.is_meant_as_leaf(settings);
         let rules = &mut self.member.rules;
@@ -34,15 +34,15 @@ impl ConnectedUser {
         }
     }
 
-    /// Whether the operator has said that this leaf node is one, and so may name other senders.
-    /// Any user can log in on a leaf node port that has no users of its own.
+    /// Whether the operator explicitly configured this user as a leaf node, which may therefore
+    /// name other senders. Any user can log in on a leaf node port that has no users of its own.
     fn is_meant_as_leaf(&self, settings: &Settings) -> bool {
         let own_users = settings
             .options
             .leafnodes
             .as_ref()
             .and_then(|it| it.auth.as_ref());
-        // A list of connection types has named this one, or the login would have failed.
+        // A list of connection types must include this one, or the login would have failed.
         let is_listed = match self.profile.token_user() {
             Some(user) => user.has_connection_types,
             None => (settings.directory(self.endpoint.kind))
@@ -52,7 +52,7 @@ impl ConnectedUser {
         is_listed || self.profile.is_remote || own_users.is_some_and(|it| *it != Auth::None)
     }
 
-    /// Adds the stamp to a block of headers, if the account wants it.
+    /// Adds the stamp to a header block, if the account enables it.
     #[inline]
     pub(in crate::session) fn stamp(&self, headers: &mut Vec<u8>) {
         if self.member.rules.stamps_sender {

@@ -31,7 +31,8 @@ impl ConnectedUser {
         }
     }
 
-    /// Answers a request to JetStream in an account that has none. Returns whether it was one.
+    /// Responds with an error to a JetStream request in an account without JetStream. Returns
+    /// whether it did.
     pub(super) fn refuse_without_jetstream(
         &self,
         message: &Message<'_>,

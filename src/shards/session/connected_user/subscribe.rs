@@ -1,4 +1,4 @@
-//! `SUB` of a client: whether it may subscribe, and what the log says if not.
+//! Handles a client's `SUB`: checks whether it is allowed, and logs rejections.
 
 use super::ConnectedUser;
 use crate::session::role::Context;
@@ -86,8 +86,8 @@ impl ConnectedUser {
         )
     }
 
-    /// The user gets its first `grants`, or loses its last ones: moves a subscription to the name
-    /// that its inbox has from now on.
+    /// Moves a subscription to its inbox's new name, when the user gains its first `grants` or
+    /// loses its last.
     pub(super) fn rename_inbox(
         &mut self,
         id: SubscriptionId,

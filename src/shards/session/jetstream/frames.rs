@@ -1,4 +1,4 @@
-//! The frames of the groups of an account's streams, to and from the replica links. *Hot path.*
+//! Passes the Raft frames of an account's streams to and from the replica links. *Hot path.*
 
 use super::JetStreamSession;
 use crate::session::replica_link::ReplicaLinks;
@@ -6,7 +6,7 @@ use crate::session::role::Context;
 use trunkline_jetstream::host::frame_subject;
 
 impl JetStreamSession {
-    /// Takes the oldest frames that have arrived, as long as they are for this account.
+    /// Consumes received frames in order, for as long as they belong to this account.
     pub(crate) fn take_frames(&mut self, context: &mut Context<'_>) {
         let time = self.time(context);
         let arrived = &mut context.requests.replica_links.arrived;
@@ -21,8 +21,8 @@ impl JetStreamSession {
         self.intake.fall_behind();
     }
 
-    /// Tells all shards which replicas have come or gone. Each shard hears of a stream that moves
-    /// here before it switches, so all frames for the old shard arrive before the stream leaves.
+    /// Tells all shards which replicas were added or removed here. Each shard learns of an incoming
+    /// stream before it switches, so all frames for the old shard arrive before the stream leaves.
     #[inline]
     pub(super) fn tell_places(&mut self, context: &mut Context<'_>) {
         while let Some((stream, is_here)) = self.jetstream.poll_placed() {

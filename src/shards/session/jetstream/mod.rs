@@ -1,17 +1,17 @@
-//! The JetStream of an account on one shard, as a session: it subscribes and publishes in
-//! the account like a client. *Hot path* for the messages of streams.
+//! Runs an account's JetStream on one shard as a session, which subscribes and publishes in the
+//! account like a client. *Hot path* for stream messages.
 //!
-//! It has a port in place of a socket. The shard tells it of new messages ([`Role::take_in`]), and
-//! lets it go on like a session that is behind ([`Role::resume`]).
+//! It has a port instead of a socket. The shard notifies it of new messages ([`Role::take_in`]),
+//! and resumes it like any session that is behind ([`Role::resume`]).
 //!
-//! It is no client: it has no limits, no pings and no row in the monitor, and lame duck mode does
-//! not close it. A slow receiver of its messages pauses it, as any publisher.
+//! It is not a client: it has no limits, no pings and no row in the monitor, and lame duck mode
+//! does not close it. A slow receiver of its messages pauses it, like any publisher.
 //!
-//! If a reload takes JetStream from the account, the session rests: it ends its subscriptions, and
-//! keeps its streams. With another reload it goes on where it was.
+//! If a reload disables JetStream for the account, the session is suspended (it *rests*): it ends
+//! its subscriptions, but keeps its streams. Another reload resumes it where it left off.
 //!
-//! Invariant: subscriptions begin before messages leave. So an answer to a request never overtakes
-//! what the request has caused.
+//! Invariant: subscriptions are added before messages are sent, so a response never overtakes the
+//! effects of its request.
 
 mod frames;
 mod switch;
@@ -49,7 +49,7 @@ use trunkline_routing::services::Services;
 
 pub(crate) use switch::Switch;
 
-/// No connection from outside has this number.
+/// No external connection has this number.
 pub(super) const NUMBER: ClientNumber = ClientNumber(0);
 pub(super) const NOWHERE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
 
@@ -61,13 +61,14 @@ pub struct JetStreamSession {
     jetstream: JetStreamAccount,
     port: Port,
     intake: Intake,
-    /// Host messages of other shards, each with the mark of the NATS messages that came before it.
+    /// Host messages from other shards, each with the port mark of the NATS messages that preceded
+    /// it.
     host_messages: VecDeque<(u64, HostMessage)>,
-    /// The deadline that the shard knows.
+    /// The deadline that was reported to the shard.
     wakes_at: Now,
 }
 
-/// The streams as they take messages, at one time.
+/// The account's streams as the port's receiver, with a fixed current time.
 struct Streams<'a> {
     jetstream: &'a mut JetStreamAccount,
     account: AccountId,
@@ -87,11 +88,11 @@ impl Receiver for Streams<'_> {
         };
         let mut step = None;
         match (arrival.trace, arrival.is_refused) {
-            // No permission was checked for the subject of what a stream says.
+            // No permission was checked for the subject of a message sent by a stream.
             _ if arrival.sender.origin() == Origin::Stream && !jetstream.is_for_messages(id) => {
                 clients.router.counters.dropped_no_interest += 1;
                 let mut failure = failures::misaddressed(message.subject.as_bytes());
-                // Its other subscribers still get the message.
+                // Expected, since other subscribers still get the message.
                 failure.reason = failure.reason.expected_if(true);
                 context.requests.failures.add(failure, context.now);
             }
@@ -139,11 +140,11 @@ impl Receiver for Streams<'_> {
     }
 }
 
-/// The clients of the account, for its consumers.
+/// The consumers' view of the account's clients.
 struct Clients<'a> {
     router: &'a mut Router,
     account: AccountId,
-    /// The message that the streams take now, and where its publisher may be described.
+    /// The message being ingested, and the services that may describe its publisher.
     taking: Option<(&'a Arrival<'a>, &'a Services)>,
 }
 
@@ -207,7 +208,8 @@ impl Interest for Clients<'_> {
 }
 
 impl JetStreamSession {
-    /// The session in `account`. Its outbox is open. It begins with its first [`Role::resume`].
+    /// Creates the session in `account`, whose outbox must be open. It starts with its first
+    /// [`Role::resume`].
     pub(super) fn new(
         id: ConnectionId,
         account: AccountId,
@@ -227,7 +229,7 @@ impl JetStreamSession {
         }
     }
 
-    /// Takes in a stream that was there before a restart.
+    /// Adopts a stream that was recovered after a restart.
     ///
     /// # Errors
     /// If the stream cannot be used, with the reason.
@@ -240,15 +242,15 @@ impl JetStreamSession {
         self.jetstream.inherit(inherited, self.time(context))
     }
 
-    /// Takes a host message from another shard. It is read after the NATS messages that have come
-    /// before it.
+    /// Queues a host message from another shard. It is handled after the NATS messages that
+    /// preceded it.
     pub fn take_host_message(&mut self, message: HostMessage, context: &Context<'_>) {
         self.host_messages
             .push_back((self.port.mark(context), message));
         self.intake.fall_behind();
     }
 
-    /// Reads the host messages that are due, as far as the budget allows.
+    /// Handles the host messages that are due, as far as the budget allows.
     fn read_host_messages(&mut self, context: &mut Context<'_>) {
         while let Some((mark, _)) = self.host_messages.front()
             && self.port.has_read(*mark)
@@ -268,20 +270,20 @@ impl JetStreamSession {
         }
     }
 
-    /// Begins to move a stream to another shard. Returns whether it can.
+    /// Starts moving a stream to another shard. Returns whether the move started.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, context: &Context<'_>) -> bool {
         self.intake.fall_behind();
         !self.port.is_resting() && self.jetstream.move_stream(id, to, self.time(context))
     }
 
-    /// Reports the streams that have worked since the last call, each with its steps.
+    /// Reports the streams that did work since the last call, each with its cost in steps.
     pub fn take_work(&mut self, mut report: impl FnMut(AccountId, StreamId, u64)) {
         let account = self.account;
         self.jetstream
             .take_work(|id, steps| report(account, id, steps));
     }
 
-    /// The present, on the clock that the streams go by.
+    /// The current time on the streams' clock.
     fn time(&self, context: &Context<'_>) -> Moment {
         self.jetstream.time(context.status.wall, context.now)
     }
@@ -290,7 +292,7 @@ impl JetStreamSession {
         &self.jetstream
     }
 
-    /// The server is about to stop: clients whose pull requests wait are told.
+    /// Notifies clients with pending pull requests that the server is shutting down.
     pub fn shut_down(&mut self, context: &mut Context<'_>) {
         if !self.port.is_resting() {
             let time = self.time(context);
@@ -301,7 +303,7 @@ impl JetStreamSession {
         }
     }
 
-    /// Does the next step of deleting all streams, also while the session rests.
+    /// Performs the next step of deleting all streams, even while the session is suspended.
     pub fn purge_some(&mut self, context: &mut Context<'_>) -> Purging {
         let time = self.time(context);
         let mut clients = Clients::new(context.router, self.account);
@@ -329,7 +331,7 @@ impl JetStreamSession {
             .answer_tap(stream, request, self.time(context))
     }
 
-    /// Reads messages that have arrived, as far as the budget allows.
+    /// Reads received messages, as far as the budget allows.
     fn read_some(&mut self, context: &mut Context<'_>) {
         let mut streams = Streams {
             time: self.time(context),
@@ -342,10 +344,10 @@ impl JetStreamSession {
         }
     }
 
-    /// Lets the streams work, as far as the budget and the lanes allow.
+    /// Runs the streams, as far as the budget and the lanes allow.
     fn work(&mut self, context: &mut Context<'_>) {
         if self.port.is_resting() {
-            // A purge of the account goes on.
+            // An account purge continues.
             let port = &mut self.port;
             let own = (self.account, self.endpoint.id.slot);
             self.jetstream
@@ -375,7 +377,7 @@ impl JetStreamSession {
             account: self.account,
             time,
         };
-        // To wake too early does no harm. A new timer for each message would.
+        // Waking too early is harmless, whereas a new timer per message would be costly.
         let wakes_at = self
             .port
             .pace(&streams, context)
@@ -386,7 +388,7 @@ impl JetStreamSession {
         }
     }
 
-    /// Begins and ends subscriptions, then sends what the streams have to say.
+    /// Applies subscription changes, and then sends the streams' outgoing messages.
     fn speak(&mut self, context: &mut Context<'_>) {
         self.tell_places(context);
         let port = &mut self.port;
@@ -419,7 +421,7 @@ impl JetStreamSession {
     }
 }
 
-/// Does one thing for the account whose session is in `slot`.
+/// Executes one output of the account whose session is in `slot`.
 #[inline]
 fn carry_out(
     output: Output,
@@ -467,7 +469,7 @@ impl Role for JetStreamSession {
         self.account
     }
 
-    /// It has no peer that could send bytes.
+    /// Ignores bytes: there is no peer that could send any.
     fn receive(&mut self, bytes: &[u8], _context: &mut Context<'_>) -> Result<usize, CloseReason> {
         Ok(bytes.len())
     }
@@ -565,7 +567,7 @@ impl Role for JetStreamSession {
     }
 }
 
-/// The present, on the server's own clock.
+/// The current time on the server's own clock.
 pub(crate) fn moment(context: &Context<'_>) -> Moment {
     Moment::on(context.status.wall, context.now)
 }

@@ -1,9 +1,9 @@
 //! Switches the traffic of a moving stream from its old shard to its new one. *Per move.*
 //!
-//! This is how connections move (`shard::connection_move`, which has the proof), for some
-//! subscriptions of a session. The new shard subscribes, and sends a [`Switch`] to all others. Each
-//! passes it on to the old and to the new shard. On each lane, the messages before the `Switch` are
-//! for the old shard, and those behind it for the new one.
+//! This uses the protocol for moving connections (`shard::connection_move`, which has the proof),
+//! applied to some of a session's subscriptions. The new shard subscribes, and sends a [`Switch`]
+//! to all others, each of which forwards it to the old and the new shard. On each lane, messages
+//! before the `Switch` are for the old shard, and those after it for the new one.
 
 use super::JetStreamSession;
 use crate::session::port::Port;
@@ -15,7 +15,7 @@ use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Lanes;
 use trunkline_routing::router::{Router, SinkGate};
 
-/// The further messages of the shard `by` for a stream are for the stream's new shard.
+/// Marks the point from which the messages of shard `by` for a stream go to the stream's new shard.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Switch {
     pub(crate) stream: StreamId,
@@ -24,7 +24,7 @@ pub(crate) struct Switch {
     pub(crate) by: ShardId,
 }
 
-/// Sets up or removes a gate, as the host of a stream wants it.
+/// Adds or removes a gate, as requested by a stream's host.
 pub(super) fn change_gate(
     change: Gate,
     port: &Port,
@@ -76,7 +76,8 @@ pub(super) fn change_gate(
 }
 
 impl JetStreamSession {
-    /// A shard has switched, which may be this one. The stream leaves this shard or comes to it.
+    /// Records that a shard, possibly this one, has switched. The stream is either leaving this
+    /// shard or arriving on it.
     pub(crate) fn take_switch(&mut self, switch: Switch, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
         let stream = switch.stream;

@@ -1,10 +1,10 @@
-//! The notices by which a stream holds the publishers of other servers. *Control path.*
+//! The notices by which a stream holds publishers on other servers. *Control path.*
 //!
 //! ```text
 //! account | pattern | 0 to end the hold, or 1 + the bytes that the publishers may send
 //! ```
 //!
-//! They go through the system account to each coordinator. Earlier versions do not subscribe.
+//! They are sent through the system account to each coordinator. Earlier versions do not subscribe.
 
 use super::Port;
 use crate::session::role::Context;
@@ -15,10 +15,10 @@ use trunkline_routing::router::HoldNotice;
 
 const SUBJECT: &str = "$NRG.TL.hold";
 
-/// The subscription of a coordinator to the notices. Its own numbers begin behind it.
+/// The ID of a coordinator's subscription to the notices. Its other IDs start above it.
 pub(in crate::session) const HOLDS: InterestId = InterestId(0);
 
-/// The subscription of a stream, and the credit of [`HoldNotice`].
+/// A stream's subscription, and the credit for its [`HoldNotice`].
 pub(super) type Due = (InterestId, Option<u64>);
 
 impl Port {
@@ -28,7 +28,7 @@ impl Port {
         self.change_interest(&InterestChange::AddInSystem { id, pattern }, context);
     }
 
-    /// Sends a notice. The hold of a subscription that has ended runs out by itself.
+    /// Sends a notice. If the subscription has ended, its hold is left to expire.
     #[cold]
     pub(super) fn send_hold(&mut self, (id, credit): Due, context: &mut Context<'_>) {
         let sid = id.0.to_string();
@@ -43,7 +43,7 @@ impl Port {
     }
 }
 
-/// Gives the notice of another server to the shards that have links.
+/// Applies another server's notice, and forwards it to the other shards that have links.
 pub(in crate::session) fn take_hold(notice: &[u8], context: &mut Context<'_>) {
     let Some(notice) = read(notice, context) else {
         return;

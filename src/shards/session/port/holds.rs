@@ -1,16 +1,18 @@
-//! Backpressure from streams: a client that publishes faster than the disk writes is not read until
-//! the stream has caught up. *Hot path: one look for the consecutive messages of a stream.*
+//! Backpressure from streams: a client that publishes faster than the disk writes is not read from
+//! until the stream has caught up. *Hot path: one check per run of consecutive messages for a
+//! stream.*
 //!
-//! A stream takes each message at once, so the order of messages and requests stays. Between the
-//! mark at which clients are held and the limit at which a stream refuses, there is room for what
-//! is on its way, and for publishers that cannot be held: other streams, and the server itself.
+//! A stream ingests each message immediately, which preserves the order of messages and requests.
+//! Clients are held at a high-water mark below the limit at which the stream rejects messages. The
+//! gap leaves capacity for messages in flight, and for publishers that cannot be held: other
+//! streams, and the server itself.
 //!
-//! The clients of other servers in a cluster are held there (`far_holds`).
+//! Clients of other servers in a cluster are held by those servers (`far_holds`).
 //!
 //! Invariants
-//! - A hold ends by itself unless it is renewed, so no client is forgotten.
-//! - A stream holds clients only while it drains. After [`STUCK_AFTER`] without progress they go
-//!   on, and get errors when the stream is at its limit.
+//! - A hold expires unless it is renewed, so no client is forgotten.
+//! - A stream holds clients only while it drains. After [`STUCK_AFTER`] without progress, they are
+//!   released, and get errors once the stream reaches its limit.
 
 use super::Receiver;
 use super::far_holds::Due;
@@ -25,25 +27,27 @@ use trunkline_jetstream::interest::InterestId;
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Feeders, Origin, Sender, SinkBatch, SinkMessage};
 
-/// Bytes that wait in one stream before its publishers are held, where memory is plentiful.
+/// The high-water mark of pending bytes per stream, above which its publishers are held, while
+/// memory is plentiful.
 const MARK_BYTES: u64 = 16 << 20;
 
-/// The mark when all streams together have used half of their memory for waiting messages.
+/// The high-water mark once all streams together have used half of their memory for pending
+/// messages.
 const CROWDED_MARK_BYTES: u64 = 32 << 10;
 
 const STUCK_AFTER: Duration = Duration::from_secs(10);
 
-/// Far less than the duration of [`Pause::Held`].
+/// The renewal interval of a hold. Far less than the duration of [`Pause::Held`].
 const RENEW_EVERY: Duration = Duration::from_millis(250);
 
-/// Clients go on in groups, so that a crowd does not fill the stream at once. The messages of one
-/// group come within this time.
+/// Interval between releasing groups of clients, so that they do not refill the stream all at once.
+/// One group's messages arrive within this time.
 const RELEASE_EVERY: Duration = Duration::from_millis(1);
 
-/// The clients of other servers go on less often, because their messages take longer.
+/// The release interval for clients of other servers, whose messages take longer to arrive.
 const FAR_RELEASE_EVERY: Duration = Duration::from_millis(10);
 
-/// Their hold ends when the stream has kept up for so long.
+/// How long a stream must have kept up before the hold on other servers is lifted.
 const FAR_LIFT_AFTER: Duration = Duration::from_millis(100);
 
 /// Consecutive messages of one publisher for one subscription.
@@ -58,20 +62,20 @@ struct Burst {
 #[derive(Debug, Default)]
 pub(super) struct Holds {
     behind: BTreeMap<InterestId, Behind>,
-    /// For other servers.
+    /// Pending notices for other servers.
     notices: Vec<Due>,
 }
 
 #[derive(Debug)]
 struct Behind {
     feeders: Feeders,
-    /// The bytes that waited at the last look, and when they last became fewer.
+    /// The pending bytes at the last check, and when they last decreased.
     waiting: u64,
     drained_at: Now,
     is_stuck: bool,
     renew_at: Now,
     release_at: Now,
-    /// While other servers hold their clients for it.
+    /// Set while other servers hold their clients for this stream.
     far: Option<Far>,
 }
 
@@ -81,7 +85,7 @@ struct Far {
     caught_up_at: Option<Now>,
 }
 
-/// Whether a message has come from another server that can hold its publisher.
+/// Whether a message came from another server that can hold its publisher.
 #[inline]
 pub(super) fn is_far(sender: Sender, context: &Context<'_>) -> bool {
     sender.origin() == Origin::Link && context.settings.options.cluster.is_some()
@@ -94,8 +98,8 @@ impl Holds {
         self.behind.get(&id).is_some_and(|behind| behind.is_stuck)
     }
 
-    /// The receiver has taken these messages of a batch, which are all for one subscription. Holds
-    /// their publishers if the stream is behind.
+    /// Holds the publishers of the `taken` messages if their stream is behind. The messages must
+    /// all be for the subscription `id`.
     #[inline]
     pub(super) fn note(
         &mut self,
@@ -146,7 +150,7 @@ impl Holds {
         }
     }
 
-    /// Lifts and renews holds. Returns when that is due again, if no stream drains before.
+    /// Lifts and renews holds. Returns when this is next due, unless a stream drains earlier.
     pub(super) fn review(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
         if self.behind.is_empty() {
             return Now::NEVER;
@@ -189,7 +193,7 @@ impl Holds {
         next
     }
 
-    /// The next notice that [`Holds::review`] has made for other servers.
+    /// Takes the next notice for other servers that [`Holds::review`] produced.
     #[inline]
     pub(super) fn next_notice(&mut self) -> Option<Due> {
         self.notices.pop()
@@ -197,8 +201,8 @@ impl Holds {
 }
 
 impl Behind {
-    /// Tells other servers what is due. The stream has `room` if it has caught up. Returns when
-    /// that is due again.
+    /// Sends any due notice to other servers. `room` is the stream's free capacity if it has caught
+    /// up. Returns when this is next due.
     fn review_far(&mut self, room: Option<u64>, now: Now, tell: impl FnOnce(Option<u64>)) -> Now {
         let Some(far) = &mut self.far else {
             return Now::NEVER;
@@ -229,13 +233,13 @@ impl Behind {
     }
 }
 
-/// About the bytes that a message takes while it waits.
+/// The approximate memory size of a pending message.
 fn bytes_of(message: &SinkMessage<'_>) -> usize {
     const RECORD_BYTES: usize = 32;
     RECORD_BYTES + message.subject.len() + message.headers.len() + message.payload.len()
 }
 
-/// Bytes that may wait in a stream before it holds its publishers.
+/// The current high-water mark of pending bytes per stream.
 #[inline]
 fn mark_of(capacity: &Capacity) -> u64 {
     let disk = &capacity.disk;

@@ -1,21 +1,22 @@
-//! Runs in a sink: the messages that follow one for the same subscription. *Hot path.*
+//! Message batches in a sink: runs of consecutive messages for the same subscription. *Hot path.*
 //!
-//! A message batch ends before a message that is traced or refused, and before one whose publisher
-//! is of another kind. Several clients share a message batch, so those that wait for each answer
-//! gain too.
+//! A message batch ends before a message that is traced or rejected, and before one whose publisher
+//! is of another kind. Several clients can share a message batch, so even clients that wait for
+//! each response benefit.
 
 use trunkline_base::budget::price;
 use trunkline_jetstream::stream::{MessageBatch, Publication};
 use trunkline_routing::router::SinkBatch;
 
-/// Messages of one message batch. They take some 30 µs, by which a budget may be overdrawn.
+/// Maximum number of messages in a message batch. They take about 30 µs, by which a budget may be
+/// overdrawn.
 const RUN_MESSAGES_MAX: usize = 256;
 
-/// The messages of a batch that may follow the first one of a message batch.
+/// An iterator over the messages that may follow the first one of a message batch.
 #[derive(Clone, Debug)]
 pub(in crate::session) struct SinkRun<'a> {
     batch: &'a SinkBatch,
-    /// The indexes of the first message, of the next one, and behind the last one that may follow.
+    /// The indexes of the first message, of the next one, and of the exclusive end of the run.
     first: usize,
     next: usize,
     end: usize,
@@ -24,7 +25,7 @@ pub(in crate::session) struct SinkRun<'a> {
 }
 
 impl<'a> SinkRun<'a> {
-    /// The message batch that begins with the message at this index of the batch.
+    /// The message batch that starts at `index` in the sink batch.
     #[inline]
     pub(super) fn behind(batch: &'a SinkBatch, index: usize) -> SinkRun<'a> {
         SinkRun {
@@ -36,13 +37,13 @@ impl<'a> SinkRun<'a> {
         }
     }
 
-    /// How many messages are taken, with the first one.
+    /// Number of messages consumed, including the first.
     #[inline]
     pub(super) fn taken(&self) -> usize {
         self.next - self.first
     }
 
-    /// The steps for those behind the first one.
+    /// The cost in steps of the messages after the first.
     #[inline]
     pub(super) fn price(&self) -> usize {
         (self.taken() - 1) * price::IN_RUN + self.bytes / price::COPIED

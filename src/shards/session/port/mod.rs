@@ -1,14 +1,14 @@
-//! The way into and out of streams: what a session without a socket has in place of one. *Hot path*
-//! for the messages of streams.
+//! A port, which replaces the socket in a session that hosts streams. *Hot path* for stream
+//! messages.
 //!
-//! A port subscribes and publishes in one account. Messages come through its sink, each with the
-//! number of its subscription and its origin.
+//! A port subscribes and publishes in one account. Messages arrive through its sink, each with its
+//! subscription's ID and its origin.
 //!
 //! Invariants
-//! - The receiver gets the messages in the order in which they came, and none waits here for a
-//!   stream. So a stream whose disk is behind holds up no request and no other stream. Its own
-//!   publishers are paused instead (`holds`).
-//! - No answer and no delivery is a request to JetStream. Only [`Port::ask`] makes one.
+//! - The receiver gets the messages in arrival order, and none waits here for a stream. A stream
+//!   whose disk is behind therefore blocks no request and no other stream. Its own publishers are
+//!   paused instead (`holds`).
+//! - No response or delivery can become a JetStream request. Only [`Port::ask`] sends those.
 //! - Only the MQTT session store itself publishes to the subjects of session stores and their
 //!   agents.
 
@@ -40,26 +40,26 @@ use trunkline_routing::services::is_for_jetstream;
 pub(super) use far_holds::{HOLDS, take_hold};
 pub(super) use message_batch::SinkRun;
 
-/// The end of a session without a socket in its account.
+/// The connection of a socketless session to its account.
 #[derive(Debug)]
 pub(super) struct Port {
     id: ConnectionId,
     account: AccountId,
     subscriptions: Subscriptions,
-    /// In a cluster: those in the system account.
+    /// Subscriptions in the system account, used in a cluster.
     in_system: Subscriptions,
-    /// The identifiers of those that are in the queue group of all servers.
+    /// The sids of the subscriptions that are in the queue group of all servers.
     shared: BTreeSet<Box<[u8]>>,
-    /// While the port rests: the subscriptions that it had.
+    /// While the port is suspended, the subscriptions that it had.
     resting: Option<Vec<Ended>>,
-    /// A batch that is not read to its end, and the index of its next message.
+    /// A partially read batch, and the index of its next message.
     reading: Option<(SinkBatch, usize)>,
-    /// How many messages have ever been read.
+    /// Total number of messages read.
     read: u64,
     holds: Holds,
-    /// Where the answer for its last subject was found.
+    /// The cached routing result for the last subject.
     memo: Memo,
-    /// For writing a message.
+    /// A scratch buffer for encoding a message.
     tail: Vec<u8>,
 }
 
@@ -71,7 +71,7 @@ enum Kind {
     InSystem,
 }
 
-/// A subscription that begins again when the port goes on.
+/// A subscription to restore when the port resumes.
 #[derive(Debug)]
 struct Ended {
     sid: Box<[u8]>,
@@ -79,27 +79,28 @@ struct Ended {
     kind: Kind,
 }
 
-/// A message that a subscription of a port has got.
+/// A message received by one of a port's subscriptions.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival<'a> {
     pub(super) id: InterestId,
     pub(super) message: Publication<'a>,
     pub(super) sender: Sender,
-    /// A service import has brought it from another account.
+    /// The message came from another account through a service import.
     pub(super) is_imported: bool,
-    /// Its publisher is held if the stream is behind.
+    /// The publisher is held if the stream is behind.
     pub(super) is_paced: bool,
     pub(super) trace: Option<StreamTicket>,
-    /// There was no room for its headers and payload. The publisher gets an error.
+    /// There was no capacity for the headers and payload. The publisher gets an error.
     pub(super) is_refused: bool,
 }
 
-/// The streams behind a port.
+/// The consumer of a port's messages, such as an account's streams.
 pub(super) trait Receiver {
-    /// Takes a message, and charges the work beyond that of an ordinary one.
+    /// Handles a message, and charges any work beyond that of an ordinary one.
     fn take(&mut self, arrival: &Arrival<'_>, context: &mut Context<'_>);
 
-    /// Takes a message that is neither traced nor refused, and any number of those that follow it.
+    /// Handles a message that is neither traced nor rejected, and any number of those that follow
+    /// it.
     #[inline]
     fn take_run<'a>(
         &mut self,
@@ -110,18 +111,18 @@ pub(super) trait Receiver {
         self.take(first, context);
     }
 
-    /// Bytes of the messages of a subscription that were taken and wait in memory, for the disk or
-    /// for their stream to open.
+    /// The size of a subscription's ingested messages that are pending in memory, waiting for the
+    /// disk or for their stream to open.
     fn waiting_bytes(&self, id: InterestId) -> u64;
 
-    /// How many of those bytes each byte of a message for this subscription adds.
+    /// How many pending bytes each byte of a message for this subscription adds.
     fn weight(&self, _id: InterestId) -> u64 {
         1
     }
 }
 
 impl Port {
-    /// The port of a new session, whose outbox is open.
+    /// Opens the port of a new session, whose outbox must be open.
     pub(super) fn open(id: ConnectionId, account: AccountId, context: &mut Context<'_>) -> Port {
         context.router.outboxes.open_sink(id.slot);
         Port {
@@ -139,8 +140,8 @@ impl Port {
         }
     }
 
-    /// Gives the receiver what has come, as far as the budget allows, and at least one message.
-    /// Returns whether more is left. Then the session must call again by itself.
+    /// Passes received messages to the receiver: at least one, and more as the budget allows.
+    /// Returns whether any remain, in which case the session must call again unprompted.
     pub(super) fn read(&mut self, receiver: &mut impl Receiver, context: &mut Context<'_>) -> bool {
         let slot = self.id.slot;
         let mut may_go_on = true;
@@ -150,7 +151,7 @@ impl Port {
             let Some((batch, mut index)) = self.reading.take().or_else(next) else {
                 return false;
             };
-            // The subscription of the last messages, and where these begin.
+            // The subscription of the current run of messages, and the index at which it starts.
             let mut span: Option<(InterestId, usize)> = None;
             while may_go_on && let Some(message) = batch.get(index) {
                 let id = InterestId(message.key);
@@ -179,18 +180,18 @@ impl Port {
         }
     }
 
-    /// Stands for all messages that have come so far.
+    /// Returns a mark that covers all messages received so far.
     pub(super) fn mark(&self, context: &Context<'_>) -> u64 {
         context.router.outboxes.arrived_at_sink(self.id.slot)
     }
 
-    /// Whether the receiver has got all messages that had come at a [`Port::mark`].
+    /// Whether the receiver has been given all messages up to a [`Port::mark`].
     pub(super) fn has_read(&self, mark: u64) -> bool {
         self.read >= mark
     }
 
-    /// Lets publishers go on whose streams have caught up. It is called whenever the streams have
-    /// worked. Returns when it must be called at the latest.
+    /// Releases publishers whose streams have caught up. Call this whenever the streams have run.
+    /// Returns the deadline for the next call.
     pub(super) fn pace(&mut self, receiver: &impl Receiver, context: &mut Context<'_>) -> Now {
         let next = self.holds.review(receiver, context);
         while let Some(due) = self.holds.next_notice() {
@@ -199,7 +200,8 @@ impl Port {
         next
     }
 
-    /// Publishes a message of a feed or a transfer. It is the server that asks an origin.
+    /// Publishes a message of a feed or a transfer. A request to an origin is published as the
+    /// server.
     pub(super) fn ask(&mut self, ask: &OutboundMessage, context: &mut Context<'_>) {
         let reply = ask.reply.as_bytes();
         let headers = ask.headers.as_bytes();
@@ -223,8 +225,8 @@ impl Port {
             .publish_as_server(router, self.account, &message);
     }
 
-    /// Publishes a message in the system account: a frame, or what a coordinator says. No link
-    /// holds the port up, so it is the server that publishes.
+    /// Publishes a Raft frame or a coordinator's message in the system account. It is published as
+    /// the server, so that no link can pause the port.
     pub(super) fn publish_in_system(
         &mut self,
         subject: &str,
@@ -245,7 +247,7 @@ impl Port {
             .publish_shown(router, system, sender, &message, None);
     }
 
-    /// Begins or ends a subscription.
+    /// Adds or removes a subscription.
     pub(super) fn change_interest(&mut self, change: &InterestChange, context: &mut Context<'_>) {
         match change {
             InterestChange::Add { id, pattern } => {
@@ -286,7 +288,7 @@ impl Port {
         self.resting.is_some()
     }
 
-    /// Ends all subscriptions, until [`Port::go_on`].
+    /// Suspends the port by ending all its subscriptions, until [`Port::go_on`].
     pub(super) fn rest(&mut self, context: &mut Context<'_>) {
         if self.is_resting() {
             return;
@@ -310,7 +312,7 @@ impl Port {
         while !self.end_some(context) {}
     }
 
-    /// Begins the subscriptions again that [`Port::rest`] has ended.
+    /// Restores the subscriptions that [`Port::rest`] ended.
     pub(super) fn go_on(&mut self, context: &mut Context<'_>) {
         for Ended { sid, pattern, kind } in self.resting.take().unwrap_or_default() {
             self.subscribe(&sid, &pattern, kind, context);
@@ -360,7 +362,7 @@ impl Port {
     }
 }
 
-/// Gives one message to the receiver, which may take more of its run.
+/// Passes one message to the receiver, which may consume more of its run.
 #[inline]
 fn give<'a>(
     message: &SinkMessage<'a>,
@@ -376,7 +378,7 @@ fn give<'a>(
     };
     let size = message.headers.len() + message.payload.len();
     context.router.charge(price + size / price::COPIED);
-    // The transform of an import may make a subject that is none.
+    // An import's transform may produce an invalid subject.
     let Some(subject) = Subject::new(message.subject) else {
         context.router.counters.dropped_no_interest += 1;
         let failure = failures::misaddressed(message.subject);
@@ -407,15 +409,16 @@ fn give<'a>(
     context.router.charge(rest.price());
 }
 
-/// Whether JetStream takes the subject for a request, an ack or an answer to flow control. Clients
-/// choose where answers and deliveries go, and the system services cannot see a message's origin.
+/// Whether JetStream would treat the subject as a request, an ack or a flow control response.
+/// Clients choose where responses and deliveries go, and the system services cannot see a message's
+/// origin.
 #[inline]
 pub(super) fn is_reserved(subject: &[u8]) -> bool {
     subject.starts_with(b"$JS.") && (is_for_jetstream(subject) || subject.starts_with(b"$JS.FC."))
 }
 
-/// Whether MQTT session stores or their agents believe what comes to this subject. Over a link they
-/// cannot see whether a stream has said it, to a subject that a client has chosen.
+/// Whether MQTT session stores or their agents trust messages on this subject. Over a link, they
+/// cannot see whether a stream sent the message to a subject that a client chose.
 #[inline]
 pub(super) fn is_for_session_stores(subject: &[u8]) -> bool {
     subject.starts_with(b"$M")

@@ -1,4 +1,4 @@
-//! Publishes what the streams behind a port say. *Hot path.*
+//! Publishes the outgoing messages of the streams behind a port. *Hot path.*
 
 use super::{Port, is_for_session_stores, is_reserved};
 use crate::session::client::mqtt::agent::is_for_api_answers;
@@ -13,7 +13,8 @@ use trunkline_protocols::protocol::tail::Parts;
 use trunkline_routing::interest::Scope;
 use trunkline_routing::router::{DeliveryBatch, Published, Publisher, Sender};
 
-/// Sends consecutive messages of a port. It has the context, so no subscription changes meanwhile.
+/// Sends consecutive messages from a port. It borrows the context, so no subscription can change in
+/// the meantime.
 pub(in crate::session) struct PortOutlet<'a, 'c> {
     port: &'a mut Port,
     context: &'a mut Context<'c>,
@@ -78,7 +79,7 @@ impl Outlet for PortOutlet<'_, '_> {
 }
 
 impl PortOutlet<'_, '_> {
-    /// Publishes a message for any recipients. Returns whether a subscription has got it.
+    /// Publishes a message on the general path. Returns whether it reached a subscription.
     #[inline(never)]
     fn publish(&mut self, outgoing: &Outgoing<'_>) -> bool {
         let router = &mut *self.context.router;

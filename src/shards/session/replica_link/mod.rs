@@ -1,16 +1,16 @@
-//! A replica link as a session: the frames of streams' groups between this shard and one shard of
-//! another server. *Hot path.*
+//! The session of a replica link, which carries streams' Raft frames between this shard and one
+//! shard of another server. *Hot path.*
 //!
-//! The streams of any account write into the link during their own steps. So its `Channel` is in
-//! the shard's [`ReplicaLinks`], and the session only reads, pings and ends.
+//! Streams of any account write to the link during their own steps, so its `Channel` lives in the
+//! shard's [`ReplicaLinks`]. The session only reads, pings and closes.
 //!
-//! | file | what |
+//! | file | contents |
 //! |---|---|
-//! | `table` | the links of a shard, and the way that each frame takes |
-//! | `places` | which shard has which stream, here and on other servers |
-//! | `watch` | finds a link that the network has forgotten |
+//! | `table` | a shard's links, and the choice of path for each frame |
+//! | `places` | which shard hosts which stream, here and on other servers |
+//! | `watch` | detects a link that the network has silently dropped |
 //!
-//! The router knows nothing of such a link, and the monitor lists it nowhere.
+//! The router is unaware of these links, and the monitor does not list them.
 
 mod places;
 mod table;
@@ -44,11 +44,11 @@ pub struct ReplicaLink {
     signs: PeerLiveness,
     watch: Watch,
     ping_at: Now,
-    /// Intervals between pings that have ended since the last byte came.
+    /// Number of ping intervals that have ended since the last byte was received.
     unheard: u32,
 }
 
-/// The outbox of a link. Its channel limits it, and `max_pending` does not.
+/// The outbox of a link, which is limited by its channel instead of `max_pending`.
 struct Outbox<'a>(&'a mut Outboxes, Slot);
 
 impl Sink for Outbox<'_> {
@@ -68,7 +68,7 @@ impl Sink for Outbox<'_> {
 }
 
 impl ReplicaLink {
-    /// A link whose outbox is open. Frames take it from now on.
+    /// Creates a link whose outbox is open. Frames use it immediately.
     pub(super) fn new(
         id: ConnectionId,
         facts: ReplicaLinkFacts,
@@ -101,7 +101,8 @@ impl ReplicaLink {
         self.watch.note_send_queue(queue);
     }
 
-    /// A firewall may forget one connection to a server, and keep the others.
+    /// Checks the link for silence. A firewall may drop one connection to a server, and keep the
+    /// others.
     fn look(&mut self, context: &mut Context<'_>) -> Handled {
         let id = self.endpoint.id;
         let now = context.now;
@@ -132,7 +133,7 @@ impl Role for ReplicaLink {
         &mut self.endpoint
     }
 
-    /// It serves all accounts, and counts towards the limits of none.
+    /// The link serves all accounts, and counts towards the limits of none.
     fn account(&self) -> AccountId {
         AccountId::GLOBAL
     }
@@ -173,7 +174,7 @@ impl Role for ReplicaLink {
         Ok(())
     }
 
-    /// The pings find a server that reads nothing.
+    /// No deadline, since pings detect a server that has stopped reading.
     fn write_deadline(&self, _settings: &Settings) -> Option<Duration> {
         None
     }

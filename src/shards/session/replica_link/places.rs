@@ -1,20 +1,20 @@
-//! Which shard has the replica of which stream. *Hot path: the look-ups.*
+//! Tracks which shard hosts the replica of each stream. *Hot path: the lookups.*
 //!
-//! Each shard knows all streams of its own server. Of other servers it assumes that they have a
-//! stream on the shard with its own number, unless they have said otherwise.
+//! Each shard knows all streams of its own server. It assumes that another server hosts a stream on
+//! the shard with the same number as itself, unless that server has said otherwise.
 //!
-//! Invariant: all that is known of other servers is about streams of this shard.
+//! Invariant: all entries about other servers concern streams of this shard.
 
 use std::collections::BTreeMap;
 use trunkline_base::ids::{AccountId, ConnectionId, ShardId};
 use trunkline_consensus::link::Address;
 use trunkline_consensus::{Frame, Peer};
 
-/// A host message between the replica links of two shards. It comes with the stream's account.
+/// A host message between the replica links of two shards, sent with the stream's account.
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "nearly all are frames")]
 pub(crate) enum ShardNews {
-    /// A frame has come to a shard that does not have its stream.
+    /// A frame that arrived on a shard that does not host its stream.
     Frame(Address, Frame),
     Placed {
         stream: u64,
@@ -26,9 +26,9 @@ pub(crate) enum ShardNews {
 #[derive(Debug, Default)]
 pub(super) struct Places {
     own: BTreeMap<u64, (AccountId, ShardId)>,
-    /// By stream and server: the shard that it has named.
+    /// The shard that a remote server has reported, by stream and server.
     named: BTreeMap<(u64, Peer), ShardId>,
-    /// By stream and server: the number of the last copy, and its link. `None` is the route.
+    /// The number and link of the last Raft snapshot, by stream and server. `None` means the route.
     copies: BTreeMap<(u64, Peer), (u64, Option<ConnectionId>)>,
 }
 
@@ -38,8 +38,8 @@ impl Places {
         self.own.get(&stream).copied()
     }
 
-    /// A stream has come to a shard of this server, or has left it. After a move, the news that
-    /// it has come may arrive first.
+    /// Records that a stream was added to or removed from a local shard. After a move, the addition
+    /// may be reported before the removal.
     pub(super) fn set(&mut self, stream: u64, place: (AccountId, ShardId), is_there: bool) {
         if is_there {
             self.own.insert(stream, place);
@@ -55,19 +55,20 @@ impl Places {
         self.named.get(&(stream, peer)).copied()
     }
 
-    /// Another server has a stream on shard `theirs`. This shard is `here`.
+    /// Records that another server hosts a stream on shard `theirs`. `here` is this shard.
     pub(super) fn hear(&mut self, peer: Peer, stream: u64, theirs: ShardId, here: ShardId) {
         if self.of(stream).is_some_and(|(_, shard)| shard == here) {
             self.named.insert((stream, peer), theirs);
         }
     }
 
-    /// The server may start again, with its streams on other shards.
+    /// Forgets a server's placements, since it may restart with its streams on other shards.
     pub(super) fn forget_server(&mut self, peer: Peer) {
         self.named.retain(|(_, other), _| *other != peer);
     }
 
-    /// The way of a copy, which is that of its first piece. Pieces must keep their order.
+    /// The link for a Raft snapshot, which is fixed by its first chunk because chunks must stay in
+    /// order.
     pub(super) fn way_of_copy(
         &mut self,
         (stream, peer): (u64, Peer),

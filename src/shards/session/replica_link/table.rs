@@ -1,11 +1,12 @@
-//! The replica links of a shard, and the way that each frame takes. *Hot path.*
+//! A shard's replica links, and the choice of path for each frame. *Hot path.*
 //!
-//! A frame takes the link to the shard that has its stream on the other server. Without that link,
-//! the shard asks for it, and the frame takes another link to that server, or else the route.
+//! A frame takes the link to the remote shard that hosts its stream. If that link is missing, the
+//! shard requests it, and the frame takes another link to the same server, or else the route.
 //!
 //! Invariants
-//! - A frame that can leave is in its outbox when [`ReplicaLinks::send`] returns.
-//! - A link is asked for only by a frame, so idle groups and old servers cost no timer.
+//! - A frame that can be sent is in its outbox when [`ReplicaLinks::send`] returns.
+//! - Links are only requested when there is a frame to send, so idle groups and old servers cost no
+//!   timer.
 
 use super::Outbox;
 use super::places::{Places, ShardNews};
@@ -25,16 +26,16 @@ use trunkline_routing::router::{Outboxes, Router};
 #[derive(Debug, Default)]
 pub struct ReplicaLinks {
     open: Vec<Open>,
-    /// The links that are missing, by the server and its shard.
+    /// The missing links, by server and remote shard.
     missing: BTreeMap<(Peer, ShardId), Missing>,
     places: Places,
-    /// Frames for the streams of this shard. The shard hands them over after the step.
+    /// Received frames for this shard's streams. The shard dispatches them after the step.
     pub(crate) arrived: VecDeque<(AccountId, Address, Frame)>,
-    /// With the bytes of the links that have ended.
+    /// Includes the bytes of closed links.
     counts: ReplicaLinkCounts,
 }
 
-/// Figures of the replica links of a shard.
+/// Statistics of a shard's replica links.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaLinkCounts {
     pub links: u64,
@@ -43,11 +44,11 @@ pub struct ReplicaLinkCounts {
     pub frames_received: u64,
     pub bytes_sent: u64,
     pub bytes_received: u64,
-    /// Frames that have taken a route or a gateway.
+    /// Frames that were sent over a route or a gateway instead.
     pub frames_routed: u64,
     /// Received frames whose stream is on another shard.
     pub frames_passed_on: u64,
-    /// Frames for which a link had no room.
+    /// Frames that were dropped because a link was full.
     pub frames_dropped: u64,
 }
 
@@ -68,14 +69,17 @@ struct Missing {
     ask_at: Now,
 }
 
-/// The pause between two requests for a link is as long as the link has been missing.
+/// Bounds of the backoff between requests for a link, which equals the time that it has been
+/// missing.
 const ASK_PAUSE_MIN: Duration = Duration::from_millis(250);
 const ASK_PAUSE_MAX: Duration = Duration::from_secs(4);
-/// A copy keeps its way to the end, so none begins while a link may be about to open.
+/// A Raft snapshot stays on its initial path, so none starts for this long, while the link may be
+/// about to open.
 const COPY_WAIT: Duration = Duration::from_millis(300);
 
 impl ReplicaLinks {
-    /// Sends a frame of a stream of this shard. Returns it if it has to take the route.
+    /// Sends a frame of one of this shard's streams. Returns the frame if it must take the route
+    /// instead.
     #[inline]
     pub(in crate::session) fn send(
         peer: Peer,
@@ -132,7 +136,7 @@ impl ReplicaLinks {
         None
     }
 
-    /// Tells all shards that a stream's replica is on this one from now on, or is no more.
+    /// Tells all shards that a stream's replica was added to or removed from this one.
     pub(in crate::session) fn place(
         account: AccountId,
         stream: u64,
@@ -155,7 +159,7 @@ impl ReplicaLinks {
         }
     }
 
-    /// Takes the news of another shard.
+    /// Handles a message from another shard.
     pub(crate) fn hear(&mut self, account: AccountId, news: ShardNews) {
         match news {
             ShardNews::Frame(to, frame) => self.arrived.push_back((account, to, frame)),
@@ -167,7 +171,7 @@ impl ReplicaLinks {
         }
     }
 
-    /// Reads bytes of a link until the budget is spent. Returns how many.
+    /// Reads a link's input until the budget is exhausted. Returns the number of bytes consumed.
     pub(super) fn receive(
         &mut self,
         id: ConnectionId,
@@ -202,7 +206,7 @@ impl ReplicaLinks {
                             let news = Box::new(ShardNews::Frame(to, frame));
                             router.lanes.send_host_message(shard, account, news);
                         }
-                        // The catalog here does not know the stream yet. Its leader tries again.
+                        // The local meta group does not know the stream yet. Its leader will retry.
                         None => {}
                     }
                 }
@@ -226,7 +230,7 @@ impl ReplicaLinks {
         }
     }
 
-    /// Returns the timer that the frames of the link start.
+    /// Registers a link. Returns the silence timer, which the link's frames start.
     pub(super) fn add(
         &mut self,
         id: ConnectionId,
@@ -247,7 +251,8 @@ impl ReplicaLinks {
             timer: Rc::clone(&timer),
         };
         self.missing.retain(|it, _| !link.leads_to(it.0, it.1));
-        // An older link to that shard leads to an earlier start of its server.
+        // Prefer the new link: an older one to the same shard leads to a previous run of that
+        // server.
         self.open.insert(0, link);
         timer
     }
@@ -273,7 +278,7 @@ impl ReplicaLinks {
         Some(self.open.iter().find(|link| link.number == number)?.id)
     }
 
-    /// The frames that have come or gone on links, in all.
+    /// Total number of frames sent and received on links.
     pub(crate) fn frames(&self) -> u64 {
         self.counts.frames_sent + self.counts.frames_received
     }
@@ -297,7 +302,8 @@ impl ReplicaLinks {
 }
 
 impl Open {
-    /// A server with fewer shards counts on from its first one.
+    /// Whether this link leads to `shard` of `peer`. Shard numbers wrap around if the peer has
+    /// fewer shards.
     #[inline]
     fn leads_to(&self, peer: Peer, shard: ShardId) -> bool {
         self.peer == peer && shard.0 % self.their_shards == self.their_shard.0

@@ -1,10 +1,10 @@
-//! Finds a replica link that the network has forgotten while its server is heard on other links.
-//! *Hot path: `Timer::note_frame`.*
+//! Detects a replica link that the network has silently dropped, while its server is still
+//! reachable on other links. *Hot path: `Timer::note_frame`.*
 //!
-//! Silence is counted in looks that have run, so a pause of this server adds nothing. The count
-//! begins anew while the beats of the other server are late, and when a backlog moves.
+//! Silence is measured in checks that actually ran, so a pause of this server adds nothing. The
+//! count restarts while the remote server's heartbeats are late, and when a backlog makes progress.
 //!
-//! Invariant: a link has a timer only from a frame until it is heard again.
+//! Invariant: a link's timer only runs from sending a frame until something is received again.
 
 use crate::session::route::SendQueue;
 use std::cell::Cell;
@@ -13,24 +13,25 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_consensus::PeerLiveness;
 
-/// Watches one link for silence. The table of links starts its timer, and the session runs it.
+/// Watches one link for silence. The link table starts its timer, and the session runs it.
 #[derive(Debug)]
 pub(super) struct Watch {
     timer: Rc<Timer>,
     is_heard: bool,
     silence: Duration,
-    /// The last measurement in this silence.
+    /// The last measurement of the send queue during the current silence.
     send_queue: Option<SendQueue>,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Timer {
     look_at: Cell<Option<Now>>,
-    /// A frame has left since the last look.
+    /// Whether a frame was sent since the last check.
     has_sent: Cell<bool>,
 }
 
-/// The silences after which a link is given up: if its kernel is unanswered, and in any case.
+/// The silences after which a link is abandoned: `unreachable` if the kernel's transmissions go
+/// unacknowledged, and `silent` in any case.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Timeouts {
     pub(super) unreachable: Duration,
@@ -40,17 +41,17 @@ pub(super) struct Timeouts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Finding {
     Heard,
-    /// The other end is to be pinged, and the kernel is to be asked.
+    /// The remote end should be pinged, and the kernel's send queue measured.
     Silent,
     Lost,
 }
 
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// The beats of a paused server are late well before this, so its link is not given up.
+/// A paused server's heartbeats become late well before this, so its link is not abandoned.
 const SILENCE_MIN: Duration = PeerLiveness::LATE_AFTER.saturating_mul(2);
 
 impl Timer {
-    /// Returns whether the session has a new deadline.
+    /// Records a sent frame. Returns whether the session has a new deadline.
     #[inline]
     pub(super) fn note_frame(&self, now: Now) -> bool {
         self.has_sent.set(true);
@@ -88,12 +89,12 @@ impl Watch {
         }
     }
 
-    /// `is_late` says whether the beats of the other server are late.
+    /// Runs one check. `is_late` says whether the remote server's heartbeats are late.
     pub(super) fn look(&mut self, is_late: bool, timeouts: Timeouts, now: Now) -> Finding {
         let has_sent = self.timer.has_sent.take();
         let next = now.after(LOOK_EVERY);
         if std::mem::take(&mut self.is_heard) {
-            // The last frame may have left after the last byte came.
+            // The last frame may have been sent after the last byte was received.
             self.timer.look_at.set(has_sent.then_some(next));
             self.silence = Duration::ZERO;
             self.send_queue = None;
@@ -125,7 +126,7 @@ mod tests {
         silent: Duration::from_secs(4),
     };
 
-    /// The number of the look that gives up a link which is silent after one frame.
+    /// The number of the check that abandons a link that stays silent after one frame.
     fn lost_at(is_late: bool, kernel: impl Fn(u32) -> SendQueue) -> Option<u32> {
         let mut watch = Watch::new(Rc::default());
         assert!(watch.timer.note_frame(Now::ZERO));

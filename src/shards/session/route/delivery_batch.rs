@@ -1,8 +1,8 @@
-//! Consecutive messages of a route for one client: deliveries of JetStream, and replies. *Hot
+//! Batches a route's consecutive messages for one client: JetStream deliveries and replies. *Hot
 //! path* in a cluster.
 //!
-//! Invariant: the delivery batch of a route ends with the bytes that it handles, and with each
-//! operation that is no message. Interest may change then.
+//! Invariant: a route's delivery batch ends with the input being handled, and at every operation
+//! that is not a message, because interest may change then.
 
 use super::Route;
 use trunkline_base::ids::AccountId;
@@ -16,8 +16,7 @@ use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::{DeliveryBatch, Router, Sender};
 
 impl Route {
-    /// Routes a message in the delivery batch of the route. Returns whether it has, and to a
-    /// recipient.
+    /// Routes a message in the route's delivery batch. Returns whether it was delivered that way.
     #[inline(never)]
     pub(super) fn route_in_delivery_batch(
         &mut self,

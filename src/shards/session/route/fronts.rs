@@ -1,7 +1,7 @@
-//! The subscriptions by which another server takes requests to JetStream. *Control path.*
+//! The subscriptions by which another server receives JetStream API requests. *Control path.*
 //!
-//! A server with JetStream leaves its clients' requests to its own, and so sets these aside. They
-//! count while a reload has turned its JetStream off.
+//! A server with JetStream handles its clients' requests itself, and so sets these subscriptions
+//! aside. They only apply while a reload has disabled its JetStream.
 
 use super::Route;
 use crate::session::role::Context;
@@ -14,7 +14,8 @@ const ACCOUNTS_MAX: usize = 1 << 16;
 const PATTERNS_MAX: usize = 256;
 const NAME_BYTES_MAX: usize = 512;
 
-/// Each account has all patterns. A route has one of these for the system account alone.
+/// The set-aside subscriptions, in which every account has every pattern. A route keeps a separate
+/// set for the system account.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Fronts {
     accounts: BTreeSet<Box<[u8]>>,
@@ -22,7 +23,8 @@ pub(super) struct Fronts {
 }
 
 impl Route {
-    /// Remembers such a subscription. Returns whether it is one, and does not count now.
+    /// Records the subscription if it is for the JetStream API. Returns whether it is, and must be
+    /// ignored for now.
     pub(super) fn sets_aside(&mut self, announced: &Announced<'_>, context: &Context<'_>) -> bool {
         let settings = context.settings;
         let terms = &settings.links(&self.facts).terms;
@@ -45,7 +47,8 @@ impl Route {
         settings.options.is_replicated()
     }
 
-    /// A reload has turned JetStream off or on.
+    /// Applies or withdraws the set-aside subscriptions after a reload has disabled or enabled
+    /// JetStream.
     pub(super) fn review_fronts(&mut self, context: &mut Context<'_>) {
         let all = self.fronts.clone();
         for (name, patterns) in all
@@ -67,7 +70,8 @@ impl Route {
     }
 }
 
-/// Direct gets are not among them: they go to any replica.
+/// Whether this is a subscription for JetStream API requests. Direct gets are excluded, since they
+/// go to any replica.
 fn is_front(announced: &Announced<'_>, domain: &str) -> bool {
     const DIRECT_GET: &[u8] = b".DIRECT.GET.";
     let mut parts = announced.pattern.windows(DIRECT_GET.len());

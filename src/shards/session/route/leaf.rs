@@ -1,7 +1,7 @@
-//! What the link of a leaf node has beside that of a route. *Hot path: [`Route::publish_of_leaf`].*
+//! The parts of a link that are specific to leaf nodes. *Hot path: [`Route::publish_of_leaf`].*
 //!
-//! A leaf node is trusted as far as a client is. It has a user in one account, and its messages
-//! pass that user's permissions and the account's mappings and imports.
+//! A leaf node is trusted as much as a client. It has a user in one account, and its messages are
+//! subject to that user's permissions and the account's mappings and imports.
 
 use super::{Route, Stage};
 use crate::session::client::Client;
@@ -39,12 +39,13 @@ use trunkline_routing::router::{
     link_directory,
 };
 
-/// After a fault of the configuration, which will not be mended within a second.
+/// Redial delay after a configuration error, which will not be fixed within a second.
 pub(super) const DIAL_AFTER_FAULT: Duration = Duration::from_secs(30);
-/// A link that ends within this time after an `-ERR` has ended for that error.
+/// A link that closes within this time after an `-ERR` is assumed to have closed for that error.
 const ERROR_EXPLAINS_FOR: Duration = Duration::from_secs(2);
 const ERROR_BYTES_MAX: usize = 1024;
-/// Rules that another server sends. Each message is checked against them.
+/// Maximum number of permission rules accepted from another server. Every message is checked
+/// against them.
 const RULES_MAX: usize = 4096;
 
 #[derive(Debug)]
@@ -52,11 +53,12 @@ pub(super) struct Leaf {
     client: Box<Client>,
     /// See [`api_group`]. Empty unless the other server is the hub.
     api_group: Vec<u8>,
-    /// The other server listens to requests to JetStream in the system account.
+    /// The remote server subscribes to JetStream API requests in the system account.
     pub(super) answers_itself: bool,
-    /// The account has other stream imports than those that have made its import subscriptions.
+    /// The account's stream imports have changed since the link's import subscriptions were
+    /// created.
     pub(super) has_old_imported: bool,
-    /// The last `-ERR` of the other server, and when it came.
+    /// The remote server's last `-ERR`, and when it arrived.
     last_error: Option<(String, Now)>,
 }
 
@@ -99,8 +101,8 @@ impl Leaf {
 }
 
 impl Route {
-    /// Gives a dialled link its user, and checks the link against the others of its account.
-    /// Returns its terms, and the time from which it counts as open.
+    /// Creates the user of a dialled link, and checks the link against the others in its account.
+    /// Returns the link's terms, and the time from which it counts as open.
     pub(super) fn admit_leaf(
         &mut self,
         origin: &Arc<[u8]>,
@@ -170,7 +172,7 @@ impl Route {
         }
     }
 
-    /// Answers the `CONNECT` of a leaf node, before any line of interest.
+    /// Responds to a leaf node's `CONNECT`, before any interest update.
     pub(super) fn begin_leaf(&mut self, context: &mut Context<'_>) {
         let Some(leaf) = &self.leaf else {
             return;
@@ -201,7 +203,8 @@ impl Route {
                 .permissions
                 .as_ref()
                 .map(|it| it.written());
-            // Only this server knows which responses it may publish.
+            // Only this server knows which responses the leaf node may publish, so send no allow
+            // list in that case.
             let publish = granted.map(|own| SubjectRules {
                 allow: own
                     .publish
@@ -225,13 +228,13 @@ impl Route {
             leaf.api_group = api_group(context.settings);
         }
         if self.facts.is_dialled {
-            // The `CONNECT` has had the limit of the server. That of the account may be lower.
+            // The `CONNECT` carried the server's limit, but the account's may be lower.
             self.tell_size_limit(context.settings.payload_max, context);
         }
         renew_implicit_interest(account, context.settings, context.router);
     }
 
-    /// The cluster has changed: tells a leaf node where else it can dial.
+    /// Tells a leaf node which other servers it can dial, after the cluster has changed.
     pub(super) fn inform_leaf(&self, context: &mut Context<'_>) -> bool {
         let is_told = !self.facts.is_dialled && self.stage != Stage::Waiting;
         let leaf = self.leaf.as_ref().filter(|_| is_told);
@@ -240,7 +243,7 @@ impl Route {
             .is_some()
     }
 
-    /// Publishes messages of a leaf node. Returns how many the budget sufficed for.
+    /// Publishes a leaf node's messages. Returns how many the budget sufficed for.
     #[inline]
     pub(super) fn publish_of_leaf(
         &mut self,
@@ -267,7 +270,7 @@ impl Route {
         self.publish_in_turn(account, uniform, shared, groups, context)
     }
 
-    /// Publishes one message of a leaf node that may name no sender but its own user.
+    /// Publishes one message from a leaf node that may not name any sender but its own user.
     #[inline(never)]
     fn stamp_and_publish(
         &mut self,
@@ -276,7 +279,7 @@ impl Route {
         groups: Groups<'_>,
         context: &mut Context<'_>,
     ) -> usize {
-        // These have whole messages in their payloads.
+        // These requests contain whole messages in their payloads, which cannot be stamped.
         if message.subject.starts_with(PRIVATE_PREFIX.as_bytes()) {
             let text = "A leaf node's request for MQTT sessions is dropped: with stamp_sender, its \
                         user needs allowed_connection_types: [LEAFNODE]";
@@ -315,7 +318,8 @@ impl Route {
         )
     }
 
-    /// Tells the router whether a request to JetStream is this server's to answer.
+    /// Publishes the messages, telling the router whether a JetStream request is this server's to
+    /// answer.
     #[inline]
     fn publish_in_turn(
         &mut self,
@@ -380,8 +384,8 @@ impl Route {
         let Some(mapping) = own.mappings.find(subject) else {
             return self.dispatch(account, uniform, shared, groups, context);
         };
-        // The servers of a JetStream cluster take the requests to their domain in a queue group.
-        // Each of them gets a copy for the mapping, and only one copy names that group.
+        // The servers of a JetStream cluster receive the requests to their domain in a queue group.
+        // Each gets a copy for the mapping, and only one copy names that group.
         let is_picked_for = context.router.links.api_turn() != ApiTurn::Alone
             && is_request_to_domain(subject, &context.settings.info.domain);
         if let Mapped::To(subject) = mapping.map(subject, &mut |below| context.router.draw(below)) {
@@ -389,7 +393,7 @@ impl Route {
                 subject: &subject,
                 ..uniform.first
             };
-            // The other server cannot know the queue groups of the new subject.
+            // The remote server cannot know the queue groups of the mapped subject.
             if groups.is_empty() && !is_picked_for {
                 self.publish_mapped(account, (uniform.first.subject, &message), context);
             } else {
@@ -405,8 +409,8 @@ impl Route {
         1
     }
 
-    /// Whether a message outside the permissions answers a request. Otherwise it is dropped. A leaf
-    /// node that has been told its permissions is closed for it.
+    /// Whether a message outside the permissions is an allowed response. Otherwise it is dropped,
+    /// and a leaf node that was told its permissions is closed.
     #[cold]
     fn admit_response(&mut self, subject: &[u8], context: &mut Context<'_>) -> bool {
         context.router.charge(price::ERROR);
@@ -537,8 +541,8 @@ impl Route {
         self.log_ignored(noted, context);
     }
 
-    /// Gives its subscriptions the stream imports of now. New import subscriptions begin before old
-    /// ones end.
+    /// Applies the current stream imports to the link's subscriptions. New import subscriptions are
+    /// added before old ones are removed.
     pub(super) fn renew_imported(&mut self, context: &mut Context<'_>) {
         let Some(leaf) = &mut self.leaf else {
             return;
@@ -583,7 +587,8 @@ impl Route {
         };
         let account = leaf.account();
         let settings = context.settings;
-        // A server with JetStream has dropped the subscriptions of a hub for its own domain.
+        // A server with JetStream has dropped a hub's subscriptions for its own domain, so
+        // reconnect.
         if self.facts.is_dialled && before.options.joined_domain != settings.options.joined_domain {
             return Err(CloseReason::Reconfigured);
         }
@@ -613,8 +618,8 @@ impl Route {
         Ok(())
     }
 
-    /// The other server has sent `-ERR`. It closes the link itself unless the error concerns one
-    /// operation only, such as a subscription beyond the limit of the account.
+    /// Handles an `-ERR`. The remote server closes the link itself, unless the error concerns a
+    /// single operation, such as a subscription beyond the account's limit.
     #[cold]
     pub(super) fn hear_error(&mut self, text: &[u8], context: &mut Context<'_>) -> Handled {
         context.router.charge(price::ERROR);
@@ -654,7 +659,7 @@ impl Route {
         self.refuse(&why, context)
     }
 
-    /// Logs why the link ends, and tells the thread that dials.
+    /// Logs why the link is closing, and reports it to the dialling thread.
     pub(super) fn give_up(&self, why: &str, wait: Duration, context: &mut Context<'_>) {
         self.endpoint.log_seldom(why, context);
         let why = why.to_owned();
@@ -662,7 +667,7 @@ impl Route {
     }
 }
 
-/// How long an error of either side puts off the next dial.
+/// The redial delay after an error on either side.
 pub(super) fn pause_after(error: &str) -> Duration {
     let is_lasting = ["Loop detected", "Permissions Violation"]
         .iter()
@@ -684,8 +689,8 @@ pub(super) fn renew_implicit_interest(
     interest_updates::renew_implicit_interest(router, account, &subject, &group);
 }
 
-/// The queue group by which a hub chooses the server of this JetStream cluster that imports a
-/// request to the API. Empty for a server that is in none.
+/// The queue group by which a hub picks the server of this JetStream cluster that imports an API
+/// request. Empty if the server is not in a JetStream cluster.
 fn api_group(settings: &Settings) -> Vec<u8> {
     let name = server_hash(&settings.info.topology.cluster);
     if settings.options.is_replicated() {
@@ -695,7 +700,7 @@ fn api_group(settings: &Settings) -> Vec<u8> {
     }
 }
 
-/// Whether a subject is that of a request to the API of a domain, and not that of a key or object.
+/// Whether `subject` is an API request to `domain`, as opposed to a key or an object.
 fn is_request_to_domain(subject: &[u8], domain: &str) -> bool {
     let rest = subject.strip_prefix(b"$JS.");
     let rest = rest.and_then(|rest| rest.strip_prefix(domain.as_bytes()));
@@ -737,22 +742,23 @@ fn imported_of(
     imported.collect()
 }
 
-/// The entries of another server's list that are patterns. One that names a queue group says
-/// nothing about a message.
+/// The entries of another server's list that are plain patterns. An entry with a queue group does
+/// not apply to messages.
 fn patterns(entries: &[String]) -> impl Iterator<Item = String> {
     let is_pattern =
         |entry: &&String| !entry.contains(' ') && Pattern::new(entry.as_bytes()).is_some();
     entries.iter().filter(is_pattern).take(RULES_MAX).cloned()
 }
 
-/// For nats-server, an entry with a queue group allows a leaf node nothing, and it closes the link
-/// for a subscription in that group. Trunkline allows the group, and judges each subscription.
+/// Converts the remote server's rules. For nats-server, an entry with a queue group allows a leaf
+/// node nothing, and a subscription in that group closes the link. Trunkline allows the group, and
+/// checks each subscription.
 fn rules_of(rules: Option<&Rules>, allows_groups: bool) -> SubjectRules {
     let Rules { mut allow, deny } = rules.cloned().unwrap_or_default();
     for entry in allow.iter_mut().filter(|_| allows_groups) {
         entry.truncate(entry.find(' ').unwrap_or(entry.len()));
     }
-    // The other server enforces a longer list itself.
+    // The remote server enforces a longer list itself.
     let is_kept = (1..=RULES_MAX).contains(&allow.len());
     SubjectRules {
         allow: is_kept.then(|| patterns(&allow).collect()),

@@ -1,7 +1,7 @@
-//! The list of this server's subscriptions, while it is being sent over a link. *Control path.*
+//! The progress of sending this server's subscriptions over a link. *Control path.*
 //!
-//! A new link gets all of them. After a change of permissions on either server, it gets those that
-//! the other server may lack.
+//! A new link gets all of them. After a permission change on either server, it gets those that the
+//! remote server may be missing.
 
 use trunkline_base::ids::Slot;
 use trunkline_base::subject::Pattern;
@@ -16,21 +16,22 @@ use trunkline_routing::router::{LinkTerms, RelayCursor, Router, announcer};
 #[derive(Debug, Default)]
 pub(super) struct Listing {
     cursor: Cursor,
-    /// Routes hear of this server's clients first. All else is in the books of the relay.
+    /// The cursor over the relayed subscriptions. Routes get those of this server's own clients
+    /// first.
     relayed: Option<RelayCursor>,
-    /// After a reload: the terms under which the last list was sent.
+    /// After a reload, the terms under which the last list was sent.
     before: Option<LinkTerms>,
     wanted: Wanted,
 }
 
-/// Which subscriptions the other server may lack.
+/// Which subscriptions the remote server may be missing.
 #[derive(Debug, Default)]
 enum Wanted {
     #[default]
     All,
-    /// Those that [`Listing::before`] has not imported.
+    /// Those that were not imported under [`Listing::before`].
     NewlyImported,
-    /// Those that the other server has not exported under the first permissions, and does under the
+    /// Those that the remote server did not export under the first permissions, but does under the
     /// second.
     NewlyExported(Box<[Permissions; 2]>),
 }
@@ -53,7 +54,7 @@ impl Listing {
         }
     }
 
-    /// For a change of what the other server exports.
+    /// For a change of what the remote server exports.
     pub(super) fn of_exports(before: Option<&Rules>, now: Option<&Rules>) -> Listing {
         let both = compiled(before).zip(compiled(now));
         Listing {
@@ -64,7 +65,7 @@ impl Listing {
         }
     }
 
-    /// A list that does the work of this unfinished one, and that of `next`.
+    /// Merges this unfinished listing with `next`.
     pub(super) fn merged(self, next: Listing) -> Listing {
         Listing {
             before: self.before.or(next.before),
@@ -72,7 +73,7 @@ impl Listing {
         }
     }
 
-    /// Tells the link of the next pattern. Returns `false` at the end.
+    /// Sends the next pattern over the link. Returns `false` at the end.
     pub(super) fn tell_next(&mut self, slot: Slot, router: &mut Router) -> bool {
         if let Some(cursor) = &mut self.relayed {
             return interest_updates::tell_relayed_next(router, slot, cursor, self.before.as_ref());
@@ -87,7 +88,7 @@ impl Listing {
             Wanted::NewlyExported(both) => {
                 let [before, now] = &**both;
                 steps += 2 * (before.price_of_subscribe() + now.price_of_subscribe());
-                // nats-server does not look at the queue group, and allows more wildcards.
+                // nats-server ignores the queue group, and allows more wildcards.
                 let verdicts = |rules: &Permissions| {
                     [&b""[..], entry.queue].map(|queue| rules.may_subscribe(entry.pattern, queue))
                 };
@@ -103,7 +104,7 @@ impl Listing {
     }
 }
 
-/// What another server exports. `None` if one of its subjects is invalid.
+/// Compiles another server's export rules. `None` if one of the subjects is invalid.
 fn compiled(rules: Option<&Rules>) -> Option<Permissions> {
     let Rules { allow, deny } = rules.cloned().unwrap_or_default();
     let is_valid = |entry: &String| {

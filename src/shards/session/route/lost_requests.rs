@@ -1,7 +1,7 @@
-//! Answers the requests for streams that a lost server has taken with it. *Control path.*
+//! Responds to stream requests that were in flight to a server that was lost. *Control path.*
 //!
-//! Invariant: a publish is never said to have failed, and an ack is never confirmed. Clients take
-//! any answer but "no responders" for a confirmation, and "not found" for a missing key.
+//! Invariant: a publish is never reported as failed, and an ack is never confirmed. Clients treat
+//! any response but "no responders" as a confirmation, and "not found" as a missing key.
 
 use crate::session::port::is_for_session_stores;
 use trunkline_base::budget::price;
@@ -10,13 +10,13 @@ use trunkline_protocols::events::client_info::FAST_BATCH_SUFFIX;
 use trunkline_routing::router::{RequestKind, Router};
 use trunkline_routing::services::Services;
 
-/// Does one slice of answering, if it is time.
+/// Responds to one slice of the lost requests, if any are due.
 pub(crate) fn answer_lost_requests(router: &mut Router, services: &mut Services) {
     let mut unknown = None;
     for lost in router.take_lost_requests() {
         router.charge(price::LOOK_UP);
-        // An error must not count as a request or an ack. Most messages of a fast batch get no
-        // answer of their own.
+        // An error must not be mistaken for a request or an ack. Most messages of a fast batch get
+        // no response of their own.
         let to = &*lost.reply;
         if to.starts_with(b"$JS.") || is_for_session_stores(to) || to.ends_with(FAST_BATCH_SUFFIX) {
             continue;

@@ -1,4 +1,4 @@
-//! The messages of a link, from their lines to the router. *Hot path.*
+//! Passes a link's parsed messages to the router. *Hot path.*
 
 use super::delivery_batch::is_small_reply;
 use super::{Route, traces};
@@ -21,7 +21,7 @@ use trunkline_routing::router::relay::{message_origin, reply_routes};
 use trunkline_routing::router::{Published, Publisher, Router, Sender, Shown, Unwatched};
 use trunkline_routing::services::is_measured;
 
-/// What is special about a message that goes on into another account.
+/// The kind of a message that crosses into another account.
 #[derive(Clone, Copy)]
 pub(super) enum Way<'a> {
     Plain,
@@ -30,7 +30,7 @@ pub(super) enum Way<'a> {
 }
 
 impl Route {
-    /// Publishes messages of the other server. Returns how many the budget sufficed for.
+    /// Publishes the remote server's messages. Returns how many the budget sufficed for.
     #[inline]
     pub(super) fn publish(
         &mut self,
@@ -83,8 +83,8 @@ impl Route {
         count
     }
 
-    /// Passes the marked reply of another cluster on to the server of its requester, while this one
-    /// has not loaded the account yet. Returns whether it has.
+    /// Forwards another cluster's marked reply to the requester's server, if this server has not
+    /// loaded the account yet. Returns whether it did.
     #[cold]
     fn forward_unloaded(
         &self,
@@ -97,7 +97,7 @@ impl Route {
             return false;
         };
         context.router.charge(price::LOOK_UP);
-        // The other recipients have got the reply of a Trunkline already.
+        // A Trunkline server has already sent the reply to the other recipients.
         let subject = if self.facts.is_trunkline {
             subject
         } else {
@@ -138,7 +138,8 @@ impl Route {
         self.dispatch(account, uniform, shared, groups, context)
     }
 
-    /// The fate of the copies of these messages, if they are of MQTT and the link forbids those.
+    /// The status of these messages' copies, if they are MQTT messages and the link forbids their
+    /// copies.
     #[inline]
     fn forbidden_copies(
         &self,
@@ -154,7 +155,7 @@ impl Route {
             .filter(|copied| *copied != Copied::Along)
     }
 
-    /// Publishes MQTT messages with a note for the sessions of this side, which get no copies.
+    /// Publishes MQTT messages with a header that tells local sessions not to expect copies.
     /// Returns how many the budget sufficed for.
     #[inline(never)]
     fn publish_without_copies(
@@ -207,7 +208,7 @@ impl Route {
         }
     }
 
-    /// Publishes a request or a reply between clusters. Clients see no marks.
+    /// Publishes a cross-cluster request or reply, stripping the marks, which clients must not see.
     #[cold]
     fn publish_marked(
         &mut self,
@@ -225,7 +226,7 @@ impl Route {
         let is_leaf = self.kind.is_leaf();
         let to = to.filter(|_| !is_leaf);
         let is_from_gateway = self.kind == LinkKind::GatewayIn;
-        // The other recipients have got the reply of a Trunkline already.
+        // A Trunkline server has already sent the reply to the other recipients.
         let is_usual = is_from_gateway && self.facts.is_trunkline;
         if let Some(to) = to {
             if own.is_none_or(|own| own.cluster() != to.cluster()) {
@@ -246,7 +247,7 @@ impl Route {
                 .endpoint
                 .count(failures::misaddressed(subject), context);
         }
-        // Routes would pass the mark on, and lead replies to a cluster of the leaf node's choice.
+        // Routes would forward the mark, and direct replies to a cluster of the leaf node's choice.
         let mark = mark.filter(|_| self.kind != LinkKind::Spoke || self.facts.is_dialled);
         if let Some(mark) = mark {
             reply_routes::begin_reply_route(router, slot, account, reply, mark);
@@ -271,7 +272,7 @@ impl Route {
                 context,
             );
         }
-        // The server of the requester may not have told this one of the subscription yet.
+        // The requester's server may not have announced its subscription to this one yet.
         if let Some(to) = to.filter(|_| is_usual && self.is_plain(groups)) {
             let message = Message {
                 subject,
@@ -284,8 +285,8 @@ impl Route {
         message_origin::set_mark(context.router, None);
     }
 
-    /// Publishes a message for which the other server has picked no queue groups: a leaf node's
-    /// behind a mapping, or the marked reply of a nats-server, which no other server has got.
+    /// Publishes a message for which the remote server picked no queue groups: a leaf node's mapped
+    /// message, or a marked reply from nats-server, which no other server received.
     pub(super) fn publish_to_all(
         &mut self,
         account: AccountId,
@@ -401,7 +402,7 @@ impl Route {
         routed.count
     }
 
-    /// Routes a delivery of JetStream, which gets another reply subject and shows `shown`.
+    /// Routes a JetStream delivery, restoring its reply subject and its stored subject `shown`.
     fn route_delivery(
         &mut self,
         account: AccountId,
@@ -444,7 +445,7 @@ impl Route {
         }
     }
 
-    /// Takes a message that has been delivered in its account on into others.
+    /// Forwards a message that was delivered in its own account into other accounts.
     #[cold]
     pub(super) fn cross(
         &mut self,
@@ -477,7 +478,7 @@ impl Route {
         }
     }
 
-    /// Whether a message with these groups is for plain subscriptions, too.
+    /// Whether a message with these groups is also for plain subscriptions.
     #[inline]
     pub(super) fn is_plain(&self, groups: Groups<'_>) -> bool {
         groups.is_empty() || !self.facts.is_trunkline || groups.repetitions() == 0
@@ -498,7 +499,7 @@ impl Route {
         }
     }
 
-    /// The account that a line names. The lines of a pinned account have an empty name.
+    /// Looks up the account that a control line names. The name is empty for a pinned account.
     #[inline]
     pub(super) fn account_named(
         &mut self,

@@ -1,38 +1,39 @@
-//! A link to another server, after its handshake: a route, a leaf node or a gateway. *Hot path:
-//! `Route::handle_all`.*
+//! The session of a link to another server after its handshake: a route, a leaf node or a gateway.
+//! *Hot path: `Route::handle_all`.*
 //!
-//! The link tells the other server all subscriptions of this one, in slices. The router tells it of
-//! later changes, and writes its messages (`router::links`, `router::link_delivery`).
+//! The session sends all of this server's subscriptions to the remote server, in slices. The router
+//! sends later changes, and writes the link's messages (`router::links`, `router::link_delivery`).
 //!
-//! A link is never paused: one slow subscriber would hold up the messages of all others.
+//! A link is never paused, because one slow subscriber would hold up the messages of all others.
 //!
 //! | all links | |
 //! |---|---|
-//! | `role` | the calls of the shard |
-//! | `opening` | the beginning of a link: its terms, and whether it is allowed |
-//! | `route_move` | the link on its way to another shard |
-//! | `fronts` | the other server's subscriptions for requests to JetStream |
-//! | `listing` | the list of this server's subscriptions, while it is being sent |
-//! | `remote_interest` | the subscriptions that the other server has announced |
-//! | `messages`, `traces` | messages from their lines to the router, and those that are traced |
+//! | `role` | the calls from the shard |
+//! | `opening` | opening a link: its terms, and whether it is allowed |
+//! | `route_move` | migrating a link to another shard |
+//! | `fronts` | the remote server's subscriptions for JetStream API requests |
+//! | `listing` | the progress of sending this server's subscriptions |
+//! | `remote_interest` | the subscriptions that the remote server has announced |
+//! | `messages`, `traces` | passes parsed messages to the router, untraced and traced |
 //! | `delivery_batch` | consecutive deliveries and replies for one client |
 //! | `publish_batch` | publishes and acks that go to a stream together |
-//! | `pings` | finds a server that has gone silent |
-//! | `watch` | signs of life for the failure detector of JetStream |
-//! | `lost_requests` | errors for the requests that a lost server has taken with it |
-//! | `showing` | the figures of a leaf node or a gateway for the monitor |
+//! | `pings` | detects a server that has gone silent |
+//! | `watch` | liveness signals for JetStream's failure detector |
+//! | `lost_requests` | errors for the requests in flight to a lost server |
+//! | `showing` | the statistics of a leaf node or gateway for monitoring |
 //!
-//! | links of leaf nodes | |
+//! | leaf node links | |
 //! |---|---|
-//! | `leaf` | the user of the link, its permissions, and the detection of loops |
+//! | `leaf` | the link's user, its permissions, and loop detection |
 //! | `twins` | links that lead from one account to the same cluster |
-//! | `sizes` | how large messages may be |
-//! | `system_api` | requests to JetStream on a link of the system account |
+//! | `sizes` | message size limits |
+//! | `system_api` | JetStream requests on a link of the system account |
 //!
 //! A leaf node logs in through `session::client::leaf`. The server's `peering` dials hubs, and
-//! `routing::links::hubs` decides the pauses between the dials.
+//! `routing::links::hubs` decides the backoff between dials.
 //!
-//! Invariant: a `PONG` follows everything that the link had to announce when the `PING` came.
+//! Invariant: a `PONG` is sent after everything that the link had to announce when the `PING`
+//! arrived.
 
 mod delivery_batch;
 mod fronts;
@@ -92,12 +93,13 @@ use trunkline_routing::router::{
 };
 use watch::Watch;
 
-/// Bytes of `INFO` that a server may send between two pings. Another thread reads them.
+/// Maximum `INFO` bytes that a server may send between two pings. Another thread processes them.
 const INFO_BYTES_MAX: usize = 4 << 20;
-/// While more waits in the outbox, the list of subscriptions is not written further.
+/// Outbox size above which sending the subscription list pauses.
 const LISTING_BYTES_MAX: usize = 1 << 20;
 const LISTING_PAUSE: Duration = Duration::from_millis(2);
-/// As in nats-server. A Trunkline is pinged at once: its `PONG` says that the link is synced.
+/// Delay of the first ping, as in nats-server. A Trunkline server is pinged immediately, since its
+/// `PONG` signals that the link is synced.
 const FIRST_PING_AFTER: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -110,48 +112,48 @@ pub struct Route {
     /// The link must be closed for this reason.
     failure: Option<CloseReason>,
     carry: Carry,
-    /// The link is open, and `carry` still has operations from before that.
+    /// The link is open, but `carry` still holds operations received before that.
     has_early_bytes: bool,
     remote_interest: RemoteInterest,
     listing: Option<Listing>,
-    /// After a move: the names that the other server is told once more.
+    /// After a move, the names to announce to the remote server again.
     touched: Touched,
-    /// When long work goes on.
+    /// When incremental work resumes.
     works_at: Now,
     pings: Pings,
     watch: Watch,
-    /// They wait for the end of the listing.
+    /// Number of `PONG`s that are waiting for the end of the listing.
     pongs_owed: u64,
-    /// The account of the last line, by its name there.
+    /// Caches the account of the last control line, with its name there.
     account: Option<(Vec<u8>, AccountId)>,
     memo: Memo,
-    /// Where the last delivery or reply among the bytes that it handles has gone.
+    /// The destination of the last delivery or reply in the input being handled.
     batch: Option<DeliveryBatch>,
-    /// For the tails of loose messages.
+    /// A scratch buffer for the tails of non-canonical messages.
     tail: Vec<u8>,
     received: Traffic,
     active_at: Now,
-    /// Since the last ping.
+    /// The `INFO` bytes received since the last ping.
     info_bytes: usize,
     fronts: [fronts::Fronts; 2],
-    /// How many dropped messages the log has told of.
+    /// Number of dropped messages that have been logged.
     drops_logged: u64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// Its shard is not prepared for links yet. It keeps what comes, and says nothing.
+    /// The shard is not prepared for links yet. The link buffers its input, and sends nothing.
     Waiting,
     Open,
-    /// It has come from another shard, and not all shards know that yet. What it wants stays as it
-    /// is.
+    /// The link has moved from another shard, and not all shards know that yet. Its interest is
+    /// frozen.
     Arriving,
 }
 
-/// A link, as the monitor shows it.
+/// A snapshot of a link for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RouteRecord {
-    /// With the last round trip.
+    /// Includes the latest round-trip time.
     pub facts: LinkFacts,
     pub started_at: Now,
     pub active_at: Now,
@@ -164,7 +166,7 @@ pub struct RouteRecord {
     pub flushed: u64,
 }
 
-/// A subscription of another server, as the monitor shows it.
+/// A remote server's subscription, for monitoring.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemoteSubscription {
     pub account: AccountId,
@@ -173,14 +175,15 @@ pub struct RemoteSubscription {
 }
 
 impl RemoteSubscription {
-    /// The most that its texts take as JSON. Its id on a page has them a second time.
+    /// An upper bound on the JSON size of the strings, which a page repeats in the subscription's
+    /// ID.
     pub fn json_bytes(&self) -> usize {
         2 * super::record::json_bytes(&[&self.pattern, &self.queue])
     }
 }
 
 impl Route {
-    /// Follows an order of the membership.
+    /// Executes a command from the cluster membership.
     pub fn follow(&mut self, order: &LinkOrder, context: &mut Context<'_>) -> Handled {
         match order {
             LinkOrder::Send(line) => self.send(line, context),
@@ -211,7 +214,7 @@ impl Route {
         Ok(())
     }
 
-    /// The server has these new or changed accounts.
+    /// Applies the interest that was kept for these new or changed accounts.
     pub fn note_accounts(
         &mut self,
         accounts: impl Iterator<Item = AccountId>,
@@ -224,14 +227,15 @@ impl Route {
         self.work(context);
     }
 
-    /// Goes on with giving its subscriptions to shards that prepare for links. Returns whether they
-    /// have all that it can give them now.
+    /// Continues passing the link's subscriptions to shards that are preparing for links. Returns
+    /// whether they have all that it can give them now.
     pub fn inform_readers(&mut self, context: &mut Context<'_>) -> bool {
         self.stage != Stage::Open || self.remote_interest.inform_some(context.router)
     }
 
-    /// The kernel reports room in a socket only when a third of its buffer is free. On a narrow
-    /// link that takes longer than the write deadline, although bytes leave all the time.
+    /// Handles a measurement of the send queue, counting its progress as a write. The kernel only
+    /// reports a socket as writable once a third of its buffer is free. On a slow link, that takes
+    /// longer than the write deadline, even though bytes are flowing.
     pub fn note_send_queue(&mut self, queue: SendQueue, context: &mut Context<'_>) {
         self.watch.note_send_queue(queue, context.now);
         if self.pings.note_send_queue(queue) {
@@ -256,8 +260,8 @@ impl Route {
         }
     }
 
-    /// The subscriptions of the other server among `count` patterns from the number `from` on, and
-    /// the number to go on with.
+    /// Returns the remote server's subscriptions among `count` patterns starting at index `from`,
+    /// and the index to continue from.
     pub fn subscriptions(
         &self,
         from: u32,
@@ -329,7 +333,7 @@ impl Route {
     fn note_interest(&mut self, announced: Announced<'_>, context: &mut Context<'_>) -> Handled {
         let account = self.account_named(announced.account, context);
         match account {
-            // It gets no messages.
+            // An inbound gateway is never sent messages.
             _ if self.kind == LinkKind::GatewayIn => return Ok(()),
             Some(account) if self.kind.is_leaf() => {
                 self.note_interest_of_leaf(account, announced, context)?
@@ -363,7 +367,7 @@ impl Route {
         context: &mut Context<'_>,
     ) {
         let terms = &context.settings.links(&self.facts).terms;
-        // The JetStream of another cluster of nats-servers is no part of this one.
+        // The JetStream of a remote nats-server cluster is not part of this one.
         if self.kind == LinkKind::GatewayOut && announced.pattern == FOREIGN_VOTES {
             if announced.weight > 0 && account.is_some() && account == terms.replicates_in {
                 let text = "A nats-server with JetStream is behind this gateway. Only one brand may \
@@ -398,8 +402,9 @@ impl Route {
         self.log_ignored(noted, context);
     }
 
-    /// Has an account loaded whose subscriptions a route has announced. Other clusters may dial
-    /// this server alone, so it speaks for the whole cluster, also where it has no client.
+    /// Requests the loading of an account whose subscriptions a route has announced. Other clusters
+    /// may dial only this server, so it represents the whole cluster, even in accounts where it has
+    /// no client.
     fn want_account(&self, name: &[u8], context: &mut Context<'_>) {
         let options = &context.settings.options;
         if self.kind == LinkKind::Route && options.gateway.is_some() && options.trust().is_some() {
@@ -427,7 +432,7 @@ impl Route {
         let Ok(info) = serde_json::from_slice::<Box<RouteInfo>>(json) else {
             return Err(self.refuse("Invalid INFO", context));
         };
-        // A gateway says this for each account. All of them are treated alike.
+        // A gateway sends this command for each account, but all accounts are treated alike.
         if self.kind == LinkKind::GatewayOut && info.gateway_cmd > GATEWAY_GOSSIP {
             return Ok(());
         }
@@ -440,7 +445,7 @@ impl Route {
         if is_own && info.route_acc_add_reqid.is_empty() && info.gateway_cmd == 0 {
             self.facts.import.clone_from(&info.import);
             if self.facts.export != info.export {
-                // The other server has ignored what it did not export before.
+                // The remote server ignored the subscriptions that it did not export before.
                 let listing = Listing::of_exports(self.facts.export.as_ref(), info.export.as_ref());
                 self.facts.export.clone_from(&info.export);
                 self.list_again(listing, context);
@@ -477,8 +482,8 @@ impl Route {
         self.go_on_with_flush(context);
     }
 
-    /// Follows the round trip with `s2_auto`, and a reload. Only a new link can gain or lose the
-    /// framing of S2.
+    /// Adapts the compression to the round-trip time with `s2_auto`, and to a reload. Only a new
+    /// link can gain or lose S2 framing.
     fn choose_compression(&mut self, context: &mut Context<'_>) {
         let facts = &mut self.facts;
         let options = &context.settings.options;
@@ -500,8 +505,8 @@ impl Route {
         }
     }
 
-    /// Begins a flush. The other server has all subscriptions that this one has now, once
-    /// [`RouteRecord::flushed`] has reached the result.
+    /// Starts a flush. Once [`RouteRecord::flushed`] reaches the result, the remote server has all
+    /// of this server's current subscriptions.
     pub fn flush(&mut self, context: &mut Context<'_>) -> u64 {
         let end = self.pings.flush();
         self.go_on_with_flush(context);
@@ -532,7 +537,7 @@ impl Route {
         context.requests.changed.push(self.endpoint.id);
     }
 
-    /// Goes on with long work, as far as the budget, the lanes and the outbox allow.
+    /// Continues incremental work, as far as the budget, the lanes and the outbox allow.
     fn work(&mut self, context: &mut Context<'_>) {
         let slot = self.endpoint.id.slot;
         self.works_at = loop {
@@ -568,7 +573,7 @@ impl Route {
         };
     }
 
-    /// Logs why the link is closed, and tells the other server.
+    /// Logs why the link is being closed, and sends the reason to the remote server.
     #[cold]
     fn refuse(&self, why: &str, context: &mut Context<'_>) -> CloseReason {
         self.tell_why(why, context);
@@ -584,7 +589,7 @@ impl Route {
         }
     }
 
-    /// What the log calls it.
+    /// The name of this kind of link in the log.
     fn noun(&self) -> &'static str {
         match self.kind.family() {
             Family::Routes => "Route",
@@ -601,7 +606,7 @@ impl Route {
     }
 
     fn report(&self, news: LinkNews, context: &mut Context<'_>) {
-        // The thread that makes links has not seen a leaf node that has dialled.
+        // The thread that creates links does not know about inbound leaf nodes.
         if self.facts.is_dialled || !self.kind.is_leaf() {
             context.requests.links.push((self.endpoint.number, news));
         }
@@ -642,7 +647,7 @@ impl Ingest for Route {
             names_accounts: self.facts.share.pinned_account().is_none(),
             payload: match self.own_size_limit() {
                 Some(limit) => limit.size_max(),
-                // Messages flow the other way there.
+                // An outbound gateway carries no incoming messages.
                 None if self.kind == LinkKind::GatewayOut => 0,
                 None => context.settings.links(&self.facts).terms.pending_max,
             },

@@ -1,4 +1,4 @@
-//! The beginning of a link of any kind: its terms, and whether it may be. *Control path.*
+//! Opens a link of any kind: determines its terms, and whether it is allowed. *Control path.*
 
 use super::leaf::Leaf;
 use super::listing::Listing;
@@ -26,12 +26,13 @@ use trunkline_routing::router::{
     Edge, OpenLink, Touched, Traffic, link_directory, link_preparation,
 };
 
-/// A leaf node waits for the answer to its `CONNECT`. It may send a few pings meanwhile.
+/// Maximum input from a leaf node before its `CONNECT` is answered. It may send a few pings while
+/// it waits.
 const EARLY_BYTES_MAX: usize = 4096;
 
 impl Route {
-    /// A link whose outbox is open. It begins with its first [`Role::tick`], which fails if the
-    /// link may not be.
+    /// Creates a link whose outbox is open. It starts with its first [`Role::tick`], which fails if
+    /// the link is not allowed.
     ///
     /// [`Role::tick`]: crate::session::role::Role::tick
     pub(in crate::session) fn of_handshake(
@@ -44,7 +45,7 @@ impl Route {
         route
     }
 
-    /// `client` has logged in for a leaf node that has dialled.
+    /// `client` is the session through which an inbound leaf node logged in.
     fn new(
         id: ConnectionId,
         mut facts: LinkFacts,
@@ -102,7 +103,7 @@ impl Route {
         }
     }
 
-    /// The link of a leaf node that has been let in.
+    /// Creates the link of an admitted leaf node.
     pub(in crate::session) fn of_leaf(mut client: Box<Client>, context: &mut Context<'_>) -> Route {
         let (facts, early) = client.take_link(context.settings, context.router.lanes.shard());
         let id = client.user().endpoint.id;
@@ -112,12 +113,13 @@ impl Route {
         route
     }
 
-    /// Whether it waits for its shard to prepare for links.
+    /// Whether the link is waiting for its shard to prepare for links.
     pub fn is_waiting(&self) -> bool {
         self.stage == Stage::Waiting
     }
 
-    /// Keeps bytes that come before the link is open. Only a leaf node that has dialled is read on.
+    /// Buffers input that arrives before the link is open. Only an inbound leaf node is still read
+    /// in that state.
     pub(super) fn keep_early(&mut self, bytes: &[u8], context: &mut Context<'_>) -> Handled {
         self.carry.keep_all(bytes);
         if self.leaf.is_some() && self.carry.len() > EARLY_BYTES_MAX {
@@ -127,7 +129,7 @@ impl Route {
         }
     }
 
-    /// Opens a link that waits, or has its shard prepare for that.
+    /// Opens a waiting link, or has its shard prepare for links first.
     pub(super) fn open_if_prepared(&mut self, context: &mut Context<'_>) -> Handled {
         if self.stage != Stage::Waiting {
             return Ok(());
@@ -142,8 +144,8 @@ impl Route {
         Ok(())
     }
 
-    /// Handles what has come before the link was open, as far as the budget allows. That can be
-    /// all receive buffers of the shard.
+    /// Handles the input received before the link was open, as far as the budget allows. It can be
+    /// as large as all of the shard's receive buffers.
     #[cold]
     pub(super) fn ingest_early(&mut self, context: &mut Context<'_>) -> Handled {
         self.has_early_bytes = !carry::ingest_kept(self, context)?;
@@ -215,14 +217,14 @@ impl Route {
         Ok(())
     }
 
-    /// Why the link may not be, once.
+    /// Takes the pending reason to close the link, if any.
     pub(super) fn check(&mut self) -> Result<(), CloseReason> {
         self.failure.take().map_or(Ok(()), Err)
     }
 }
 
-/// The cluster of a remote. For one without a cluster, a name that stays over reconnects.
-/// Empty for a route.
+/// The cluster name of a remote. For one without a cluster, a name that is stable across
+/// reconnects. Empty for a route.
 fn origin_of(facts: &LinkFacts) -> Arc<[u8]> {
     let Some(edge) = &facts.edge else {
         return Arc::default();

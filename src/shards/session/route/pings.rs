@@ -1,5 +1,5 @@
-//! The `PING`s of a link. They find a server that has gone silent, and show that it has read all
-//! lines so far.
+//! A link's `PING`s, which detect a silent server and confirm that it has read everything sent so
+//! far.
 //!
 //! A **flush** takes two round trips. The first `PONG` is handled after a drain, so by then the
 //! link has announced every subscription that any shard had when the flush began.
@@ -7,40 +7,40 @@
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// What the kernel says of the bytes that it has taken for a link.
+/// The kernel's view of a link's TCP send queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct SendQueue {
-    /// How many the other machine has acknowledged since the link began.
+    /// Total bytes that the peer has acknowledged.
     pub acked: u64,
-    /// How many wait, because the network or the other server takes no more.
+    /// Bytes not yet sent, because the network or the remote server accepts no more.
     pub unsent: u32,
-    /// How long no packet of the other machine has come.
+    /// Time since the last packet from the peer.
     pub silence: Duration,
-    /// The kernel has repeated a packet, and still waits for the answer. A closed window whose
-    /// probes are answered does not count.
+    /// The kernel has retransmitted a packet, and is still waiting for the acknowledgement. A zero
+    /// window whose probes are answered does not count.
     pub is_unanswered: bool,
 }
 
 #[derive(Debug)]
 pub(super) struct Pings {
-    /// At the last measurement.
+    /// The last measurement.
     send_queue: SendQueue,
     pub(super) next_at: Now,
-    /// The oldest one without an answer.
+    /// When the oldest unanswered `PING` was sent.
     pub(super) sent_at: Option<Now>,
-    /// How many were due since the last byte came.
+    /// Number of pings that were due since the last byte was received.
     pub(super) unheard: u32,
     sent: u64,
     pub(super) answered: u64,
-    /// Round trips of flushes: how many are wanted, and how many are over.
+    /// The numbers of flush round trips requested and completed.
     trips_wanted: u64,
     pub(super) trips_done: u64,
-    /// The number of the `PING` whose round trip is under way.
+    /// The number of the `PING` whose flush round trip is in flight.
     trip: Option<u64>,
 }
 
 impl Pings {
-    /// The server that has dialled has sent one in the handshake.
+    /// The dialling server has already sent one `PING` in the handshake.
     pub(super) fn new(is_dialled: bool, first_at: Now) -> Pings {
         Pings {
             send_queue: SendQueue::default(),
@@ -55,9 +55,9 @@ impl Pings {
         }
     }
 
-    /// Returns whether a backlog has moved since the last measurement. That is a sign of life: the
-    /// `PING`s wait behind it. Without a backlog, acknowledged bytes say nothing, since the kernel
-    /// of a stopped process acknowledges them too.
+    /// Returns whether a backlog made progress since the last measurement. That is a sign of life,
+    /// and the `PING`s are queued behind it. Without a backlog, acknowledged bytes prove nothing,
+    /// since the kernel of a stopped process acknowledges them too.
     pub(super) fn note_send_queue(&mut self, queue: SendQueue) -> bool {
         let before = std::mem::replace(&mut self.send_queue, queue);
         let has_moved = before.unsent > 0 && queue.acked > before.acked;
@@ -81,7 +81,7 @@ impl Pings {
         is_answer
     }
 
-    /// Begins a flush. It is over when `trips_done` reaches the result.
+    /// Starts a flush, which is complete when `trips_done` reaches the result.
     pub(super) fn flush(&mut self) -> u64 {
         self.trips_wanted = self.trips_done + u64::from(self.trip.is_some()) + 2;
         self.trips_wanted

@@ -1,4 +1,4 @@
-//! Publishes a batch that has come on a route: the publishes and acks of the other server's
+//! Publishes a publish batch received on a route: the publishes and acks of the remote server's
 //! clients. *Hot path* of streams in a cluster.
 //!
 //! Invariant: a publish batch ends before any message for which `messages` would do more than route
@@ -16,12 +16,12 @@ use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::PublishBatchTaken;
 use trunkline_routing::tracing::request::TraceRequest;
 
-/// The verb, two blanks and the end of a line.
+/// The size of the verb, two spaces and the line end.
 const FRAME_BYTES: usize = 8;
 
 impl Route {
-    /// Publishes the batch that `bytes` begin with, if there is one. `name` and `subject`
-    /// are the account and the subject in its first line.
+    /// Publishes the batch at the start of `bytes`, if there is one. `name` and `subject` are the
+    /// account and subject of its first line.
     #[inline(never)]
     pub(super) fn publish_batch(
         &mut self,
@@ -37,7 +37,8 @@ impl Route {
         };
         let traces_contexts =
             (settings.accounts.get(account)).is_some_and(|it| it.message_trace.is_some());
-        // Deliveries, measured requests and those of other clusters have reserved replies.
+        // Deliveries, measured requests and requests from other clusters have reserved reply
+        // subjects.
         let admits = |message: &Message<'_>, _: &mut Budget| {
             !is_reserved_reply(message.reply())
                 && (message.header_len.is_none()

@@ -1,14 +1,16 @@
-//! What the server behind a link has announced. *When a subscription begins or ends there.*
+//! The interest that a link's remote server has announced. *When a subscription begins or ends
+//! there.*
 //!
-//! Most of it goes straight into the shard's interest. Two kinds are kept here by name, too:
-//! - Interest in an account that this server does not have yet. The account may come with a reload,
-//!   or with its first client in operator mode, and the other server will not say it again.
-//! - Interest of leaf nodes behind the other server. It begins and ends for each origin, and the
-//!   shard's interest has the sum. On the link of a leaf node, the same holds for what stream
-//!   imports make of each of its patterns.
+//! Most of it goes straight into the shard's interest. Two kinds are also kept here by name:
+//! - Interest in an account that this server does not have yet. The account may be added by a
+//!   reload, or by its first client in operator mode, and the remote server will not repeat the
+//!   announcement.
+//! - Interest of leaf nodes behind the remote server. It is tracked per origin, and the shard's
+//!   interest holds the sum. On a leaf node link, the same applies to the subscriptions that stream
+//!   imports derive from each pattern.
 //!
-//! Invariant: both together take at most `max_interest` bytes. Further interest is ignored,
-//! unless its account has very little: accounts share a link, and one must not silence the others.
+//! Invariant: both together use at most `max_interest` bytes. Further interest is ignored, unless
+//! its account has very little, because accounts share a link and one must not starve the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -25,14 +27,15 @@ use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::relay::remote_subscriptions;
 use trunkline_routing::router::{LinkRest, Relayed, Router, layer_of, link_move};
 
-/// The memory of a pattern or a kept weight beside its names, and of one token in the trie.
+/// The memory overhead of a pattern or kept weight, excluding its names, and of one token in the
+/// trie.
 const ENTRY_BYTES: usize = 128;
 const TOKEN_BYTES: usize = 64;
 
-/// Patterns that one step checks against new exports.
+/// Number of patterns checked against new exports in one step.
 const CHECKED_AT_ONCE: u32 = 64;
 
-/// Each account may have one part in so many of `max_interest`, even on a link that is full.
+/// Each account is guaranteed `max_interest` divided by this, even on a full link.
 const ASSURED_PART: usize = 1024;
 
 #[derive(Debug)]
@@ -40,17 +43,17 @@ pub(super) struct RemoteInterest {
     link: Slot,
     kind: LinkKind,
     applied: LinkInterest,
-    /// What other links have been told of it.
+    /// The part of the interest that was relayed to other links.
     relayed: Relayed,
     kept: BTreeMap<Name, Origins>,
-    /// The subjects of the streams that the other server leads.
+    /// The subjects of the streams that the remote server leads.
     led: Led,
-    /// For accounts that have come: the last kept name that has been applied.
+    /// For each newly added account, the last kept name that has been applied.
     to_apply: Vec<Name>,
-    /// After a change of the exports: the number of the next pattern to check against them.
+    /// After a change of the exports, the index of the next pattern to check against them.
     to_check: Option<u32>,
     bytes: usize,
-    /// What is applied, by account.
+    /// The size of the applied interest, by account.
     bytes_of: BTreeMap<AccountId, usize>,
     pub(super) bytes_max: usize,
 }
@@ -71,7 +74,7 @@ struct Name {
     queue: Box<[u8]>,
 }
 
-/// Weights by origin. The server's own clients have the empty one.
+/// Weights by origin. The remote server's own clients have the empty origin.
 #[derive(Debug, Default)]
 struct Origins {
     weights: BTreeMap<Box<[u8]>, u32>,
@@ -113,7 +116,8 @@ impl RemoteInterest {
         &self.relayed
     }
 
-    /// The patterns and queue groups of a leaf node, without those that stream imports have made.
+    /// Number of patterns and queue groups, excluding those that stream imports derived for a leaf
+    /// node.
     pub(super) fn own_count(&self) -> usize {
         if self.kind.is_leaf() {
             self.applied.len().saturating_sub(self.kept.len())
@@ -137,7 +141,7 @@ impl RemoteInterest {
         self.applied.weight(&router.interest, &wish) > 0
     }
 
-    /// Takes in one line. `account` is `None` if this server has no account of that name.
+    /// Handles one interest update. `account` is `None` if this server has no account of that name.
     pub(super) fn note(
         &mut self,
         announced: &Announced<'_>,
@@ -178,7 +182,7 @@ impl RemoteInterest {
         Ok(())
     }
 
-    /// Notes the weight of one origin. Returns the sum over all origins.
+    /// Records the weight of one origin. Returns the combined weight of all origins.
     fn keep(
         &mut self,
         name: Name,
@@ -245,7 +249,8 @@ impl RemoteInterest {
         Ok(())
     }
 
-    /// Notes whether the other server leads a stream with this subject. No message is routed by it.
+    /// Records whether the remote server leads a stream with this subject. This does not route any
+    /// message.
     fn apply_badge(
         &mut self,
         account: AccountId,
@@ -273,17 +278,19 @@ impl RemoteInterest {
 
     fn exports(&self, account: AccountId, pattern: &[u8], queue: &[u8], router: &Router) -> bool {
         let link = router.links.get(self.link);
-        // The session has judged the pattern of a leaf node.
+        // The session has already checked a leaf node's pattern.
         self.kind.is_leaf() || link.is_none_or(|link| link.terms.exports(account, pattern, queue))
     }
 
-    /// This server exports other subjects now. Interest in those that it does not export will end.
-    /// The other server announces it again if they are exported again.
+    /// Schedules a recheck after this server's exports have changed. Interest in subjects that are
+    /// no longer exported will be removed. The remote server announces it again if they are
+    /// exported again.
     pub(super) fn check_again(&mut self) {
         self.to_check = Some(0);
     }
 
-    /// Ends the interest that is not exported among some patterns, from the number `from` on.
+    /// Checks one slice of patterns starting at index `from`, and removes the interest that is not
+    /// exported.
     fn check_some(&mut self, from: u32, router: &mut Router) -> Result<(), Ignored> {
         let mut refused = Vec::new();
         let mut steps = CHECKED_AT_ONCE as usize * price::PICK;
@@ -308,7 +315,7 @@ impl RemoteInterest {
         Ok(())
     }
 
-    /// Whether it keeps any interest by the name of this account.
+    /// Whether any interest is kept by name for this account.
     pub(super) fn keeps_any_of(&self, account: &[u8]) -> bool {
         let before_all = Name {
             account: account.into(),
@@ -317,7 +324,7 @@ impl RemoteInterest {
         self.next_kept(&before_all).is_some()
     }
 
-    /// This server has an account with this name now.
+    /// Schedules the kept interest of a newly added account to be applied.
     pub(super) fn account_has_come(&mut self, account: &str) {
         let before_all = Name {
             account: account.as_bytes().into(),
@@ -334,7 +341,8 @@ impl RemoteInterest {
         !self.to_apply.is_empty() || self.to_check.is_some() || owes_readers
     }
 
-    /// Gives new readers of the books some names. Returns whether they have all.
+    /// Passes some relayed names to shards that have newly started reading them. Returns whether
+    /// they have all.
     pub(super) fn inform_some(&mut self, router: &mut Router) -> bool {
         while router.links.owes_readers(&self.relayed) {
             remote_subscriptions::inform_readers(router, &mut self.relayed);
@@ -345,8 +353,8 @@ impl RemoteInterest {
         true
     }
 
-    /// Gives new readers one name, or applies new exports to some patterns, or one kept name of an
-    /// account that has come.
+    /// Performs one step of pending work: passes one name to new readers, checks some patterns
+    /// against new exports, or applies one kept name of a new account.
     pub(super) fn apply_next(&mut self, router: &mut Router) -> Result<(), Ignored> {
         if router.links.owes_readers(&self.relayed) {
             remote_subscriptions::inform_readers(router, &mut self.relayed);
@@ -394,7 +402,7 @@ impl RemoteInterest {
             .filter(|(name, _)| name.account == last.account)
     }
 
-    /// Ends interest, as much as the budget allows. Returns whether all has ended.
+    /// Removes interest, as far as the budget allows. Returns whether all of it is gone.
     pub(super) fn end_some(&mut self, router: &mut Router) -> bool {
         while !router.is_spent()
             && let Some((_, origins)) = self.kept.pop_first()
@@ -414,9 +422,9 @@ impl RemoteInterest {
     }
 }
 
-/// Moves to another shard.
+/// Migration to another shard.
 impl RemoteInterest {
-    /// How many entries a move makes anew.
+    /// Number of entries that a move must recreate.
     pub(super) fn moved_count(&self) -> usize {
         self.applied.len() + self.led.len()
     }
@@ -456,7 +464,7 @@ fn entry_of<'a>(wish: &RemoteSubscription<'a>) -> Entry<'a> {
 }
 
 impl Origins {
-    /// Returns whether the origin has a weight now.
+    /// Sets an origin's weight. Returns whether it is nonzero.
     fn set(&mut self, origin: &[u8], weight: u32) -> bool {
         self.sum -= u64::from(self.weights.remove(origin).unwrap_or(0));
         if weight > 0 {
@@ -466,7 +474,8 @@ impl Origins {
         weight > 0
     }
 
-    /// That of the server's own clients, if they have one. Leaf nodes come after these.
+    /// The weight of the remote server's own clients, if any. Otherwise that of its leaf nodes,
+    /// which have lower priority.
     fn weight(&self) -> u32 {
         let sum = u32::try_from(self.sum).unwrap_or(u32::MAX).min(WEIGHT_MAX);
         let of_leafs = if sum > 0 { sum | FAR } else { 0 };

@@ -1,4 +1,4 @@
-//! What the shard asks of a link.
+//! The `Role` implementation of a link.
 
 use super::leaf::Leaf;
 use super::listing::Listing;
@@ -18,8 +18,8 @@ use trunkline_routing::links::LinkNews;
 use trunkline_routing::router::{Asked, link_directory};
 
 impl Route {
-    /// Sends a ping. Any byte of the other server counts as an answer: a `PONG` may wait behind
-    /// many messages.
+    /// Sends a ping. Any byte from the remote server counts as a response, since a `PONG` may be
+    /// queued behind many messages.
     fn ping(&mut self, context: &mut Context<'_>) -> Handled {
         let settings = context.settings.links(&self.facts);
         if self.pings.unheard > settings.ping_max {
@@ -58,7 +58,7 @@ impl Role for Route {
         &mut self.endpoint
     }
 
-    /// Each line of a route or a gateway names an account. These count towards the limits of none.
+    /// Routes and gateways name an account in each line, and count towards no account's limits.
     fn account(&self) -> AccountId {
         self.leaf.as_ref().map_or(AccountId::GLOBAL, Leaf::account)
     }
@@ -147,7 +147,7 @@ impl Role for Route {
             self.review_fronts(context);
         }
         if self.kind != LinkKind::Route {
-            // With the first block for leaf nodes, the books need what other clusters want.
+            // When leaf nodes are first configured, the relay needs the interest of other clusters.
             if self.remote_interest.has_to_apply(context.router) {
                 self.work_soon(context);
             }

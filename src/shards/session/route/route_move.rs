@@ -1,4 +1,4 @@
-//! A link on its way to another shard (`shard::connection_move`, `router::link_move`). *Per move.*
+//! Migrates a link to another shard (`shard::connection_move`, `router::link_move`). *Per move.*
 
 use super::leaf::renew_implicit_interest;
 use super::remote_interest::LeftBehind;
@@ -12,22 +12,22 @@ use trunkline_routing::interest::Memo;
 use trunkline_routing::lanes::Move;
 use trunkline_routing::router::{LinkRest, MovedLink, Router, link_move};
 
-/// The part of a link that its old shard keeps until all shards have taken in its move.
+/// The part of a link that its old shard keeps until all shards have processed the move.
 #[derive(Debug)]
 pub(crate) struct DepartedLink(LeftBehind);
 
 impl DepartedLink {
-    /// All messages have come that the old shard gives to the link.
+    /// Finishes the move, once the old shard has received all its messages for the link.
     pub(crate) fn finish(self, moved: Move, router: &mut Router) -> LinkRest {
         self.0.end(moved, router)
     }
 }
 
 impl Route {
-    /// The work of a move, counted in subscriptions of a client.
+    /// The cost of a move, in units of client subscriptions.
     ///
     /// # Errors
-    /// When the link cannot move to this shard now.
+    /// If the link cannot move to shard `to` now.
     pub(crate) fn weigh_move(&self, to: ShardId, router: &Router) -> Result<usize, Immovable> {
         let count = self.remote_interest.moved_count();
         if count > MOVED_LINK_SUBSCRIPTIONS_MAX {
@@ -48,7 +48,7 @@ impl Route {
         }
     }
 
-    /// The session leaves its shard. Returns its last record there too.
+    /// Detaches the session from its shard. Also returns its final record there.
     pub(crate) fn depart(&mut self, router: &mut Router) -> (MovedLink, DepartedLink, RouteRecord) {
         let record = self.record(router);
         let moved = link_move::depart_link(
@@ -62,7 +62,7 @@ impl Route {
         (moved, DepartedLink(self.remote_interest.leave()), record)
     }
 
-    /// The session has come to the shard of the context.
+    /// Attaches the session to the context's shard.
     pub(crate) fn arrive_as(&mut self, arrival: (Move, MovedLink), context: &mut Context<'_>) {
         let id = arrival.0.new_id;
         let settings = context.settings;
@@ -80,7 +80,8 @@ impl Route {
         self.remote_interest.arrive(id.slot, wanted, context.router);
     }
 
-    /// It has missed the accounts that its new shard has got since the settings `before`.
+    /// Applies the accounts that the new shard gained since the settings `before`, which the link
+    /// missed.
     pub(crate) fn catch_up_on_accounts(&mut self, before: &Settings, context: &mut Context<'_>) {
         if !self.kind.is_leaf() {
             let changed = context.settings.accounts.changed_since(&before.accounts);
@@ -88,12 +89,12 @@ impl Route {
         }
     }
 
-    /// All shards have taken in its move. The session may have ended meanwhile.
+    /// Called when all shards have processed the move. The session may have ended in the meantime.
     pub(crate) fn end_arrival(&mut self) {
         self.stage = Stage::Open;
     }
 
-    /// The move is over.
+    /// Completes the move.
     pub(crate) fn settle_in(&mut self, rest: LinkRest, context: &mut Context<'_>) -> Handled {
         self.end_arrival();
         self.touched = context

@@ -1,4 +1,4 @@
-//! What the monitor reads of a leaf node or a gateway beside its record. *Control path.*
+//! Monitoring data of a leaf node or gateway beyond its record. *Control path.*
 
 use super::Route;
 use crate::session::description::Description;
@@ -16,7 +16,7 @@ impl Route {
         self.facts.name()
     }
 
-    /// A leaf node as a connection with a user.
+    /// Describes a leaf node as a connection with a user.
     pub fn describe_leaf(&self) -> Option<Description<'_>> {
         Some(Description {
             active_at: &self.active_at,
@@ -25,8 +25,8 @@ impl Route {
         })
     }
 
-    /// The subscriptions of a leaf node or a gateway from `first` on, by account and name. Those of
-    /// a leaf node in other accounts than its own come from stream imports.
+    /// The subscriptions of a leaf node or gateway from `first` on, ordered by account and name. A
+    /// leaf node's subscriptions in other accounts come from stream imports.
     pub fn subscriptions_from(
         &self,
         first: Entry<'_>,

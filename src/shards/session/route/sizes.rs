@@ -1,10 +1,11 @@
-//! How large the messages on a leaf node's link may be. *Control path.*
+//! Message size limits on a leaf node link. *Control path.*
 //!
-//! Each end closes the link for a message beyond its own `max_payload`. A message can be beyond it
-//! although its publisher has kept to the limit: the two ends may have different limits, and
-//! servers add headers. So Trunklines tell each other their limits, and leave room for headers.
+//! Each end closes the link for a message above its own `max_payload`. A message can exceed that
+//! even though its publisher respected the limit, because the two ends may have different limits,
+//! and servers add headers. Trunkline servers therefore exchange their limits, and allow extra
+//! space for headers.
 //!
-//! Invariant: this server sends no message for which the other one is known to close the link.
+//! Invariant: this server sends no message for which the remote server is known to close the link.
 
 use super::Route;
 use crate::session::failures;
@@ -18,7 +19,7 @@ use trunkline_routing::links::SizeLimit;
 use trunkline_routing::router::Oversized;
 
 impl Route {
-    /// What this end takes. `None` for a route or a gateway.
+    /// This end's limit. `None` for a route or a gateway.
     #[inline]
     pub(super) fn own_size_limit(&self) -> Option<SizeLimit> {
         let payload_max = self.leaf.as_ref()?.user().member.rules.payload_max;
@@ -29,14 +30,14 @@ impl Route {
         })
     }
 
-    /// What the other end takes. A leaf node of nats-server does not say it, and is taken to have
-    /// the limit of this server.
+    /// The remote end's limit. A nats-server leaf node does not report it, and is assumed to have
+    /// this server's limit.
     pub(super) fn their_size_limit(&self, settings: &Settings) -> SizeLimit {
         let told = self.facts.edge.as_ref().and_then(|edge| edge.size_limit);
         told.unwrap_or_else(|| SizeLimit::strict(settings.payload_max))
     }
 
-    /// Tells a Trunkline of the limit of this end, unless it knows that as `told`.
+    /// Sends this end's limit to a Trunkline server, unless it equals `told`, the limit last sent.
     pub(super) fn tell_size_limit(&mut self, told: usize, context: &mut Context<'_>) {
         let own = self.own_size_limit();
         let own = own.filter(|own| own.has_room_to_grow && own.payload_max != told);
@@ -49,7 +50,7 @@ impl Route {
         }
     }
 
-    /// Follows an `INFO` of [`Route::tell_size_limit`].
+    /// Handles an `INFO` from [`Route::tell_size_limit`].
     pub(super) fn hear_size_limit(&mut self, info: &RouteInfo, context: &mut Context<'_>) {
         let limit = SizeLimit::of_trunkline(info.trunkline_max_payload);
         let link = context.router.links.get_mut(self.endpoint.id.slot);

@@ -1,6 +1,6 @@
-//! Requests to JetStream on a leaf node's link of the system account. *Control path.*
+//! JetStream requests on a leaf node link of the system account. *Control path.*
 //!
-//! Invariant: a request names its account only on such a link, and only if it has passed the
+//! Invariant: a request may name its account only on such a link, and only if it has passed the
 //! permissions of the link's user.
 
 use super::Route;
@@ -20,8 +20,8 @@ use trunkline_routing::router::{Sender, SystemApi};
 use trunkline_routing::services::{NamedAccount, is_for_jetstream};
 
 impl Route {
-    /// As in nats-server, both sides need the same domain, and an empty `default_js_domain` chooses
-    /// the links of the accounts instead.
+    /// The link's role for JetStream requests. As in nats-server, both sides need the same domain,
+    /// and an empty `default_js_domain` selects the accounts' own links instead.
     pub(super) fn system_api(&self, settings: &Settings) -> SystemApi {
         let (Some(leaf), Some(edge)) = (&self.leaf, &self.facts.edge) else {
             return SystemApi::Closed;
@@ -37,7 +37,7 @@ impl Route {
         }
     }
 
-    /// Takes a request of a leaf node to the JetStream of the account that it names.
+    /// Passes a leaf node's request to the JetStream of the account that it names.
     #[cold]
     pub(super) fn take_system_request(
         &mut self,
@@ -50,7 +50,7 @@ impl Route {
         let block = message.headers();
         let steps = price::LOOK_UP + block.len() * price::JSON_BYTE;
         context.router.charge(steps);
-        // A nats-server with JetStream carries out the request too.
+        // A nats-server with JetStream executes the request itself too.
         let is_of_other = self.leaf.as_ref().is_none_or(|leaf| leaf.answers_itself);
         let call = Call::of(message.subject);
         let is_dropped = is_of_other
@@ -87,7 +87,7 @@ impl Route {
         };
         let is_loaded_on_demand = settings.options.trust().is_some() && !name.is_empty();
         if is_loaded_on_demand {
-            // Also one that is loaded, so that it stays.
+            // Request the account even if it is already loaded, so that it stays.
             context.requests.wanted_accounts.push(name);
         }
         let router = &mut *context.router;

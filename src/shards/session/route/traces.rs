@@ -1,7 +1,7 @@
-//! Messages of another server that ask to be traced. *Off the hot path.*
+//! Handles a remote server's messages that request tracing. *Off the hot path.*
 //!
-//! The server of the publisher has checked the destination against the publisher's permissions.
-//! This server checks it against what the cluster may import (nats-server `initMsgTrace`).
+//! The publisher's server has checked the destination against the publisher's permissions. This
+//! server checks it against the cluster's import permissions (nats-server's `initMsgTrace`).
 
 use super::Route;
 use super::messages::Way;
@@ -41,7 +41,7 @@ pub(super) fn may_ask_for_trace(
 }
 
 impl Route {
-    /// The link in the event of a trace.
+    /// Describes the link for a trace event.
     pub fn in_trace(&self) -> Connection {
         Connection {
             number: self.endpoint.number.0,
@@ -83,7 +83,7 @@ impl Route {
         uniform.count
     }
 
-    /// [`Route::publish_to_all`] for a message that has come under `subject`, with its trace.
+    /// [`Route::publish_to_all`] with tracing, for a message that arrived under `subject`.
     pub(super) fn publish_mapped(
         &mut self,
         account: AccountId,
@@ -152,7 +152,7 @@ impl Route {
         };
         let only = request.is_only();
         let accounts = &context.settings.accounts;
-        // The server of the publisher has marked a message that it has not sampled.
+        // The publisher's server has already marked any message that it did not sample.
         let destination = request.destination.clone().or_else(|| {
             let trace = accounts.get(account)?.message_trace.as_ref()?;
             Some(trace.destination.clone().into_bytes())

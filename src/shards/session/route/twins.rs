@@ -1,11 +1,12 @@
-//! *Twins*: links that lead from one account to the same cluster. *When a leaf node's link begins.*
+//! Resolves *twins*: links that lead from one account to the same cluster. *When a leaf node link
+//! opens.*
 //!
-//! A new link is refused if it would close a loop or repeat an older one. It replaces the older one
-//! if that leads to the same server, which has dialled again.
+//! A new link is rejected if it would create a loop or duplicate an older one. It replaces the
+//! older one if both lead to the same server, which has redialled.
 //!
-//! Two links may begin on two shards at once, and neither knows of the other. So a shard judges
-//! again when it hears of a twin. It closes only its own links, and both shards agree on which link
-//! is the newer one.
+//! Two links may open on two shards at once without knowing of each other, so a shard re-evaluates
+//! its links when it learns of a twin. It closes only its own links, and both shards agree on which
+//! link is newer.
 
 use super::Route;
 use super::leaf::DIAL_AFTER_FAULT;
@@ -19,7 +20,7 @@ use trunkline_base::ids::AccountId;
 use trunkline_routing::links::LinkKind;
 use trunkline_routing::router::OpenLink;
 
-/// The facts that decide between twins.
+/// The properties that decide between twins.
 #[derive(Clone, Copy, Debug)]
 struct Twin<'a> {
     kind: LinkKind,
@@ -28,7 +29,7 @@ struct Twin<'a> {
     is_dialled: bool,
 }
 
-/// The fate of the newer one of two links. A later variant prevails over an earlier one.
+/// The outcome for the newer of two links. A later variant takes precedence over an earlier one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Verdict {
     Joins,
@@ -54,7 +55,7 @@ impl<'a> Twin<'a> {
         let is_alike = older.remote_account == self.remote_account
             && !self.remote_account.is_empty()
             && (self.kind == LinkKind::Hub || is_same_server);
-        // The old connection may be dead without a sign.
+        // The old connection may be dead without our knowing.
         let has_dialled_again = is_same_server && !older.is_dialled && !self.is_dialled;
         match is_alike {
             _ if older.kind != self.kind => Verdict::Loops,
@@ -69,10 +70,10 @@ fn opened_at(link: &OpenLink) -> Now {
     link.edge.as_ref().map_or(Now::ZERO, |edge| edge.opened_at)
 }
 
-/// The verdict on an open link beside another one.
+/// The verdict for an open link, given another one.
 ///
 /// # Errors
-/// If the other one replaces it.
+/// If the other link replaces it.
 fn beside(link: &OpenLink, other: &OpenLink) -> Result<Verdict, CloseReason> {
     let both = Twin::of(link).zip(Twin::of(other));
     let Some((own, twin)) = both.filter(|_| other.name() != link.name()) else {
@@ -88,8 +89,8 @@ fn beside(link: &OpenLink, other: &OpenLink) -> Result<Verdict, CloseReason> {
 }
 
 impl Route {
-    /// Judges a link that is about to open, and closes those of this shard that it replaces.
-    /// Returns a time by which it is newer than all known twins.
+    /// Checks a link that is about to open, and closes the links on this shard that it replaces.
+    /// Returns an opening time that is later than those of all known twins.
     pub(super) fn replace_twins(
         &self,
         account: AccountId,
@@ -120,14 +121,14 @@ impl Route {
         Ok(now)
     }
 
-    /// Judges an open link against a twin that has begun on another shard.
+    /// Checks an open link against a twin that opened on another shard.
     pub fn judge_twin(&self, twin: &OpenLink, context: &mut Context<'_>) -> Handled {
         let link = context.router.links.get(self.endpoint.id.slot);
         let verdict = link.map_or(Ok(Verdict::Joins), |link| beside(link, twin))?;
         self.follow_verdict(verdict, context)
     }
 
-    /// Judges a link against all its twins. It may have missed some while it was moving.
+    /// Checks a link against all its twins, since it may have missed some while it was moving.
     pub(super) fn judge_twins(&self, context: &mut Context<'_>) -> Handled {
         let links = &context.router.links;
         let link = links.get(self.endpoint.id.slot);

@@ -1,7 +1,7 @@
-//! Tells the failure detector of a JetStream cluster what a link sees of the other server.
+//! Reports a link's observations of the remote server to the JetStream cluster's failure detector.
 //! *Hot path: `Watch::note_bytes`.*
 //!
-//! While that server is heard on any link, the kernel is not asked.
+//! The kernel is not queried while that server is sending on any link.
 
 use super::SendQueue;
 use crate::session::settings::Settings;
@@ -14,16 +14,16 @@ use trunkline_routing::links::LinkFacts;
 pub(super) struct Watch {
     signs: PeerLiveness,
     pub(super) look_at: Now,
-    /// Whether the server counted as down at the last look. `None` until the detector has heard it.
+    /// Whether the server counted as down at the last check. `None` until the detector has seen it.
     is_down: Option<bool>,
 }
 
-/// The kernel is asked after this silence, in which two beats are missed.
+/// The silence after which the kernel is queried, which amounts to two missed heartbeats.
 const ASK_AFTER: Duration = PeerLiveness::LATE_AFTER;
 const ASK_EVERY: Duration = Duration::from_millis(125);
 
 impl Watch {
-    /// It does nothing for a link that cannot lead to a server of the same JetStream cluster.
+    /// The watch is inactive for a link that cannot lead to a server of the same JetStream cluster.
     pub(super) fn new(facts: &LinkFacts, settings: &Settings, now: Now) -> Watch {
         if settings.options.has_replicas() && facts.is_trunkline && !facts.kind().is_leaf() {
             Watch {
@@ -50,7 +50,7 @@ impl Watch {
             .note_kernel(queue.silence, queue.is_unanswered, now);
     }
 
-    /// Returns whether the kernel is to be asked now.
+    /// Returns whether the kernel should be queried now.
     pub(super) fn expire(&mut self, now: Now) -> bool {
         if self.look_at > now {
             return false;
@@ -64,7 +64,8 @@ impl Watch {
         silent_at <= now
     }
 
-    /// Whether the server is silent and the detector has given it up, if that has changed.
+    /// Returns whether the server is silent and the detector has given up on it, but only if that
+    /// has changed.
     pub(super) fn take_verdict(&mut self, now: Now) -> Option<bool> {
         let is_watched = self.signs.is_watched();
         let was_down = self.is_down.or_else(|| is_watched.then_some(false))?;

@@ -1,4 +1,4 @@
-//! The coordinator of a server in a JetStream cluster, and the messages between it and the
+//! Hosts the server's JetStream cluster coordinator, and passes messages between it and the
 //! JetStream sessions. *Control path.*
 
 use super::server_of;
@@ -16,10 +16,10 @@ use trunkline_log::StreamDirectory;
 use trunkline_wal::Replay;
 
 impl crate::shard::Shard {
-    /// On the first shard of a server in a cluster: begins the coordinator, with all that the start
-    /// has found in the store. It takes the place of [`place`] and [`Shard::inherit`].
-    /// It takes the found and the lost members from `replay`. The found ones must be those of the
-    /// WAL's inheritance.
+    /// Starts the coordinator with everything that startup recovered from the store. Call this on
+    /// the first shard of a clustered server, instead of [`place`] and [`Shard::inherit`]. The
+    /// found and lost members are taken from `replay`, and the found ones must match the WAL's
+    /// inheritance.
     ///
     /// [`place`]: super::place
     /// [`Shard::inherit`]: crate::shard::Shard::inherit
@@ -93,10 +93,10 @@ impl Sessions {
         self.enqueue(id);
     }
 
-    /// Tells the coordinator, if it is here, of new settings or of lame duck mode.
+    /// Notifies the coordinator, if it is on this shard, of new settings or of lame duck mode.
     pub(in crate::shard) fn update_coordinator(&mut self) {
         if self.members.jetstream_accounts.coordinator.is_some() {
-            // Without JetStream it gets a turn too, in which it begins to rest.
+            // Run it even without JetStream, so that it suspends itself.
             let setup = self.cluster_setup();
             self.with_coordinator(|coordinator, _| {
                 if let Some(setup) = setup {
@@ -112,7 +112,7 @@ impl Sessions {
         });
     }
 
-    /// The cluster as the coordinator sees it, if that is here.
+    /// The coordinator's view of the cluster, if it is on this shard.
     pub(in crate::shard) fn catalog_report(&self) -> Option<CatalogReport> {
         Some(self.running_coordinator()?.report(self.now))
     }

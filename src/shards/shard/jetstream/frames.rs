@@ -1,7 +1,8 @@
-//! The replica links of this shard (`session::replica_link`), and the way of their frames to the
+//! This shard's replica links (`session::replica_link`), and the dispatch of their frames to the
 //! streams. *Hot path.*
 //!
-//! Invariant: a frame reaches its group in the turn in which it is read, and so may the response.
+//! Invariant: a frame reaches its Raft group in the turn in which it is read, and the response may
+//! be sent in that turn too.
 
 use crate::session::Session;
 use crate::shard::Shard;
@@ -10,7 +11,7 @@ use trunkline_base::ids::ConnectionId;
 use trunkline_routing::links::ReplicaLinkFacts;
 
 impl Shard {
-    /// Takes in a replica link whose handshake is over.
+    /// Adopts a replica link whose handshake is complete.
     pub fn adopt_replica_link(&mut self, facts: ReplicaLinkFacts) -> ConnectionId {
         self.sessions
             .add(|id, context| Session::replica_link(id, facts, context))
@@ -18,7 +19,7 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Gives the frames that have arrived to the sessions of their accounts.
+    /// Dispatches received frames to the sessions of their accounts.
     pub(in crate::shard) fn hand_over_frames(&mut self) {
         while let Some(&(account, ..)) = self.requests.replica_links.arrived.front() {
             let all = &mut self.members.jetstream_accounts;

@@ -1,8 +1,8 @@
-//! The accounts whose streams live on this shard, and the messages for sessions without a socket.
+//! The accounts whose streams live on this shard, and the messages for socketless sessions.
 //!
-//! A hash of an account's name chooses the shard of its front, so all shards know it without
-//! asking. There, the account has a session (`session::jetstream`). On another shard it gets one
-//! with its first stream there.
+//! A hash of an account's name determines the shard of its front, so all shards know it without
+//! coordination. The account always has a session there (`session::jetstream`). On any other shard,
+//! it gets one with its first stream there.
 
 mod cluster;
 mod frames;
@@ -49,34 +49,34 @@ pub use tapping::{TapCursor, TapPage};
 #[derive(Debug)]
 pub(super) struct JetStreamAccounts {
     by_account: BTreeMap<AccountId, ConnectionId>,
-    /// Streams in the store whose accounts have no session yet, by the name of the account.
+    /// Stored streams whose accounts have no session yet, by account name.
     waiting: BTreeMap<String, Vec<Inherited>>,
-    /// Messages that have come before the settings that give their account JetStream.
+    /// Messages that arrived before the settings that enable JetStream for their account.
     early_messages: BTreeMap<AccountId, Vec<HostMessage>>,
-    /// Such streams whose files are being removed, by their numbers.
+    /// Sessionless streams whose files are being removed, by ID.
     purged: BTreeMap<StreamId, Inherited>,
-    /// The accounts for which that has failed, until their purge hears of it.
+    /// The accounts for which such a removal failed, until their purge is told.
     failed_purges: BTreeSet<String>,
     pub(super) wal: ShardWal,
-    /// The sessions that have got messages since the driver last asked for the work of streams.
+    /// The sessions that have received messages since the driver last collected the streams' work
+    /// statistics.
     active: BTreeSet<Slot>,
-    /// The server will stop when others lead its streams.
+    /// The server will stop once other servers lead its streams.
     is_leaving: bool,
     /// The server is about to stop.
     is_closing: bool,
-    /// On the first shard of a server in a cluster.
+    /// Set on the first shard of a clustered server.
     coordinator: Option<ConnectionId>,
     secrets: Secrets,
 }
 
-/// Work on the files of a stream without a session is done for this connection, which does not
-/// exist.
+/// A placeholder connection that owns the file operations of streams without a session.
 const NO_SESSION: ConnectionId = ConnectionId {
     slot: Slot(u32::MAX),
     reuse: 0,
 };
 
-/// Streams without a session whose files are removed at once.
+/// Maximum number of sessionless streams whose files are removed concurrently.
 const PURGED_MAX: usize = 8;
 
 impl JetStreamAccounts {
@@ -96,7 +96,7 @@ impl JetStreamAccounts {
         }
     }
 
-    /// The JetStream sessions here, from `account` on.
+    /// The JetStream sessions on this shard, starting at `account`.
     pub(super) fn all_from<'a>(
         &'a self,
         account: AccountId,
@@ -106,7 +106,8 @@ impl JetStreamAccounts {
         jetstream_accounts.filter_map(|(account, id)| Some((*account, slots.get(*id)?.streams()?)))
     }
 
-    /// The accounts whose streams wait for a session, by name after this one, with these streams.
+    /// The accounts after `account`, in name order, whose streams are waiting for a session, with
+    /// those streams.
     pub(super) fn waiting_after(
         &self,
         account: &str,
@@ -116,7 +117,7 @@ impl JetStreamAccounts {
         waiting.map(|(name, streams)| (&**name, &**streams))
     }
 
-    /// The session of an account, if it is here.
+    /// The JetStream of an account, if it has a session on this shard.
     pub(super) fn of<'a>(
         &self,
         account: AccountId,
@@ -128,22 +129,22 @@ impl JetStreamAccounts {
 }
 
 impl Shard {
-    /// Takes in a stream that was there before a restart. [`place`] says which shard gets it.
-    /// If its account has no JetStream now, or is not known yet, the stream waits for that.
+    /// Adopts a stream that was recovered after a restart. [`place`] decides which shard gets it.
+    /// If its account has no JetStream or is not known yet, the stream waits for that.
     ///
     /// # Errors
-    /// If the stream cannot be used, with the reason. Its files stay as they are.
+    /// If the stream cannot be used, with the reason. Its files are left untouched.
     pub fn inherit(&mut self, inherited: Inherited) -> Result<Claimed, &'static str> {
         self.sessions.inherit(inherited)
     }
 
-    /// As [`Shard::inherit`]. What is wrong becomes a line in the log.
+    /// Like [`Shard::inherit`], but logs any problem.
     pub fn inherit_or_warn(&mut self, inherited: Inherited) {
         self.sessions.inherit_or_warn(inherited);
     }
 
-    /// Does the next step of deleting all streams of an account. It need not have JetStream, nor
-    /// exist.
+    /// Performs the next step of deleting all streams of an account. The account need not have
+    /// JetStream, or even exist.
     pub fn purge_some_streams(&mut self, account: &str) -> Purging {
         let id = self.sessions.settings.accounts.named(account.as_bytes());
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
@@ -159,7 +160,7 @@ impl Shard {
         purging
     }
 
-    /// The same for the streams that wait for a session.
+    /// Performs the next purge step for the streams that are waiting for a session.
     fn purge_waiting(&mut self, account: &str) -> Purging {
         let jetstream_accounts = &mut self.sessions.members.jetstream_accounts;
         if jetstream_accounts.failed_purges.remove(account) {
@@ -204,8 +205,8 @@ impl Shard {
         Purging::More
     }
 
-    /// The server will stop: other servers are to lead its streams. Returns whether a stream of
-    /// this shard still has a lead or an answer to give.
+    /// Starts transferring the leadership of this server's streams, because it will stop. Returns
+    /// whether a stream on this shard still has a leadership to transfer or a response to send.
     pub fn hand_over_streams(&mut self) -> bool {
         let sessions = &mut self.sessions;
         if !std::mem::replace(&mut sessions.members.jetstream_accounts.is_leaving, true) {
@@ -217,9 +218,11 @@ impl Shard {
             && all.any(|(_, jetstream)| jetstream.has_to_hand_over(sessions.now))
     }
 
-    /// The server is about to stop: JetStream sessions answer the pull requests that wait.
+    /// Has the JetStream sessions answer pending pull requests, because the server is about to
+    /// stop.
     pub fn shut_down_streams(&mut self) {
-        // When the clients are closed, the streams and links of other shards may have ended.
+        // Do this now: by the time the clients are closed, the streams and links of other shards
+        // may have ended.
         let clients = self.sessions.slots.clients().map(|client| client.id());
         for id in clients.collect::<Vec<_>>() {
             self.sessions.step(id, |session, context| {
@@ -238,7 +241,8 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// The server stops: JetStream sessions write what would wait for more to write with it.
+    /// Has the JetStream sessions write out data that would otherwise wait to be batched, because
+    /// the server is stopping.
     pub(super) fn stop_jetstream(&mut self) {
         let all = &self.sessions.members.jetstream_accounts;
         let jetstream_accounts = all.by_account.values().chain(&all.coordinator);
@@ -251,12 +255,12 @@ impl Shard {
         }
     }
 
-    /// Panics if the state of its WAL, links, devices or streams contradicts itself. It visits
+    /// Panics if the state of the shard's WAL, links, devices or streams is inconsistent. Visits
     /// all of that state, so only tests call it.
     pub fn check_invariants(&self) {
         let Self {
             sessions,
-            // These have no rule here.
+            // No invariants for these fields.
             lane_times: _,
             lane_memos: _,
             unpacking: _,
@@ -279,14 +283,15 @@ impl Shard {
 }
 
 impl Sessions {
-    /// The removal of a stream without a session has ended.
+    /// Handles the completed removal of a stream without a session.
     fn handle_purged(&mut self, done: &FileDone) {
         let jetstream_accounts = &mut self.members.jetstream_accounts;
         let purged = jetstream_accounts.purged.remove(&done.log.stream());
         if let Some(left) = purged.filter(|_| done.result.is_err()) {
             let account = left.directory.account.clone();
             jetstream_accounts.failed_purges.insert(account);
-            // It waits for its account again, or goes to the session that has begun meanwhile.
+            // The stream waits for its account again, or goes to a session that has started in the
+            // meantime.
             self.inherit_or_warn(left);
         }
     }
@@ -303,7 +308,7 @@ impl Sessions {
             } else {
                 waiting.or_default().push(inherited)
             }
-            // The stream's host says it, so that it is said once.
+            // Only the stream's host reports the error, so that it is reported once.
             return if has_files {
                 Err("its account has no JetStream")
             } else {
@@ -317,7 +322,7 @@ impl Sessions {
         result
     }
 
-    /// Calls a session, which then gets a turn.
+    /// Calls a JetStream session, and schedules it to run.
     fn with_jetstream_session(
         &mut self,
         id: ConnectionId,
@@ -333,7 +338,7 @@ impl Sessions {
         self.enqueue(id);
     }
 
-    /// Takes a message that the account's session on another shard has sent.
+    /// Dispatches a host message from another shard.
     #[cold]
     pub(super) fn take_host_message(&mut self, account: AccountId, message: Box<dyn Any + Send>) {
         if let Some(note) = message.downcast_ref::<Note>() {
@@ -392,8 +397,8 @@ impl Sessions {
         self.log.add(Level::Warn, text);
     }
 
-    /// Begins the JetStream sessions that the settings want here, and lets the others rest. Looks
-    /// at these accounts only, or at all.
+    /// Starts the JetStream sessions that the settings require on this shard, and suspends the
+    /// others. Considers only the `changed` accounts, or all if it is `None`.
     pub(super) fn update_jetstream(&mut self, changed: Option<&BTreeSet<AccountId>>) {
         self.update_coordinator();
         let accounts = &self.settings.accounts;
@@ -421,8 +426,8 @@ impl Sessions {
         }
     }
 
-    /// The session of an account here. It begins now if there is none. `None` if the account has
-    /// never had JetStream here, and has none now.
+    /// Returns an account's session on this shard, creating it if necessary. `None` if the account
+    /// has no JetStream, and has never had it here.
     fn jetstream_session_for(&mut self, account: AccountId) -> Option<ConnectionId> {
         if let Some(id) = self.members.jetstream_accounts.by_account.get(&account) {
             return Some(*id);
@@ -475,7 +480,7 @@ impl Sessions {
         }
     }
 
-    /// Tells JetStream sessions that clients of their accounts have begun or ended subscriptions.
+    /// Notifies JetStream sessions that clients of their accounts have subscribed or unsubscribed.
     pub(super) fn tell_jetstream_of_clients(&mut self) {
         while let Some((account, patterns)) = self.router.interest.watches.next_changed() {
             let jetstream_accounts = &self.members.jetstream_accounts;
@@ -494,7 +499,7 @@ impl Sessions {
         }
     }
 
-    /// Lets a session without a socket read its sink.
+    /// Lets a socketless session read its sink.
     pub(super) fn hand_in(&mut self, slot: Slot) {
         let id = self.slots.id_of(slot);
         if self
@@ -509,7 +514,7 @@ impl Sessions {
     }
 }
 
-/// What the settings say about JetStream. `None` if the server has none.
+/// The JetStream part of the settings. `None` if JetStream is disabled.
 fn server_of(settings: &Settings) -> Option<Server> {
     let options = settings.options.jetstream.as_ref()?;
     let window = i64::try_from(options.duplicate_window.as_nanos()).unwrap_or(i64::MAX);
@@ -544,7 +549,7 @@ fn server_of(settings: &Settings) -> Option<Server> {
     })
 }
 
-/// What each shard gets of the streams of a store, for [`Shard::inherit`].
+/// Distributes a store's streams over the shards, for [`Shard::inherit`].
 pub fn place(found: Vec<(Arc<StreamDirectory>, Restored)>, shards: usize) -> Vec<Vec<Inherited>> {
     spread(found, shards, |account| front_shard_of(account, shards))
 }

@@ -1,4 +1,5 @@
-//! Streams that move to another shard, and the work by which a driver chooses them. *Per move.*
+//! Moves streams to other shards, and reports the work statistics by which a driver chooses them.
+//! *Per move.*
 
 use crate::session::jetstream::Switch;
 use crate::shard::Shard;
@@ -14,7 +15,7 @@ pub struct HostedStream {
 }
 
 impl Shard {
-    /// The streams that have worked since the last call, each with its steps.
+    /// The streams that did work since the last call, each with its cost in steps.
     pub fn take_stream_work(&mut self) -> Vec<(HostedStream, u64)> {
         let sessions = &mut self.sessions;
         let mut all = Vec::new();
@@ -27,7 +28,8 @@ impl Shard {
         all
     }
 
-    /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
+    /// Starts moving a stream to another shard. Returns whether the move started; the stream may
+    /// still end up staying.
     pub fn move_stream(&mut self, stream: HostedStream, to: ShardId) -> bool {
         let sessions = &mut self.sessions;
         let mut has_begun = false;
@@ -46,7 +48,7 @@ impl Shard {
         has_begun
     }
 
-    /// Whether a stream is about to leave this shard, or on its way to it.
+    /// Whether a stream is about to leave this shard, or is on its way here.
     pub fn has_moving_streams(&self) -> bool {
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;
@@ -56,7 +58,8 @@ impl Shard {
 }
 
 impl Sessions {
-    /// Another shard has switched. If it is the stream's new shard, this one follows.
+    /// Handles another shard's switch. If it comes from the stream's new shard, this shard switches
+    /// too.
     pub(super) fn take_switch(&mut self, account: AccountId, switch: Switch) {
         let by = self.router.lanes.shard();
         let own = (switch.by == switch.to).then_some(Switch { by, ..switch });

@@ -1,4 +1,4 @@
-//! Passes the archive's questions to the streams of this shard. *Control path, between the steps of
+//! Passes the archive's requests to the streams of this shard. *Control path, between the steps of
 //! a turn.*
 
 use crate::shard::Shard;
@@ -7,10 +7,10 @@ use trunkline_coordinator::Coordinator;
 use trunkline_jetstream::ids::StreamId;
 use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TappedStream};
 
-/// Where a list of streams goes on: the account, and the last of its streams so far.
+/// A cursor in the list of streams: the account, and the last of its streams listed so far.
 pub type TapCursor = (AccountId, Option<StreamId>);
 
-/// Some streams of one account.
+/// One page of an account's streams.
 #[derive(Debug)]
 pub struct TapPage {
     pub account: AccountId,
@@ -19,7 +19,7 @@ pub struct TapPage {
 }
 
 impl Shard {
-    /// `None` behind the last account.
+    /// Lists the next page of streams. Returns `None` after the last account.
     pub fn list_for_archive(&mut self, (from, after): TapCursor) -> Option<TapPage> {
         let all = &self.sessions.members.jetstream_accounts.by_account;
         let (account, id) = all
@@ -39,8 +39,10 @@ impl Shard {
         })
     }
 
+    /// Serves one request of the archive.
+    ///
     /// # Errors
-    /// If there is no answer now.
+    /// If the request cannot be served now.
     pub fn answer_tap(
         &mut self,
         account: AccountId,
@@ -64,7 +66,7 @@ impl Shard {
         answer
     }
 
-    /// Only the first shard of a server in a cluster has one.
+    /// The coordinator, which only the first shard of a clustered server has.
     pub fn coordinator(&self) -> Option<&Coordinator> {
         self.sessions.running_coordinator()
     }

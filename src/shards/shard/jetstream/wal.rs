@@ -1,10 +1,10 @@
-//! The write-ahead log (WAL) of this shard, between its sessions and its driver. *Hot path.*
+//! This shard's write-ahead log (WAL), between its sessions and its driver. *Hot path.*
 //!
-//! All work on files and all updates of Raft members pass it. Sessions leave them in their
-//! requests, and the WAL gets them at the end of the turn, so that they share one write.
+//! All file operations and all updates of Raft members pass through it. Sessions queue them in
+//! their requests, and the WAL receives them at the end of the turn, so that they share one write.
 //!
-//! Invariant: when the driver reports a result, the sessions that wait for it hear of it in the
-//! same call. So they go on in the chores of that turn.
+//! Invariant: when the driver reports a result, the waiting sessions are notified in the same call,
+//! so they resume in that turn's chores.
 
 use super::NO_SESSION;
 use crate::session::role::{FileDone, FileWork, WalRequest};
@@ -23,16 +23,17 @@ use trunkline_wal::{ChoreId, Figures, Inheritance, Note, Output, Settings, Wal, 
 pub(in crate::shard) struct ShardWal {
     wal: Wal<Owner>,
     outputs: Vec<Output<Owner>>,
-    /// The batch that the driver gets next.
+    /// The next batch for the driver.
     write: Option<Write>,
-    /// Work on files that the driver has got or is about to get, and has not reported.
+    /// Number of file operations that were or are about to be given to the driver, and have not
+    /// completed.
     orders_out: usize,
-    /// A session has got a result, and may not have had its turn since.
+    /// A session has received a result, and may not have run since.
     pub(in crate::shard) has_woken: bool,
     is_stopping: bool,
 }
 
-/// A log, and the session that has it.
+/// A log, and the session that owns it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Owner {
     slot: Slot,
@@ -52,7 +53,7 @@ impl Owner {
 }
 
 impl ShardWal {
-    /// The WAL of a shard without a store. It lets all work on files pass.
+    /// The WAL of a shard without a store, which passes all file operations through.
     pub(in crate::shard) fn unopened(shard: ShardId) -> ShardWal {
         let settings = Settings {
             busy_commit_batches: None,
@@ -68,7 +69,7 @@ impl ShardWal {
         }
     }
 
-    /// When it has something to do by itself.
+    /// The WAL's next timer, if any.
     #[inline]
     pub(in crate::shard) fn deadline(&self) -> Option<Now> {
         Some(self.wal.next_time()).filter(|at| *at < Now::NEVER)
@@ -77,7 +78,7 @@ impl ShardWal {
     pub(super) fn check_invariants(&self) {
         let Self {
             wal,
-            // These have no rule here.
+            // No invariants for these fields.
             outputs: _,
             write: _,
             orders_out: _,
@@ -89,7 +90,7 @@ impl ShardWal {
 }
 
 impl Shard {
-    /// Gives the shard its WAL, before its first turn. Only the first shard has an inheritance.
+    /// Opens the shard's WAL, before its first turn. Only the first shard has an inheritance.
     pub fn open_wal(&mut self, settings: Settings, inheritance: Inheritance) {
         assert_eq!(settings.shard, self.id());
         let own = self.sessions.wal();
@@ -97,15 +98,16 @@ impl Shard {
         own.wal = Wal::new(settings, inheritance);
     }
 
-    /// The batch with the updates of this turn, if one is due. A driver asks before it sends, so
-    /// that the disk begins early. Otherwise the batch comes as an [`Effect::WalWrite`].
+    /// Takes the batch with this turn's updates, if one is due. A driver calls this before it
+    /// sends, so that the disk write starts early. Otherwise the batch is emitted as an
+    /// [`Effect::WalWrite`].
     #[inline]
     pub fn take_wal_write(&mut self) -> Option<Write> {
         self.sessions.run_wal();
         self.sessions.wal().write.take()
     }
 
-    /// A batch is durable, or its write has failed.
+    /// Reports that a batch is durable, or that its write failed.
     pub fn wal_written(&mut self, write: Write, result: Result<(), FileError>) {
         let now = self.sessions.now;
         let own = self.sessions.wal();
@@ -115,7 +117,7 @@ impl Shard {
         self.sessions.follow_wal();
     }
 
-    /// The work of an [`Effect::WalChore`] is done.
+    /// Reports the completion of an [`Effect::WalChore`].
     pub fn wal_chore_done(&mut self, id: ChoreId, result: Result<(), FileError>) {
         let now = self.sessions.now;
         let own = self.sessions.wal();
@@ -125,7 +127,7 @@ impl Shard {
         self.sessions.follow_wal();
     }
 
-    /// The work of an [`Effect::File`] is done.
+    /// Reports the completion of an [`Effect::File`].
     pub fn file_done(&mut self, mut done: FileDone) {
         let now = self.sessions.now;
         let own = self.sessions.wal();
@@ -136,7 +138,7 @@ impl Shard {
         self.sessions.settle();
     }
 
-    /// Tells the WAL of the room on its disk.
+    /// Tells the WAL how much free space its disk has.
     pub fn set_wal_disk_room(&mut self, bytes: u64) {
         self.sessions.wal().wal.set_disk_room(bytes);
     }
@@ -146,14 +148,14 @@ impl Shard {
         own.wal.figures()
     }
 
-    /// Why the WAL cannot write at present.
+    /// The error that currently prevents the WAL from writing, if any.
     pub fn wal_fault(&self) -> Option<FileError> {
         let own = &self.sessions.members.jetstream_accounts.wal;
         own.wal.fault()
     }
 
-    /// Whether the driver has work on files that it has not reported. When the server stops, also
-    /// whether more of it will follow.
+    /// Whether the driver has file operations in flight. During shutdown, also whether more will
+    /// follow.
     pub fn has_files_out(&self) -> bool {
         let own = &self.sessions.members.jetstream_accounts.wal;
         // A result for a session that is gone causes no chores.
@@ -168,7 +170,7 @@ impl Sessions {
         &mut self.members.jetstream_accounts.wal
     }
 
-    /// Whether [`Sessions::take_wal_effects`] has something to do.
+    /// Whether [`Sessions::take_wal_effects`] has work to do.
     #[inline]
     pub(in crate::shard) fn has_wal_work(&self) -> bool {
         let own = &self.members.jetstream_accounts.wal;
@@ -176,7 +178,7 @@ impl Sessions {
         has_outputs || !self.requests.wal.is_empty() || own.wal.next_time() <= self.now
     }
 
-    /// Adds the work for the disk to the effects.
+    /// Adds the pending disk operations to the effects.
     #[inline]
     pub(in crate::shard) fn take_wal_effects(&mut self) {
         self.run_wal();
@@ -185,7 +187,7 @@ impl Sessions {
         }
     }
 
-    /// The server stops, and the sessions have given their last orders.
+    /// Stops the WAL at shutdown, after the sessions have submitted their last operations.
     pub(in crate::shard) fn stop_wal(&mut self) {
         self.feed_wal();
         let now = self.now;
@@ -210,7 +212,7 @@ impl Sessions {
         }
     }
 
-    /// Gives the WAL what the sessions have asked for.
+    /// Submits the sessions' queued requests to the WAL.
     fn feed_wal(&mut self) {
         let now = self.now;
         let own = &mut self.members.jetstream_accounts.wal;
@@ -233,7 +235,7 @@ impl Sessions {
         }
     }
 
-    /// Carries out what the WAL has given out.
+    /// Executes the WAL's outputs.
     fn follow_wal(&mut self) {
         let mut outputs = std::mem::take(&mut self.wal().outputs);
         for output in outputs.drain(..) {

@@ -1,4 +1,4 @@
-//! The leaf nodes and gateways of a shard, some at a time. *Control path, between the steps of a
+//! Lists a shard's leaf nodes and gateways, a page at a time. *Control path, between the steps of a
 //! turn.*
 
 use super::{Survey, SurveyPage};
@@ -13,24 +13,25 @@ use trunkline_routing::interest::Entry;
 use trunkline_routing::links::Family;
 use trunkline_routing::router::OpenLink;
 
-/// The work of a page, counted in subscriptions that it passes, and what other steps cost.
+/// The work limit of a page, in units of scanned subscriptions, and the cost of other steps in
+/// those units.
 const WORK_MAX: usize = SURVEYED_SUBSCRIPTIONS as usize;
 const WORK_OF_RECORD: usize = WORK_MAX / SURVEYED_RECORDS;
 const WORK_OF_UNWANTED: usize = WORK_MAX / SURVEYED_CONNECTIONS as usize;
 const WORK_OF_LISTED: usize = 4;
 const BYTES_PER_WORK: usize = SURVEYED_SUBSCRIPTION_BYTES / WORK_MAX;
 
-/// Which links are wanted, and what of them.
+/// Selects the links to list, and the level of detail.
 #[derive(Clone, Debug)]
 pub struct WantedEdges {
     pub family: Family,
-    /// The leaf nodes of this account, or the subscriptions of gateways in it.
+    /// Only leaf nodes of this account, or gateways' subscriptions in it.
     pub account: Option<AccountId>,
     pub numbers: Option<HashSet<ClientNumber>>,
     pub detail: EdgeDetail,
 }
 
-/// What is wanted of the subscriptions behind a link.
+/// How much to report about the subscriptions behind a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum EdgeDetail {
     None,
@@ -38,11 +39,11 @@ pub enum EdgeDetail {
     Listed,
 }
 
-/// Where a list of links goes on.
+/// A cursor in a list of links.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct EdgeCursor {
     slot: u32,
-    /// The link in that slot, if the last page has ended within it, and its next subscription.
+    /// If the last page ended within the link in `slot`: that link, and its next subscription.
     within: Option<(ClientNumber, RemoteSubscription)>,
 }
 
@@ -50,7 +51,7 @@ pub struct EdgeCursor {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct EdgeRecord {
     pub link: RouteRecord,
-    /// For an inbound gateway: the accounts of which it has heard.
+    /// For an inbound gateway, the accounts that have been announced to it.
     pub accounts: BTreeMap<AccountId, AccountInterest>,
 }
 
@@ -58,13 +59,13 @@ pub struct EdgeRecord {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct AccountInterest {
     pub count: usize,
-    /// So many of these are queue groups.
+    /// How many of the subscriptions are queue groups.
     pub groups: usize,
     pub listed: Vec<RemoteSubscription>,
 }
 
 impl WantedEdges {
-    /// All links of a family, without their subscriptions.
+    /// Selects all links of a family, without their subscriptions.
     pub fn all(family: Family) -> WantedEdges {
         WantedEdges {
             family,
@@ -78,7 +79,7 @@ impl WantedEdges {
         link.kind.family() == self.family && self.takes_link(link.number, account_of(link))
     }
 
-    /// `account` is that of a leaf node.
+    /// Whether the filter matches a link. `account` is that of a leaf node.
     fn takes_link(&self, number: ClientNumber, account: Option<AccountId>) -> bool {
         let accounts = account.zip(self.account);
         accounts.is_none_or(|(own, wanted)| own == wanted)
@@ -87,7 +88,7 @@ impl WantedEdges {
 }
 
 impl EdgeRecord {
-    /// Takes in the next page of the same link.
+    /// Merges in the next page of the same link.
     pub fn extend(&mut self, rest: EdgeRecord) {
         for (account, more) in rest.accounts {
             let own = self.accounts.entry(account).or_default();
@@ -101,7 +102,8 @@ impl EdgeRecord {
         self.accounts.values().flat_map(|one| &one.listed)
     }
 
-    /// Adds the subscriptions from `first` on, until the page is full. Returns the next one.
+    /// Adds the subscriptions from `first` on, until the page is full. Returns the first one that
+    /// did not fit.
     fn add_subscriptions(
         &mut self,
         route: &Route,
@@ -140,7 +142,7 @@ impl Survey<'_> {
         if wanted.family == Family::Leafs {
             return self.edges_among(links.edges_from(first), from, wanted);
         }
-        // The few gateways are found without a look at the many leaf nodes.
+        // Find the few gateways without scanning the many leaf nodes.
         let gateways = links.gateways().filter(|link| link.id.slot >= first);
         let mut gateways: Vec<&OpenLink> = gateways.collect();
         gateways.sort_cold_by_key(|link| link.id.slot);

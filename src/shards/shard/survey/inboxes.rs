@@ -1,23 +1,24 @@
-//! Which clients get the messages of which consumers. *Control path, between the steps of a turn.*
+//! Matches clients with the consumers that deliver to them. *Control path, between the steps of a
+//! turn.*
 //!
-//! A consumer knows only the subjects that it delivers to: its *inboxes*. A client subscribes to
-//! such a subject itself, or to all that differ in the last token, as `_INBOX.abc.*` does. Wider
-//! subscriptions are those of observers, and do not count.
+//! A consumer only knows the subjects that it delivers to, its *inboxes*. A client subscribes
+//! either to such a subject itself, or to all that differ only in the last token, as `_INBOX.abc.*`
+//! does. Broader subscriptions belong to observers, and do not count.
 
 use super::{Survey, SurveyPage};
 use std::collections::BTreeSet;
 use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{SURVEYED_CONNECTIONS, SURVEYED_RECORDS};
 
-/// Some inboxes, or the subscriptions of a client to such.
+/// A set of inboxes, or of a client's subscriptions to inboxes.
 #[derive(Clone, Debug, Default)]
 pub struct Inboxes {
     subjects: BTreeSet<Box<[u8]>>,
-    /// Without their last tokens.
+    /// The subjects without their last tokens.
     stems: BTreeSet<Box<[u8]>>,
 }
 
-/// A subject of three or more tokens, without the last one.
+/// Strips the last token from a subject of three or more tokens.
 fn stem(subject: &[u8]) -> Option<&[u8]> {
     let stem = &subject[..memchr::memrchr(b'.', subject)?];
     stem.contains(&b'.').then_some(stem)
@@ -36,7 +37,7 @@ impl Inboxes {
         }
     }
 
-    /// The inboxes that a client with these subscriptions has.
+    /// The inboxes of a client with these subscriptions.
     pub fn of_client<'a>(patterns: impl Iterator<Item = &'a [u8]> + Clone) -> Inboxes {
         let wide = patterns.clone().filter(|pattern| ends_in_wildcard(pattern));
         Inboxes {
@@ -61,7 +62,8 @@ impl Inboxes {
 }
 
 impl Survey<'_> {
-    /// The consumers behind `after` of `stream` that deliver to a client with these inboxes.
+    /// The consumers that deliver to a client with these inboxes, starting after consumer `after`
+    /// of `stream`.
     pub(super) fn consumers_of_client(
         &self,
         account: AccountId,

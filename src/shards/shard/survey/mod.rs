@@ -1,13 +1,12 @@
-//! Questions of the monitor, answered a page at a time. *Control path, between the steps of a
-//! turn.*
+//! Answers monitoring queries, a page at a time. *Control path, between the steps of a turn.*
 //!
 //! Invariants
-//! - A page costs some 100 µs at most, however many connections and subscriptions there are. The
-//!   monitor asks for the next one with the cursor that came with the page. The shard remembers
-//!   nothing in between.
-//! - Connections and subscriptions keep their places. So each one that exists all the while is on
-//!   exactly one page.
-//! - No message costs anything for the monitor's sake.
+//! - A page costs about 100 µs at most, however many connections and subscriptions there are. The
+//!   monitor requests the next page with the cursor from the previous one, and the shard keeps no
+//!   state in between.
+//! - Connections and subscriptions keep their positions, so each one that exists throughout a
+//!   listing appears on exactly one page.
+//! - Monitoring adds no cost to any message.
 
 mod edges;
 mod inboxes;
@@ -51,32 +50,32 @@ use trunkline_routing::router::LinkTraffic;
 use trunkline_routing::router::Traffic;
 use trunkline_stan::report as streaming;
 
-/// A question to a shard. `from` is where to begin: zero, or the cursor of the page before.
+/// A monitoring query to a shard. `from` is where to start: zero, or the previous page's cursor.
 #[derive(Clone, Debug)]
 pub enum SurveyQuery {
-    /// What the shard has counted.
+    /// The shard's counters.
     Counts,
-    /// Sums over connections.
+    /// Totals over connections.
     Sums { from: u32 },
-    /// What the shard has counted for each account.
+    /// The shard's counters for each account.
     Accounts { from: u32 },
-    /// Connections, with the figure that they are to be sorted by.
+    /// Connections, each with its sort key.
     Connections {
         from: u32,
         wanted: Arc<WantedConnections>,
     },
-    /// All about these connections, [`SURVEYED_RECORDS`] at most.
+    /// The full records of these connections, at most [`SURVEYED_RECORDS`].
     Records { of: Vec<ConnectionId> },
-    /// Connections that have ended, oldest first.
+    /// Closed connections, oldest first.
     Closed { from: u64 },
-    /// Subscriptions that match, after the first `skip` of them.
+    /// Matching subscriptions, skipping the first `skip`.
     Subscriptions {
         from: SubscriptionId,
         wanted: Arc<WantedSubscriptions>,
         skip: usize,
         take: usize,
     },
-    /// The next tokens of subscribed subjects below a beginning.
+    /// The next tokens of subscribed subjects below a prefix.
     Subjects {
         from: SubscriptionId,
         below: Arc<Below>,
@@ -86,33 +85,34 @@ pub enum SurveyQuery {
         from: EdgeCursor,
         wanted: Arc<WantedEdges>,
     },
-    /// The consumers that were too slow lately.
+    /// Recent slow consumers.
     SlowConsumers,
-    /// The failures that are recent at `now`, after this row.
+    /// The failures that are recent at `now`, starting after the row `after`.
     Failures {
         after: Option<Box<RowKey>>,
         now: Now,
     },
-    /// Sums over the streams of each account.
+    /// Totals over each account's streams.
     StreamTotals { from: AccountId },
     /// Streams by account and name.
     Streams { from: StreamCursor },
-    /// Streams of the store whose accounts have had no JetStream since the start, by the name of
-    /// the account, after this one.
+    /// Stored streams whose accounts have had no JetStream since startup, by account name, starting
+    /// after `after`.
     UnservedStreams { after: Box<str> },
     /// One stream.
     Stream { account: AccountId, name: Box<str> },
-    /// The catalog of a cluster.
+    /// The state of a cluster's meta group.
     Catalog,
-    /// In a cluster, the streams that are placed here, by account and name.
+    /// In a cluster, the streams that are placed on this shard, by account and name.
     Replicas { from: StreamCursor },
-    /// Consumers of a stream by name, after this one.
+    /// A stream's consumers by name, starting after `after`.
     Consumers {
         account: AccountId,
         stream: Box<str>,
         after: Box<str>,
     },
-    /// Consumers of all streams of an account, by stream and name, after this one.
+    /// The consumers of all of an account's streams, by stream and name, starting after the given
+    /// pair.
     AllConsumers {
         account: AccountId,
         stream: Box<str>,
@@ -124,18 +124,18 @@ pub enum SurveyQuery {
         stream: Box<str>,
         consumer: Box<str>,
     },
-    /// The consumers that deliver to a client, by stream and name, after this one.
+    /// The consumers that deliver to a client, by stream and name, starting after `after`.
     ConsumersOfClient {
         account: AccountId,
         after: [Box<str>; 2],
         inboxes: Arc<Inboxes>,
     },
-    /// What these streams have of these subjects, `SURVEYED_STREAMS` pairs at most.
+    /// What each stream stores for the paired subject, for at most `SURVEYED_STREAMS` pairs.
     StoredSubjects {
         account: AccountId,
         of: Vec<[String; 2]>,
     },
-    /// The subjects for dead letters in the catalog of a cluster.
+    /// The dead letter subjects in a cluster's meta group.
     LetterSubjects { from: Box<[u8]> },
     /// The usage of an account in a cluster, with the requests that this server has counted.
     UsageInCluster {
@@ -144,21 +144,22 @@ pub enum SurveyQuery {
     },
     /// The totals of NATS Streaming, if its adapter runs here.
     StreamingCounts { account: AccountId },
-    /// Its clients by id, after this one.
+    /// NATS Streaming clients by ID, starting after `after`.
     StreamingClients { account: AccountId, after: Box<str> },
 }
 
-/// An answer, or a part of it. `next` is the cursor of the next page.
+/// One page of a response. `next` is the cursor of the next page.
 #[derive(Debug)]
 pub enum SurveyPage {
     Counts(Box<Counts>),
-    /// `ended` is the number of the next closed connection. Earlier ones are in no sum.
+    /// `ended` is the sequence number of the next closed connection. Earlier ones are not in any of
+    /// the sums.
     Sums {
         sums: BTreeMap<AccountId, Sums>,
         ended: u64,
         next: Option<u32>,
     },
-    /// Closed connections with numbers below `ended` are in these counts.
+    /// The counts include the closed connections with sequence numbers below `ended`.
     Accounts {
         counts: Vec<AccountCounts>,
         ended: u64,
@@ -170,7 +171,7 @@ pub enum SurveyPage {
         next: Option<u32>,
     },
     Records(Vec<ConnectionRecord>),
-    /// `first` is the number of the first connection; the others follow.
+    /// `first` is the sequence number of the first connection, and the others are consecutive.
     Closed {
         connections: Vec<Arc<ClosedConnection>>,
         first: u64,
@@ -183,21 +184,21 @@ pub enum SurveyPage {
     },
     Subjects {
         branches: Vec<Branch>,
-        /// Some of the subscriptions to the beginning itself, and how many there are.
+        /// Some of the subscriptions to the prefix itself, and their total number.
         here: Vec<SubscriptionRecord>,
         ending_here: usize,
         next: Option<SubscriptionId>,
     },
-    /// A link with many subscriptions is on several pages in a row.
+    /// A link with many subscriptions spans several consecutive pages.
     Edges {
         edges: Vec<EdgeRecord>,
-        /// On the last page: the links that have just left for another shard.
+        /// On the last page, the links that have just moved to another shard.
         left: Vec<RouteRecord>,
         next: Option<EdgeCursor>,
     },
-    /// The last one at the end.
+    /// Oldest first.
     SlowConsumers(Vec<SlowConsumer>),
-    /// Fewer than `SURVEYED_FAILURES` are the last ones.
+    /// A page with fewer than `SURVEYED_FAILURES` rows is the last.
     Failures(Vec<(RowKey, Recent)>),
     StreamTotals {
         totals: StreamTotals,
@@ -211,48 +212,48 @@ pub enum SurveyPage {
         accounts: Vec<UnservedStreams>,
         next: Option<Box<str>>,
     },
-    /// `None` on a shard that does not have it.
+    /// `None` on a shard that does not host the stream.
     Stream(Option<Box<StreamInfo>>),
-    /// `None` on a shard that does not have it.
+    /// `None` on a shard without the coordinator.
     Catalog(Option<Box<CatalogReport>>),
     Replicas {
         replicas: Vec<(AccountId, ReplicaReport)>,
         next: Option<StreamCursor>,
     },
-    /// Fewer than `SURVEYED_CONSUMERS` are the last ones.
+    /// A page with fewer than `SURVEYED_CONSUMERS` entries is the last.
     Consumers(Vec<ConsumerInfo>),
-    /// `next` is the stream and the consumer to go on after.
+    /// `next` is the stream and consumer to continue after.
     AllConsumers {
         consumers: Vec<ConsumerInfo>,
         next: Option<[Box<str>; 2]>,
     },
     /// `None` on a shard that does not run the consumer.
     InFlight(Option<InFlight>),
-    /// Streams and consumers. `next` is the pair to go on after.
+    /// Pairs of stream and consumer. `next` is the pair to continue after.
     ConsumersOfClient {
         found: Vec<[String; 2]>,
         next: Option<[Box<str>; 2]>,
     },
-    /// In the order of the question.
+    /// In the order of the query.
     StoredSubjects(Vec<Option<StoredSubject>>),
     LetterSubjects(LetterSubjects),
     UsageInCluster(Option<AccountUsage>),
     StreamingCounts(Option<streaming::Counts>),
-    /// Fewer than `SURVEYED_RECORDS` are the last ones.
+    /// A page with fewer than `SURVEYED_RECORDS` entries is the last.
     StreamingClients(Vec<streaming::ClientReport>),
 }
 
-/// What a shard has counted, and how full its lanes are.
+/// A shard's counters, and the depths of its lanes.
 #[derive(Clone, Debug, Default)]
 pub struct Counts {
     pub snapshot: Snapshot,
     pub lanes: Vec<LaneDepth>,
-    /// How long parcels were on their way here.
+    /// The transit times of received parcels.
     pub lane_times: Histogram,
     pub in_lame_duck: bool,
-    /// All shards have the same.
+    /// Shared by all shards.
     pub limiters: Arc<Limiters>,
-    /// Since the start.
+    /// Totals since startup.
     pub failures: BTreeMap<Reason, u64>,
 }
 
@@ -263,11 +264,11 @@ pub struct LaneDepth {
     pub peer: ShardId,
     /// Parcels on the lane.
     pub arrived: usize,
-    /// Parcels that wait for room on the lane in the other direction.
+    /// Parcels that are waiting for space on the lane in the opposite direction.
     pub waiting: usize,
 }
 
-/// What a shard knows of an account without looking at its connections.
+/// An account's counters that a shard has without scanning its connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct AccountCounts {
     pub account: AccountId,
@@ -277,7 +278,7 @@ pub struct AccountCounts {
     pub routed: [LinkTraffic; 3],
 }
 
-/// Sums over connections.
+/// Totals over connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Sums {
     pub connections: u64,
@@ -285,26 +286,27 @@ pub struct Sums {
     pub pending_bytes: u64,
     pub received: Traffic,
     pub sent: Traffic,
-    /// Connections by their pending bytes: the classes of [`PENDING_STEPS`], and one above.
+    /// A histogram of connections by pending bytes, with the buckets of [`PENDING_STEPS`] and an
+    /// overflow bucket.
     pub pending: [u64; PENDING_STEPS.len() + 1],
 }
 
-/// The upper ends of the classes in [`Sums::pending`].
+/// The upper bounds of the buckets in [`Sums::pending`].
 pub const PENDING_STEPS: [usize; 7] = [0, 1 << 10, 16 << 10, 128 << 10, 1 << 20, 8 << 20, 64 << 20];
 
-/// Which connections are wanted. All conditions have to hold.
+/// A filter for connections. All conditions must hold.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WantedConnections {
     pub number: Option<ClientNumber>,
     pub account: Option<AccountId>,
     pub user: Option<Box<str>>,
-    /// That a search for this text in lower case finds ([`mentions`]).
+    /// Lower-case search text that the connection must match ([`mentions`]).
     pub mentioning: Option<Box<str>>,
     pub mqtt_client: Option<Box<str>>,
     pub rank: Rank,
 }
 
-/// What connections can be sorted by.
+/// The sort key for connections.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Rank {
     #[default]
@@ -321,7 +323,7 @@ pub enum Rank {
 }
 
 impl Rank {
-    /// The figure of a connection, from its record.
+    /// Extracts the sort key from a connection's record.
     pub fn of(self, record: &ConnectionRecord) -> u64 {
         match self {
             Rank::Number => record.number.0,
@@ -338,7 +340,7 @@ impl Rank {
     }
 }
 
-/// A connection that is wanted, and the figure it is sorted by.
+/// A matching connection, and its sort key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Ranked {
     pub id: ConnectionId,
@@ -346,21 +348,21 @@ pub struct Ranked {
     pub figure: u64,
 }
 
-/// Which subscriptions are wanted. All conditions have to hold.
+/// A filter for subscriptions. All conditions must hold.
 #[derive(Clone, Debug, Default)]
 pub struct WantedSubscriptions {
-    /// Of a connection in one of these slots.
+    /// Only those of connections in these slots.
     pub slots: Option<HashSet<Slot>>,
     pub account: Option<AccountId>,
-    /// That get messages of this subject.
+    /// Only those that match this subject.
     pub subject: Option<Box<[u8]>>,
-    /// Whose pattern matches nothing that this pattern does not match.
+    /// Only those whose pattern is a subset of this one.
     pub within: Option<Box<[u8]>>,
-    /// Whose pattern matches some subject that this pattern matches.
+    /// Only those whose pattern overlaps this one.
     pub meeting: Option<Box<[u8]>>,
-    /// Members of this queue group.
+    /// Only members of this queue group.
     pub queue: Option<Box<[u8]>>,
-    /// For one of these inboxes of a consumer.
+    /// Only those for one of these consumer inboxes.
     pub inboxes: Option<Inboxes>,
 }
 
@@ -382,7 +384,7 @@ impl WantedSubscriptions {
                 .is_none_or(|inboxes| inboxes.are_read_by(pattern))
     }
 
-    /// The bytes that are read to compare a subscription to this pattern.
+    /// Number of bytes read to compare a subscription's `pattern` with the filter.
     fn compared_bytes(&self, pattern: &[u8]) -> usize {
         let texts = [&self.subject, &self.within, &self.meeting].into_iter();
         texts.flatten().map(|text| text.len() + pattern.len()).sum()
@@ -390,7 +392,7 @@ impl WantedSubscriptions {
 }
 
 impl Shard {
-    /// Answers a question, or gives the next page of the answer.
+    /// Answers a query with one page.
     pub fn answer(&self, survey_query: &SurveyQuery) -> SurveyPage {
         let survey = Survey {
             shard: self,
@@ -400,7 +402,7 @@ impl Shard {
     }
 }
 
-/// A shard as the monitor sees it.
+/// A read-only view of a shard for monitoring.
 struct Survey<'a> {
     shard: &'a Shard,
     sessions: &'a Sessions,
@@ -613,7 +615,7 @@ impl<'a> Survey<'a> {
         }
     }
 
-    /// What `find` finds in the next slots, and the slot to go on with.
+    /// Applies `find` to the next slots. Returns its results, and the slot to continue with.
     fn clients_from(
         &self,
         from: u32,
@@ -689,7 +691,7 @@ impl<'a> Survey<'a> {
 }
 
 impl Sessions {
-    /// Subscriptions of clients as the monitor shows them.
+    /// The monitoring records of these client subscriptions.
     pub(super) fn subscription_records(&self, ids: Vec<SubscriptionId>) -> Vec<SubscriptionRecord> {
         let listed = self.router.interest.list(ids);
         let records = listed.iter().filter_map(|listed| {

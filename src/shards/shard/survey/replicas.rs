@@ -1,10 +1,11 @@
-//! The replicas that live on a shard, some at a time. *Control path, between the steps of a turn.*
+//! Lists the replicas on a shard, a page at a time. *Control path, between the steps of a turn.*
 
 use super::{StreamCursor, Survey, SurveyPage};
 use trunkline_base::limits::SURVEYED_STREAMS;
 
 impl Survey<'_> {
-    /// An account without replicas counts as one, so that the page stays short.
+    /// Lists one page. An account without replicas counts as one entry, which bounds the work per
+    /// page.
     pub(super) fn replicas(&self, from: &StreamCursor) -> SurveyPage {
         let jetstream_accounts = &self.sessions.members.jetstream_accounts;
         let slots = &self.sessions.slots;

@@ -1,4 +1,4 @@
-//! The streams and consumers that live on a shard, some at a time. *Control path, between the steps
+//! Lists the streams and consumers on a shard, a page at a time. *Control path, between the steps
 //! of a turn.*
 
 use super::{Survey, SurveyPage};
@@ -11,11 +11,11 @@ use trunkline_jetstream::consumer::Moment;
 use trunkline_jetstream::host::{JetStreamAccount, StreamTotals, Unhealthy};
 use trunkline_stan::{Adapter, adapter_in};
 
-/// Where a list of streams goes on.
+/// A cursor in a list of streams.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StreamCursor {
     pub account: AccountId,
-    /// The last stream of this account that was listed; empty: none.
+    /// The last listed stream of this account, or empty.
     pub after: String,
 }
 
@@ -23,13 +23,13 @@ pub struct StreamCursor {
 #[derive(Debug)]
 pub struct AccountStreams {
     pub account: AccountId,
-    /// A reload has removed the account, or has taken JetStream from it.
+    /// A reload removed the account, or disabled its JetStream.
     pub is_unserved: bool,
-    /// Requests to the JetStream API since the start.
+    /// JetStream API requests since startup.
     pub requests: ApiCounts,
-    /// Whether the account still reads what was there before a restart.
+    /// Whether the account is still recovering its streams after a restart.
     pub is_restoring: bool,
-    /// The first unhealthy streams, each with the reason. The empty name stands for all.
+    /// The first unhealthy streams, each with the reason. An empty name means all streams.
     pub unhealthy: Vec<(String, Unhealthy)>,
     pub streams: Vec<StreamInfo>,
 }
@@ -39,12 +39,13 @@ pub struct AccountStreams {
 pub struct UnservedStreams {
     pub account: String,
     pub count: u64,
-    /// The least of their names.
+    /// The lexicographically first stream name.
     pub first: String,
 }
 
 impl Survey<'_> {
-    /// An account that a reload has removed keeps its session.
+    /// Whether an account currently has JetStream. Its session alone does not show that, since it
+    /// survives the account's removal.
     fn has_jetstream(&self, account: AccountId) -> bool {
         let account = self.sessions.settings.accounts.get(account);
         account.is_some_and(|it| it.jetstream.is_some())
@@ -64,7 +65,8 @@ impl Survey<'_> {
         SurveyPage::StreamTotals { totals, next }
     }
 
-    /// An account without streams counts as one, so that the page stays short.
+    /// Lists one page. An account without streams counts as one entry, which bounds the work per
+    /// page.
     pub(super) fn streams(&self, from: &StreamCursor) -> SurveyPage {
         let mut room = SURVEYED_STREAMS;
         let mut accounts = Vec::new();
@@ -127,7 +129,7 @@ impl Survey<'_> {
 
         let mut accounts = Vec::new();
         for (account, streams) in page {
-            // An operator's account is loaded when its first client comes.
+            // In operator mode, an account is only loaded when its first client connects.
             let may_come = settings.options.trust().is_some()
                 && settings.accounts.named(account.as_bytes()).is_none();
             let streams = streams.iter().filter(|it| it.has_files());
@@ -231,7 +233,7 @@ impl Survey<'_> {
     }
 }
 
-/// A stream with long lists takes as long to copy as many others.
+/// A stream's weight in a page. One with long lists takes as long to copy as many others.
 fn room_for(info: &StreamInfo) -> usize {
     let config = &info.config;
     1 + (config.metadata.len() + config.subjects.len() + config.sources.len()) / SURVEYED_ENTRIES

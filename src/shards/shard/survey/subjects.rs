@@ -1,7 +1,7 @@
-//! The subjects of a shard's subscriptions as a tree, one level at a time. *Control path, between
-//! the steps of a turn.*
+//! Presents the subjects of a shard's subscriptions as a tree, one level at a time. *Control path,
+//! between the steps of a turn.*
 //!
-//! The shard keeps no tree. For each level it looks at all subscriptions, a page at a time.
+//! The shard keeps no such tree. For each level, it scans all subscriptions, a page at a time.
 
 use super::{Survey, SurveyPage};
 use std::collections::BTreeMap;
@@ -9,10 +9,10 @@ use trunkline_base::ids::AccountId;
 use trunkline_base::limits::{SURVEYED_SUBJECTS, SURVEYED_SUBSCRIBERS};
 use trunkline_routing::interest::SubscriptionId;
 
-/// Which level of the tree is wanted.
+/// Selects a level of the tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Below {
-    /// Whole tokens; empty for the top.
+    /// A prefix of whole tokens. Empty for the root.
     pub beginning: Box<[u8]>,
     pub account: Option<AccountId>,
 }
@@ -21,18 +21,18 @@ pub struct Below {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Branch {
     pub token: Box<[u8]>,
-    /// Subscriptions whose subject ends with it.
+    /// Number of subscriptions whose subject ends with this token.
     pub ending: usize,
-    /// Subscriptions whose subject has more tokens.
+    /// Number of subscriptions whose subject has more tokens.
     pub below: usize,
 }
 
-/// Where a subject is, relative to the beginning of a level.
+/// The position of a subject relative to a level's prefix.
 #[derive(Debug, PartialEq, Eq)]
 enum RelativePosition<'a> {
     Elsewhere,
     Here,
-    /// Below it, with this token next, and whether more tokens follow.
+    /// Below the prefix: the next token, and whether more follow.
     Under(&'a [u8], bool),
 }
 

@@ -1,4 +1,4 @@
-//! Answers put together from their pages, compared with what happened on the shard.
+//! Assembles responses from their pages, and compares them with what happened on the shard.
 
 use super::*;
 use crate::session::close::CloseReason;
@@ -255,7 +255,7 @@ fn a_record_says_what_happened_and_when() {
         }
     );
 
-    // Pings are no activity. A PONG measures the round trip.
+    // Pings do not count as activity. A PONG measures the round trip.
     shard.set_now(at(7));
     shard.run_timers();
     flush(&mut shard);

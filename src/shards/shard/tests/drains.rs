@@ -1,4 +1,4 @@
-//! Messages that were published before an `UNSUB` are delivered. Clients drain that way.
+//! Tests that messages published before an `UNSUB` are delivered, which clients rely on to drain.
 
 use super::{Driven, QUIET};
 use trunkline_base::clock::Now;
@@ -55,7 +55,7 @@ fn unsub_with_a_maximum_ends_after_exactly_that_many_messages() {
     assert_eq!(driven.shard.snapshot().subscriptions, 0, "it has had three");
     driven.say(writer, "PUB a 1\r\nx\r\n");
     assert_eq!(driven.heard(reader), "");
-    // Its identifier is free, and its next subscription counts from zero.
+    // The sid is free again, and its next subscription counts from zero.
     driven.say(reader, "SUB b 1\r\nUNSUB 1 2\r\n");
     driven.say(
         writer,

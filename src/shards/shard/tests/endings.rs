@@ -1,4 +1,4 @@
-//! What a shard keeps of connections that have ended.
+//! Tests of what a shard keeps of closed connections.
 
 use super::{Driven, QUIET};
 use crate::session::close::CloseReason;
@@ -26,8 +26,7 @@ fn subscriptions_of_closed_connections_have_a_memory_limit() {
     assert_eq!(closed[0].record.subscriptions, 1_000, "the number is right");
 }
 
-/// The end of a connection may resume a paused publisher when the driver has sent everything
-/// already.
+/// Closing a connection may resume a paused publisher after the driver has already sent everything.
 #[test]
 fn the_end_of_a_slow_connection_resumes_its_publisher() {
     let mut driven = Driven::new(&Options::default());

@@ -1,4 +1,4 @@
-//! `INFO` depends on the client that gets it.
+//! Tests that `INFO` depends on its recipient.
 
 use super::Driven;
 use std::net::SocketAddr;

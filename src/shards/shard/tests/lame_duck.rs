@@ -1,4 +1,4 @@
-//! Lame duck mode with more clients than one turn can tell or close.
+//! Tests lame duck mode with more clients than one turn can notify or close.
 
 use super::{Driven, QUIET};
 use crate::shard::Effect;

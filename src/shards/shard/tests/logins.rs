@@ -1,4 +1,4 @@
-//! The time limit for logging in.
+//! Tests of the authentication timeout.
 
 use super::Driven;
 use std::time::Duration;
@@ -7,11 +7,11 @@ use trunkline_configuration::model::{Auth, Secret};
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A client may send `CONNECT` again. Its next `PING` is far away then.
+/// A client may send `CONNECT` again, at a time when its next `PING` is far off.
 #[test]
 fn a_second_connect_has_the_time_limit_too() {
     let mut driven = Driven::new(&Options {
-        // The comparison with a bcrypt hash is an effect. Here it ends when the test says so.
+        // A bcrypt comparison is an effect, which the test completes by hand.
         auth: Auth::Token(Secret::new("$2a$04$hash")),
         auth_timeout: 2 * SECOND,
         ping_interval: 120 * SECOND,

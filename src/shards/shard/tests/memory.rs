@@ -1,4 +1,4 @@
-//! Memory that is no longer used is given back.
+//! Tests that unused memory is freed.
 
 use super::{Driven, QUIET};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! One shard, driven by hand: bytes and times go in, and bytes for its clients come out.
+//! Tests that drive a shard by hand: bytes and times go in, and bytes for its clients come out.
 
 mod drains;
 mod endings;
@@ -41,7 +41,7 @@ impl Driven {
         Driven::on(lanes, settings)
     }
 
-    /// Two shards with lanes for so many parcels.
+    /// Two shards whose lanes hold `parcels` parcels.
     fn pair(parcels: usize) -> [Driven; 2] {
         let options = Options::default();
         let info = ServerInfo::new(&options, "TEST");
@@ -61,7 +61,7 @@ impl Driven {
         }
     }
 
-    /// A connection that has had its first `INFO`.
+    /// Opens a connection, and consumes its first `INFO`.
     fn connect(&mut self) -> ConnectionId {
         self.connected += 1;
         let address = SocketAddr::from(([127, 0, 0, 1], 7));
@@ -70,7 +70,7 @@ impl Driven {
         id
     }
 
-    /// A client that is let in.
+    /// Connects a client, and logs it in.
     fn join(&mut self, connect: &str) -> ConnectionId {
         let id = self.connect();
         self.say(id, &format!("CONNECT {connect}\r\nPING\r\n"));
@@ -83,7 +83,7 @@ impl Driven {
         self.finish_turn();
     }
 
-    /// Lets time pass, timer by timer.
+    /// Advances time, running each timer as it becomes due.
     fn wait(&mut self, time: Duration) {
         let until = self.now.after(time);
         while let Some(at) = self.shard.deadline().filter(|at| *at <= until) {
@@ -102,7 +102,7 @@ impl Driven {
         self.shard.take_effects(&mut self.effects);
     }
 
-    /// What the client has got since the last call.
+    /// Returns what the client has received since the last call.
     fn heard(&mut self, id: ConnectionId) -> String {
         let mut bytes = Vec::new();
         while !self.shard.holds_back(id)

@@ -14,7 +14,8 @@ fn pinged_every(ping_interval: Duration) -> Driven {
     })
 }
 
-/// The seconds in which the client gets a `PING`, up to `until`; it answers, or does not.
+/// Returns the seconds, up to `until`, in which the client gets a `PING`. It responds if `answers`
+/// is set.
 fn asked(driven: &mut Driven, id: ConnectionId, until: u64, answers: bool) -> Vec<u64> {
     let mut seconds = Vec::new();
     let start = driven.now;

@@ -1,4 +1,4 @@
-//! New configurations, brought to clients and subscriptions in slices.
+//! Tests that a new configuration is applied to clients and subscriptions in slices.
 
 use super::{Driven, QUIET};
 use crate::session::close::CloseReason;
@@ -99,7 +99,7 @@ impl Driven {
         self.shard.reload(renewed.expect("valid accounts"));
     }
 
-    /// Runs chores on a budget; gives their price.
+    /// Runs chores with a budget, and returns their cost.
     fn run_chores(&mut self, steps: u32) -> u64 {
         self.shard.grant(steps);
         self.shard.run_chores();
@@ -203,7 +203,7 @@ fn a_client_never_hears_what_both_configurations_forbid() {
     assert_eq!(heard.matches("-ERR").count(), 201, "{heard}");
     assert!(!heard.contains("MSG"), "{heard}");
     assert_eq!(driven.shard.snapshot().subscriptions, 1);
-    // The new settings hold everywhere now.
+    // The new settings now apply everywhere.
     driven.say(bob, "PUB b 1\r\nx\r\n");
     assert_eq!(driven.heard(ann), "MSG b b 1\r\nx\r\n");
 }
@@ -324,8 +324,8 @@ fn a_reload_with_many_clients_takes_many_turns() {
     assert_eq!(driven.shard.snapshot().connections, CLIENTS);
 }
 
-/// The price of a reload that changes the account of Bob and its imports, while each of `others`
-/// more accounts has a client.
+/// The cost of a reload that changes Bob's account and its imports, while each of `others` more
+/// accounts has a client.
 fn price_of_one_changed_account(others: u32) -> u64 {
     let mut options = options(&Rules::default());
     let mut users = vec![user("bob", ACCOUNT_OF_BOB, None)];

@@ -1,10 +1,10 @@
-//! The *agent* of an account on one shard: it speaks to the MQTT session store for all MQTT
-//! clients there (`trunkline_mqtt`). *Hot path* of QoS 1 and 2.
+//! The *agent* of an account on one shard, which talks to the MQTT session store (`trunkline_mqtt`)
+//! on behalf of all MQTT clients there. *Hot path* of QoS 1 and 2.
 //!
-//! Connections put their requests into its [`Uplink`]. The shard then lets the agent send them
-//! together, and hands the news of the session stores to the connections (`shard::agents`).
+//! Connections queue their requests in the agent's [`Uplink`]. The shard then has the agent send
+//! them as a batch, and dispatches the session stores' events to the connections (`shard::agents`).
 //!
-//! Invariant: a connection claims its session before any other request on a channel.
+//! Invariant: a connection claims its session before it sends any other request on a channel.
 
 use super::cut_off;
 use super::uplink::{BEATS_EVERY_BYTES, StoreChannel, Uplink};
@@ -35,23 +35,24 @@ use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Origin, Publisher, Router, Sender, Unwatched};
 
 const BEAT_EVERY: Duration = Duration::from_secs(1);
-/// The pause between two attempts to open a channel doubles from the first to the second.
+/// Minimum and maximum of the exponential backoff between attempts to open a channel.
 const OPEN_EVERY: [Duration; 2] = [Duration::from_millis(2), Duration::from_millis(250)];
 const CREATE_EVERY: Duration = Duration::from_secs(1);
-/// An agent without connections ends after this time.
+/// Idle timeout of an agent without connections.
 const IDLE_MAX: Duration = Duration::from_secs(30);
-/// If its server can be cut off, it keeps the filters for longer.
+/// Idle timeout if the server can be cut off from the store, so that the agent keeps the filters
+/// for longer.
 const IDLE_MAX_BEHIND_LINK: Duration = Duration::from_secs(3600);
 /// JetStream's code for a stream that exists with another configuration.
 const NAME_IN_USE: u64 = 10_058;
 /// JetStream's code while it has no leader.
 const NOT_AVAILABLE: u64 = 10_008;
 
-/// The reason in the log while JetStream has not answered the request to create the stream.
+/// The reason that is logged until JetStream responds to the request to create the stream.
 const UNANSWERED: &str = "JetStream has no leader, is not enabled for the account, or is behind a \
     leaf node's link that is down, or lacks js_domain or default_js_domain";
 
-/// The keys of its subscriptions.
+/// The keys of the agent's subscriptions.
 const FRAMES: u64 = 1;
 const ANSWERS: u64 = 2;
 const NOTICES: u64 = 3;
@@ -68,12 +69,13 @@ pub struct Agent {
     ticked_at: Now,
 }
 
-/// A random number that is not 0.
+/// Returns a nonzero random number.
 pub(in crate::session) fn draw(router: &mut Router) -> u64 {
     u64::from(router.draw(u32::MAX)) << 32 | u64::from(router.draw(u32::MAX) + 1)
 }
 
-/// Publishes to a subject of session stores or agents. Returns whether it seems to be heard.
+/// Publishes to a private subject of session stores or agents. Returns whether there appears to be
+/// a subscriber.
 pub(super) fn publish_privately(
     (account, subject): (AccountId, &[u8]),
     payload: &[u8],
@@ -93,7 +95,7 @@ pub(super) fn publish_privately(
 }
 
 impl Agent {
-    /// Makes the agent of an account, on a connection whose outbox is open.
+    /// Creates the agent of an account, on a connection whose outbox is open.
     pub(in crate::session) fn new(
         id: ConnectionId,
         account: AccountId,
@@ -138,7 +140,7 @@ impl Agent {
         context.requests.uplinks.of(self.account)
     }
 
-    /// Sends the requests that wait, and lets held connections go on.
+    /// Sends the queued requests, and resumes held connections.
     pub fn send(&mut self, context: &mut Context<'_>) {
         let uplink = context.requests.uplinks.of(self.account);
         if !uplink.is_congested() {
@@ -155,7 +157,7 @@ impl Agent {
         for index in each(uplink.layout.all()) {
             let store = self.uplink(context).store(index);
             if store.is_open && store.channel.has_news() {
-                // The answer to a beat confirms a leave request.
+                // The response to a heartbeat confirms a leave request.
                 let kind = if store.leave_requests.is_empty() {
                     Kind::Data
                 } else {
@@ -198,7 +200,8 @@ impl Agent {
         }
     }
 
-    /// Publishes a frame without bytes. Returns whether the session store seems to listen.
+    /// Publishes a control frame, which carries no channel data. Returns whether the session store
+    /// appears to be subscribed.
     fn signal(&self, index: u8, frame: &[u8], context: &mut Context<'_>) -> bool {
         let store = context.requests.uplinks.of(self.account).store(index);
         if store.subject.is_empty() {
@@ -209,7 +212,7 @@ impl Agent {
         publish_privately(to, frame, &mut store.memo, context.router)
     }
 
-    /// Asks the first store for as many stores as the configuration has.
+    /// Asks the first store to grow the number of stores to the configured one.
     fn wish(&self, context: &mut Context<'_>) {
         let wanted = wanted_stores(context);
         let uplink = self.uplink(context);
@@ -336,7 +339,7 @@ impl Agent {
         if frame.kind == Kind::Layout {
             return self.hear_layout(frame.record(), context);
         } else if index == 0 && !frame.is_empty() && !uplink.lease.is_offered() {
-            // Unless these bytes have its welcome.
+            // Cleared again if this frame contains the store's welcome.
             uplink.outage.has_old_store = true;
         }
         let store = uplink.store(index);
@@ -352,7 +355,7 @@ impl Agent {
             .partition_point(|(end, _)| *end <= confirmed);
         store.leave_requests.drain(..done);
         if !std::mem::replace(&mut store.is_open, true) {
-            // The welcome comes for the first beat.
+            // The store sends its welcome in response to the first heartbeat.
             store.next_at = context.now;
             let name = context.settings.accounts.name(self.account);
             if !context.settings.options.can_lose_mqtt_session_store(name) {
@@ -361,14 +364,15 @@ impl Agent {
             if uplink.is_open() {
                 uplink.refusals = 0;
                 uplink.trouble.clear();
-                // Clean sessions may have put their claims off.
+                // Clean sessions may have deferred their claims.
                 uplink.visit_connections();
             }
             self.tick_soon(context);
         }
     }
 
-    /// The first store has refused a channel, because the account has other stores by now.
+    /// Handles the first store's rejection of a channel because the account's store layout has
+    /// changed.
     #[cold]
     fn hear_layout(&mut self, layout: Option<Layout>, context: &mut Context<'_>) {
         let uplink = self.uplink(context);
@@ -393,7 +397,8 @@ impl Agent {
         }
     }
 
-    /// Tries to open the channel to a store, gives it up, or sends a beat.
+    /// Runs a store's timer: tries to open its channel, resets it after a timeout, or sends a
+    /// heartbeat.
     fn tick_store(&mut self, index: u8, timeout: Duration, context: &mut Context<'_>) {
         let now = context.now;
         let uplink = self.uplink(context);
@@ -404,7 +409,7 @@ impl Agent {
             ..
         } = *uplink.store(index);
         if next_at > now {
-            // Another store's time has come.
+            // The timer fired for another store.
         } else if !is_open {
             self.try_to_open(index, context);
             cut_off::review_silence(self.account, timeout, context);
@@ -427,7 +432,8 @@ fn wanted_stores(context: &Context<'_>) -> u8 {
     (context.settings.options.mqtt.as_ref()).map_or(0, |mqtt| mqtt.session_stores)
 }
 
-/// Whether an agent gets JetStream's answers at this subject. It reads no frames there.
+/// Whether this is the subject on which an agent receives JetStream API responses. No frames are
+/// read there.
 pub(in crate::session) fn is_for_api_answers(subject: &[u8]) -> bool {
     let rest = subject.strip_prefix(PRIVATE_PREFIX.as_bytes());
     rest.is_some_and(|rest| rest.starts_with(b"agent.") && rest.ends_with(b".api"))
@@ -451,7 +457,8 @@ impl Role for Agent {
         Ok(bytes.len())
     }
 
-    /// Takes the session store's frames from the sink. The session store's credit bounds this work.
+    /// Drains the session store's frames from the sink. The session store's credit bounds this
+    /// work.
     fn take_in(&mut self, context: &mut Context<'_>) -> Handled {
         let slot = self.endpoint.id.slot;
         while let Some(batch) = context.router.outboxes.take_from_sink(slot) {
@@ -499,7 +506,7 @@ impl Role for Agent {
             // No failure: the agent has no devices and no work.
             return Err(CloseReason::ClientClosed);
         }
-        // A pause of this server does not count as a silence of the session store.
+        // A pause of this server does not count as silence from the session store.
         let ticked_at = std::mem::replace(&mut self.ticked_at, now);
         for store in &mut uplink.stores {
             store.silence += now.since(ticked_at.max(store.heard_at)).min(BEAT_EVERY);

@@ -1,6 +1,6 @@
-//! `CONNECT` and `AUTH`, up to `CONNACK`. *Per connection.*
+//! Handles `CONNECT` and `AUTH`, up to `CONNACK`. *Per connection.*
 //!
-//! The password is also the token of the server, or that of a user in operator mode. With the
+//! The password doubles as the server's auth token, or as the user JWT in operator mode. With the
 //! authentication method [`NKEY_METHOD`], a client signs a nonce, as NATS clients do.
 
 use super::cut_off::{can_be_cut_off, id_entry};
@@ -26,12 +26,13 @@ use trunkline_protocols::protocol::mqtt::window::{self, KEPT_ID_MAX, Window};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version, topic, write};
 use trunkline_routing::auth::Nonce;
 
-/// The room for the headers that the server gives a message. They count against `max_payload`.
+/// Space reserved for the headers that the server adds to a message, which count against
+/// `max_payload`.
 const OWN_HEADER_BYTES: u32 = 128;
-/// The room for the headers that the session store adds when it publishes a will.
+/// Space reserved for the headers that the session store adds when it publishes a will.
 const WILL_GROWTH_BYTES: usize = 96;
 const NKEY_METHOD: &[u8] = b"nats-nkey";
-/// The limit of a client id, which goes into log lines, pages and the session store's log.
+/// Maximum length of a client ID, which appears in log lines, pages and the session store's log.
 const CLIENT_ID_BYTES_MAX: usize = 1024;
 
 pub(super) const QOS_2_REJECTED: Fault = Fault(
@@ -80,7 +81,7 @@ impl Client {
         Ok(())
     }
 
-    /// Handles `AUTH`, which has the signature of the nonce.
+    /// Handles `AUTH`, which carries the signature of the nonce.
     pub(super) fn authenticate(
         &mut self,
         reason: Reason,
@@ -109,14 +110,14 @@ impl Client {
         self.log_in(context)
     }
 
-    /// Whether it is a device that has yet to claim its session.
+    /// Whether this is a device that is logging in, and has yet to claim its session.
     pub(in crate::session::client) fn is_device_logging_in(&self) -> bool {
         self.device
             .as_ref()
             .is_some_and(|it| it.stage == Stage::LoggingIn)
     }
 
-    /// Claims the session of a device that has logged in. With grants, it may first have to ask
+    /// Claims the session of a device that has logged in. With grants, it may first have to look up
     /// which stream would store its will.
     pub(in crate::session::client) fn admit_device(
         &mut self,
@@ -181,7 +182,8 @@ impl Client {
                 context,
             ));
         } else if uplink.outage.is_cut_off && !self.device().is_clean() {
-            // Its claim would wait, and later displace the connection that it has found elsewhere.
+            // The claim would be queued, and later displace the connection that the client has
+            // since made elsewhere.
             return Err(device_of(&mut self.device).fail(&mut self.user, NO_ANSWER, context));
         }
         uplink.connections += 1;
@@ -190,7 +192,7 @@ impl Client {
         device.stage = Stage::Claiming;
         device.token = agent::draw(context.router);
         device.check_at = Now::NEVER;
-        // No other session can have an id that the server has made, so this claim cannot fail.
+        // A server-assigned ID is unique, so this claim cannot fail.
         let is_certain = device.has_assigned_id
             && device.is_clean()
             && !is_behind_link
@@ -236,7 +238,7 @@ fn take_credentials(
         options.jwt = Secret::of_bytes(password.to_vec());
     } else if !password.is_empty() {
         options.password = Secret::of_bytes(password.to_vec());
-        // With the same text in both, the user would count as a secret.
+        // If both had the same text, the user name would be treated as a secret.
         if password != connect.user.as_bytes() {
             options.token = options.password.clone();
         }
@@ -254,7 +256,7 @@ fn has_room_for(user: &ConnectedUser, will: &Will<'_>) -> bool {
         <= user.member.rules.payload_max
 }
 
-/// Whether the account should use the server's own JetStream, and may not.
+/// Whether the account needs this server's own JetStream, but does not have it enabled.
 fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
     let options = &context.settings.options;
     let accounts = &context.settings.accounts;
@@ -266,7 +268,7 @@ fn lacks_jetstream(user: &ConnectedUser, context: &Context<'_>) -> bool {
 }
 
 impl Device {
-    /// Reads `CONNECT`. Returns whether the client wants to sign a nonce.
+    /// Parses and applies `CONNECT`. Returns whether the client wants to sign a nonce.
     fn read_connect(
         &mut self,
         user: &mut ConnectedUser,
@@ -345,7 +347,8 @@ impl Device {
         Ok(signs)
     }
 
-    /// The account has begun to stamp messages. A will that has no room for the stamp is dropped.
+    /// Adds the sender header to the will after the account has enabled stamping. A will without
+    /// space for the header is dropped.
     pub(in crate::session::client) fn stamp_will(&mut self, user: &ConnectedUser) {
         if !matches!(self.stage, Stage::Claiming | Stage::Connected) {
             return;
@@ -363,7 +366,7 @@ impl Device {
         }
     }
 
-    /// Sends `CONNACK` and opens the window, when the device has its session.
+    /// Sends `CONNACK` and opens the window, once the device has its session.
     pub(super) fn accept_device(
         &mut self,
         user: &mut ConnectedUser,

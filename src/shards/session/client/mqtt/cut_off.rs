@@ -1,14 +1,14 @@
-//! Clean sessions on a server that is *cut off*: its session store is on another server, and has
-//! been silent for `js_api_timeout` (docs/decisions/0041). *Control path.*
+//! Serves clean sessions on a server that is *cut off*: its session store is on another server, and
+//! has been silent for `js_api_timeout` (docs/decisions/0041). *Control path.*
 //!
-//! The agents that still reach each other exchange [`Notice`]s. A device announces its client id,
-//! and the later of two connections stays. An agent that begins in such a time asks the others for
-//! the filters. When the session store is back, each device claims its id there, with the time at
-//! which it has connected.
+//! The agents that can still reach each other exchange [`Notice`]s. A device announces its client
+//! ID, and the later of two connections wins. An agent that starts during the outage asks the
+//! others for the filters. When the session store returns, each device claims its ID there, with
+//! the time at which it connected.
 //!
 //! Invariants
-//! - Of two connections with one client id that hear of each other, exactly one ends.
-//! - A will that the agent has published is only stored by the session store.
+//! - If two connections with the same client ID learn of each other, exactly one is closed.
+//! - If the agent has published a will, the session store only stores it.
 
 use super::agent::publish_privately;
 use super::session_store::agent_handle;
@@ -29,43 +29,44 @@ use trunkline_protocols::protocol::message::Message;
 use trunkline_protocols::protocol::mqtt::Fault;
 use trunkline_routing::interest::Memo;
 
-/// The time between the announcement of a client id and `CONNACK`, in which an older connection
-/// ends and its will is published.
+/// The delay between announcing a client ID and sending `CONNACK`, during which an older connection
+/// is closed and its will is published.
 pub(super) const ANNOUNCEMENT_WAIT: Duration = Duration::from_millis(25);
-/// Beyond so many announcements that wait, the session store settles who has an id.
+/// Maximum number of pending announcements. Beyond it, ID conflicts are left to the session store.
 const RIVALS_MAX: usize = 1 << 16;
-/// While more waits for the session store, it does not hear of connections that have come and gone.
-/// That leaves room for retained messages.
+/// While more than this is queued for the session store, it is not told of connections that came
+/// and went. This leaves capacity for retained messages.
 const VISITS_BYTES_MAX: u64 = 1 << 20;
 
-/// The part of an uplink for a session store that may be out of reach.
+/// The outage state of an uplink whose session store may become unreachable.
 #[derive(Debug, Default)]
 pub(crate) struct Outage {
     pub(super) is_cut_off: bool,
-    /// Whether the last session store was of an earlier release, which tells no filters.
+    /// Whether the last session store ran an earlier release, which does not send its filters.
     pub(super) has_old_store: bool,
-    /// The hash of the client id and the handle of each connection.
+    /// The client ID hash and handle of each connection.
     pub(super) by_id: BTreeSet<(u64, u64)>,
-    /// Connections whose client id another one has announced: their handles, and its rank.
+    /// Connections whose client ID was announced by a rival: the connection's handle, and the
+    /// rival's rank.
     pub(crate) rivals: VecDeque<(u64, Rank)>,
 }
 
 /// Orders the connections of one client id: the time of the announcement, then the token.
 pub(crate) type Rank = (u64, u64);
 
-/// Whether the session store of an account can be out of reach while this server runs.
+/// Whether an account's session store can become unreachable while this server runs.
 pub(super) fn can_be_cut_off(account: AccountId, context: &Context<'_>) -> bool {
     let settings = context.settings;
     (settings.options).can_lose_mqtt_session_store(settings.accounts.name(account))
 }
 
-/// The subject of the notices among the agents of one session store.
+/// The subject for notices among all agents of one session store.
 pub(super) fn subject_of_notices(account: AccountId, context: &Context<'_>) -> String {
     let name = context.settings.accounts.name(account);
     notice_subject(&store_subject(context.settings.options.mqtt_domain(name)))
 }
 
-/// The subject of the notices to one agent.
+/// The subject for notices to one agent.
 pub(super) fn subject_of_own_notices(agent: u64) -> String {
     agent_subject(agent) + ".notices"
 }
@@ -87,7 +88,7 @@ pub(super) fn wall_of(context: &Context<'_>) -> u64 {
 }
 
 impl Uplink {
-    /// The time of day for a message that must wait for the store of its subject, or else 0.
+    /// The wall-clock time for a message that must wait for its subject's store, otherwise 0.
     #[inline]
     pub(in crate::session) fn time_if_waiting(&self, subject: &[u8], wall: Duration) -> Added<u64> {
         if self.is_open() || self.stores[usize::from(self.layout.store_of(subject))].is_open {
@@ -97,13 +98,13 @@ impl Uplink {
         }
     }
 
-    /// Whether the silence of the session store can still end in a cut-off.
+    /// Whether the session store's silence can still lead to a cut-off.
     pub(super) fn may_become_cut_off(&self) -> bool {
         !self.outage.is_cut_off && !self.outage.has_old_store && !self.is_refused()
     }
 
-    /// Whether the session store is to hear of a connection that it has never known, so that it
-    /// discards an earlier session of that client id, and stores the will.
+    /// Whether there is capacity to tell the session store of a connection that it never saw, so
+    /// that it discards any earlier session of that client ID, and stores the will.
     pub(super) fn has_room_for_visit(&self, has_will: bool) -> bool {
         if has_will {
             !self.is_congested()
@@ -112,14 +113,14 @@ impl Uplink {
         }
     }
 
-    /// Of the stores whose channels are not open.
+    /// The longest silence among the stores whose channels are not open.
     pub(super) fn longest_silence(&self) -> Duration {
         let closed = self.stores.iter().filter(|store| !store.is_open);
         closed.map(|store| store.silence).max().unwrap_or_default()
     }
 }
 
-/// Lets the devices go on alone if a channel is not open, and the silence has lasted too long.
+/// Enters the cut-off state if a channel is not open, and has been silent for too long.
 pub(super) fn review_silence(account: AccountId, timeout: Duration, context: &mut Context<'_>) {
     if context.requests.uplinks.of(account).longest_silence() >= timeout.max(CUT_OFF_SILENCE_MIN) {
         begin(account, context);
@@ -189,8 +190,8 @@ pub(super) fn publish_will(account: AccountId, will: Content<'_>, context: &mut 
     (context.services).publish_as_server(context.router, account, &will);
 }
 
-/// Publishes a slice of the wills of the clean sessions whose leave requests wait for the session
-/// store with this index.
+/// Publishes, within the budget, the wills of clean sessions whose leave requests are queued for
+/// the store with this index.
 pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context<'_>) {
     loop {
         let uplink = context.requests.uplinks.of(account);
@@ -231,20 +232,20 @@ pub(super) fn publish_wills(account: AccountId, index: u8, context: &mut Context
 }
 
 impl Device {
-    /// Whether its session begins and ends with this connection.
+    /// Whether the session begins and ends with this connection.
     pub(super) fn is_clean(&self) -> bool {
         self.is_clean_start && self.terms.expiry_seconds == 0
     }
 }
 
-/// Its entry of [`Outage::by_id`].
+/// The connection's entry in [`Outage::by_id`].
 pub(super) fn id_entry(user: &ConnectedUser) -> (u64, u64) {
     let id = user.profile.options.name.as_bytes();
     (from_of(id), agent_handle(user))
 }
 
 impl Device {
-    /// Whether it has a clean session, on a server that is cut off.
+    /// Whether this is a clean session on a server that is cut off.
     pub(super) fn is_served_alone(
         &mut self,
         user: &mut ConnectedUser,
@@ -254,7 +255,7 @@ impl Device {
         uplink.outage.is_cut_off && self.is_clean()
     }
 
-    /// Tells the other agents of a new connection. It is accepted after [`ANNOUNCEMENT_WAIT`].
+    /// Announces a new connection to the other agents. It is accepted after [`ANNOUNCEMENT_WAIT`].
     pub(super) fn connect_alone(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let store_id = (context.requests.uplinks.of(user.account()).lease).store_id;
         self.alone_since = wall_of(context).max(1);
@@ -263,7 +264,8 @@ impl Device {
         if let Some(spread) = &mut self.spread {
             spread.joining = None;
             if self.generation != UNCLAIMED {
-                // Some stores may know it already, and the others would wait for its join.
+                // Some stores may already know the session, and the others would wait for it to
+                // join.
                 let all = self.layout().all();
                 self.claim_session(user, all, context);
             }
@@ -283,7 +285,7 @@ impl Device {
         }
     }
 
-    /// Another connection has announced the same client id.
+    /// Handles another connection's announcement of the same client ID.
     pub(super) fn meet_rival(
         &mut self,
         user: &mut ConnectedUser,
@@ -292,12 +294,13 @@ impl Device {
     ) -> Result<(), Fault> {
         let own = (self.alone_since, self.token);
         if own.1 == rival.1 || self.stage == Stage::Claiming && own.0 == 0 {
-            // A connection that still waits will be the later one.
+            // A connection that is still waiting will be the later one.
             return Ok(());
         } else if own < rival {
             return self.give_way(user, context);
         }
-        // The rival may have connected after this one's announcement, by a clock that is behind.
+        // Announce again: the rival's clock may be behind, and it may have connected after our
+        // first announcement.
         self.announce_id(user, context);
         Ok(())
     }

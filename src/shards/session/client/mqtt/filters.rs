@@ -1,6 +1,6 @@
-//! The topic filters of a device, and their subscriptions in the router. *Per subscription.*
+//! A device's topic filters, and their subscriptions in the router. *Per subscription.*
 //!
-//! Invariant: the filters are sorted by name, and a filter that is removed leaves no subscription.
+//! Invariant: the filters are sorted by name, and removing a filter removes all its subscriptions.
 
 use crate::session::connected_user::ConnectedUser;
 use crate::session::failures;
@@ -23,15 +23,16 @@ pub(super) struct FilterSet {
 
 #[derive(Clone, Debug)]
 pub(super) struct Filter {
-    /// The pattern, and behind a blank the group if there is one.
+    /// The pattern, followed by a space and the group if there is one.
     pub(super) name: Box<[u8]>,
     pub(super) options: SubscriptionOptions,
     pub(super) queued: Queued,
     pub(super) identifier: u32,
     pub(super) number: u32,
-    /// While it is suspended: the number that it had when that began.
+    /// While the filter is suspended, the number that it had when the suspension began.
     pub(super) suspended_as: Option<u32>,
-    /// It was made while the server was cut off, and has yet to get its retained messages.
+    /// The filter was added while the server was cut off, and has yet to receive its retained
+    /// messages.
     pub(super) misses_retained: bool,
 }
 
@@ -47,7 +48,7 @@ impl Filter {
         }
     }
 
-    /// The patterns of its subscriptions, each with its sid.
+    /// The patterns of the filter's subscriptions, each with its sid.
     fn parts(&self) -> impl Iterator<Item = (&[u8], Vec<u8>)> {
         let pattern = self.subscription().pattern;
         let sid = move |is_parent| {
@@ -84,7 +85,7 @@ impl FilterSet {
         self.all.iter()
     }
 
-    /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
+    /// Adds a filter, or replaces its options. Returns its number, and whether it is new.
     pub(super) fn add(
         &mut self,
         user: &mut ConnectedUser,
@@ -126,7 +127,7 @@ impl FilterSet {
             );
             return Err(Reason::QUOTA_EXCEEDED);
         }
-        // The old subscriptions make room for the new ones, and no message comes in between.
+        // Remove the old subscriptions first to free their quota. No message can arrive in between.
         if let Ok(place) = place {
             self.remove(user, place, context);
         }
@@ -177,8 +178,9 @@ impl FilterSet {
         filter
     }
 
-    /// Takes a shared filter without a queue out of the router, and returns whether it has. If the
-    /// other members have a queue, it would get their messages too until the session store says so.
+    /// Removes a shared filter without a queue from the router, and returns whether it did. If the
+    /// other members have a queue, the filter would otherwise also receive their messages until the
+    /// session store reports that.
     pub(super) fn suspend(
         &mut self,
         user: &mut ConnectedUser,
@@ -205,7 +207,7 @@ impl FilterSet {
         self.all[place].misses_retained = true;
     }
 
-    /// The filters that have yet to get their retained messages. Each is returned once.
+    /// Takes the filters that have yet to receive their retained messages. Each is returned once.
     pub(super) fn take_missing_retained(&mut self) -> Vec<Filter> {
         let take = |own: &mut Filter| std::mem::take(&mut own.misses_retained).then(|| own.clone());
         self.all.iter_mut().filter_map(take).collect()
@@ -232,7 +234,7 @@ fn name_of(group: &[u8], pattern: &[u8]) -> Box<[u8]> {
     }
 }
 
-/// Whether the user may get the messages of a pattern or a subject.
+/// Whether the user may receive the messages of a pattern or subject.
 #[inline]
 pub(super) fn may_get(
     user: &ConnectedUser,

@@ -1,28 +1,34 @@
-//! An MQTT client on its connection: a *device*. *Hot path: [`Client::receive_packets`].*
+//! The session of an MQTT client, called a *device*. *Hot path: [`Client::receive_packets`].*
 //!
-//! It is a [`Client`] that reads other bytes. So logins, permissions, limits, reloads, events and
-//! the monitor are those of any client.
+//! A device is a [`Client`] with a different parser, so logins, permissions, limits, reloads,
+//! events and monitoring work as for any client.
 //!
-//! | file | what |
+//! ```text
+//! New ──CONNECT──► LoggingIn ──authenticated──► Claiming ──CONNACK──► Connected
+//!  │                   ▲
+//!  └──► Challenged ────┘ AUTH (only if the client signs a nonce)
+//! ```
+//!
+//! | file | contents |
 //! |---|---|
-//! | this one | from bytes to packets; time limits; the end |
+//! | this one | packet dispatch, timeouts and closing |
 //! | `connect` | `CONNECT` and `AUTH`, up to `CONNACK` |
 //! | `publish` | `PUBLISH` and acknowledgements |
-//! | `subscribe`, `filters` | `SUBSCRIBE` and `UNSUBSCRIBE`; the filters that they leave |
+//! | `subscribe`, `filters` | `SUBSCRIBE` and `UNSUBSCRIBE`; the resulting filters |
 //! | `output` | packets for the client, and holds on its deliveries |
-//! | `retainers` | the publishers of retained messages, and whether they still may publish |
-//! | `session_store` | the claim of the session, and the news of the store |
-//! | `requests` | further requests, and the answers that wait for them |
-//! | `cut_off` | clean sessions while the store is out of reach |
-//! | `spread` | one session in several stores |
-//! | `agent` | the session that speaks to the stores for all devices of an account |
-//! | `uplink` | the channels and the lease that it shares with them |
+//! | `retainers` | the publishers of retained messages, and whether they may still publish |
+//! | `session_store` | claiming the session, and events from the store |
+//! | `requests` | other store requests, and the responses that wait for them |
+//! | `cut_off` | clean sessions while the store is unreachable |
+//! | `spread` | one session across several stores |
+//! | `agent` | the session that talks to the stores for all devices of an account |
+//! | `uplink` | the channels and lease that the agent shares with its devices |
 //!
 //! Invariants
-//! - Answers leave in the order of their packets, each after the session store's answer if it needs
-//!   one.
-//! - A device whose request may be lost is closed. Its client then sends it again. A request for
-//!   which the client awaits no answer never closes it.
+//! - Responses are sent in the order of their packets, each after the session store's response if
+//!   it needs one.
+//! - A device whose request may have been lost is closed, so that its client resends it. A request
+//!   for which the client awaits no response never closes the device.
 
 pub(crate) mod agent;
 mod connect;
@@ -60,77 +66,80 @@ use trunkline_routing::auth::Permissions;
 use trunkline_routing::router::Sender;
 use uplink::StoreChannel;
 
-/// The time for `CONNECT` where no credentials are wanted. Otherwise the time to log in holds.
+/// Timeout for `CONNECT` if no credentials are required. Otherwise the authentication timeout
+/// applies.
 const CONNECT_WITHIN: Duration = Duration::from_secs(10);
 const CONNECT_BYTES_MAX: usize = 256 << 10;
-/// What a packet may have beside `max_payload`.
+/// How much a packet may exceed `max_payload`.
 const PACKET_EXTRA_BYTES: usize = 4096;
-/// Packets that may wait for their answers. Clients of version 5 learn it as "receive maximum".
+/// Maximum number of packets awaiting a response. Advertised to MQTT 5 clients as Receive Maximum.
 const PENDING_MAX: u16 = 1024;
-/// The upper half of the first byte of a `PUBLISH`.
+/// The packet type of `PUBLISH`, in the high nibble of the first byte.
 const PUBLISH_TYPE: u8 = 3;
-/// In place of the generation of an uplink.
+/// The value of `Device::generation` while the session is not claimed.
 const UNCLAIMED: u64 = u64::MAX;
 
 #[derive(Debug)]
 pub(crate) struct Device {
     stage: Stage,
     version: Version,
-    /// Bytes that could not be handled yet.
+    /// Input that could not be handled yet.
     buffer: Vec<u8>,
     heard_at: Now,
     /// The keep-alive time in seconds, or 0 for none.
     keep_alive: u16,
-    /// When the device next checks its time limits, and since when it waits for the session store.
+    /// When the device next checks its timeouts, and since when it has been waiting for the session
+    /// store.
     check_at: Now,
     waits_since: Now,
     is_held: bool,
-    /// Another connection has claimed its session. It ends at its next check.
+    /// Another connection has claimed the session. The device closes at its next check.
     is_taken_over: bool,
     is_bridge: bool,
     is_clean_start: bool,
     is_persistent: bool,
-    /// Whether the session store has its subscriptions: it is persistent, or has asked for a queue.
+    /// Whether the session store tracks the device's subscriptions, because it is persistent or
+    /// requested a queue.
     is_kept: bool,
-    /// Whether its session store gives queues to clean sessions. An older one does not.
+    /// Whether the session store supports queues for clean sessions. Older releases do not.
     can_queue: bool,
     has_assigned_id: bool,
     packet_bytes_max: u32,
-    /// The unacknowledged messages that its client allows.
+    /// The client's limit on unacknowledged messages.
     receive_max: u16,
     terms: SessionSettings,
     token: u64,
-    /// The generation of the uplink at which it has claimed its session, or [`UNCLAIMED`].
+    /// The uplink generation in which the session was claimed, or [`UNCLAIMED`].
     generation: u64,
-    /// The time of day at which it has connected to a server that was cut off. Otherwise 0, and
-    /// also once the session store has granted its session.
+    /// The wall-clock time at which the device connected to a server that was cut off. Otherwise 0,
+    /// and reset to 0 once the session store grants the session.
     alone_since: u64,
-    /// When it asks for the retained messages that it has missed in such a time.
+    /// When to request the retained messages that the device missed during an outage.
     catches_up_at: Now,
     store_id: u64,
     will: Option<Box<[u8]>>,
     filters: FilterSet,
-    /// Lists of retained messages that are to come.
+    /// Number of pending lists of retained messages.
     scans: u32,
     pending: VecDeque<Pending>,
-    /// How many of these are [`Pending::is_awaited`].
+    /// Number of entries in `pending` that are [`Pending::is_awaited`].
     awaited: u32,
     rare: Option<Box<Rare>>,
-    /// `None` if its account has one session store.
+    /// `None` if the account has a single session store.
     spread: Option<Box<Spread>>,
 }
 
 /// The fields that few devices need. They are boxed to keep an idle device small.
 #[derive(Debug, Default)]
 struct Rare {
-    /// The messages of QoS 2 that the client has yet to release.
+    /// The identifiers of QoS 2 messages that the client has yet to release.
     accepted: BTreeSet<u16>,
     aliases: Vec<Vec<u8>>,
     /// The reason codes for the next `SUBACK` or `UNSUBACK`.
     codes: Vec<u8>,
     awaits_drain: bool,
     signs_nonce: bool,
-    /// Whether the session gets a shorter expiry than the client has asked for.
+    /// Whether the session expiry is shorter than the client requested.
     is_expiry_cut: bool,
     /// Why the connection ends.
     fault: Option<Fault>,
@@ -139,7 +148,7 @@ struct Rare {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Stage {
     New,
-    /// It has got a nonce to sign.
+    /// The client was sent a nonce to sign.
     Challenged,
     LoggingIn,
     Claiming,
@@ -187,7 +196,7 @@ impl Device {
             stage,
             pending,
             awaited: own_awaited,
-            // These have no rule here.
+            // No invariants for these fields.
             version: _,
             buffer: _,
             heard_at: _,
@@ -228,7 +237,7 @@ impl Device {
         self.rare.get_or_insert_default()
     }
 
-    /// Starts the time limit for `CONNECT`, when the connection is open.
+    /// Starts the `CONNECT` timeout once the connection is open.
     pub(super) fn begin(&mut self, now: Now, login_deadline: Option<Now>) {
         self.heard_at = now;
         self.check_at = login_deadline.unwrap_or_else(|| now.after(CONNECT_WITHIN));
@@ -253,7 +262,7 @@ fn options_of<'a>(context: &Context<'a>) -> &'a Mqtt {
     options.expect("a reload does not remove the listener")
 }
 
-/// It borrows only this field of a client, so that the device can be given its user.
+/// Borrows only the `device` field of a client, so that its user can be borrowed at the same time.
 #[inline]
 pub(super) fn device_of(field: &mut Option<Box<Device>>) -> &mut Device {
     field.as_deref_mut().expect("it speaks MQTT")
@@ -267,7 +276,7 @@ impl Client {
     pub(crate) fn check_invariants(&self) {
         let Self {
             device,
-            // These have no rule here.
+            // No invariants for these fields.
             user: _,
             revision: _,
             login: _,
@@ -321,7 +330,7 @@ impl Client {
         Ok(bytes.len())
     }
 
-    /// Goes on after a pause.
+    /// Resumes after a pause.
     pub(super) fn resume_packets(&mut self, context: &mut Context<'_>) -> Handled {
         let device = self.device();
         device.is_held = false;
@@ -346,7 +355,7 @@ impl Client {
         Ok(())
     }
 
-    /// Sees to it that the kept bytes are handled, and that few are added meanwhile.
+    /// Arranges for the buffered input to be handled later, and applies backpressure until then.
     fn await_rest(&mut self, context: &mut Context<'_>) {
         if self.device().buffer.is_empty() || !self.intake.is_open() {
             return;
@@ -362,7 +371,7 @@ impl Client {
         }
     }
 
-    /// Returns how many bytes the whole packets have that could be handled.
+    /// Handles complete packets, and returns the number of bytes consumed.
     fn handle_packets(
         &mut self,
         bytes: &[u8],
@@ -450,7 +459,7 @@ impl Client {
         handled.map_err(|fault| device.fail(user, fault, context))
     }
 
-    /// Ends a connection whose login or permission a reload has taken. Only a device is told why.
+    /// Closes a connection whose login or permission a reload revoked. Only a device is told why.
     pub(super) fn dismiss(&mut self, why: &'static str) -> CloseReason {
         if let Some(device) = &mut self.device {
             device.rare().fault = Some(Fault(Reason::NOT_AUTHORIZED, why));
@@ -458,7 +467,7 @@ impl Client {
         CloseReason::Reconfigured
     }
 
-    /// Does what is due.
+    /// Handles expired timers.
     pub(super) fn tick_device(&mut self, context: &mut Context<'_>) -> Handled {
         let now = context.now;
         let is_read = self.intake.is_open();
@@ -475,7 +484,7 @@ impl Client {
         device.check_at = Now::NEVER;
         match device.stage {
             Stage::New | Stage::Challenged => Err(CloseReason::AuthenticationTimeout),
-            // The login has a time limit of its own.
+            // The login has its own timeout.
             Stage::LoggingIn => Ok(()),
             Stage::Claiming | Stage::Connected => device_of(&mut self.device)
                 .check_waits(&mut self.user, context)
@@ -483,7 +492,7 @@ impl Client {
         }
     }
 
-    /// Whether it is a device with a filter that these permissions forbid.
+    /// Whether this is a device with a filter that `permissions` forbid.
     pub(super) fn loses_filter(
         &self,
         permissions: &Permissions,
@@ -536,7 +545,7 @@ impl Device {
             return self.stage == Stage::Claiming;
         }
         let uplink = context.requests.uplinks.of(account);
-        // Messages of QoS 0 go on while the session store is away.
+        // QoS 0 messages keep flowing while the session store is unavailable.
         let counts = |store: &StoreChannel| store.is_open || self.awaited > 0;
         self.pending.len() >= PENDING_MAX.into() && uplink.stores.iter().all(counts)
             || (uplink.stores.iter()).any(|store| store.channel.is_congested() && counts(store))
@@ -589,7 +598,7 @@ impl Device {
         CloseReason::ClientClosed
     }
 
-    /// Logs why the connection must end. Its client hears it from `end_device`.
+    /// Records and logs why the connection must close. `end_device` reports it to the client.
     #[cold]
     fn fail(
         &mut self,
@@ -620,7 +629,7 @@ impl Device {
         reason
     }
 
-    /// Tells the client why its connection ends, and the session store that it does.
+    /// Tells the client why its connection is closing, and notifies the session store.
     pub(super) fn end_device(
         &mut self,
         user: &mut ConnectedUser,
@@ -649,7 +658,7 @@ impl Device {
             }
             send_packet(user, context, |into| match stage {
                 Stage::Connected if version == Version::V5 => {
-                    // `DISCONNECT` lacks this code, and clients check that.
+                    // This code is not valid in `DISCONNECT`, and clients check that.
                     let reason = match reason {
                         Reason::UNAVAILABLE => Reason::BUSY,
                         reason => reason,
@@ -658,7 +667,7 @@ impl Device {
                 }
                 Stage::Connected => {}
                 Stage::New if fault.is_none() => {}
-                // `CONNACK` lacks some codes.
+                // Some codes are not valid in `CONNACK`.
                 _ => {
                     let reason = match reason {
                         Reason::TAKEN_OVER
@@ -677,7 +686,7 @@ impl Device {
     }
 }
 
-/// The reason code for a close. `None` if the client has ended the connection, or does not read.
+/// The reason code for a close. `None` if the client closed the connection, or is not reading.
 fn code_of(why: CloseReason, is_lame_duck: bool) -> Option<Reason> {
     Some(match why {
         CloseReason::ClientClosed | CloseReason::Reconfigured => return None,

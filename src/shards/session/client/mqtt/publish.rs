@@ -1,11 +1,11 @@
-//! `PUBLISH` and acknowledgements. *Hot path.*
+//! Handles `PUBLISH` and acknowledgements. *Hot path.*
 //!
-//! A message goes to the subscribers that are there at once, as a NATS message. If it is
-//! retained, or has a QoS and may be wanted for a queue, it also goes to the session store, and its
-//! acknowledgement waits for that. The lease of the agent says which messages no queue wants.
+//! A message is routed to current subscribers immediately, as a NATS message. If it is retained, or
+//! has QoS 1 or 2 and may be wanted by a queue, it also goes to the session store, and its
+//! acknowledgement waits for the store. The agent's lease determines which messages no queue wants.
 //!
-//! Invariant: a persistent session's message of QoS 2 goes to the session store only, which
-//! publishes it when it is durable. So no subscriber gets it twice, also after a crash.
+//! Invariant: a persistent session's QoS 2 message goes only to the session store, which publishes
+//! it once it is durable. No subscriber therefore receives it twice, even after a crash.
 
 use super::connect::QOS_2_REJECTED;
 use super::filters::may_get;
@@ -34,12 +34,12 @@ use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, copies, s
 pub(super) const ALIASES_MAX: u32 = 32;
 pub(super) const TOO_LARGE: Fault = Fault(Reason::TOO_LARGE, "maximum payload exceeded");
 
-/// A buffer with more room is freed after its message.
+/// Maximum capacity that a scratch buffer retains between messages.
 const SCRATCH_BYTES_KEPT: usize = 128 << 10;
 
 impl Client {
-    /// Whether a packet of a device with grants must wait until JetStream has been asked. A packet
-    /// that is not valid fails where it is handled.
+    /// Whether a packet from a device with grants must wait for a JetStream lookup. An invalid
+    /// packet does not wait, and fails later when it is handled.
     #[inline(never)]
     pub(super) fn packet_waits(
         &mut self,
@@ -64,7 +64,7 @@ impl Client {
     }
 }
 
-/// Whether the session store is away, and no further message of QoS 0 can wait for it.
+/// Whether the session store is unavailable, and no more QoS 0 messages can be queued for it.
 fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>) -> bool {
     let uplink = context.requests.uplinks.of(user.account());
     let store = uplink.store(uplink.layout.store_of(subject));
@@ -83,8 +83,8 @@ fn cannot_retain(user: &ConnectedUser, subject: &[u8], context: &mut Context<'_>
 }
 
 impl Device {
-    /// Ends the queued messages that have expired while they waited in the window. Later ones wait
-    /// behind them.
+    /// Drops the stored messages that expired in the window's queue, where they block later ones,
+    /// and reports them to the store as done.
     pub(super) fn drop_expired(
         &mut self,
         user: &mut ConnectedUser,
@@ -185,10 +185,11 @@ impl Device {
                 || is_once
                 || self.is_taken_over
                 || uplink.needs_store(account, &subject, context.router);
-            // During an outage, clean sessions that have a queue must take it from the router.
+            // During an outage, clean sessions with a queue must receive the message from the
+            // router.
             names_store = is_for_store || !uplink.outage.is_cut_off;
-            // The headers must name the session store, which this device may never have heard of.
-            // And a message that its client will send again must not wait through an outage.
+            // The headers must name the session store, whose ID this device may never have learned.
+            // Also, a message that the client will resend must not be queued through an outage.
             if is_for_store
                 && (store_id == 0
                     || uplink.outage.is_cut_off
@@ -264,7 +265,8 @@ impl Device {
         Ok(())
     }
 
-    /// Of several session stores, those that hold this identifier of the client's QoS 2 message.
+    /// With several session stores, returns those that hold this identifier of a client's QoS 2
+    /// message.
     fn holders_of(
         &mut self,
         user: &mut ConnectedUser,
@@ -301,7 +303,7 @@ impl Device {
         Ok(())
     }
 
-    /// Notes the identifier of a message of QoS 2. Returns whether it is new on this connection.
+    /// Records the identifier of a QoS 2 message. Returns whether it is new on this connection.
     fn accept_id(&mut self, id: u16, context: &Context<'_>) -> Result<bool, Fault> {
         if options_of(context).rejects_qos2 {
             return Err(QOS_2_REJECTED);
@@ -317,7 +319,7 @@ impl Device {
         }
     }
 
-    /// Where a NATS service answers a message with a response topic.
+    /// The NATS reply subject for a message with a response topic.
     fn reply_subject(
         &mut self,
         user: &mut ConnectedUser,
@@ -334,7 +336,7 @@ impl Device {
             return (!is_reserved && !is_closed).then_some(response);
         };
         may_get(user, &response, b"", context).then_some(())?;
-        // The token is a secret, and this is not.
+        // Use a hash, because the token itself is secret.
         let inbox = format!("_INBOX.mqtt{:x}", from_of(&self.token.to_le_bytes()));
         let all = format!("{inbox}.>");
         let slot = user.endpoint.id.slot;
@@ -414,7 +416,7 @@ impl Device {
         if !self.is_persistent {
             return self.answer_in_turn(user, pending, context);
         }
-        // The first store answers for an identifier that none has.
+        // If no store holds the identifier, the first one responds.
         let holders = To::Stores(self.holders_of(user, id, context)?.max(1));
         (self.spread.iter_mut()).for_each(|spread| spread.free_id(id));
         self.ask(

@@ -1,5 +1,5 @@
-//! The requests of a device to its session stores, and the answers to its client that wait for
-//! them. *Hot path* of QoS 1 and 2.
+//! A device's requests to its session stores, and the responses to its client that wait for them.
+//! *Hot path* of QoS 1 and 2.
 
 use super::Device;
 use super::output::{release_for_suback, send_packet};
@@ -11,14 +11,15 @@ use trunkline_mqtt::layout::Stores;
 use trunkline_mqtt::records::Request;
 use trunkline_protocols::protocol::mqtt::{Ack, Fault, Reason, Version, write};
 
-/// A packet, or one filter of it, whose answer has not left.
+/// A packet, or one of its filters, whose response has not been sent.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Pending {
     pub(super) answer: Answer,
     pub(super) id: u16,
-    /// The reason code of the answer, unless the session store refuses the request.
+    /// The response's reason code, unless the session store rejects the request.
     pub(super) reason: Reason,
-    /// The session stores that the answer still waits for. Then it waits for the answers before it.
+    /// The session stores that have yet to respond. After them, the response waits for all earlier
+    /// ones.
     pub(super) asked: Stores,
 }
 
@@ -31,22 +32,22 @@ pub(super) enum Answer {
     Subscribed {
         number: u32,
         wants_retained: bool,
-        /// The filter is out of the router until this answer.
+        /// The filter is not in the router until this response is sent.
         is_dormant: bool,
     },
-    /// The server has asked for the queue of a shared subscription. The client gets no packet.
+    /// The server requested the queue of a shared subscription. The client gets no packet.
     Joined,
-    /// The server has asked for the retained messages that the client has missed.
+    /// The server requested the retained messages that the client missed.
     CaughtUp,
     /// `SUBACK` or `UNSUBACK`, given by its first byte.
     Filters(u8),
 }
 
-/// The session stores that get a request.
+/// Selects the session stores that receive a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum To<'a> {
     Topic(&'a [u8]),
-    /// The one that has sent the message with this identifier.
+    /// The store that sent the message with this identifier.
     SenderOf(u16),
     Stores(Stores),
 }
@@ -65,14 +66,14 @@ impl Pending {
         }
     }
 
-    /// Whether the connection cannot go on without the session store's answer.
+    /// Whether the connection cannot proceed without the session store's response.
     pub(super) fn is_awaited(&self) -> bool {
         self.asked != 0 && self.answer != Answer::None
     }
 }
 
 impl Device {
-    /// Sends a request that gets no answer. Returns the stores that get it.
+    /// Sends a request that gets no response. Returns the stores that it was sent to.
     #[inline]
     pub(super) fn tell_store(
         &mut self,
@@ -98,7 +99,8 @@ impl Device {
         Ok(stores)
     }
 
-    /// Sends a request. The client gets its answer after those of the stores that it returns.
+    /// Sends a request, and returns the stores that it was sent to. The client gets its response
+    /// once they have all responded.
     #[inline]
     pub(super) fn ask(
         &mut self,
@@ -119,7 +121,7 @@ impl Device {
         Ok(asked)
     }
 
-    /// Answers the client when all earlier packets have their answers.
+    /// Responds to the client once all earlier packets have been answered.
     #[inline]
     pub(super) fn answer_in_turn(
         &mut self,
@@ -137,7 +139,7 @@ impl Device {
         Ok(())
     }
 
-    /// Sends the answers that wait for no store and for no earlier answer.
+    /// Sends the responses that wait neither for a store nor for an earlier response.
     #[inline]
     pub(super) fn answer_those_in_turn(
         &mut self,
@@ -152,7 +154,7 @@ impl Device {
         if self.pending.is_empty() {
             self.pending = VecDeque::new();
         } else if self.awaited == 0 && !context.requests.uplinks.of(account).is_open() {
-            // Later answers will not wait for the store that is away, so these cannot either.
+            // Later responses will not wait for the unavailable store, so these must not either.
             context.router.charge(self.pending.len() / 8);
             let all = std::mem::take(&mut self.pending).into_iter();
             let (asked, ready): (VecDeque<_>, _) = all.partition(|it| it.asked != 0);
@@ -218,7 +220,7 @@ impl Device {
         Ok(())
     }
 
-    /// A store has answered its next `count` requests.
+    /// Handles a store's responses to its next `count` requests.
     pub(super) fn hear_answers(
         &mut self,
         user: &mut ConnectedUser,
@@ -244,7 +246,7 @@ impl Device {
             }
             next.reason = reason;
             match next.answer {
-                // The acknowledgements of 3.1.1 cannot say no.
+                // MQTT 3.1.1 has no negative acknowledgements.
                 Answer::Ack(Ack::Puback | Ack::Pubrec) if self.version == Version::V5 => {}
                 Answer::Ack(Ack::Puback | Ack::Pubrec) | Answer::Joined => {
                     self.pending.truncate(place - 1);

@@ -1,8 +1,8 @@
-//! A retained message is sent only while its publisher may still publish it. *Hot path* of retained
-//! messages on a server with users.
+//! Ensures that a retained message is only delivered while its publisher is still allowed to
+//! publish it. *Hot path* of retained messages on a server with users.
 //!
-//! The stored message names the user, and the cluster whose configuration has that user. Servers of
-//! other clusters cannot judge it, and send it.
+//! The stored message names the user, and the cluster whose configuration defines that user.
+//! Servers of other clusters cannot check it, and deliver it.
 
 use crate::session::connected_user::ConnectedUser;
 use crate::session::role::Context;
@@ -13,8 +13,8 @@ use trunkline_protocols::protocol::mqtt::sparkplug::CERTIFICATES;
 
 const RETAINED_BY: &str = "Nmqtt-By";
 
-/// The headers with the name of the user, if that is one of the configuration, and if they fit
-/// beside `other_bytes`.
+/// Adds the user's name to the headers, if the user is defined in the configuration, and the result
+/// fits in `max_payload` together with `other_bytes`.
 pub(super) fn with_retainer(
     user: &ConnectedUser,
     block: &[u8],
@@ -32,7 +32,7 @@ pub(super) fn with_retainer(
     Some(block).filter(|it| it.len() + other_bytes <= user.member.rules.payload_max)
 }
 
-/// Whether the publisher of a retained message is gone, or has lost its permission.
+/// Whether the publisher of a retained message was removed, or has lost its permission.
 pub(super) fn is_withdrawn(
     user: &ConnectedUser,
     content: &Content<'_>,
@@ -61,7 +61,7 @@ pub(super) fn is_withdrawn(
     })
 }
 
-/// Stands for the cluster and the account.
+/// A hash that identifies the cluster and the account.
 fn realm(user: &ConnectedUser, context: &Context<'_>) -> String {
     let cluster = &context.settings.info.topology.cluster;
     let account = context.settings.accounts.name(user.account());

@@ -1,4 +1,4 @@
-//! The claim of a device at its session stores, and its handling of their news. *Hot path* of QoS 1
+//! Claims a device's session at its session stores, and handles their events. *Hot path* of QoS 1
 //! and 2.
 
 use super::cut_off::{ANNOUNCEMENT_WAIT, Rank, can_be_cut_off, id_entry, publish_will, wall_of};
@@ -24,16 +24,16 @@ use trunkline_protocols::protocol::mqtt::window::Taken;
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, Version};
 use trunkline_routing::lanes::Pause;
 
-/// Retained and repeated messages go on when less than this waits for the client.
+/// Retained messages and redeliveries resume once the client's outbox has drained to this size.
 const DRAINED_BYTES: usize = 1 << 20;
 const DRAIN_CHECKED_EVERY: Duration = Duration::from_millis(5);
-/// A connection with a will is read for this long after its dismissal. So a `DISCONNECT` counts
-/// that has reached its socket before the `CONNECT` of the new connection.
+/// How long a connection with a will is still read after its takeover. A `DISCONNECT` that reached
+/// its socket before the new connection's `CONNECT` therefore still counts.
 const LAST_READ: Duration = Duration::from_millis(1);
 
-/// A clean session waits on in such steps, until its agent knows whether it is cut off.
+/// Polling interval of a clean session that waits for its agent to determine whether it is cut off.
 const CUT_OFF_CHECKED_EVERY: Duration = Duration::from_millis(250);
-/// After a cut-off, the other agents have this long to bring their retained messages.
+/// How long the other agents get to submit their retained messages after a cut-off ends.
 const CATCH_UP_AFTER: Duration = Duration::from_secs(1);
 
 pub(super) const NO_ANSWER: Fault = Fault(
@@ -56,7 +56,7 @@ pub(super) const FULL: Fault = Fault(
 );
 
 impl Client {
-    /// Whether it is a device that has asked for its session in this account.
+    /// Whether this is a device that has requested its session in this account.
     #[inline]
     pub fn is_of_uplink(&self, account: AccountId) -> bool {
         self.device
@@ -66,7 +66,7 @@ impl Client {
     }
 }
 
-/// By this number, the agent finds the connection.
+/// The handle by which the agent finds the connection.
 pub(super) fn agent_handle(user: &ConnectedUser) -> u64 {
     let id = user.endpoint.id;
     u64::from(id.slot.0) << 32 | u64::from(id.reuse)
@@ -85,7 +85,8 @@ fn log_takeover(user: &ConnectedUser, context: &mut Context<'_>) -> Fault {
 }
 
 impl Device {
-    /// Claims its session again if the agent has another channel, or ends if it gets no stream.
+    /// Reclaims the session if the agent has a new channel, or closes if the stream cannot be
+    /// created.
     pub(crate) fn follow_uplink(
         &mut self,
         user: &mut ConnectedUser,
@@ -99,8 +100,9 @@ impl Device {
             .map_err(|fault| self.fail(user, fault, context))
     }
 
-    /// Claims its session unless it has. On a server that can be cut off, a new clean session waits
-    /// for an open channel first, because it may have to begin alone.
+    /// Claims the session unless it is already claimed. On a server that can be cut off, a new
+    /// clean session first waits for an open channel, because it may have to start without the
+    /// store.
     pub(super) fn seek_session(
         &mut self,
         user: &mut ConnectedUser,
@@ -120,7 +122,7 @@ impl Device {
         Ok(())
     }
 
-    /// A server that is cut off has accepted another connection with its client id.
+    /// Handles the notice that a cut-off server accepted another connection with this client ID.
     pub(crate) fn hear_of_rival(
         &mut self,
         user: &mut ConnectedUser,
@@ -131,7 +133,7 @@ impl Device {
             .map_err(|fault| self.fail(user, fault, context))
     }
 
-    /// Claims its session on each channel that is newer than its last claim.
+    /// Claims the session on every channel that is newer than the last claim.
     #[inline]
     pub(super) fn renew(
         &mut self,
@@ -172,7 +174,8 @@ impl Device {
             self.begin_layout(layout);
         }
         (self.spread.iter_mut()).for_each(|spread| spread.forget(lost));
-        // A retained message of QoS 0 has no promise to keep, so the answers behind it leave.
+        // A retained QoS 0 message has no delivery guarantee, so release the responses queued
+        // behind it.
         self.pending.iter_mut().for_each(|it| it.asked &= !lost);
         self.claim_session(user, lost & layout.all(), context);
         self.answer_those_in_turn(user, context)?;
@@ -180,8 +183,8 @@ impl Device {
         Ok(())
     }
 
-    /// Claims its session at these stores. A new connection asks the first store, and the others
-    /// when it has its grant.
+    /// Claims the session at these stores. A new connection asks the first store, and the others
+    /// only after its grant.
     pub(super) fn claim_session(
         &mut self,
         user: &mut ConnectedUser,
@@ -212,8 +215,9 @@ impl Device {
             id: user.profile.options.name.as_bytes(),
             is_clean_start: self.is_clean_start,
             is_renewal,
-            // A session store refuses the renewal of a session with an expiry if it has lost that
-            // session. That is right for a clean one with a queue too. A renewal changes no terms.
+            // A store that has lost a session rejects its renewal only if it has an expiry. A clean
+            // session with a queue needs the same treatment, so claim a nonzero expiry. A renewal
+            // does not change the stored settings.
             terms: SessionSettings {
                 expiry_seconds: self.terms.expiry_seconds.max(self.is_kept.into()),
                 ..self.terms
@@ -266,7 +270,7 @@ impl Device {
             .as_deref()
             .filter(|_| self.stage == Stage::Connected);
         let will = will.and_then(|mut bytes| Will::read(&mut bytes));
-        // A reload may have taken the permission away.
+        // A reload may have revoked the permission.
         let granted = user.granted.as_deref().map(|granted| granted.permissions());
         let will = will.filter(|will| granted.is_none_or(|it| it.may_write(will.content.subject)));
         if !is_told {
@@ -287,7 +291,8 @@ impl Device {
         });
     }
 
-    /// No live message overtakes the retained ones that are to come.
+    /// Expects `count` lists of retained messages, and holds live messages so that they cannot
+    /// overtake them.
     pub(super) fn expect_scans(
         &mut self,
         user: &mut ConnectedUser,
@@ -323,8 +328,7 @@ impl Device {
         }
     }
 
-    /// Checks the time limit for the session store's answer, a takeover, and whether the outbox has
-    /// drained.
+    /// Checks for a store timeout, a takeover, and whether the outbox has drained.
     pub(super) fn check_waits(
         &mut self,
         user: &mut ConnectedUser,
@@ -342,7 +346,7 @@ impl Device {
                 at if at > context.now => self.check_at = at,
                 _ => {
                     self.accept_device(user, false, context);
-                    // Of several stores, some may have granted it meanwhile.
+                    // With several stores, some may have granted the session in the meantime.
                     if self.spread.is_some() {
                         self.renew(user, context)?;
                         self.resume_stores(user, context);
@@ -351,7 +355,7 @@ impl Device {
                 }
             }
         } else if self.stage == Stage::Claiming || self.awaited > 0 {
-            // The session store speaks in order. While it is heard, the answer comes nearer.
+            // The store sends in order, so any traffic from it means progress towards our response.
             let ends_at: Now =
                 (self.waits_since.max(heard_at)).after(options_of(context).session_store_timeout());
             if ends_at > context.now {
@@ -400,7 +404,7 @@ impl Device {
         .map(drop)
     }
 
-    /// Takes over the `max_ack_pending` of a reload.
+    /// Applies `max_ack_pending` after a reload.
     pub(in crate::session::client) fn renew_window(
         &mut self,
         user: &mut ConnectedUser,
@@ -442,7 +446,7 @@ impl Device {
         }
     }
 
-    /// Takes news of the session store with this index.
+    /// Handles an event from the session store with this index.
     #[inline]
     pub(crate) fn hear_store(
         &mut self,
@@ -453,7 +457,7 @@ impl Device {
     ) -> Handled {
         let slot = user.endpoint.id.slot;
         if self.spread.is_some() {
-            // The channel to another store may be a new one.
+            // The channel to another store may have been reset.
             self.renew(user, context)
                 .map_err(|fault| self.fail(user, fault, context))?;
         }
@@ -498,7 +502,7 @@ impl Device {
             }
             News::Join { group, pattern, .. } => self.join_queue(user, group, pattern, context),
             News::Dismissed { reason, .. } if Reason(reason) == Reason::TAKEN_OVER => {
-                // Each of several stores says so.
+                // With several stores, each one reports the takeover.
                 if self.is_taken_over && self.spread.is_some() {
                     Ok(())
                 } else {
@@ -527,7 +531,7 @@ impl Device {
         heard.map_err(|fault| self.fail(user, fault, context))
     }
 
-    /// The only session store of the account has granted the session.
+    /// Handles the grant from an account's only session store.
     fn hear_only_grant(
         &mut self,
         user: &mut ConnectedUser,
@@ -548,7 +552,8 @@ impl Device {
         self.name_shared_filters(user, 1, context)
     }
 
-    /// Ends the connection for one with the same client id, now or after [`LAST_READ`].
+    /// Closes the connection in favour of another with the same client ID, now or after
+    /// [`LAST_READ`].
     pub(super) fn give_way(
         &mut self,
         user: &mut ConnectedUser,
@@ -609,7 +614,8 @@ impl Device {
                 router.counters.dropped_unfit += u64::from(is_allowed);
                 if kept.qos > 0 {
                     let token = self.token;
-                    // The client may keep the identifier of a first copy until it is released.
+                    // The client may hold the identifier of the first delivery until it is
+                    // released.
                     let request = if kept.qos == 2 && kept.is_duplicate {
                         Request::Received { token, id: kept.id }
                     } else {

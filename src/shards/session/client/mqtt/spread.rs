@@ -1,10 +1,27 @@
-//! A device whose account has several session stores (docs/decisions/0042). *Per connection.*
+//! The session of a device whose account has several session stores (docs/decisions/0042). *Per
+//! connection.*
+//!
+//! A new connection claims its session at the first store, and then joins it at the others:
+//!
+//! ```text
+//! Claim at store 0 ◄──────────────────────────────┐
+//!      │ Granted (stamp, subscriptions)           │
+//!      ▼                                          │
+//! Join at stores 1..n                             │
+//!      │ all have responded                       │
+//!      ├── some report Missing ──► Leave at all ──┘ (with a new token)
+//!      ▼ all Granted
+//! CONNACK
+//!      │
+//!      ▼
+//! Resume at each store, once all stores before it have caught up
+//! ```
 //!
 //! Invariants
-//! - `CONNACK` leaves when all stores have granted the session, and no message comes before it.
-//! - A store sends only when the stores before it have no older messages, which may be of the same
-//!   topics.
-//! - A message of QoS 2 whose identifier any store holds goes to no store again.
+//! - `CONNACK` is sent once all stores have granted the session, and no message precedes it.
+//! - A store only sends once the stores before it have no older messages, which could be for the
+//!   same topics.
+//! - A QoS 2 message whose identifier any store holds is not sent to any store again.
 
 use super::session_store::LOST;
 use super::{Device, Stage, agent};
@@ -18,19 +35,19 @@ use trunkline_protocols::protocol::mqtt::Fault;
 #[derive(Debug, Default)]
 pub(super) struct Spread {
     layout: Layout,
-    /// The stores that have answered the claim on their present channels, those of them that lack
-    /// the session, and those that were asked to send.
+    /// The stores that have responded to the claim on their current channels, those among them that
+    /// lack the session, and those that were asked to start sending.
     answered: Stores,
     missing: Stores,
     resumed: Stores,
-    /// The stores that have ever granted it, and those without older messages.
+    /// The stores that have ever granted the session, and those that have no older messages left.
     known: Stores,
     caught_up: Stores,
-    /// The first store may await any packet identifier.
+    /// The first store may still await any packet identifier.
     has_old_ids: bool,
-    /// The stores that hold the identifier of each message of QoS 2 from the client.
+    /// For each of the client's unreleased QoS 2 messages, the stores that hold its identifier.
     unreleased: BTreeMap<u16, Stores>,
-    /// From the grant of the first store until `CONNACK`.
+    /// Set from the first store's grant until `CONNACK`.
     pub(super) joining: Option<Box<Joining>>,
 }
 
@@ -38,7 +55,8 @@ pub(super) struct Spread {
 pub(super) struct Joining {
     join: Box<[u8]>,
     pub(super) has_session: bool,
-    /// The lists of retained messages that an earlier connection has left, in all stores.
+    /// Number of lists of retained messages that an earlier connection left unfinished, over all
+    /// stores.
     scans: u32,
 }
 
@@ -49,14 +67,15 @@ impl Joining {
 }
 
 impl Spread {
-    /// The channels to these stores are new ones.
+    /// Forgets the per-channel state of these stores, whose channels were reset.
     pub(super) fn forget(&mut self, stores: Stores) {
         for set in [&mut self.answered, &mut self.missing, &mut self.resumed] {
             *set &= !stores;
         }
     }
 
-    /// The stores that hold an identifier of the client. Right after a spreading, that is unknown.
+    /// The stores that hold one of the client's identifiers. Fails right after a layout change,
+    /// while that is unknown.
     pub(super) fn holders_of(&self, id: u16) -> Result<Stores, Fault> {
         if self.known == self.layout.all() {
             Ok(self.unreleased.get(&id).copied().unwrap_or(0))
@@ -84,7 +103,7 @@ impl Device {
         self.spread.as_deref_mut().expect("it has several stores")
     }
 
-    /// Forgets the stores so far.
+    /// Switches to `layout`, discarding the state of the previous stores.
     pub(super) fn begin_layout(&mut self, layout: Layout) {
         let has_old_ids = self.spread.as_ref().is_none_or(|it| it.has_old_ids);
         self.spread = layout.is_spread().then(|| {
@@ -96,7 +115,7 @@ impl Device {
         });
     }
 
-    /// The store that has sent the message with this identifier, as a set.
+    /// The store that sent the message with this identifier, as a set.
     #[inline]
     pub(super) fn sender_of(&self, id: u16) -> Stores {
         let spread = self.spread.as_ref().filter(|it| !it.has_old_ids);
@@ -105,7 +124,7 @@ impl Device {
 }
 
 impl Device {
-    /// One of several stores has granted the session. Only the first names its `subscriptions`.
+    /// Handles a grant from one of several stores. Only the first store lists the `subscriptions`.
     pub(super) fn hear_grant(
         &mut self,
         user: &mut ConnectedUser,
@@ -124,7 +143,8 @@ impl Device {
         if index == 0 {
             spread.has_old_ids = grant.lag == Lag::Identifiers;
         }
-        // A later list may have identifiers whose releases are on their way.
+        // Use only the first grant's list: a later one may include identifiers whose releases are
+        // in flight.
         let mut accepted = if is_first_grant { grant.accepted } else { b"" };
         while let Some(id) = u16::read(&mut accepted) {
             spread.hold_id(id, store);
@@ -139,7 +159,7 @@ impl Device {
         }
         let stamp = grant.stamp;
         match &mut spread.joining {
-            // Another connection has had the session since the first grant.
+            // Another connection has held the session since the first grant.
             Some(joining) if index == 0 && joining.join().stamp != stamp => return Err(LOST),
             Some(joining) => joining.scans += if is_first_grant { scans } else { 0 },
             None if is_alone => {}
@@ -202,7 +222,7 @@ impl Device {
         self.name_shared_filters(user, all, context)
     }
 
-    /// Ends a session that some store lacks, and begins a new one.
+    /// Ends a session that some store lacks, and starts a new one.
     #[cold]
     fn claim_anew(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let text = "Its session begins anew, because one of the session stores does not have it";
@@ -237,7 +257,7 @@ impl Device {
         }
     }
 
-    /// Asks those stores for their messages whose turn has come.
+    /// Asks each store to start sending once all stores before it have caught up.
     pub(super) fn resume_stores(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let account = user.account();
         let (token, Some(spread)) = (self.token, &mut self.spread) else {

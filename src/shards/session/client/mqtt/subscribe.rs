@@ -1,16 +1,18 @@
-//! `SUBSCRIBE` and `UNSUBSCRIBE` (MQTT 5 §3.8, §3.10). *Per subscription.*
+//! Handles `SUBSCRIBE` and `UNSUBSCRIBE` (MQTT 5 §3.8, §3.10). *Per subscription.*
 //!
-//! A filter is one NATS subscription, or two if it ends in `/#`. The session store hears of it if
-//! the session is in its log, if the filter is shared, or if retained messages are wanted.
+//! A filter becomes one NATS subscription, or two if it ends in `/#`. The session store is notified
+//! if the session is in its log, if the filter is shared, or if retained messages are requested.
 //!
-//! A clean session gets its messages from the router, unless it *asks for a queue*:
-//! - with QoS 1 or 2 among several servers. Another server may not know the subscription yet, and a
-//!   route may lose messages. But each acknowledged message has passed the session store.
-//! - for a shared subscription whose other members have a queue, so that each message comes once.
+//! A clean session receives its messages from the router, unless it *asks for a queue*, which it
+//! does:
+//! - for QoS 1 or 2 with several servers. Another server may not know the subscription yet, and a
+//!   route may lose messages, whereas every acknowledged message has passed through the session
+//!   store.
+//! - for a shared subscription whose other members have a queue, so that each message arrives once.
 //!
-//! Where leaf node links can exist, a shared subscription has only the second reason. Its queue
-//! would depend on the copies of other session stores, and an older server does not say whether
-//! they come.
+//! If leaf node links are possible, only the second reason applies to a shared subscription. Its
+//! queue would depend on copies from other session stores, and an older server does not report
+//! whether they will arrive.
 
 use super::filters::Filter;
 use super::requests::{Answer, Pending, To};
@@ -27,7 +29,7 @@ use trunkline_protocols::protocol::mqtt::properties::{self, Properties};
 use trunkline_protocols::protocol::mqtt::{Fault, Reason, SubscriptionOptions, topic, write};
 use trunkline_routing::interest::Scope;
 
-/// The limit of filters in one packet, which is handled without a pause.
+/// Maximum number of filters in one packet, which is handled without yielding.
 const FILTERS_OF_PACKET_MAX: usize = 4096;
 
 fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
@@ -41,15 +43,15 @@ fn check_count(filters: Filters<'_>) -> Result<(), Fault> {
 }
 
 impl Device {
-    /// Asks for the retained messages of the filters that were made while the server was cut off.
-    /// These filters stay without a queue, because messages would be lost in the change.
+    /// Requests the retained messages of the filters that were added while the server was cut off.
+    /// These filters stay without a queue, because switching would lose messages.
     pub(super) fn catch_up(
         &mut self,
         user: &mut ConnectedUser,
         context: &mut Context<'_>,
     ) -> Result<(), Fault> {
         if !context.requests.uplinks.of(user.account()).is_open() {
-            // The grant on the next channel plans it anew.
+            // The grant on the next channel reschedules this.
             return Ok(());
         }
         let missed = self.filters.take_missing_retained();
@@ -67,7 +69,7 @@ impl Device {
         Ok(())
     }
 
-    /// Undoes `FilterSet::suspend`, unless the filter has been woken or removed.
+    /// Undoes `FilterSet::suspend`, unless the filter was already resumed or removed.
     pub(super) fn wake_filter(
         &mut self,
         user: &mut ConnectedUser,
@@ -109,13 +111,14 @@ impl Device {
         Ok(())
     }
 
-    /// Whether a member of this group leaves the router only when the session store tells it to.
+    /// Whether a member of this group switches from the router to a queue only when the session
+    /// store invites it.
     fn awaits_invitation(&mut self, group: &[u8], context: &Context<'_>) -> bool {
         let has_leaf_links = context.settings.options.leafnodes.is_some();
         has_leaf_links && !group.is_empty() && !self.is_persistent
     }
 
-    /// Asks for the queue that the other members of a shared subscription have.
+    /// Joins the queue that the other members of a shared subscription have.
     pub(super) fn join_queue(
         &mut self,
         user: &mut ConnectedUser,
@@ -139,7 +142,8 @@ impl Device {
         self.ask_to_subscribe(user, (To::ALL, subscription), false, pending, context)
     }
 
-    /// Tells these session stores of the shared subscriptions without a queue, on each new channel.
+    /// Reports the shared subscriptions without a queue to these session stores. Repeated on each
+    /// new channel.
     pub(super) fn name_shared_filters(
         &mut self,
         user: &mut ConnectedUser,
@@ -156,7 +160,7 @@ impl Device {
                 && SubscriptionOptions(own.options).qos() > 0
                 && !self.awaits_invitation(own.group, context)
             {
-                // The session store would give it a queue without being asked.
+                // The session store would give the subscription a queue unasked.
                 self.join_queue(user, own.group, own.pattern, context)?;
             } else {
                 let pending = Pending::now(Answer::None, 0, Reason::SUCCESS);
@@ -166,8 +170,8 @@ impl Device {
         Ok(())
     }
 
-    /// Removes the filter with this number, which a session store has refused. Other stores may
-    /// have taken it.
+    /// Removes the filter with this number after a session store rejected it. Other stores may have
+    /// accepted it.
     pub(super) fn take_filter_back(
         &mut self,
         user: &mut ConnectedUser,
@@ -197,8 +201,8 @@ impl Device {
         Ok(())
     }
 
-    /// Subscribes to what a persistent session has. What this user may not have stays with the
-    /// session, and brings no messages.
+    /// Restores the subscriptions of a persistent session. Those that this user is not allowed stay
+    /// in the session, but receive no messages.
     pub(super) fn restore_filters(
         &mut self,
         user: &mut ConnectedUser,
@@ -206,12 +210,12 @@ impl Device {
         context: &mut Context<'_>,
     ) {
         while let Some(subscription) = Subscription::read(&mut all) {
-            // The log has the reason.
+            // A failure has already been logged.
             let _ = self.add_filter(user, subscription, context);
         }
     }
 
-    /// Adds a filter, or gives it new options. Returns its number, and whether it is new.
+    /// Adds a filter, or replaces its options. Returns its number, and whether it is new.
     fn add_filter(
         &mut self,
         user: &mut ConnectedUser,
@@ -310,7 +314,7 @@ impl Device {
             let granted = Pending::now(Answer::Code, 0, Reason(options.qos()));
             return self.answer_in_turn(user, granted, context);
         }
-        // A repeated `SUBSCRIBE` must not wake the filter before the first one has its answer.
+        // A repeated `SUBSCRIBE` must not resume the filter before the first one has been answered.
         let is_dormant = (is_new && !group.is_empty())
             .then_some(number)
             .or(suspended_as)
@@ -349,7 +353,7 @@ impl Device {
         let settings = context.settings;
         let awaits_invitation = self.awaits_invitation(group, context);
         if qos == 0 || awaits_invitation {
-            // A member stays with the queue, which may have messages for it.
+            // A member keeps its queue, which may hold messages for it.
             let before = self
                 .filters
                 .get(group, pattern)
@@ -358,8 +362,8 @@ impl Device {
         } else if self.is_kept {
             return !self.is_persistent;
         }
-        // The other members may be NATS clients, which know no queue. If they are devices with a
-        // queue, the session store says so.
+        // The other members may be NATS clients, which cannot use a queue. If they are devices with
+        // a queue, the session store reports that.
         let mut has_members = || {
             let scope = Scope::published(account);
             let is_open_to_nats = !group.is_empty() && topic::queue_group(group, pattern) == group;
@@ -422,8 +426,8 @@ impl Device {
         )
     }
 
-    /// Holds messages back until `release_for_suback`. Of several session stores, one may
-    /// send before another has answered.
+    /// Holds messages back until `release_for_suback`. With several session stores, one may send
+    /// before another has responded.
     fn hold_for_suback(&mut self, user: &mut ConnectedUser, context: &mut Context<'_>) {
         let slot = user.endpoint.id.slot;
         let is_spread = self.spread.is_some();

@@ -1,9 +1,9 @@
-//! The state that an agent and its connections share: a channel to each session store of their
-//! account. *Hot path* of QoS 1 and 2.
+//! The state shared by an agent and its connections: a channel to each of their account's session
+//! stores. *Hot path* of QoS 1 and 2.
 //!
 //! Invariants
-//! - Requests wait while their channel is not open. They are given up with their generation, except
-//!   for the leave requests of connections.
+//! - Requests are queued while their channel is not open. They are discarded when its generation
+//!   ends, except for leave requests.
 //! - A channel that is not open has sent nothing.
 
 use super::cut_off::Outage;
@@ -20,21 +20,21 @@ use trunkline_routing::interest::{Memo, Scope};
 use trunkline_routing::lanes::Pause;
 use trunkline_routing::router::{Router, Sender};
 
-/// After so many bytes for one store, the others get a beat. On a narrow link they would otherwise
-/// not hear the agent until all these bytes have passed.
+/// Number of bytes sent to one store after which the others get a heartbeat. On a slow link, they
+/// would otherwise receive nothing from the agent until all those bytes had passed.
 pub(super) const BEATS_EVERY_BYTES: u64 = 64 << 10;
-/// About so many large frames of one store can be on their way.
+/// The approximate number of large frames that one store can have in flight.
 const EXCUSES_A_STORE: usize = 64;
 
-/// After so many refusals to create the stream, devices do not wait for it. A cluster that is just
-/// starting may refuse once.
+/// Number of rejected attempts to create the stream after which devices stop waiting for it. A
+/// cluster that is still starting may reject one.
 const REFUSALS_MAX: u32 = 2;
 
 /// The uplinks of a shard.
 #[derive(Debug, Default)]
 pub struct Uplinks {
     pub(crate) by_account: BTreeMap<AccountId, Uplink>,
-    /// The accounts whose uplinks have something to do.
+    /// The accounts whose uplinks have pending work.
     pub(crate) due: VecDeque<AccountId>,
     /// Buffers for the subject, the headers and the tail of a published message.
     pub(in crate::session) scratch: [Vec<u8>; 3],
@@ -43,24 +43,25 @@ pub struct Uplinks {
 #[derive(Debug)]
 pub(crate) struct Uplink {
     pub(crate) agent: Option<ConnectionId>,
-    /// As the first session store has last told it.
+    /// The layout that the first session store last reported.
     pub(super) layout: Layout,
-    /// By the index of their store.
+    /// Indexed by store.
     pub(crate) stores: Vec<StoreChannel>,
-    /// Rises with each new channel to any store.
+    /// Incremented for each new channel to any store.
     pub(super) generation: u64,
-    /// From the first store, which knows all filters.
+    /// Granted by the first store, which knows all filters.
     pub(crate) lease: Lease,
-    /// Where the router has last found the witness of the lease.
+    /// Caches the router's last lookup of the lease's witness subject.
     witness_memo: Memo,
     pub(crate) outage: Outage,
     pub(crate) is_due: bool,
-    /// The next slot whose connection is told of a new generation, a refusal or a cut-off.
+    /// A cursor over the connections that must be notified of a new generation, a rejection or a
+    /// cut-off.
     pub(crate) renews_from: Option<Slot>,
     pub(in crate::session) connections: usize,
-    /// How often in a row JetStream has refused to create a stream.
+    /// Number of consecutive times that JetStream rejected the creation of a stream.
     pub(super) refusals: u32,
-    /// The connections that are not read until no channel is congested.
+    /// The connections that are not read from until no channel is congested.
     pub(super) held: Vec<Sender>,
     /// Why a stream could not be created.
     pub(in crate::session) trouble: String,
@@ -71,26 +72,27 @@ pub(crate) struct Uplink {
 pub(crate) struct StoreChannel {
     pub(crate) channel: Channel,
     pub(crate) has_news: bool,
-    /// Whether the store has answered on this channel, and when it last did.
+    /// Whether the store has responded on this channel, and when it last did.
     pub(super) is_open: bool,
     pub(super) heard_at: Now,
-    /// For how long the agent has run without hearing the store.
+    /// How long the agent has run without receiving anything from the store.
     pub(super) silence: Duration,
-    /// How many large frames have counted as signs of this store, since its last own one.
+    /// Number of large frames that were credited to this store as signs of life since its own last
+    /// frame.
     pub(super) excused: usize,
     /// See [`BEATS_EVERY_BYTES`].
     pub(super) sent_since_beats: u64,
-    /// When the agent sends a beat, or tries to open the channel.
+    /// When the agent next sends a heartbeat, or tries to open the channel.
     pub(super) next_at: Now,
-    /// The pause after its last attempt to open the channel.
+    /// The backoff after the last attempt to open the channel.
     pub(super) pause: Duration,
     pub(super) may_create_at: Now,
-    /// The subject of the store. Empty until the first frame leaves.
+    /// The store's subject. Empty until the first frame is sent.
     pub(super) subject: String,
     pub(super) memo: Memo,
-    /// The unconfirmed `Leave` requests, each with the offset of the channel behind it.
+    /// The unconfirmed `Leave` requests, each with the channel offset at which it ends.
     pub(super) leave_requests: VecDeque<(u64, Box<[u8]>)>,
-    /// While the server is cut off: the wills of so many leave requests are dealt with.
+    /// While the server is cut off, the number of leave requests whose wills have been handled.
     pub(super) leave_requests_seen: usize,
 }
 
@@ -104,7 +106,7 @@ impl Uplinks {
         self.by_account.entry(account).or_default()
     }
 
-    /// The uplink of an account, which is to be looked at.
+    /// Returns the uplink of an account, and schedules it for processing.
     #[inline]
     pub(crate) fn touch(&mut self, account: AccountId) -> &mut Uplink {
         let uplink = self.by_account.entry(account).or_default();
@@ -116,7 +118,7 @@ impl Uplinks {
 }
 
 impl StoreChannel {
-    /// The bytes that the store has yet to take.
+    /// Number of bytes that the store has not confirmed yet.
     pub(super) fn waiting_bytes(&self) -> u64 {
         self.channel.end() - self.channel.confirmed()
     }
@@ -126,7 +128,7 @@ impl StoreChannel {
         if self.is_open
             && let Request::Leave { made_at, .. } = &mut sent
         {
-            // The clock of this server counts only if the leave request has to wait.
+            // This server's timestamp is only used if the leave request has to wait.
             *made_at = Added(0);
         }
         self.channel.push(&sent);
@@ -156,7 +158,7 @@ impl Default for Uplink {
 }
 
 impl Uplink {
-    /// The number by which session stores know its agent.
+    /// The ID by which session stores know the agent.
     pub(super) fn number(&self) -> u64 {
         self.stores[0].channel.agent
     }
@@ -177,12 +179,13 @@ impl Uplink {
         each(to).for_each(|index| self.store(index).channel.push(request));
     }
 
-    /// Sends the last request of a connection to all stores, on a later channel again if need be.
+    /// Sends a connection's final request to all stores, and again on later channels until it is
+    /// confirmed.
     pub(super) fn send_leave(&mut self, request: &Request<'_>) {
         (self.stores.iter_mut()).for_each(|store| store.send_leave(request));
     }
 
-    /// Whether all stores have answered on their channels.
+    /// Whether all stores have responded on their channels.
     #[inline]
     pub(super) fn is_open(&self) -> bool {
         self.stores.iter().all(|store| store.is_open)
@@ -193,8 +196,8 @@ impl Uplink {
         self.stores.iter().any(|store| store.channel.is_congested())
     }
 
-    /// The subjects and the beats of the other open stores, if they may become due while the store
-    /// with this index gets its waiting bytes.
+    /// The subjects and heartbeats of the other open stores, if heartbeats may become due while the
+    /// queued bytes are sent to the store with this index.
     pub(super) fn beats_beside(&self, index: u8) -> Vec<(String, Vec<u8>)> {
         let own = &self.stores[usize::from(index)];
         if own.sent_since_beats + own.waiting_bytes() < BEATS_EVERY_BYTES {
@@ -205,8 +208,8 @@ impl Uplink {
         others.map(|(store, _)| beat(store)).collect()
     }
 
-    /// A large frame has come. On a narrow link, the answers of other stores wait behind such
-    /// frames.
+    /// Counts a large frame as a sign of life from all stores. On a slow link, their responses
+    /// queue behind such frames.
     pub(super) fn excuse_silence(&mut self, now: Now) {
         let most = EXCUSES_A_STORE * self.stores.len();
         for store in self.stores.iter_mut().filter(|it| it.excused < most) {
@@ -214,7 +217,7 @@ impl Uplink {
         }
     }
 
-    /// When the most silent store was last heard.
+    /// The earliest of the times at which each store last sent something.
     pub(super) fn heard_at(&self) -> Now {
         let all = self.stores.iter().map(|store| store.heard_at);
         all.min().expect("it has a store")
@@ -231,7 +234,7 @@ impl Uplink {
             .sum()
     }
 
-    /// Gives the channel to a store up, and begins its next generation.
+    /// Abandons the channel to a store, and starts its next generation.
     pub(super) fn reset(&mut self, index: u8) {
         self.generation += 1;
         let channel = Channel::new(self.number(), generation_of(self.generation, index));
@@ -250,8 +253,8 @@ impl Uplink {
         self.visit_connections();
     }
 
-    /// Begins channels to the stores of another layout. Of the requests that wait, those go along
-    /// that no connection will repeat. Returns the bytes that it has looked at.
+    /// Creates channels to the stores of a new layout. Queued requests that no connection will
+    /// repeat are migrated. Returns the number of bytes scanned.
     pub(super) fn change_layout(&mut self, layout: Layout) -> u64 {
         for index in each(self.layout.all()) {
             if self.store(index).is_open {
@@ -282,8 +285,8 @@ impl Uplink {
         };
         let gone: BTreeSet<u64> = store.leave_requests.iter().map(token_of).collect();
         let layout = self.layout;
-        // Each old store has got a claim or a leave request. That of the will's store goes to the
-        // new ones, because it knows whether the will is published.
+        // Every old store got its own copy of a claim or leave request. The new stores get the copy
+        // of the will's store, because it records whether the will was published.
         let heirs = |will: Option<&[u8]>| {
             let further = if will.map_or(0, |it| old_layout.store_of(it)) == index {
                 !before(old_layout.count) | will.map_or(0, |it| 1 << layout.store_of(it))
@@ -307,14 +310,14 @@ impl Uplink {
                         &Request::Retain { content, made_at },
                     );
                 }
-                // A visit to a server that was cut off.
+                // A connection that came and went while the server was cut off.
                 Request::Claim { claim, alone_since }
                     if alone_since.0 != 0 && gone.contains(&claim.token) =>
                 {
                     self.push(heirs(claim.will.map(|it| it.content.subject)), &request);
                 }
                 Request::Leave { will, .. } => {
-                    // A leave request that cancels a will does not say which store has had that.
+                    // A leave request that cancels a will does not say which store held that will.
                     let new_stores = !before(old_layout.count) & layout.all();
                     let cancels = will.map_or(new_stores, |_| 0);
                     for heir in each(heirs(will.map(|it| it.content.subject)) | cancels) {
@@ -326,7 +329,8 @@ impl Uplink {
         }
     }
 
-    /// Reads no more from a connection, until it lifts that itself or the channels have room again.
+    /// Stops reading from a connection, until it lifts the hold itself or the channels are no
+    /// longer congested.
     pub(in crate::session) fn hold(&mut self, sender: Sender, router: &mut Router) {
         router.outboxes.pause(sender, Pause::Held);
         if self.is_congested() && self.held.last() != Some(&sender) {
@@ -343,12 +347,13 @@ impl Uplink {
         }
     }
 
-    /// Lets each connection look at the state of the uplink.
+    /// Schedules every connection to recheck the state of the uplink.
     pub(super) fn visit_connections(&mut self) {
         self.renews_from = Some(Slot(0));
     }
 
-    /// Whether the session store runs, and waits for this agent before it confirms a new filter.
+    /// Whether the session store is running, and waits for this agent before it confirms a new
+    /// filter.
     #[inline]
     pub(super) fn has_lease(&mut self, account: AccountId, router: &mut Router) -> bool {
         let scope = Scope::published(account);
@@ -357,7 +362,7 @@ impl Uplink {
         witness.is_some_and(|subject| router.interest.is_heard(scope, subject, memo))
     }
 
-    /// Whether a message with a QoS, which is not retained, must go to the session store.
+    /// Whether a non-retained QoS 1 or 2 message must go to the session store.
     #[inline]
     pub(super) fn needs_store(
         &mut self,
@@ -375,8 +380,8 @@ impl Uplink {
         }
     }
 
-    /// Confirms the filters. Only an agent with connections asks for a lease, because new
-    /// subscriptions wait for each agent that has one.
+    /// Confirms the filters. Only an agent with connections requests a lease, because new
+    /// subscriptions wait for every agent that holds one.
     pub(super) fn renew_lease(&mut self, now: Now) {
         let request = self.lease.renewal((self.connections > 0).then_some(now));
         self.store(0).channel.push(&request);
@@ -387,7 +392,7 @@ impl Uplink {
         self.refusals >= REFUSALS_MAX
     }
 
-    /// Whether so much waits that no further connection is let in.
+    /// Whether the backlog is so large that new connections are rejected.
     pub(in crate::session) fn is_overloaded(&self) -> bool {
         const WAITING_BYTES_MAX: u64 = 32 << 20;
         self.stores

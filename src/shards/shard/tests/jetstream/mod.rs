@@ -1,4 +1,4 @@
-//! Streams of an account, which spread over the shards and serve clients on all.
+//! Tests that an account's streams are spread over the shards, and serve clients on all of them.
 
 mod stream_moves;
 
@@ -36,7 +36,7 @@ fn shards(count: u8) -> Vec<Driven> {
     shards
 }
 
-/// Some turns of all shards.
+/// Runs a few turns of all shards.
 fn run(shards: &mut [Driven]) {
     for _ in 0..8 {
         for driven in &mut *shards {

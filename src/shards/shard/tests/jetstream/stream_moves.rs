@@ -32,7 +32,7 @@ impl World {
         }
     }
 
-    /// One turn of one shard, in which its client says something.
+    /// Runs one turn of one shard, in which its client sends `text`.
     fn turn(&mut self, index: usize, text: &str) {
         for driven in &mut self.shards {
             driven.now = driven.now.after(Duration::from_micros(10));
@@ -49,7 +49,7 @@ impl World {
         driven.finish_turn();
     }
 
-    /// Asks all shards to give the stream to this one. Returns whether one begins.
+    /// Asks every shard to move the stream to shard `to`. Returns whether a move started.
     fn move_to(&mut self, to: u8) -> bool {
         let mut shards = self.shards.iter_mut();
         shards.any(|driven| driven.shard.move_stream(self.stream, ShardId(to)))
@@ -67,7 +67,7 @@ impl World {
         self.shards[index].heard(self.clients[index])
     }
 
-    /// Stores a message. Returns the shard that does it.
+    /// Stores a message, and returns the shard that hosts the stream.
     fn host(&mut self) -> u8 {
         for driven in &mut self.shards {
             driven.shard.take_stream_work();
