@@ -6,8 +6,9 @@
 //!   table.
 //! - Checking a response permission consumes it ([`Granted::admit_publish`]), one message at a
 //!   time.
-//! - Both caches are bounded, and evict their oldest entries when full. An evicted subject is
-//!   checked again, and a response to an evicted request is rejected.
+//! - Both caches are bounded. When full, the subject cache is cleared, and the reply cache drops
+//!   its older generation. An evicted subject is checked again, and a response to an evicted
+//!   request is rejected.
 
 use crate::grants::{AckRoute, Attempt, Passes, is_plain_envelope};
 use hashbrown::HashMap;

@@ -2,7 +2,8 @@
 //! handshake.*
 //!
 //! A client that sends a server name (SNI) gets the first certificate that matches the name and
-//! that it supports. As in Go, other clients get the first certificate.
+//! that it supports. Other clients get the first one that they support or, failing that, the first
+//! of all, as in Go.
 
 use super::{peer, pem_file};
 use rustls::client::verify_server_name;

@@ -182,7 +182,8 @@ impl RemoteInterest {
         Ok(())
     }
 
-    /// Records the weight of one origin. Returns the combined weight of all origins.
+    /// Records the weight of one origin. Returns the name's effective weight: that of the remote
+    /// server's own clients if they have one, and otherwise the sum over its leaf nodes.
     fn keep(
         &mut self,
         name: Name,
