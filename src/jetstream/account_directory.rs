@@ -1,12 +1,12 @@
-//! The name of an account as the name of a directory. An operator may choose any name for an
-//! account, so it may contain what a path must not, or be too long. *Control path.*
+//! Maps an account's name to a directory name. An operator may choose any account name, so it may
+//! contain characters that are invalid in a path, or be too long. *Control path.*
 
 use std::fmt::Write;
 
-/// Bytes of a name in a directory, on Linux.
+/// Maximum length of a file name on Linux.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The account's name, with `%` and two digits for bytes that a path cannot have.
+/// The account's name, with unsafe characters escaped as `%` and two hex digits.
 pub fn directory_name(account: &str) -> String {
     let mut name = String::new();
     for (at, char) in account.char_indices() {
@@ -20,7 +20,7 @@ pub fn directory_name(account: &str) -> String {
     name
 }
 
-/// Whether the account can have a directory, and so streams in files.
+/// Whether the account's name fits in a directory name, which file streams require.
 pub fn fits_a_directory(account: &str) -> bool {
     directory_name(account).len() <= NAME_BYTES_MAX
 }

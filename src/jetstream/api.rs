@@ -1,4 +1,4 @@
-//! The requests of the JetStream API, and the server that answers them.
+//! The server that handles JetStream API requests, and those requests.
 
 use crate::capacity::Capacity;
 use crate::config::ServerLimits;
@@ -9,26 +9,26 @@ use trunkline_configuration::config::streaming::Streaming;
 
 pub use trunkline_api::requests::*;
 
-/// What answers tell of the server, and how it reads requests.
+/// The server's identity as shown in responses, and its settings for parsing requests.
 #[derive(Clone, Debug)]
 pub struct Server {
     pub name: String,
     pub version: String,
-    /// Empty: none.
+    /// Empty if the server has no domain.
     pub domain: String,
     pub ack_form: AckForm,
     pub owners: crate::owners::AccountOwners,
-    /// Tells this JetStream from those behind its links. `None` without links.
+    /// Distinguishes this JetStream from those behind its links. `None` without links.
     pub site: Option<u32>,
     pub streaming: Option<Arc<Streaming>>,
     pub unknown_fields: UnknownFields,
-    /// With `strict_compatibility`, answers have Trunkline's own fields only on request.
+    /// With `strict_compatibility`, responses include Trunkline's own fields only on request.
     pub is_strict: bool,
     pub limits: ServerLimits,
-    /// Bytes of the largest message that a client can send.
+    /// Maximum size of a message from a client.
     pub max_payload: usize,
-    /// With more bytes waiting for it, a client is a slow consumer.
+    /// A client with more pending bytes than this is a slow consumer.
     pub max_pending: usize,
-    /// All accounts share it.
+    /// Shared by all accounts.
     pub capacity: Arc<Capacity>,
 }

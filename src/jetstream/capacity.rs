@@ -1,13 +1,15 @@
-//! The bytes that the streams of all accounts may hold together. *Hot path*, but seldom touched.
+//! Limits the total bytes that the streams of all accounts may hold. *Hot path*, but rarely
+//! accessed.
 //!
-//! Streams live on different shards, so this is shared, and so is what one account may hold. A host
-//! takes a lease before it stores messages, and gives back at the end of its turn what it has not
-//! used. So a turn touches each shared number twice, however many messages it stores.
+//! Streams live on different shards, so these counters are shared, and so are the counters of each
+//! account. A host takes a lease before it stores messages, and returns the unused part at the end
+//! of its turn. A turn therefore touches each shared counter twice, however many messages it
+//! stores.
 //!
-//! Invariant: leases and stored bytes never exceed the limit, unless the limit was lowered.
+//! Invariant: leases plus stored bytes never exceed the limit, unless the limit was lowered.
 //!
-//! All other memory is counted the other way round: a host says afterwards what it holds, and
-//! learns whether that is too much. Then it frees its cache, or refuses what would take more.
+//! All other memory is accounted after the fact: a host reports what it holds, and learns whether
+//! that is too much. It then frees its cache, or rejects requests that would need more.
 
 use super::config::Storage;
 use super::room::{Rooms, signed};
@@ -18,37 +20,38 @@ use std::sync::{Arc, OnceLock};
 use trunkline_consensus::{Budget, Liveness};
 use trunkline_log::{DiskSpace, Log};
 
-/// What the server may store in memory and in files.
+/// The server's limits and usage, for memory and for files.
 #[derive(Debug)]
 pub struct Capacity {
     pub memory: Pool,
     pub storage: Pool,
-    /// What the disk has left, whatever the limits allow.
+    /// The disk's actual free space, regardless of the configured limits.
     pub disk: Arc<DiskSpace>,
-    /// The memory for the entries and copies of replicas, and for all that waits for the disk.
+    /// The memory for replicas' entries and snapshots, and for all data that is waiting for the
+    /// disk.
     pub replication: Arc<Budget>,
-    /// The room that the other servers of a cluster have left.
+    /// The free space of the other servers in a cluster.
     pub rooms: Arc<Rooms>,
-    /// The memory for records of files.
+    /// The memory for caching records from files.
     pub cache: Arc<FairPool>,
-    /// The memory for what streams know about their messages.
+    /// The memory for the streams' message indexes.
     pub index: Arc<FairPool>,
     /// The memory for streams and consumers themselves, which NATS calls assets.
     pub assets: Arc<FairPool>,
     pub atomic_batches: OpenBatches,
     pub fast_batches: OpenBatches,
     pub tuning: OnceLock<Tuning>,
-    /// The links of all shards note here what they hear of the other servers of a cluster.
+    /// Liveness data on the other servers of a cluster, which the links of all shards update.
     pub signs: Liveness,
     pub domain: DomainFacts,
 }
 
-/// The facts by which a leaf node decides whether it gives way to the JetStream of its hub.
+/// The state from which a leaf node decides whether to defer to its hub's JetStream.
 #[derive(Debug, Default)]
 pub struct DomainFacts {
-    /// A link of the system account has led to a hub with this server's domain.
+    /// A system account link has reached a hub with the same domain as this server.
     pub is_that_of_hub: AtomicBool,
-    /// This server or its cluster has had a stream since the start.
+    /// This server or its cluster has had a stream since startup.
     pub has_streams: AtomicBool,
     pub knows_catalog: AtomicBool,
 }
@@ -60,21 +63,21 @@ impl DomainFacts {
     }
 }
 
-/// Makes small logs behave as large ones do. For simulations.
+/// Makes small logs behave like large ones, for simulations.
 #[derive(Clone, Copy, Debug)]
 pub struct Tuning {
     pub segment_bytes_max: usize,
     pub prepare: fn(&mut Log),
 }
 
-/// What the streams of one account hold, on all shards.
+/// The usage of one account's streams, across all shards.
 #[derive(Debug)]
 pub struct AccountCapacity {
     pub memory: Pool,
     pub storage: Pool,
     /// Bytes of open batches.
     pub in_batches: Holding,
-    /// Its parts of the pools of [`Capacity`].
+    /// The account's shares of the pools in [`Capacity`].
     pub cache: Holding,
     pub index: Holding,
     pub assets: Holding,
@@ -93,7 +96,7 @@ impl Default for AccountCapacity {
     }
 }
 
-/// The sum of some bytes over the hosts of an account.
+/// A byte count summed over all hosts of an account.
 #[derive(Clone, Debug, Default)]
 pub struct Holding(Arc<AtomicU64>);
 
@@ -102,9 +105,10 @@ impl Holding {
         self.0.load(Relaxed)
     }
 
-    /// One host goes from `before` to `now` bytes. Returns the sum before and after that.
+    /// Changes one host's contribution from `before` to `now`. Returns the sum before and after the
+    /// change.
     pub fn recount(&self, before: u64, now: u64) -> (u64, u64) {
-        // The sum wraps around, so that adding can subtract.
+        // Wrapping arithmetic lets `fetch_add` also subtract.
         let change = now.wrapping_sub(before);
         let sum = self.0.fetch_add(change, Relaxed);
         (sum, sum.wrapping_add(change))
@@ -115,12 +119,12 @@ impl Holding {
 #[derive(Debug, Default)]
 pub struct OpenBatches(Arc<AtomicU64>);
 
-/// One of the [`OpenBatches`], until it is dropped.
+/// Counts as one of the [`OpenBatches`] until it is dropped.
 #[derive(Debug)]
 pub struct BatchPermit(Arc<AtomicU64>);
 
 impl OpenBatches {
-    /// Counts one more, unless there are `max`.
+    /// Acquires a permit, unless `max` batches are already open.
     pub fn open(&self, max: u64) -> Option<BatchPermit> {
         let add = |open| (open < max).then_some(open + 1);
         self.0.fetch_update(Relaxed, Relaxed, add).ok()?;
@@ -134,16 +138,16 @@ impl Drop for BatchPermit {
     }
 }
 
-/// Memory of which no account can take all.
+/// A memory pool that no single account can exhaust.
 #[derive(Debug)]
 pub struct FairPool {
     max: AtomicU64,
     used: AtomicU64,
-    /// Accounts that hold some of it.
+    /// The number of accounts that hold any of the pool.
     holders: AtomicU64,
 }
 
-/// What one host holds of a [`FairPool`]. The hosts of an account count as one holder.
+/// One host's share of a [`FairPool`]. All hosts of an account count as one holder.
 #[derive(Debug)]
 pub struct Share {
     pool: Arc<FairPool>,
@@ -151,51 +155,53 @@ pub struct Share {
     bytes: u64,
 }
 
-/// The bytes of one kind of storage.
+/// The limit and usage of one storage type.
 #[derive(Debug)]
 pub struct Pool {
     max: AtomicU64,
-    /// Stored, or leased to a host.
+    /// Bytes that are stored, or leased to a host.
     taken: AtomicU64,
     /// The sum of all `max_bytes`.
     reserved: AtomicU64,
 }
 
-/// What had no room for something that a client wanted of a stream.
+/// The limit that caused a client's request to a stream to be rejected.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
-    /// The account, for a message.
+    /// The account's storage limit, for a message.
     Account,
-    /// The server, for a message.
+    /// The server's storage limit, for a message.
     Server,
     /// The memory for streams and consumers themselves.
     Assets,
 }
 
-/// The refusals of one stream for lack of room, until its host logs and counts them.
+/// Counts a stream's rejections for lack of capacity, until its host logs and reports them.
 #[derive(Debug, Default)]
 pub struct Shortages(Cell<Option<(Shortage, u64)>>);
 
 impl Shortages {
-    /// Notes one refusal. The host looks after each request, so all have the same reason.
+    /// Records one rejection. The host checks after each request, so all pending rejections have
+    /// the same reason.
     pub fn note(&self, shortage: Shortage) {
         let count = self.0.get().map_or(0, |(_, count)| count);
         self.0.set(Some((shortage, count + 1)));
     }
 
-    /// The reason and the number of the refusals since the last call.
+    /// Takes the reason and the number of rejections since the last call.
     #[inline]
     pub fn take(&self) -> Option<(Shortage, u64)> {
         self.0.take()
     }
 }
 
-/// What a host gets at once while there is plenty.
+/// Minimum size of a lease while free space is plentiful.
 const LEASE: u64 = 64 << 10;
-/// Below this, a host gets only what it needs: another one may need the rest.
+/// With less free space than this, a host gets only what it needs, because another host may need
+/// the rest.
 const PLENTY: u64 = 64 << 20;
 
-/// This part of a [`FairPool`] is for accounts that hold less than the others.
+/// This fraction (1/8) of a [`FairPool`] is reserved for accounts that hold less than the others.
 const RESERVE_PART: u64 = 8;
 
 impl Capacity {
@@ -218,7 +224,7 @@ impl Capacity {
         }
     }
 
-    /// Prepares a log in files that a host has made or opened.
+    /// Applies the tuning to a file log that a host has created or opened.
     pub(crate) fn tune(&self, log: &mut Log) {
         if let Some(tuning) = self.tuning.get() {
             log.set_segment_bytes_max(tuning.segment_bytes_max);
@@ -253,7 +259,8 @@ impl Pool {
         self.max.store(max, Relaxed);
     }
 
-    /// Takes `bytes`, or what is left of them. It may be more. Returns how many.
+    /// Leases `bytes`, or as much as is free. May lease more than requested. Returns the size of
+    /// the lease.
     pub fn lease(&self, bytes: u64) -> u64 {
         let max = self.max.load(Relaxed);
         let lease = |taken: u64| {
@@ -269,7 +276,7 @@ impl Pool {
         before.map_or(0, lease)
     }
 
-    /// What is neither stored nor leased.
+    /// The bytes that are neither stored nor leased.
     pub fn free(&self) -> u64 {
         let taken = self.taken.load(Relaxed);
         self.max.load(Relaxed).saturating_sub(taken)
@@ -279,12 +286,12 @@ impl Pool {
         self.max.load(Relaxed)
     }
 
-    /// As [`Pool::free`], but negative beyond the limit.
+    /// Like [`Pool::free`], but negative if the limit is exceeded.
     pub fn left(&self) -> i64 {
         signed(self.max()) - signed(self.taken.load(Relaxed))
     }
 
-    /// Changes what a host has taken from `before` to `now`, whatever the limit.
+    /// Changes a host's usage from `before` to `now`, ignoring the limit.
     pub fn settle(&self, before: u64, now: u64) {
         if now >= before {
             self.taken.fetch_add(now - before, Relaxed);
@@ -293,20 +300,20 @@ impl Pool {
         }
     }
 
-    /// What streams can still reserve.
+    /// The bytes that streams can still reserve.
     pub fn unreserved(&self) -> u64 {
         let reserved = self.reserved.load(Relaxed);
         self.max.load(Relaxed).saturating_sub(reserved)
     }
 
-    /// Reserves bytes, if there are as many. Returns whether there are.
+    /// Reserves `bytes`. Returns `false` if that would exceed the limit.
     pub fn reserve(&self, bytes: u64) -> bool {
         let max = self.max.load(Relaxed);
         let add = |reserved: u64| reserved.checked_add(bytes).filter(|sum| *sum <= max);
         bytes == 0 || self.reserved.fetch_update(Relaxed, Relaxed, add).is_ok()
     }
 
-    /// Reserves bytes for a stream that exists already, whatever the limit.
+    /// Reserves `bytes` for an existing stream, ignoring the limit.
     pub fn keep_reserved(&self, bytes: u64) {
         let add = |reserved: u64| Some(reserved.saturating_add(bytes));
         let _ = self.reserved.fetch_update(Relaxed, Relaxed, add);
@@ -331,14 +338,14 @@ impl FairPool {
         self.max.store(max, Relaxed);
     }
 
-    /// What all hosts hold.
+    /// The total usage of all hosts.
     pub fn used(&self) -> u64 {
         self.used.load(Relaxed)
     }
 }
 
 impl Capacity {
-    /// The bytes that are left of four fifths of `max_index` and of `max_asset_memory`.
+    /// The bytes remaining below 80 % of `max_index` and of `max_asset_memory`.
     pub fn spare_memory(&self) -> [u64; 2] {
         [&self.index, &self.assets].map(|pool| {
             let usable = without_reserve(pool.max.load(Relaxed));
@@ -347,12 +354,12 @@ impl Capacity {
     }
 }
 
-/// What a stream and its consumers may take of a pool.
+/// How much of a pool a stream and its consumers may use.
 #[derive(Clone, Copy, Debug)]
 pub struct Allowance {
-    /// For what is new.
+    /// Bytes available for new allocations.
     pub bytes: u64,
-    /// Consumers go on with few pending messages and requests.
+    /// Memory is short, so consumers continue with only a few pending messages and requests.
     pub is_short: bool,
 }
 
@@ -363,7 +370,7 @@ impl From<u64> for Allowance {
     }
 }
 
-/// What one account can use of a [`FairPool`] of `max` bytes.
+/// The most that one account can use of a [`FairPool`] of `max` bytes.
 pub fn without_reserve(max: u64) -> u64 {
     max - max / RESERVE_PART
 }
@@ -381,14 +388,14 @@ impl Share {
         self.bytes
     }
 
-    /// Says what the host holds now.
+    /// Sets the host's current usage.
     pub fn set_bytes(&mut self, bytes: u64) {
         let pool = &self.pool;
         let before = std::mem::replace(&mut self.bytes, bytes);
         if bytes == before {
             return;
         }
-        // The sums wrap around, so that adding can subtract.
+        // Wrapping arithmetic lets `fetch_add` also subtract.
         pool.used.fetch_add(bytes.wrapping_sub(before), Relaxed);
         let (before, now) = self.account.recount(before, bytes);
         let holders = u64::from(now > 0).wrapping_sub(u64::from(before > 0));
@@ -397,15 +404,15 @@ impl Share {
         }
     }
 
-    /// What no host holds.
+    /// The pool's free bytes.
     pub fn room(&self) -> u64 {
         let pool = &self.pool;
         pool.max.load(Relaxed).saturating_sub(pool.used())
     }
 
-    /// What the host must free. Above the limit, every host frees. When only the reserve is left,
-    /// those accounts free that hold more than an equal part. So one account can use nearly all of
-    /// the pool, but it cannot keep another account from its part.
+    /// The bytes that this host must free. Above the limit, every host must free memory. When only
+    /// the reserve is left, only accounts that hold more than an equal share must. So one account
+    /// can use nearly the whole pool, but cannot deny another account its share.
     pub fn excess(&self) -> u64 {
         let pool = &self.pool;
         let max = pool.max.load(Relaxed);
@@ -416,7 +423,7 @@ impl Share {
         used.saturating_sub(max).max(in_reserve).min(self.bytes)
     }
 
-    /// What the host may take in addition.
+    /// The additional bytes that this host may use.
     pub fn allowance(&self) -> u64 {
         let (for_all, equal_part) = self.parts();
         let of_reserve = equal_part
@@ -425,13 +432,13 @@ impl Share {
         for_all.saturating_sub(self.pool.used()).max(of_reserve)
     }
 
-    /// Whether half of the reserve is used, with `unsettled` further bytes. What exists may work
-    /// with that half, so the last thing that was admitted slows nothing down.
+    /// Whether half of the reserve is in use, counting `unsettled` additional bytes. Existing
+    /// assets may use that half, so that admitting the last new one slows nothing down.
     pub fn is_short(&self, unsettled: u64) -> bool {
         self.room().saturating_sub(unsettled) <= self.pool.max.load(Relaxed) / RESERVE_PART / 2
     }
 
-    /// The bytes of the pool without the reserve, and what each of its holders is due of them.
+    /// The pool's size without the reserve, and each holder's equal share of that.
     fn parts(&self) -> (u64, u64) {
         let for_all = without_reserve(self.pool.max.load(Relaxed));
         let holders = self.pool.holders.load(Relaxed) + u64::from(self.account.bytes() == 0);
@@ -459,7 +466,7 @@ mod tests {
         assert_eq!(pool.lease(1), 0);
         pool.settle(LEASE, 10);
         assert_eq!(pool.lease(u64::MAX), LEASE - 10);
-        // A lower limit takes nothing away.
+        // Lowering the limit revokes nothing.
         pool.set_max(100);
         assert_eq!(pool.lease(1), 0);
         pool.settle(PLENTY + LEASE, 99);

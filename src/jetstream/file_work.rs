@@ -1,12 +1,12 @@
-//! File operations on their way between the owners of logs, the write-ahead log (WAL) of their
-//! shard, and the threads of the disk.
+//! File operations and their results, as they pass between the owners of logs, their shard's
+//! write-ahead log (WAL), and the disk threads.
 
 use crate::ids::{LogId, StreamId};
 use trunkline_base::ids::ConnectionId;
 use trunkline_log::{FileOp, FileResult, Ticket};
 use trunkline_wal::{Deferral, News, Update};
 
-/// Something that the owner of a log wants from the WAL of its shard.
+/// A request from a log's owner to its shard's WAL.
 #[derive(Debug)]
 pub enum WalRequest {
     File {
@@ -15,22 +15,23 @@ pub enum WalRequest {
         deferral: Deferral,
     },
     Update(Update),
-    /// The stream has no order out, and wants to move. The answer is [`WalNews::Left`].
+    /// The stream has no file operation in flight, and wants to move to another shard. The response
+    /// is [`WalNews::Left`].
     Leave(StreamId),
 }
 
-/// News from the WAL about a stream.
+/// An event from the WAL about a stream.
 #[derive(Clone, Copy, Debug)]
 pub enum WalNews {
     Member(News),
-    /// The WAL has nothing of the stream any more.
+    /// The WAL no longer holds any data of the stream.
     Left,
 }
 
-/// Work on a file of a stream.
+/// An operation on one of a stream's files.
 #[derive(Debug)]
 pub struct FileWork {
-    /// The session that wants it. It gets the result.
+    /// The session that requested the operation and receives its result.
     pub session: ConnectionId,
     pub log: LogId,
     pub order: FileOp,

@@ -1,33 +1,33 @@
-//! The numbers of streams and of their logs.
+//! The identifiers of streams and their logs.
 
 use trunkline_base::ids::RAFT_ACCOUNT;
 use trunkline_log::StreamDirectory;
 
-/// The number of a stream. It names the stream's directory, and no other stream ever has it.
+/// A stream's number. It names the stream's directory, and is never reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StreamId(pub u64);
 
-/// A log of a stream that has a directory of its own.
+/// Identifies one of a stream's logs, each of which has its own directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum LogId {
-    /// The messages and states of the stream.
+    /// The stream's messages and states.
     Stream(StreamId),
-    /// The Raft log of its replica, in a store from before the write-ahead log.
+    /// The Raft log of its replica, in a store that predates the write-ahead log.
     Raft(StreamId),
 }
 
-/// The name in the directory of the catalog, in the place of a stream's.
+/// The name that the catalog's directory uses in place of a stream name.
 pub const CATALOG_NAME: &str = "catalog";
 
 impl StreamId {
-    /// The catalog of a cluster is stored like a stream, under this number.
+    /// A cluster's catalog is stored like a stream, under this number.
     pub const CATALOG: StreamId = StreamId(1);
-    /// The write-ahead log keeps a server's promise in a vote of the meta group under this number.
+    /// The write-ahead log stores a server's promise in a meta group vote under this number.
     pub const PROMISE: StreamId = StreamId(2);
 }
 
 impl LogId {
-    /// The log in a directory of the store of a cluster.
+    /// Identifies the log in a directory of a clustered store.
     pub fn of_directory(directory: &StreamDirectory) -> LogId {
         if directory.account == RAFT_ACCOUNT && directory.number != StreamId::CATALOG.0 {
             LogId::Raft(StreamId(!directory.number))
@@ -36,7 +36,7 @@ impl LogId {
         }
     }
 
-    /// The number in the name of its directory. A Raft log has its stream's, with the bits
+    /// The number in the directory's name. A Raft log uses its stream's number with the bits
     /// inverted.
     pub fn directory_number(self) -> u64 {
         match self {

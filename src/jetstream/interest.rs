@@ -1,28 +1,28 @@
-//! The subscriptions that hosts, fronts and coordinators ask their shard for.
+//! The subscriptions that hosts, fronts and coordinators request from their shard.
 
-/// Names a subscription. It is never used for another pattern or purpose.
+/// Identifies a subscription. An id is never reused for another pattern or purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct InterestId(pub u64);
 
-/// A subscription to begin or to end.
+/// Adds or removes a subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum InterestChange {
     Add {
         id: InterestId,
         pattern: Box<str>,
     },
-    /// In a queue group with those of the other servers.
+    /// Subscribes in a queue group shared with the other servers.
     AddShared {
         id: InterestId,
         pattern: Box<str>,
     },
-    /// For the deliveries of a consumer, which it gets under the subjects that they are stored
+    /// Subscribes to a consumer's deliveries, which arrive under the subjects that they are stored
     /// with.
     AddForDeliveries {
         id: InterestId,
         pattern: Box<str>,
     },
-    /// In the system account.
+    /// Subscribes in the system account.
     AddInSystem {
         id: InterestId,
         pattern: Box<str>,

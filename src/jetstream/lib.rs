@@ -1,27 +1,27 @@
-//! The data path of JetStream: streams, their consumers and their replicas, sans-IO. The messages
-//! of a stream are in the crate `log`, the values of the API in `api`, and the catalog of a cluster
-//! in `coordinator`.
+//! The JetStream data path: streams, their consumers and their replicas, sans-IO. A stream's
+//! messages are in the crate `log`, the API types in `api`, and a cluster's catalog in
+//! `coordinator`.
 //!
 //! | folder | what is in it |
 //! |---|---|
-//! | `host` | what an account has on a shard: its front, and a host of streams |
+//! | `host` | an account's JetStream on one shard: its front, and a host of streams |
 //! | `catalog` | the names, subjects and shards of an account's streams |
-//! | `stream` | one stream: publishes, requests about its messages, and the interface of services |
-//! | `consumer` | one consumer: deliveries, acks, and what comes next |
-//! | `cluster` | the vocabulary that hosts and coordinators share |
+//! | `stream` | one stream: publishes, requests about its messages, and the service interface |
+//! | `consumer` | one consumer: deliveries, acks, and choosing the next message |
+//! | `cluster` | the types that hosts and coordinators share |
 //! | `account_directory` | the name of an account's directory |
-//! | `owners` | whether the owner of a consumer still has the grants for it |
-//! | `capacity` | what all accounts together may store |
-//! | `room` | the room that the other servers of a cluster have for the streams of this one |
-//! | `answers` | what waits until the log is durable |
-//! | `api` | the requests of the crate `api`, and the server that answers them |
-//! | `recovery`, `restored` | how a start reads the streams of the store, and what it finds |
-//! | `interest` | subscriptions that begin or end |
-//! | `unheard` | who waits for a subscriber of which subject |
-//! | `ids` | the numbers of streams and of their logs |
-//! | `file_work` | file operations between a shard and the threads of the disk |
+//! | `owners` | whether a consumer's owner still has the grants for it |
+//! | `capacity` | the storage limits of all accounts together |
+//! | `room` | the free space that other cluster servers have for this server's streams |
+//! | `answers` | responses that wait until the log is durable |
+//! | `api` | the requests of the crate `api`, and the server that handles them |
+//! | `recovery`, `restored` | how startup reads the store's streams, and what it finds |
+//! | `interest` | subscription changes |
+//! | `unheard` | who is waiting for a subscriber on which subject |
+//! | `ids` | the identifiers of streams and their logs |
+//! | `file_work` | file operations between a shard and the disk threads |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 pub mod account_directory;
@@ -47,7 +47,7 @@ pub use trunkline_api::{
     patterns, portable, schedule,
 };
 
-// The paths that these had inside this crate, for code outside this repository.
+// Re-exports under the former paths in this crate, for code outside this repository.
 #[doc(hidden)]
 pub use {
     backup as archive, backup as snapshot, trunkline_consensus as consensus,

@@ -1,7 +1,8 @@
-//! Consumers and sources that go on sending for a user with grants. *Control path.*
+//! Rechecks the permissions of consumers and sources that keep sending on behalf of a user with
+//! grants. *Control path.*
 //!
-//! They outlast the request that was judged. JetStream knows nothing of grants, so it asks
-//! [`Owners`] about each such consumer: when it is made or changed, and after each reload.
+//! They outlive the request that was authorized. JetStream knows nothing about grants, so it asks
+//! [`Owners`] about each such consumer when it is created or changed, and after every reload.
 
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
@@ -11,10 +12,12 @@ use std::sync::Arc;
 
 pub use crate::config::extensions::OWNER_KEY;
 
-/// The users of the server's configuration.
+/// The users in the server's configuration.
 pub trait Owners: Debug + Send + Sync {
+    /// Checks a consumer against the grants of `user`, which is a user name and an account.
+    ///
     /// # Errors
-    /// If the user with this name in this account may not have the consumer.
+    /// If that user may not have the consumer.
     fn check(
         &self,
         user: (&str, &str),
@@ -23,11 +26,11 @@ pub trait Owners: Debug + Send + Sync {
     ) -> Result<(), ApiError>;
 }
 
-/// The owners in one account. The default knows none, and allows everything.
+/// The owners in one account. The default value knows none, and allows everything.
 #[derive(Clone, Debug, Default)]
 pub struct AccountOwners {
     all: Option<Arc<dyn Owners>>,
-    /// Empty until it is known.
+    /// Empty until the account is known.
     pub(crate) account: Box<str>,
 }
 

@@ -1,11 +1,12 @@
-//! Decides what a start does with each directory of the store. *At the start.*
+//! Decides what startup does with each directory of the store. *At startup.*
 //!
-//! All I/O goes through [`StreamFiles`]. The crate `disk` implements it with the file system and
-//! the simulator with its disks, so both run this code.
+//! All I/O goes through [`StreamFiles`]. The crate `disk` implements it on the file system, and the
+//! simulator on its simulated disks, so both run this code.
 //!
-//! A stream whose checkpoint has its subjects is not read here: its host loads it, at once or when
-//! a client asks. If a segment was modified after a checkpoint that still matches it, another
-//! program did so, and all segments are read. A stream that cannot be opened comes out as offline.
+//! A stream whose checkpoint contains its subjects is not read here. Its host loads it, immediately
+//! or on demand. If a segment was modified after a checkpoint that still matches it, another
+//! program did that, and all segments are read. A stream that cannot be opened is returned as
+//! offline.
 
 use crate::catalog::Entry;
 use crate::ids::StreamId;
@@ -24,43 +25,43 @@ use trunkline_wal::Replay;
 pub trait StreamFiles {
     fn directory(&self) -> &Arc<StreamDirectory>;
 
-    /// `None` if the directory cannot be read.
+    /// Returns `None` if the directory cannot be read.
     fn list(&self) -> Option<Listing>;
 
-    /// `None` if the checkpoint is missing or damaged.
+    /// Returns `None` if the checkpoint is missing or corrupt.
     fn read_checkpoint(&self) -> Option<Checkpoint>;
 
-    /// Replaces the checkpoint. A failure only costs the next start time.
+    /// Replaces the checkpoint. A failure only makes the next startup slower.
     fn write_checkpoint(&mut self, bytes: Vec<u8>);
 
-    /// Whether one of these segments may have been modified after the checkpoint was written.
+    /// Whether any of these segments may have been modified after the checkpoint was written.
     fn is_touched(&self, files: &[(FileNumber, u64)]) -> bool;
 
-    /// Performs the I/O of an opening. `None` if some of it fails.
+    /// Performs the I/O for `opening`. Returns `None` if any of it fails.
     fn open(&mut self, opening: Opening) -> Option<Box<Opened>>;
 
-    /// Renames the directory, so that no start uses it. Returns its new path.
+    /// Renames the directory, so that later startups ignore it. Returns its new path.
     fn set_aside(&mut self) -> Option<String>;
 
     /// Logs a line about the directory.
     fn log(&self, level: Level, text: &str);
 
-    /// Whether a log with these files writes its own checkpoints.
+    /// Whether a log with these files is large enough to write its own checkpoints.
     fn is_large(&self, files: &[(FileNumber, u64)]) -> bool {
         segments_bytes(files) > SMALL_LOG_BYTES
     }
 }
 
-/// The content of a stream's directory.
+/// The contents of a stream's directory.
 #[derive(Debug)]
 pub struct Listing {
-    /// The files of the log, with their lengths.
+    /// The log's files, with their lengths.
     pub files: Vec<(FileNumber, u64)>,
-    /// There are other files too, such as damaged segments that were renamed.
+    /// Whether there are other files too, such as corrupt segments that were renamed.
     pub has_others: bool,
 }
 
-/// Attempts to open a log. Without its files, the subjects of a stream may be unknown.
+/// Number of attempts to open a log. Without its files, a stream's subjects may be unknown.
 pub const ATTEMPTS: usize = 3;
 
 pub fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
@@ -68,7 +69,7 @@ pub fn segments_bytes(files: &[(FileNumber, u64)]) -> u64 {
     segments.map(|(_, length)| length).sum()
 }
 
-/// Recovers one stream. `None` if its directory is set aside. `seed` is a secret.
+/// Recovers one stream. Returns `None` if its directory was set aside. `seed` must be secret.
 pub fn recover_stream(
     stream: &mut impl StreamFiles,
     listing: Listing,
@@ -138,7 +139,7 @@ pub fn read_log(
     Some(opened)
 }
 
-/// A stream that cannot be used. `bytes` is the length of its files.
+/// Builds the result for a stream that cannot be used. `bytes` is the total length of its files.
 pub fn offline(stream: &impl StreamFiles, bytes: u64, outage: Outage) -> Restored {
     Restored::Offline(Box::new(Unopened {
         entry: last_known(stream),
@@ -152,8 +153,8 @@ fn last_known(stream: &impl StreamFiles) -> Option<Entry> {
     Entry::read(&stream.read_checkpoint()?.states())
 }
 
-/// Decides about a log that has no configuration. The host removes a stream whose creation never
-/// finished, so any sign of data keeps it offline instead.
+/// Handles a log that has no configuration. The host removes a stream whose creation never
+/// finished, so any sign of data keeps the stream offline instead.
 fn without_config(
     stream: &mut impl StreamFiles,
     opened: Box<Opened>,
@@ -173,7 +174,7 @@ fn without_config(
         );
         return Some(Restored::Read(opened));
     }
-    // Damage leaves empty files, and so did a crash during a creation in earlier releases.
+    // Corruption can leave empty files, and in earlier releases so could a crash during creation.
     if is_unfinished && let Some(path) = stream.set_aside() {
         let text = format!(
             "its files are empty: its creation was not finished, or they are damaged. It is set \
@@ -185,7 +186,7 @@ fn without_config(
     Some(offline(stream, segments_bytes(files), Outage::LostConfig))
 }
 
-/// Writes the checkpoint of a small stream, so that the next start need not read it.
+/// Writes a small stream's checkpoint, so that the next startup need not read the stream.
 fn write_checkpoint(stream: &mut impl StreamFiles, opened: &Opened) {
     let Some(Listing { mut files, .. }) = stream.list().filter(|it| !stream.is_large(&it.files))
     else {

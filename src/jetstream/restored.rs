@@ -1,4 +1,4 @@
-//! The streams that a start finds in the store, before a host or a coordinator takes them.
+//! The streams found in the store at startup, before a host or a coordinator takes them over.
 
 use crate::catalog::Entry;
 use crate::config::StreamConfig;
@@ -8,41 +8,41 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use trunkline_log::{Checkpoint, Opened, SavedState, StreamDirectory};
 
-/// What a start knows of a stream.
+/// What startup knows about a stream.
 #[derive(Debug)]
 pub enum Restored {
     Read(Box<Opened>),
-    /// Its files can wait until a client asks for the stream.
+    /// The files need not be read until a client asks for the stream.
     Unread(Checkpoint, Box<UnloadedStream>),
-    /// Its files could not be opened.
+    /// The files could not be opened.
     Offline(Box<Unopened>),
-    /// It stands for all streams of its account, whose directory could not be listed.
+    /// Represents all streams of an account whose directory could not be listed.
     Unlisted,
 }
 
 /// Why a stream is offline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Outage {
-    /// The system has refused some work on its files.
+    /// An operation on the stream's files failed.
     Unreadable,
     LostConfig,
-    /// Its files have the name of another stream.
+    /// The files contain the name of another stream.
     NameTaken,
 }
 
-/// What a start knows of a stream whose files it could not open.
+/// What startup knows about a stream whose files it could not open.
 #[derive(Debug)]
 pub struct Unopened {
-    /// The stream as its last checkpoint has it.
+    /// The stream according to its last checkpoint.
     pub entry: Option<Entry>,
-    /// The length of its files.
+    /// The total length of its files.
     pub bytes: u64,
     pub outage: Outage,
 }
 
 impl Restored {
-    /// The stream's saved states, if its files could be opened. Those of an unread stream are
-    /// decoded at each call.
+    /// The stream's saved states, if its files could be opened. For an unread stream, they are
+    /// decoded on every call.
     pub fn states(&self) -> Option<Cow<'_, BTreeMap<Box<[u8]>, SavedState>>> {
         match self {
             Restored::Read(opened) => Some(Cow::Borrowed(&opened.states)),
@@ -63,7 +63,7 @@ impl Outage {
 }
 
 impl Unopened {
-    /// The stream, or only the name of its directory if it has no checkpoint.
+    /// The stream's entry or, without a checkpoint, an entry with only the name from its directory.
     pub(crate) fn entry_in(&self, directory: &StreamDirectory) -> Entry {
         self.entry.clone().unwrap_or_else(|| Entry {
             config: StreamConfig {

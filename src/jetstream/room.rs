@@ -1,84 +1,87 @@
-//! The room that the servers of a cluster have for the streams of this one. *Hot path.*
+//! Tracks the free space that the other servers of a cluster have for this server's streams. *Hot
+//! path.*
 //!
-//! Hosts count here what their streams hold: a leader for each server with a member of its group,
-//! and a follower for the server of its leader. The coordinator exchanges these sums with the other
-//! servers (`coordinator/rooms.rs`). The difference between a leader's sum and its follower's is
-//! what the follower has yet to store, so a report is right however late it comes.
+//! Hosts add the sizes of their streams to per-server sums: a leader for every server with a member
+//! of its group, and a follower for its leader's server. The coordinator exchanges these sums with
+//! the other servers (`coordinator/rooms.rs`). The difference between a leader's sum and its
+//! follower's is what the follower has yet to store, so a report is correct however late it
+//! arrives.
 //!
 //! Invariants
-//! - The sums have exactly the bytes that the living `Claim`s have told.
-//! - A server that has reported nothing has room.
+//! - The sums contain exactly the bytes that the live `Claim`s have reported.
+//! - A server that has not reported anything is assumed to have free space.
 
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use trunkline_consensus::{Members, Peer, majority};
 
-/// More bytes than any server has. Sums of a few such numbers do not overflow.
+/// More bytes than any server has. The sum of a few such values does not overflow.
 pub const UNLIMITED: i64 = 1 << 58;
 
-/// The place of file storage in arrays by the kind of storage. Memory comes first.
+/// The index of file storage in arrays by storage type. Memory has index 0.
 pub const FILES: usize = 1;
 
-/// Further servers count as having room.
+/// Maximum number of tracked servers. Any further ones are assumed to have free space.
 const PEERS_MAX: usize = 256;
 
-/// A stream tells of its growth in such steps: while room is short, and while it is ample.
+/// Granularity in which a stream reports its growth, while space is short and while it is ample.
 const STEP: u64 = 16 << 10;
 const AMPLE_STEP: u64 = 256 << 10;
 
-/// One server has more room than another if the difference is larger than this.
+/// One server counts as having more free space than another if the difference exceeds this.
 const MARGIN: i64 = 256 << 10;
 
-/// Shared by all hosts and the coordinator. Arrays are by the kind of storage.
+/// The free space of all servers, shared by the hosts and the coordinator. Arrays are indexed by
+/// storage type.
 #[derive(Debug, Default)]
 pub struct Rooms {
-    /// They are taken from the front, and never given back.
+    /// Slots are allocated in order, and never freed.
     peers: OnceLock<Box<[PeerRoom]>>,
-    /// Some server is so near its limit that leaders must look at each message.
+    /// Some server is so close to its limit that leaders must check every message.
     pub is_short: [AtomicBool; 2],
-    /// The growth of all streams here since the last report, and the one that is worth another.
+    /// The growth of all local streams since the last report, and the growth that triggers another.
     pub unreported: [AtomicI64; 2],
     pub report_step: [AtomicU64; 2],
-    /// The room of this server when its followers have caught up. It may be negative.
+    /// This server's free space once its followers have caught up. May be negative.
     pub slack: [AtomicI64; 2],
-    /// How far a follower goes beyond the limit while its group has no majority without it.
+    /// How far a follower may exceed the limit while its group has no majority without it.
     pub reserve: [AtomicI64; 2],
-    /// The disk has room for all that the followers here lack, whatever `max_file_store` says.
+    /// The disk has space for everything that local followers lack, regardless of `max_file_store`.
     pub does_disk_suffice: AtomicBool,
-    /// The room for entries on the disk, as the last report has it.
+    /// The disk's space for entries, as of the last report.
     pub reported_disk: AtomicU64,
 }
 
-/// Another server.
+/// The free space of another server.
 #[derive(Debug, Default)]
 pub struct PeerRoom {
     peer: AtomicU64,
-    /// The streams that lead here and have a member there, and the reverse.
+    /// The streams that are led here with a member there (`led`), and the reverse (`followed`).
     pub led: [Tally; 2],
     pub followed: [Tally; 2],
     pub has_reported: AtomicBool,
     pub is_down: AtomicBool,
-    /// Its limits are reached when [`Tally::grown`] of `led` reaches these.
+    /// That server's limits are reached when [`Tally::grown`] of `led` reaches these values.
     pub ceiling: [AtomicI64; 2],
     pub disk_ceiling: AtomicI64,
-    /// The room for entries on its disk. Removals add to it only when their files are gone.
+    /// The space for entries on its disk. Removals only add to it once their files are gone.
     pub disk: AtomicI64,
-    /// Its own [`Rooms::slack`].
+    /// That server's own [`Rooms::slack`].
     pub slack: [AtomicI64; 2],
 }
 
-/// The bytes of some streams.
+/// The total size of a set of streams.
 #[derive(Debug, Default)]
 pub struct Tally {
-    /// The bytes with which streams have come, less those with which streams have gone.
+    /// The sizes of the streams when they were added, minus their sizes when they were removed.
     pub brought: AtomicI64,
-    /// By how much they have grown in between.
+    /// How much the streams have grown while they were in the set.
     pub grown: AtomicI64,
-    /// Stands for the set of these streams.
+    /// A digest of the set of streams.
     pub digest: AtomicU64,
 }
 
-/// The room that a majority of a group has for new messages.
+/// The free space that a majority of a group has for new messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MajorityRoom {
     /// Within `max_file_store` or `max_memory_store`.
@@ -86,22 +89,23 @@ pub struct MajorityRoom {
     pub disk: u64,
 }
 
-/// The part of one open stream in the sums.
+/// One open stream's contribution to the sums.
 #[derive(Debug)]
 pub struct Claim {
     rooms: Arc<Rooms>,
     kind: usize,
     digest: u64,
-    /// The bytes that the sums have.
+    /// The bytes that are included in the sums.
     bytes: u64,
-    /// Stands for the leader and the members that `others` is made of.
+    /// A hash of the leader and the members from which `others` was built.
     shape: u64,
     leader: Leader,
-    /// The places of the other servers with members, and whether these vote.
+    /// The slots of the other servers with members, and whether those members vote.
     others: Vec<(Option<usize>, bool)>,
-    /// A learner counts its own vote: it may get that with an entry that it has not seen.
+    /// The size of a majority. A learner counts its own vote, because an entry that it has not seen
+    /// yet may promote it.
     majority: usize,
-    /// Its member has stopped at the limit of this server.
+    /// The stream's member has stopped at this server's limit.
     pub(crate) has_stopped: bool,
 }
 
@@ -134,8 +138,9 @@ impl Rooms {
         })
     }
 
-    /// The disk has this room for entries now. Returns whether the other servers should hear of it
-    /// before the next beat: entries give room back when they are stored, and no stream shrinks.
+    /// Records the disk's current space for entries. Returns whether the other servers should be
+    /// notified before the next heartbeat. This is needed because storing entries frees space
+    /// without any stream shrinking.
     pub fn note_disk_room(&self, bytes: u64) -> bool {
         let reported = self.reported_disk.load(Relaxed);
         let is_news = bytes.saturating_sub(reported) > (reported / 8).max(STEP);
@@ -168,7 +173,8 @@ impl PeerRoom {
         }
     }
 
-    /// Its room when it has all that the leaders here have, and `untold` bytes more.
+    /// The server's free space once it has stored everything that the local leaders have, plus
+    /// `untold` bytes.
     pub fn room(&self, kind: usize, untold: i64) -> MajorityRoom {
         if !self.has_reported.load(Relaxed) {
             return MajorityRoom::UNLIMITED;
@@ -200,7 +206,8 @@ impl MajorityRoom {
 }
 
 impl Claim {
-    /// That of a stream with this number, kind of storage and size, which has no group so far.
+    /// Creates the claim for a stream with this number, storage type and size, which has no group
+    /// yet.
     pub fn new(rooms: &Arc<Rooms>, number: u64, kind: usize, bytes: u64) -> Claim {
         Claim {
             rooms: Arc::clone(rooms),
@@ -215,13 +222,13 @@ impl Claim {
         }
     }
 
-    /// Whether some server is near its limit for this kind of storage.
+    /// Whether any server is near its limit for this storage type.
     #[inline]
     pub(crate) fn is_short(&self) -> bool {
         self.rooms.is_short[self.kind].load(Relaxed)
     }
 
-    /// Follows the leader and the members of its group.
+    /// Updates the claim for the group's current leader and members.
     pub fn set_group(&mut self, me: Peer, leader: Option<Peer>, members: &Members) {
         let ids = members.0.iter().map(|it| it.id ^ u64::from(it.is_voter));
         let shape = ids.fold(leader.map_or(0, |it| it.0), |shape, id| mix(shape) ^ id);
@@ -249,7 +256,7 @@ impl Claim {
         self.enter(1);
     }
 
-    /// Visits the sums in which the stream counts.
+    /// Visits the sums that include this stream.
     fn for_tallies(&self, visit: impl Fn(&Tally)) {
         match self.leader {
             Leader::Unknown => {}
@@ -259,7 +266,7 @@ impl Claim {
         }
     }
 
-    /// Adds the stream to its sums, or with a `sign` of -1 takes it out.
+    /// Adds the stream to its sums, or removes it if `sign` is -1.
     fn enter(&self, sign: i64) {
         let digest = self.digest.wrapping_mul(sign.cast_unsigned());
         self.for_tallies(|tally| {
@@ -268,8 +275,8 @@ impl Claim {
         });
     }
 
-    /// The stream has so many bytes now. Unless `is_exact`, a small change is told later. Returns
-    /// whether the other servers should hear of it before the next beat.
+    /// Sets the stream's size. Unless `is_exact`, small changes are reported later. Returns whether
+    /// the other servers should be notified before the next heartbeat.
     #[inline]
     pub fn resize(&mut self, bytes: u64, is_exact: bool) -> bool {
         let change = bytes.abs_diff(self.bytes);
@@ -287,13 +294,13 @@ impl Claim {
         before.unsigned_abs() < step && (before + growth).unsigned_abs() >= step
     }
 
-    /// The servers of the other voters. `None` stands for one without a place.
+    /// The servers of the other voters. `None` represents a server without a slot.
     fn voters(&self) -> impl Iterator<Item = Option<&PeerRoom>> + Clone {
         let voters = self.others.iter().filter(|(_, votes)| *votes);
         voters.map(|(place, _)| place.map(|place| &self.rooms.table()[place]))
     }
 
-    /// For a leader with so many bytes: the room of the followers that complete its majority.
+    /// For a leader of size `bytes`: the free space of the followers that complete its majority.
     #[inline]
     pub fn majority_room(&self, bytes: u64) -> MajorityRoom {
         if self.leader == Leader::Here && self.majority > 1 && self.is_short() {
@@ -312,12 +319,13 @@ impl Claim {
             let as_good = rooms.clone().filter(|other| order(other) >= order(room));
             1 + as_good.count() >= self.majority
         };
-        // If too few servers are up, it is not room that the group lacks.
+        // If too few servers are up, the group's problem is not a lack of space.
         let best = rooms.clone().filter(has_majority).max_by_key(order);
         best.unwrap_or(MajorityRoom::UNLIMITED)
     }
 
-    /// For a leader with so many bytes: the servers of voters with no more room than its majority.
+    /// For a leader of size `bytes`: the voters' servers that have no more free space than its
+    /// majority.
     pub(crate) fn tightest_peers(&self, bytes: u64) -> impl Iterator<Item = Peer> {
         let room = self.majority_room(bytes);
         let untold = signed(bytes) - signed(self.bytes);
@@ -325,7 +333,7 @@ impl Claim {
         self.voters().flatten().filter(is_tight).map(PeerRoom::peer)
     }
 
-    /// For a leader: the servers of its members that cannot store all that they should.
+    /// For a leader: the members' servers that cannot store everything that they should.
     pub(crate) fn full_peers(&self) -> impl Iterator<Item = Peer> {
         let is_asked = self.leader == Leader::Here && self.is_short();
         let places = self.others.iter().filter(move |_| is_asked);
@@ -335,12 +343,13 @@ impl Claim {
             .map(PeerRoom::peer)
     }
 
-    /// For a follower: whether it stops at the limit of this server. It does if not all fits that
-    /// the leaders have, and a majority has more room. So those that a group needs go on, and take
-    /// the acks and the purge that lie behind the last messages.
+    /// For a follower: whether it must stop at this server's limit. It must if not everything that
+    /// the leaders have fits, and a majority has more free space. So the followers that a group
+    /// needs continue, and receive the acks and the purge that follow the last messages.
     ///
-    /// A voter whose replica `is_lost` never comes back, nor does one that is no longer `wanted`.
-    /// Nothing but this member can end the wait for them, so it goes as far as its disk allows.
+    /// A voter whose replica `is_lost` never comes back, and neither does one that is no longer
+    /// `wanted`. Only this member can end the wait for them, so it continues as far as its disk
+    /// allows.
     pub fn must_keep_to_limit(
         &self,
         me: Peer,
@@ -348,7 +357,7 @@ impl Claim {
         is_lost: impl Fn(Peer) -> bool,
     ) -> bool {
         let slack = self.rooms.slack[self.kind].load(Relaxed);
-        // A leader that reports nothing would not tell of a purge either.
+        // A leader that sends no reports would not report a purge either.
         let reports = |place: usize| self.rooms.table()[place].has_reported.load(Relaxed);
         if slack >= 0 || !matches!(self.leader, Leader::At(place) if reports(place)) {
             return false;

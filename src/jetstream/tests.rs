@@ -1,4 +1,4 @@
-//! Plays the dialogues that were taken from nats-server, against the JetStream of an account.
+//! Replays the dialogues that were recorded from nats-server against an account's JetStream.
 
 #[path = "../../tests/jetstream/dialogue.rs"]
 mod dialogue;
@@ -29,7 +29,7 @@ struct Account {
     last: String,
 }
 
-/// Clients listen to everything but advisories.
+/// Clients that subscribe to everything except advisories.
 struct Everybody;
 
 impl Interest for Everybody {
@@ -78,9 +78,9 @@ impl Account {
         account
     }
 
-    /// All answers to a message.
+    /// Sends a message, and returns all responses to it.
     fn take(&mut self, step: &Step) -> Vec<String> {
-        // Clients wait for answers.
+        // Let some time pass, because clients wait for responses.
         let mut answers = Vec::new();
         self.pass(step.wait + Duration::from_millis(1));
         self.collect(&mut answers);
@@ -103,12 +103,12 @@ impl Account {
             }
         }
         if !is_heard && subject.starts_with("$JS.") && !step.reply.is_empty() {
-            // The router says this.
+            // This response would come from the router.
             answers.push(shown(&no_responders_headers(subject.as_bytes()), b""));
         }
         self.collect(&mut answers);
         if answers.len() < step.answers.len() {
-            // A request expires.
+            // Let a request expire.
             self.pass(Duration::from_millis(200));
             self.collect(&mut answers);
         }
@@ -120,7 +120,7 @@ impl Account {
         self.time.wall += u64::try_from(span.as_nanos()).expect("a short time");
     }
 
-    /// Lets the account's JetStream do all its work, and takes what it says.
+    /// Runs the account's JetStream until it is idle, and collects its output.
     fn collect(&mut self, answers: &mut Vec<String>) {
         loop {
             let messages = self.jetstream.poll_outputs(|output| match output {
@@ -148,7 +148,7 @@ impl Account {
                 true
             });
             while let Some((stream, order)) = self.jetstream.poll_file_op() {
-                // All that is written stays in memory, so there are no reads.
+                // Everything that is written stays cached, so there are no reads.
                 self.jetstream
                     .file_done(stream, order.ticket, Ok(Bytes::new()));
             }
@@ -181,7 +181,7 @@ fn play(text: &str) {
     assert!(differences.is_empty(), "{differences}");
 }
 
-/// Makes a test of each dialogue.
+/// Generates one test per dialogue.
 macro_rules! dialogues {
     ($($name:ident)*) => {
         $(#[test]

@@ -1,10 +1,11 @@
-//! Who waits for a subscriber of which subject. A subject is known by its
-//! [`fnv_1a_64`](trunkline_base::fnv::fnv_1a_64), so a collision only causes a needless look.
+//! Tracks who is waiting for a subscriber on which subject. Subjects are identified by their
+//! [`fnv_1a_64`](trunkline_base::fnv::fnv_1a_64) hash, so a collision only causes an unnecessary
+//! check.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// The push consumers of a stream, or the streams of a host, each by its key.
+/// The waiters, by key: either a stream's push consumers or a host's streams.
 #[derive(Debug, Default)]
 pub(crate) struct Unheard {
     by_subject: BTreeSet<(u64, u32)>,
@@ -22,7 +23,7 @@ impl Unheard {
         }
     }
 
-    /// One of the subjects for which `key` waits.
+    /// One of the subjects that `key` is waiting for.
     pub(crate) fn subject_of(&self, key: u32) -> Option<u64> {
         let first = self.by_key.range((key, 0)..=(key, u64::MAX)).next();
         first.map(|(_, subject)| *subject)

@@ -1,11 +1,15 @@
-//! The acknowledgements of messages with consecutive sequences, as one waiting answer. *Hot path.*
+//! Stores the acknowledgements of consecutive sequences as a single queue entry. *Hot path.*
 //!
-//! Such a *batch* has the reply subjects, each behind its length, and then the payload of the
-//! first acknowledgement. That payload is counted up in place as they leave.
+//! Such a *batch* holds the length-prefixed reply subjects, followed by the payload of the first
+//! acknowledgement. That payload is incremented in place as the acknowledgements are sent.
 //!
-//! Gain: `stream-publish-window` takes 6 % more processor time without it.
+//! ```text
+//! length | subject | length | subject | ... | payload of the first acknowledgement
+//! ```
 //!
-//! Invariant: all sequences of a batch have the same number of digits.
+//! Gain: without this, `stream-publish-window` uses 6 % more CPU time.
+//!
+//! Invariant: all sequences in a batch have the same number of digits.
 
 use super::{Answer, Answers, Form, Held, Waiting};
 use trunkline_base::bytes::write_decimal;
@@ -13,22 +17,24 @@ use trunkline_log::{Position, Sequence};
 
 const LENGTH_BYTES: usize = size_of::<u32>();
 
-/// Writes the acknowledgements of a run. They wait in their queue after [`AckWriter::finish`].
+/// Writes the acknowledgements for a run of messages. They are all queued after
+/// [`AckWriter::finish`].
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct AckWriter<'a> {
     answers: &'a mut Answers,
-    /// The payload up to the sequence.
+    /// The payload's prefix, up to the sequence.
     start: &'a [u8],
-    /// The sequences of the open batch. Without one they are equal.
+    /// The sequence range of the open batch. `first` equals `end` if no batch is open.
     first: Sequence,
     end: Sequence,
-    /// Where it begins in the bytes of the queue.
+    /// The offset of the open batch in the queue's buffer.
     at: usize,
 }
 
 impl Answers {
-    /// Begins acknowledgements whose payloads are `start`, a sequence and a closing brace.
+    /// Starts writing acknowledgements whose payloads consist of `start`, a sequence and a closing
+    /// brace.
     #[inline]
     pub(crate) fn acks<'a>(&'a mut self, start: &'a [u8]) -> AckWriter<'a> {
         AckWriter {
@@ -40,7 +46,7 @@ impl Answers {
         }
     }
 
-    /// Takes the next acknowledgement of the batch at the front.
+    /// Pops the next acknowledgement from the batch at the front of the queue.
     #[inline]
     pub(super) fn pop_of_batch(&mut self) -> Option<Held<'_>> {
         let batch = self.waiting.front_mut()?;
@@ -74,7 +80,7 @@ impl Answers {
     }
 }
 
-/// Adds one to the number before the last byte.
+/// Increments the decimal number that precedes the last byte.
 #[inline]
 fn count_up(payload: &mut [u8]) {
     for digit in payload.iter_mut().rev().skip(1) {
@@ -87,7 +93,7 @@ fn count_up(payload: &mut [u8]) {
 }
 
 impl AckWriter<'_> {
-    /// Acknowledges the message with this sequence. `log_end` gives the end of the log.
+    /// Acknowledges the message with this sequence. `log_end` returns the log's end position.
     #[inline]
     pub(crate) fn add(&mut self, to: &[u8], sequence: Sequence, log_end: impl Fn() -> Position) {
         let gains_digit = || sequence.is_multiple_of(10) && sequence.ilog10() > self.first.ilog10();
@@ -102,7 +108,7 @@ impl AckWriter<'_> {
         self.answers.bytes.extend_from_slice(to);
     }
 
-    /// Holds back another answer between them, whose payload `write` appends.
+    /// Queues a different response between the acknowledgements. `write` appends its payload.
     pub(crate) fn write_other(
         &mut self,
         waits_for: Position,
@@ -113,7 +119,7 @@ impl AckWriter<'_> {
         self.answers.write(waits_for, to, b"", write);
     }
 
-    /// The last ones wait until the log is durable up to `waits_for`.
+    /// Closes the last batch, which is held until the log is durable up to `waits_for`.
     #[inline]
     pub(crate) fn finish(mut self, waits_for: Position) {
         self.close(waits_for);
@@ -146,7 +152,8 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_log::Log;
 
-    /// With gaps, further digits, and each change of a queue whose batch has begun to leave.
+    /// Covers gaps, sequences that gain a digit, and every modification of a queue whose batch is
+    /// partly sent.
     #[test]
     fn a_batch_leaves_as_its_single_acknowledgements() {
         for seed in 0..50 {

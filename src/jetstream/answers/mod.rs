@@ -1,9 +1,9 @@
-//! What a stream says to clients, held back until the log is durable up to what it states. *Hot
-//! path.*
+//! A stream's responses to clients. Each is held back until the log is durable up to the state that
+//! it reports. *Hot path.*
 //!
-//! Answers leave in the order in which they were made, and positions ascend. So a single queue
-//! holds them, in one buffer: an acknowledgement costs no allocation. Those of a run share one
-//! entry (`acks`).
+//! Responses are sent in the order in which they were created, and their positions ascend. So a
+//! single queue with one buffer holds them, and an acknowledgement needs no allocation. The
+//! acknowledgements of a run share one entry (`acks`).
 
 mod acks;
 
@@ -14,22 +14,22 @@ use trunkline_log::buffers::{KEPT_BYTES, shrink};
 
 pub(crate) use acks::AckWriter;
 
-/// The answers of one stream that have not left yet.
+/// The queue of a stream's unsent responses.
 #[derive(Debug, Default)]
 pub struct Answers {
     waiting: VecDeque<Waiting>,
     bytes: Vec<u8>,
-    /// What has left of `bytes`.
+    /// The length of the prefix of `bytes` that has been sent.
     left: usize,
-    /// The bytes before the last [`Answers::shrink`]. The next answers often take as many, and then
-    /// need no buffer that grows step by step.
+    /// The buffer's length before the last [`Answers::shrink`]. The next responses often need as
+    /// much, so reserving it avoids growing the buffer step by step.
     last_size: usize,
 }
 
-/// Memory is taken in advance for so many bytes at most.
+/// Maximum number of bytes reserved in advance.
 const RESERVED_BYTES_MAX: usize = 64 << 10;
 
-/// A message for a client. It has no headers if they are empty.
+/// A message for a client. Empty `headers` means that it has none.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Answer<'a> {
     pub to: &'a [u8],
@@ -38,7 +38,8 @@ pub struct Answer<'a> {
 }
 
 impl Answer<'_> {
-    /// The steps that it took to write. One with headers is a status, or a copy of a message.
+    /// The cost of writing this response, in steps. A response with headers is a status or a copy
+    /// of a message.
     pub(super) fn price(&self) -> usize {
         if self.headers.is_empty() {
             self.payload.len() * price::JSON_BYTE
@@ -48,20 +49,20 @@ impl Answer<'_> {
     }
 }
 
-/// The kind of an answer, which decides what takes its place if it cannot leave.
+/// The kind of a response, which determines what replaces it if it cannot be sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Topic {
-    /// It answers a publish or a request, in JSON or with a status.
+    /// The response to a publish or a request, as JSON or a status.
     Reply,
-    /// It is a stored message for a direct get.
+    /// A stored message, for a direct get.
     Copy,
-    /// It confirms the ack of a consumer's client.
+    /// The confirmation of an ack from a consumer's client.
     Confirmation,
     Republished,
     Service,
 }
 
-/// An answer that is taken out whatever it waits for.
+/// A response that was popped regardless of its durability.
 #[derive(Clone, Copy, Debug)]
 pub struct Held<'a> {
     pub answer: Answer<'a>,
@@ -74,7 +75,7 @@ impl Held<'_> {
         self.waiting.topic
     }
 
-    /// Whether it is an answer of the API that promises nothing.
+    /// Whether this is an API response that makes no durability promise.
     pub fn is_report(&self) -> bool {
         self.waiting.is_report
     }
@@ -88,9 +89,9 @@ struct Waiting {
     payload: usize,
     reply: u32,
     topic: Topic,
-    /// For an answer of the API, the reviews that it may still wait for. Otherwise 0.
+    /// For an API response, the number of reviews that it may still wait for. Otherwise 0.
     reviews_left: u8,
-    /// It promises nothing, so it needs no error in its place.
+    /// The response makes no durability promise, so it need not be replaced by an error.
     is_report: bool,
     form: Form,
 }
@@ -98,14 +99,14 @@ struct Waiting {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Form {
     Single,
-    /// Acknowledgements, whose subjects together take the place of `to`.
+    /// A batch of acknowledgements. `to` is the total length of their subjects.
     Batch,
-    /// The payload is that of the one that has left last.
+    /// A partly sent batch. The payload is that of the last acknowledgement sent.
     BegunBatch,
 }
 
 impl Waiting {
-    /// A reply without any bytes.
+    /// An empty reply.
     #[inline]
     fn empty(waits_for: Position) -> Waiting {
         Waiting {
@@ -123,14 +124,14 @@ impl Waiting {
 }
 
 impl Answers {
-    /// Holds back an answer until the log is durable up to `waits_for`.
+    /// Queues a response that is held until the log is durable up to `waits_for`.
     pub fn push(&mut self, waits_for: Position, answer: Answer<'_>) {
         self.write(waits_for, answer.to, answer.headers, |bytes| {
             bytes.extend_from_slice(answer.payload);
         });
     }
 
-    /// Marks the last answer as a message of a service, and gives it a reply subject.
+    /// Marks the last response as a service's message, and sets its reply subject.
     pub fn mark_as_of_service(&mut self, reply: &[u8]) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reply = u32::try_from(reply.len()).expect("it has come in a message");
@@ -139,14 +140,14 @@ impl Answers {
         self.bytes.extend_from_slice(reply);
     }
 
-    /// Says what the last answer is, unless it is a [`Topic::Reply`].
+    /// Sets the kind of the last response. The default is [`Topic::Reply`].
     #[inline]
     pub fn mark(&mut self, topic: Topic) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.topic = topic;
     }
 
-    /// Removes the answers that are not durable, and for which `is_over` holds.
+    /// Removes the responses that are not durable yet and for which `is_over` returns `true`.
     #[cold]
     pub fn take_out(&mut self, durable: Position, mut is_over: impl FnMut(&Held<'_>) -> bool) {
         let mut all = std::mem::take(self);
@@ -165,15 +166,15 @@ impl Answers {
         }
     }
 
-    /// Lets the last answer wait for so many calls of [`Answers::review`] at most.
+    /// Limits the wait of the last response to `reviews` calls of [`Answers::review`].
     pub fn limit_wait(&mut self, reviews: u8, is_report: bool) {
         let last = self.waiting.back_mut().expect("it has just been pushed");
         last.reviews_left = reviews;
         last.is_report = is_report;
     }
 
-    /// Takes out the answers whose wait is over although they are not durable. `give_up` gets each,
-    /// and whether it is a report.
+    /// Removes the responses whose wait has expired before they became durable. Calls `give_up`
+    /// with each of them, and whether it is a report.
     #[cold]
     pub fn review(&mut self, durable: Position, mut give_up: impl FnMut(Answer<'_>, bool)) {
         let bytes = &mut self.bytes;
@@ -206,7 +207,7 @@ impl Answers {
         bytes.truncate(end);
     }
 
-    /// As [`Answers::push`], for a payload that `write` appends.
+    /// Like [`Answers::push`], but `write` appends the payload.
     #[inline]
     pub fn write(
         &mut self,
@@ -230,7 +231,7 @@ impl Answers {
         });
     }
 
-    /// As [`Answers::push`], for headers that `write` appends.
+    /// Like [`Answers::push`], but `write` appends the headers.
     #[inline]
     pub(crate) fn write_headers(
         &mut self,
@@ -252,7 +253,7 @@ impl Answers {
         self.bytes.extend_from_slice(payload);
     }
 
-    /// Prepares the buffer for a further answer.
+    /// Prepares the buffer for another response.
     #[inline]
     fn make_space(&mut self) {
         if self.left > 0 {
@@ -262,21 +263,21 @@ impl Answers {
         }
     }
 
-    /// Whether an answer may leave, if the log is durable up to `durable`.
+    /// Whether the next response can be sent, given that the log is durable up to `durable`.
     #[inline]
     pub fn is_ready(&self, durable: Position) -> bool {
         let next = self.waiting.front();
         next.is_some_and(|next| next.waits_for <= durable)
     }
 
-    /// The next answer that may leave, if the log is durable up to `durable`.
+    /// Pops the next response that can be sent, given that the log is durable up to `durable`.
     #[inline]
     pub fn pop(&mut self, durable: Position) -> Option<Answer<'_>> {
         self.pop_with_reply(durable).map(|(answer, ..)| answer)
     }
 
-    /// Takes the next durable answer with its reply subject, which few have, and tells whether the
-    /// service says it.
+    /// Pops the next durable response, with its reply subject (usually empty) and whether it comes
+    /// from the service.
     #[inline]
     pub fn pop_with_reply(&mut self, durable: Position) -> Option<(Answer<'_>, &[u8], bool)> {
         if !self.is_ready(durable) {
@@ -286,7 +287,7 @@ impl Answers {
         Some((held.answer, held.reply, held.topic() == Topic::Service))
     }
 
-    /// Takes the next answer, whether it may leave or not.
+    /// Pops the next response, whether or not it is durable.
     #[inline]
     pub fn pop_held(&mut self) -> Option<Held<'_>> {
         if self.waiting.front()?.form != Form::Single {
@@ -310,12 +311,12 @@ impl Answers {
         })
     }
 
-    /// Bytes that wait.
+    /// Number of queued bytes.
     pub fn bytes(&self) -> usize {
         self.bytes.len() - self.left
     }
 
-    /// Gives memory back if no answer waits.
+    /// Releases memory if the queue is empty.
     pub fn shrink(&mut self) {
         if self.waiting.is_empty() {
             if !self.bytes.is_empty() {
@@ -330,8 +331,8 @@ impl Answers {
         }
     }
 
-    /// Frees the bytes that have left, if they are more than those that wait. So each byte is moved
-    /// once at most.
+    /// Compacts the buffer once the sent bytes outnumber the queued ones, so that each byte is
+    /// moved at most once.
     fn free(&mut self) {
         if self.left * 2 >= self.bytes.len() {
             self.bytes.drain(..self.left);

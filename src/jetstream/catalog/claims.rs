@@ -1,4 +1,4 @@
-//! The subjects that streams have claimed. They overlap only after a crash.
+//! The subjects that streams have claimed. Claims can overlap only after a crash.
 
 use crate::errors::{ApiError, STREAM_SUBJECT_OVERLAP};
 use crate::patterns::{Comparison, Patterns};
@@ -6,15 +6,15 @@ use crate::patterns::{Comparison, Patterns};
 #[derive(Debug, Default)]
 pub struct Claims(Patterns);
 
-/// No search asks which stream has a subject.
+/// A dummy owner. No lookup needs to know which stream has claimed a subject.
 const OWNER: u32 = 0;
 
 impl Claims {
-    /// Claims all subjects of a stream. They do not overlap each other.
+    /// Claims all subjects of a stream. They must not overlap each other.
     ///
     /// # Errors
-    /// If one of them overlaps with another stream's, or at the limit of the comparison. Then none
-    /// is claimed.
+    /// If a subject overlaps another stream's, or the comparison reaches its limit. Nothing is
+    /// claimed in that case.
     pub fn add(&mut self, subjects: &[String], comparison: Comparison<'_>) -> Result<(), ApiError> {
         for subject in subjects {
             if self
@@ -28,7 +28,7 @@ impl Claims {
         Ok(())
     }
 
-    /// Claims subjects that a stream had before, without a comparison.
+    /// Restores a stream's earlier claims, without checking for overlap.
     pub fn put_back(&mut self, subjects: &[String]) {
         for subject in subjects {
             self.0.insert(subject.as_bytes(), OWNER);

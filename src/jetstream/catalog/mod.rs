@@ -1,10 +1,12 @@
-//! The streams of one account: their names, subjects and reservations. It decides about new ones.
-//! *Control path.*
+//! The catalog of one account's streams: their names, subjects and reservations. It decides whether
+//! a stream can be created. *Control path.*
 //!
-//! One shard has the catalog, so two requests for one name or subject meet there. It answers what
-//! needs no log, and hands the rest to the host of the stream as an [`Order`].
+//! The catalog lives on one shard, which serializes competing requests for a name or subject. It
+//! responds to requests that need no log, and passes the others to the stream's host as an
+//! [`Order`].
 //!
-//! Invariant: no request makes a message one for two streams. A crash can ([`Claimed::Shared`]).
+//! Invariant: no request can make two streams capture the same message. A crash can
+//! ([`Claimed::Shared`]).
 
 mod claims;
 mod placement;
@@ -29,11 +31,11 @@ use trunkline_log::SavedState;
 
 pub(crate) use placement::{Placed, Placement};
 
-/// Names in one answer.
+/// Maximum number of names in one response.
 pub const NAMES_SHOWN: usize = 1024;
-/// About what a mirror or a source takes in a list, beside its subjects.
+/// Approximate size of a mirror or source in a list response, excluding its subjects.
 const ORIGIN_SHOWN_BYTES: usize = 512;
-/// Streams in one answer.
+/// Maximum number of streams in one response.
 pub const STREAMS_SHOWN: usize = 256;
 
 /// The streams of one account.
@@ -41,18 +43,18 @@ pub const STREAMS_SHOWN: usize = 256;
 pub struct Catalog {
     limits: AccountLimits,
     streams: BTreeMap<String, Entry>,
-    /// Those of them whose files cannot be opened, each with the reason.
+    /// The streams whose files cannot be opened, each with the reason.
     offline: BTreeMap<String, &'static str>,
     claims: Claims,
-    /// What the streams have reserved.
+    /// The total reservations of the streams.
     reserved: Reserved,
-    /// All accounts share it.
+    /// Shared by all accounts.
     capacity: Arc<Capacity>,
-    /// The work that depends on the number of streams.
+    /// Meters the work that grows with the number of streams.
     pub meter: Meter,
 }
 
-/// A stream as the catalog knows it.
+/// The catalog's record of a stream.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Entry {
     pub config: StreamConfig,
@@ -60,20 +62,21 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The stream that the states of a log describe. `None` if they have no configuration that can
-    /// be read.
+    /// Reads the entry from a log's states. Returns `None` if they contain no readable
+    /// configuration.
     pub fn read(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Entry> {
         let (config, created) = UnloadedStream::config_in(states)?;
         Some(Entry { config, created })
     }
 }
 
-/// Whose subjects a stream has after a restart.
+/// Whether a stream's subjects are exclusively its own after a restart.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Claimed {
     Alone,
-    /// Also those of another stream. One has taken subjects from the other, and a crash came before
-    /// both had written that. Both store these messages, until a client repeats its request.
+    /// The subjects overlap another stream's. One stream took subjects over from the other, and the
+    /// server crashed before both had persisted that. Both store those messages until a client
+    /// repeats its request.
     Shared,
 }
 
@@ -84,27 +87,27 @@ pub struct Reserved {
     pub storage: u64,
 }
 
-/// What is to be done for a request.
+/// The catalog's decision on a request.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Decision {
     Answer(Vec<u8>),
     Refuse(ApiError),
-    /// The host of the stream does it, and answers.
+    /// The stream's host executes the order and responds.
     Order(Order),
-    /// The answer needs what the hosts of these streams know: [`Catalog::list`] makes it.
+    /// The response needs information from the hosts of these streams. [`Catalog::list`] builds it.
     List {
         page: Page,
         names: Vec<String>,
     },
-    /// The same for all streams: [`Catalog::account_info`].
+    /// The response needs information from all hosts. [`Catalog::account_info`] builds it.
     AccountInfo,
 }
 
-/// What the host of a stream does before it answers.
+/// An operation that a stream's host executes before it responds.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Order {
     Create(Box<Entry>),
-    /// The stream exists as the request wants it.
+    /// The stream already exists with the requested configuration.
     Show(String),
     Update(Box<StreamConfig>),
     Delete(String),
@@ -119,10 +122,10 @@ impl Catalog {
         }
     }
 
-    /// Takes in a stream that was there before a restart.
+    /// Registers a stream that existed before a restart.
     ///
     /// # Errors
-    /// If another stream has its name.
+    /// If another stream has the same name.
     pub fn restore(&mut self, entry: Entry) -> Result<Claimed, &'static str> {
         let name = entry.config.name.clone();
         if self.streams.contains_key(&name) {
@@ -148,7 +151,7 @@ impl Catalog {
         self.streams.keys().next().map(String::as_str)
     }
 
-    /// Notes why the files of a stream cannot be opened. That holds until the stream is removed.
+    /// Records why a stream's files cannot be opened. The stream stays offline until it is removed.
     pub fn set_offline(&mut self, name: &str, why: &'static str) {
         debug_assert!(self.streams.contains_key(name));
         self.offline.insert(name.to_owned(), why);
@@ -164,14 +167,14 @@ impl Catalog {
         self.limits = limits;
     }
 
-    /// Frees the node that its empty table has kept.
+    /// Frees the node that an empty `BTreeMap` retains.
     pub fn shrink(&mut self) {
         if self.streams.is_empty() {
             self.streams.clear();
         }
     }
 
-    /// Decides about a request. The decision holds at once, so the next request meets it.
+    /// Decides a request. The decision takes effect immediately, so the next request sees it.
     pub fn decide(&mut self, request: &Request<'_>, server: &Server, now: u64) -> Decision {
         let call = &request.call;
         if needs_higher_level(request.headers) {
@@ -186,7 +189,7 @@ impl Catalog {
             Kind::StreamList => self.page(request, server),
             Kind::OfCluster => Err(errors::CLUSTER_REQUIRED),
 
-            // The stream's host would have answered.
+            // If the stream existed, its host would have handled the request.
             _ => Err(request.without_stream(server, false)),
         };
         result.unwrap_or_else(Decision::Refuse)
@@ -282,11 +285,11 @@ impl Catalog {
         Ok(Decision::Order(Order::Update(Box::new(config))))
     }
 
-    /// Goes back to the configuration before an update: the stream's host has refused the new one.
+    /// Reverts an update, because the stream's host has rejected the new configuration.
     pub fn take_back(&mut self, old: StreamConfig) {
         if let Some(entry) = self.streams.get_mut(&old.name) {
             self.claims.remove(&entry.config.subjects);
-            // They were free before the update, and no other request came between.
+            // These subjects were free before the update, and no other request ran in between.
             self.claims.put_back(&old.subjects);
             let refused = reservation(&entry.config);
             let kept = reservation(&old);
@@ -308,8 +311,8 @@ impl Catalog {
         }
     }
 
-    /// Forgets a stream: it is deleted, or its host could not create it. Returns whether there was
-    /// one.
+    /// Removes a stream that was deleted, or that its host could not create. Returns whether it
+    /// existed.
     pub fn remove(&mut self, name: &str) -> bool {
         self.offline.remove(name);
         let removed = self.streams.remove(name);
@@ -320,7 +323,8 @@ impl Catalog {
         removed.is_some()
     }
 
-    /// The answer to the request that has deleted a stream, as soon as its host has no trace of it.
+    /// The response to a delete request, to be sent once the host has removed all traces of the
+    /// stream.
     pub fn deleted(call: &Call<'_>) -> Vec<u8> {
         api::answer(call.answer, Ok(Success::DONE))
     }
@@ -335,7 +339,8 @@ impl Catalog {
     }
 
     fn page(&self, request: &Request<'_>, server: &Server) -> Result<Decision, ApiError> {
-        // Clients page by the number of streams that they have got, so the total has no others.
+        // Clients paginate by the number of streams that they have received, so the total excludes
+        // offline streams.
         let is_online = |name: &str| !self.offline.contains_key(name);
         let (page, mut names) = self.select(request, server, STREAMS_SHOWN, is_online)?;
         let configs = names.iter().filter_map(|name| self.streams.get(name));
@@ -345,7 +350,7 @@ impl Catalog {
         Ok(Decision::List { page, names })
     }
 
-    /// The answer to a list request, from what the hosts of its streams know.
+    /// Builds the response to a list request from the hosts' stream infos.
     pub fn list(&self, call: &Call<'_>, page: Page, streams: Vec<StreamInfo>) -> Vec<u8> {
         let offline = self.offline.iter().take(NAMES_SHOWN);
         let offline: BTreeMap<_, _> = offline.map(|(name, why)| (name.clone(), *why)).collect();
@@ -360,7 +365,7 @@ impl Catalog {
         api::answer(call.answer, Ok(list))
     }
 
-    /// The streams that a request asks for, by name.
+    /// Selects the page of stream names that a request asks for.
     fn select(
         &self,
         request: &Request<'_>,
@@ -395,12 +400,12 @@ impl Catalog {
         Ok((page, shown.map(|name| (*name).clone()).collect()))
     }
 
-    /// What the account's streams have reserved.
+    /// The total reservations of the account's streams.
     pub fn reserved(&self) -> Reserved {
         self.reserved
     }
 
-    /// The answer to an account's request for its limits, from what the hosts of its streams know.
+    /// Builds the response to an account info request from the usage that the hosts have reported.
     pub fn account_info(
         &self,
         call: &Call<'_>,
@@ -422,7 +427,7 @@ impl Catalog {
         api::answer(call.answer, Ok(AccountInfo { stats: Some(stats) }))
     }
 
-    /// Checks whether a stream can reserve so many bytes more.
+    /// Checks whether a stream can reserve `bytes` more.
     fn check_reservation(&self, storage: Storage, bytes: u64) -> Result<(), ApiError> {
         let mut reserved = self.reserved;
         let by_account = *reserved.of(storage);
@@ -430,7 +435,7 @@ impl Catalog {
         crate::config::check_reservation(&self.limits, storage, bytes, by_account, unreserved)
     }
 
-    /// Reserves what a stream needs. Until now it has reserved `before`.
+    /// Changes a stream's reservation from `before` to what `config` requires.
     fn reserve(&mut self, config: &StreamConfig, before: u64) -> Result<(), ApiError> {
         let storage = config.storage;
         let bytes = reservation(config);
@@ -439,7 +444,7 @@ impl Catalog {
             return Ok(());
         };
         self.check_reservation(storage, more)?;
-        // An account on another shard may have been quicker.
+        // An account on another shard may have reserved the space in the meantime.
         if !self.capacity.of(storage).reserve(more) {
             return Err(match storage {
                 Storage::Memory => errors::MEMORY_RESOURCES_EXCEEDED,
@@ -451,7 +456,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Changes a reservation, whatever the limits.
+    /// Changes a reservation, ignoring the limits.
     fn change_reservation(&mut self, storage: Storage, before: u64, now: u64) {
         let pool = self.capacity.of(storage);
         pool.release(before);
@@ -461,8 +466,8 @@ impl Catalog {
     }
 }
 
-/// The configuration in a request that creates or restores a stream, after the checks that need no
-/// other one.
+/// Parses the configuration in a create or restore request, and runs the checks that involve no
+/// other stream.
 pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, ApiError> {
     let name = request.call.stream;
     let is_restore = request.call.kind == Kind::Restore;
@@ -495,7 +500,7 @@ pub fn read_new(request: &Request<'_>, server: &Server) -> Result<StreamConfig, 
     Ok(config)
 }
 
-/// The bytes of a configuration that clients choose.
+/// The size of the client-controlled parts of a configuration.
 pub fn shown_bytes(config: &StreamConfig) -> usize {
     let origins = config
         .origins()
@@ -505,13 +510,14 @@ pub fn shown_bytes(config: &StreamConfig) -> usize {
         + api::listed_bytes(&config.subjects, &config.metadata)
 }
 
-/// The bytes that a stream reserves. The default limits of NATS Streaming would reserve 102 GB.
+/// The bytes that a stream reserves. NATS Streaming channels reserve nothing, because their default
+/// limits would reserve 102 GB.
 pub fn reservation(config: &StreamConfig) -> u64 {
     let limit = StreamConfig::limit(config.max_bytes);
     limit.filter(|_| channel_of(config).is_none()).unwrap_or(0)
 }
 
-/// What the streams of an account hold.
+/// The usage of an account's streams.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Used {
     pub memory: u64,

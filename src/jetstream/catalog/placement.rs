@@ -1,8 +1,9 @@
-//! On which shard each stream of an account lives. *Control path.*
+//! Tracks which shard hosts each stream of an account. *Control path.*
 //!
-//! A new stream goes to the shard with the fewest streams of its account, the front's shard first.
-//! So an account with one stream uses one shard, and a shard without streams has no host. The place
-//! is not stored: each start chooses anew, and a stream may move later because of its load.
+//! A new stream goes to the shard with the fewest streams of its account, preferring the front's
+//! shard. So an account with one stream uses one shard, and a shard without streams has no host.
+//! The placement is not persisted: every start chooses again, and a stream may move later because
+//! of its load.
 
 use crate::ids::StreamId;
 use std::collections::BTreeMap;
@@ -13,18 +14,18 @@ use trunkline_base::ids::ShardId;
 pub(crate) struct Placement {
     streams: BTreeMap<String, Placed>,
     front: ShardId,
-    /// By shard, the number of streams. `None`: it has never had one.
+    /// The number of streams per shard. `None` if the shard has never had one.
     counts: Vec<Option<usize>>,
 }
 
-/// Where a stream is.
+/// A stream's location.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Placed {
     pub(crate) id: StreamId,
     pub(crate) host: ShardId,
     /// Whether the catalog has the configuration of the open stream.
     pub(crate) is_open: bool,
-    /// Requests for the catalog that wait at the host until the stream has loaded.
+    /// Number of catalog requests that are waiting at the host for the stream to load.
     pub(crate) requests_away: usize,
 }
 
@@ -38,7 +39,7 @@ impl Placement {
         }
     }
 
-    /// The shard for a new stream.
+    /// Chooses the shard for a new stream.
     pub(crate) fn choose(&self) -> ShardId {
         let shards = || (0..=u8::MAX).take(self.counts.len()).map(ShardId);
         let from_front = shards().skip(self.front.index()).chain(shards());
@@ -64,7 +65,7 @@ impl Placement {
         Some(placed)
     }
 
-    /// A stream has moved.
+    /// Records that a stream has moved to `host`.
     pub(crate) fn relocate(&mut self, name: &str, host: ShardId) {
         let placed = self.remove(name).expect("it is not deleted while it moves");
         *self.counts[host.index()].get_or_insert(0) += 1;
@@ -76,12 +77,12 @@ impl Placement {
         self.streams.get(name).copied()
     }
 
-    /// The stream of this name, unless it is another one than `id`.
+    /// The stream with this name, if its id is `id`.
     pub(crate) fn get_mut(&mut self, name: &str, id: StreamId) -> Option<&mut Placed> {
         self.streams.get_mut(name).filter(|placed| placed.id == id)
     }
 
-    /// The shards that have had a stream.
+    /// The shards that have ever had a stream.
     pub(crate) fn hosts(&self) -> impl Iterator<Item = ShardId> {
         let shards = (0..=u8::MAX).map(ShardId).zip(&self.counts);
         shards.filter_map(|(shard, count)| count.map(|_| shard))

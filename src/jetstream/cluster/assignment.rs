@@ -1,8 +1,9 @@
-//! What the catalog says about one stream, and how the report of its leader changes that.
+//! The catalog's record of one stream, and how a report from the stream's leader changes it.
 //!
 //! Invariants
-//! - `wanted` is part of `active`, and that of `holders`.
-//! - A server leaves `active` only when the stream's leader has said that it has no member there.
+//! - `wanted` is a subset of `active`, which is a subset of `holders`.
+//! - A server leaves `active` only after the stream's leader has reported that it has no member
+//!   there.
 
 use super::messages::{Base64Bytes, LeaderReport};
 use crate::catalog::Entry;
@@ -17,61 +18,65 @@ use trunkline_log::LossCause;
 #[serde(default)]
 pub struct Assignment {
     pub account: String,
-    /// Names its directory on each server.
+    /// Identifies the stream's directory on every server.
     pub number: u64,
     pub config: StreamConfig,
     pub created: Time,
     pub phase: Phase,
-    /// Counts the changes of `config` and of `wanted`.
+    /// Incremented by every change of `config` or `wanted`.
     pub revision: u64,
-    /// The configuration before an update that the stream's leader has not confirmed.
+    /// The configuration before an update that the stream's leader has not confirmed yet.
     pub previous: Option<StreamConfig>,
     pub wanted: Vec<Peer>,
     /// The servers that run a replica.
     pub active: Vec<Peer>,
-    /// The servers that may have files of it.
+    /// The servers that may have files of the stream.
     pub holders: Vec<Peer>,
-    /// As its leader has last reported them, without stand-ins.
+    /// The voters as last reported by the leader, excluding placeholders.
     pub voters: Vec<Peer>,
-    /// An index of its group that was committed with these voters.
+    /// An index that the group committed with these voters.
     pub committed: u64,
-    /// A sequence that it has reached, for the case that all its replicas lose everything.
+    /// A sequence that the stream is known to have reached, in case all replicas lose everything.
     #[serde(skip_serializing_if = "is_default")]
     pub reached: u64,
-    /// The number of its Raft group. 0: it has always had one replica.
+    /// The number of the stream's Raft group, or 0 if it has always had a single replica.
     pub group: u64,
-    /// While it restarts without some voters: the group that has served last, and is closed.
+    /// During a restart without some voters: the group that last served, which is now closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub closed_group: Option<u64>,
-    /// The server that begins the stream or its group, and the only start of it that may.
+    /// The server that creates the stream or its group, and the only boot id under which it may do
+    /// so.
     pub founder: Option<(Peer, u64)>,
-    /// Where it was before a move or a scaling that is not over, and its configuration then.
+    /// The servers and the configuration from before an unfinished move or scaling.
     pub origin: Option<(Vec<Peer>, StreamConfig)>,
-    /// While its founder fills it from a snapshot: the reply subject of that request.
+    /// While the founder is restoring the stream from a backup: the reply subject of that request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restore_for: Option<Base64Bytes>,
-    /// If it was adopted: its last sequence then.
+    /// For an adopted stream: its last sequence at the time of adoption.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub adopted_at: Option<u64>,
-    /// While its group begins anew: what the founder may lack.
+    /// During a restart of the group: what the founder may lack.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub loss: Option<LostEnd>,
-    /// The holders that were away when it went on with a loss. They set their files aside.
+    /// The holders that were absent when the stream continued with a loss. They set their files
+    /// aside.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub bypassed: Vec<Peer>,
-    /// An operator has given up a replica while the stream had no leader.
+    /// An operator has abandoned a replica while the stream had no leader.
     pub is_forced: bool,
-    /// The servers of the replicas that the operator has given up.
+    /// The servers whose replicas the operator has abandoned.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub given_up: Vec<Peer>,
-    /// During overlapping moves or scalings: the fewest servers that an earlier one wanted.
+    /// During overlapping moves or scalings: the smallest number of servers that an earlier one
+    /// wanted.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fewest_wanted: Option<usize>,
-    /// With `loss`: the absent voters that can prove that nothing was lost.
+    /// Set together with `loss`: the absent voters that can prove that nothing was lost.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub witnesses: Option<Witnesses>,
-    /// If it was created with replicas: the lowest number that no other stream had then. All
-    /// servers derive its shard from it. Earlier versions neither set nor keep it.
+    /// For a stream created with several replicas: the lowest number that no other stream had at
+    /// that time. All servers derive the stream's shard from it. Earlier versions neither set nor
+    /// preserve it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ordinal: Option<u32>,
 }
@@ -79,13 +84,13 @@ pub struct Assignment {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Phase {
-    /// No client has heard of it.
+    /// No client knows of the stream yet.
     #[default]
     Creating,
-    /// A new group gets its members.
+    /// A new group is gaining its members.
     Restarting,
     Ready,
-    /// It stays in the catalog until no server has files of it.
+    /// The stream stays in the catalog until no server has files of it.
     Deleted,
 }
 
@@ -93,7 +98,7 @@ pub enum Phase {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LostEnd {
-    /// Only messages that were acknowledged before their flush.
+    /// Only messages that were acknowledged before their fsync.
     Unflushed,
     Unknown,
 }
@@ -108,7 +113,7 @@ impl LostEnd {
 }
 
 impl Assignment {
-    /// The subjects that it claims.
+    /// The subjects that the stream claims.
     pub fn subjects(&self) -> Vec<String> {
         let mut all: Vec<String> = self
             .previous
@@ -139,7 +144,7 @@ impl Assignment {
             .clamp(1, 5)
     }
 
-    /// The name of its group, in nats-server's form.
+    /// The group's name, in nats-server's format.
     pub(crate) fn group_name(&self) -> String {
         let storage = if self.config.storage == Storage::File {
             'F'
@@ -154,26 +159,28 @@ impl Assignment {
         self.phase != Phase::Deleted && self.active.contains(&server)
     }
 
-    /// Whether a server has lost its replica while it was away, and may have more than the others.
+    /// Whether `server` lost its replica while it was absent, and may have more data than the
+    /// others.
     pub fn has_bypassed(&self, server: Peer) -> bool {
         self.phase != Phase::Deleted
             && self.bypassed.contains(&server)
             && !self.active.contains(&server)
     }
 
-    /// Whether its replicas are where they should be.
+    /// Whether all replicas are on the desired servers.
     pub fn is_settled(&self) -> bool {
         self.active.len() == self.wanted.len() && self.origin.is_none()
     }
 
-    /// The fewest replicas that any leader can have aimed at since the stream was last settled.
+    /// The smallest replica count that any leader can have targeted since the stream was last
+    /// settled.
     pub fn fewest_replicas(&self) -> usize {
         let before = self.origin.as_ref().map(|(wanted, _)| wanted.len());
         let earlier = before.into_iter().chain(self.fewest_wanted);
         earlier.fold(self.wanted.len(), usize::min)
     }
 
-    /// Lets the stream go on without the replica on `peer`, whatever that costs.
+    /// Lets the stream continue without the replica on `peer`, even if that loses data.
     pub fn give_up(&mut self, peer: Peer) {
         self.is_forced = true;
         self.founder.take_if(|(founder, _)| *founder == peer);
@@ -182,7 +189,7 @@ impl Assignment {
         }
     }
 
-    /// Changes the wanted servers. `boot_of` names the present start of a server.
+    /// Changes the desired servers. `boot_of` returns a server's current boot id.
     pub fn move_to(&mut self, wanted: Vec<Peer>, boot_of: impl Fn(Peer) -> u64) {
         let is_same =
             wanted.len() == self.wanted.len() && wanted.iter().all(|it| self.wanted.contains(it));
@@ -210,9 +217,10 @@ impl Assignment {
         self.revision += 1;
     }
 
-    /// Wants as many of the active servers as it has replicas. After an earlier move or scaling
-    /// that is not over, `origin` does not know them. The servers that came last are preferred,
-    /// because the others may be on their way out.
+    /// Resizes `wanted` to the configured number of replicas, choosing from the active servers.
+    /// This is needed after an earlier unfinished move or scaling, whose servers `origin` does not
+    /// record. The most recently added servers are preferred, because the others may be about to
+    /// leave.
     fn fit_wanted_to_replicas(&mut self) {
         let spare = self.active.iter().rev();
         let spare = spare.filter(|it| !self.wanted.contains(it));
@@ -224,7 +232,7 @@ impl Assignment {
         }
     }
 
-    /// The assignment after a report. `None` if that changes nothing.
+    /// Applies a leader's report. Returns `None` if it changes nothing.
     pub fn after(&self, report: &LeaderReport) -> Option<Assignment> {
         let is_current = (report.group, report.revision) == (self.group, self.revision);
         if !is_current || self.phase == Phase::Deleted {
@@ -232,7 +240,7 @@ impl Assignment {
         }
         let mut new = self.clone();
         if let Some((revision, config)) = &report.later_config {
-            // The servers are the catalog's to choose.
+            // The meta leader, not the stream, chooses the servers.
             new.config = StreamConfig {
                 num_replicas: self.config.num_replicas,
                 placement: self.config.placement.clone(),
@@ -246,7 +254,7 @@ impl Assignment {
             match (self.phase, new.previous.take()) {
                 (Phase::Creating, _) => new.phase = Phase::Deleted,
                 (_, Some(previous)) => {
-                    // A scaling in the same update goes back with it.
+                    // Scaling that was part of the same update is reverted with it.
                     let origin = self
                         .origin
                         .as_ref()

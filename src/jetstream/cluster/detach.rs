@@ -1,27 +1,30 @@
-//! Makes a replica the stream of a single server, while no server runs. *Control path.*
+//! Converts a replica into a standalone server's stream, while no server is running. *Control
+//! path.*
 //!
-//! All entries of its Raft log count, also those that it does not know to be committed: the leader
-//! may have acknowledged them.
+//! All entries of its Raft log are applied, including those not known to be committed, because the
+//! leader may have acknowledged them.
 //!
-//! Invariant: the log keeps its mark until it has all entries, so no attempt applies one twice.
+//! Invariant: the log keeps its mark until it has all entries, so a repeated attempt never applies
+//! an entry twice.
 
 use crate::stream::save_as_single;
 use trunkline_consensus::{Next, Saved, Suspicion};
 use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, LossCause, MARK_STATE};
 
-/// What a replica has become.
+/// The result of detaching a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detached {
-    /// A stream with all that its server has had.
+    /// A stream with everything that its server had.
     Whole,
     /// A stream that may lack the newest changes, because its Raft log is damaged or missing.
     WithoutEntries,
-    /// No stream: it has no configuration, as before its first copy.
+    /// Not a stream, because it has no configuration, as before its first snapshot.
     Unusable,
 }
 
-/// Applies the entries of its member, and removes all that is for a cluster. `work` does the orders
-/// of the log until there are none, and returns whether there were any. `None` if the files fail.
+/// Applies the member's entries, and removes all cluster state. `work` executes the log's file
+/// operations until none are left, and returns whether there were any. Returns `None` on an I/O
+/// failure.
 pub fn detach(
     log: &mut Log,
     saved: Option<Saved>,
@@ -59,7 +62,7 @@ pub fn detach(
     (log.durable() == log.end()).then_some(result)
 }
 
-/// Returns whether all entries made sense.
+/// Returns whether all entries were valid.
 fn apply_entries(
     log: &mut Log,
     saved: &Saved,

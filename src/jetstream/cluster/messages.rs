@@ -1,7 +1,7 @@
-//! What coordinators and hosts say to each other. *Control path.*
+//! The messages that coordinators and hosts exchange. *Control path.*
 //!
-//! Between servers it is JSON, whose unknown fields are ignored. Its first byte tells it from a
-//! frame of a group. Within a server, plain values are passed.
+//! Between servers they are encoded as JSON, and unknown fields are ignored. The first byte
+//! distinguishes them from Raft frames. Within a server, they are passed as plain values.
 
 use super::Assignment;
 use crate::api::ApiCounts;
@@ -23,40 +23,41 @@ use trunkline_protocols::events::client_info::ClientInfo;
 
 pub use crate::json::Base64Bytes;
 
-/// A client's request on its way through the cluster.
+/// A client's request as it is forwarded through the cluster.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ClientRequest {
-    /// It is a pull that has waited at an earlier leader of this stream.
+    /// Set for a pull request that was waiting at a previous leader of the named stream.
     pub pull_of: Option<String>,
     pub account: String,
     /// The client's server.
     pub origin: Peer,
-    /// Without the domain.
+    /// The subject, without the domain.
     pub subject: String,
     pub reply: Base64Bytes,
     pub headers: Base64Bytes,
     pub body: Base64Bytes,
-    /// Who asks, if the request is reported with its answer.
+    /// The requesting client, if the request gets an audit advisory.
     pub audited: Option<Box<ClientInfo>>,
     /// The client to name in the stream's history. Servers before 0.7 do not send it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub actor: Option<Box<crate::history::Actor>>,
-    /// Those of the account. The catalog's leader may not have loaded it.
+    /// The account's limits, because the meta leader may not have loaded the account.
     pub limits: Vec<i64>,
     pub counts: ApiCounts,
-    /// The catalog has decided it. The stream answers when it has this revision.
+    /// Nonzero once the meta leader has decided the request. The stream responds when it has this
+    /// revision.
     pub revision: u64,
-    /// That decision has changed something, so there is an advisory.
+    /// Whether that decision changed something, and so needs an advisory.
     pub is_change: bool,
-    /// Its stream has no leader, so a follower may show it.
+    /// The stream has no leader, so a follower may respond with its info.
     pub is_for_any_replica: bool,
-    /// How often a server has passed it on.
+    /// How many times the request has been forwarded.
     pub hops: u8,
-    /// The number under which its front awaits a receipt. 0 for none, as from earlier versions.
+    /// The ticket under which the front awaits a receipt. 0 for none, as from earlier versions.
     pub ticket: u64,
-    /// In a request for account information: the streams that clients of this server changed last.
-    /// The meta leader asks them for current figures, so a client sees its own changes.
+    /// In an account info request: the streams that this server's clients changed most recently.
+    /// The meta leader queries them for current usage, so that a client sees its own changes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub changed_streams: Vec<String>,
 }
@@ -64,20 +65,21 @@ pub struct ClientRequest {
 /// A message for a coordinator.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ControlMessage {
-    /// For the catalog's leader.
+    /// To the meta leader.
     Request(Box<ClientRequest>),
-    /// For the client's server. `true` for a refusal.
+    /// To the client's server. The flag is `true` for an error response.
     Answer(Box<ClientRequest>, Base64Bytes, bool),
-    /// For the client's server: an account, and the tickets of requests that have their answers.
+    /// To the client's server: an account, and the tickets of requests that have been answered.
     Receipts(String, Vec<u64>),
-    /// For the catalog's leader.
+    /// To the meta leader.
     #[serde(rename = "Notes")]
     Updates(Peer, Vec<StatusUpdate>),
-    /// For the catalog's leader, if its beat says that it takes definitions.
+    /// To the meta leader, if its heartbeat says that it accepts definitions.
     Redefined(Peer, DefinitionChanges),
-    /// With the number of the survey, and the stream as lists show it.
+    /// A response to the survey with this number: the stream's usage, and its info for a list.
     Surveyed(u64, StreamUsage, Option<serde_json::Value>),
-    /// For the leader of the stream with this number, from 0.6 on: this server is to lead it.
+    /// Asks the leader of the stream with this number to transfer leadership to the given server.
+    /// Since 0.6.
     HandOver(u64, Peer),
 }
 
@@ -91,18 +93,18 @@ pub enum ToReplica {
         from: Peer,
         with_info: bool,
     },
-    /// The reply subjects of the pulls that wait at the leader of `term`, each with a blank behind
-    /// it. Earlier versions ignore this.
+    /// The reply subjects of the pull requests waiting at the leader of `term`, each followed by a
+    /// space. Earlier versions ignore this message.
     Pulls {
         term: u64,
         replies: String,
-        /// They follow those of the last message.
+        /// Whether the subjects continue those of the previous message.
         #[serde(default)]
         continues: bool,
     },
 }
 
-/// What a server tells the catalog. It is repeated until the catalog shows it.
+/// A server's report to the meta leader. It is resent until the catalog reflects it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub enum StatusUpdate {
     Report(LeaderReport),
@@ -110,13 +112,13 @@ pub enum StatusUpdate {
     Replica(ReplicaStatus),
     /// The server has no files of the stream with this number.
     Gone(u64),
-    /// The server has brought a stream from its time alone.
+    /// The server offers a stream from its standalone time for adoption.
     Adopt(Box<Assignment>),
-    /// The cluster cannot take the stream with this number, and must not do so later.
+    /// The cluster cannot adopt the stream with this number, and must not adopt it later.
     Decline(u64),
 }
 
-/// What the leader of a stream has done about a revision of its assignment.
+/// A stream leader's progress on a revision of its assignment.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LeaderReport {
@@ -125,60 +127,62 @@ pub struct LeaderReport {
     pub revision: u64,
     pub voters: Vec<Peer>,
     pub committed: u64,
-    /// Enough of the wanted servers vote for it to serve.
+    /// Enough of the desired servers are voters for the stream to serve requests.
     pub is_established: bool,
-    /// All of them vote, and there is no other member.
+    /// All desired servers are voters, and there are no other members.
     pub is_done: bool,
     pub last_sequence: u64,
-    /// It has lately listed messages as damaged, which a server that leaves may still have.
+    /// The leader has recently recorded messages as lost to corruption, which a departing server
+    /// may still have.
     pub has_damage_loss: bool,
-    /// The revision and the configuration that it has, if a rescued catalog has forgotten them.
+    /// The leader's revision and configuration, if a rescued catalog has lost them.
     pub later_config: Option<(u64, Box<StreamConfig>)>,
-    /// Why it cannot take the configuration.
+    /// Why the leader cannot apply the configuration.
     pub refusal: Option<ApiError>,
 }
 
-/// Consumers of which the catalog has another definition than the leader of their stream.
+/// Consumers whose definition in the catalog differs from that on their stream's leader.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct DefinitionChanges {
-    /// Of the stream.
+    /// The stream's number.
     pub number: u64,
     pub group: u64,
-    /// Names and definitions. `None`: the consumer is gone.
+    /// Names and definitions. `None` means that the consumer was deleted.
     pub consumers: Vec<(String, Option<Base64Bytes>)>,
 }
 
-/// What a replica without a leader has.
+/// The state of a replica that has no leader.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicaStatus {
     pub number: u64,
-    /// The revision and the group of the assignment that it knows.
+    /// The revision and group of the assignment that the replica knows.
     pub knows: (u64, u64),
-    /// The group of its data, and the entries that its stream has. 0 entries: it has no data.
+    /// The group that its data belongs to, and the stream's applied index. An index of 0 means that
+    /// it has no data.
     pub group: u64,
     pub applied: u64,
-    /// Its id in that group, and the term and the index of its last entry, unless they are lost.
+    /// Its member id in that group, and the term and index of its last entry, unless they are lost.
     pub log: Option<(u64, (u64, u64))>,
     pub members: Members,
-    /// The members as of its last entry, which may be committed. `None` from earlier versions.
+    /// The membership as of its last entry, which may be committed. `None` from earlier versions.
     pub last_members: Option<Members>,
-    /// Its files have no damage, and it votes under that id.
+    /// Its files are intact, and it votes under the id in `log`.
     pub is_whole: bool,
-    /// It may have lost entries that were acknowledged before their flush.
+    /// It may have lost entries that were acknowledged before their fsync.
     pub is_suspect: bool,
-    /// The last write of its server is incomplete. Most likely, that was never acknowledged.
+    /// Its server's last write is incomplete. Most likely that write was never acknowledged.
     pub is_torn: bool,
-    /// The term and the index of the last entry up to which it can give a new group all entries.
-    /// `None` if its files do not fit its Raft log, and from releases before 0.6.
+    /// The term and index of the last entry up to which it can give a new group every entry. `None`
+    /// if its files do not match its Raft log, and from releases before 0.6.
     pub reach: Option<(u64, u64)>,
-    /// Its files have damage that no repair mends.
+    /// Its files have damage that cannot be repaired.
     pub is_damaged: bool,
-    /// It is the founder that the catalog has chosen, and will not establish the group.
+    /// It is the founder chosen by the meta leader, but will not establish the group.
     pub has_given_up_founding: bool,
-    /// It has found a leader, so all statuses of its stream are void. Its `knows` is zero then,
-    /// which makes releases before 0.6 ignore it.
+    /// It has found a leader, so all statuses of its stream are obsolete. `knows` is then zero,
+    /// which makes releases before 0.6 ignore the status.
     pub has_leader: bool,
     /// Its stream is open.
     pub can_found: bool,
@@ -191,7 +195,7 @@ impl ReplicaStatus {
     }
 
     pub fn reach(&self) -> Option<(u64, u64)> {
-        // Releases before 0.6 do not tell it.
+        // Releases before 0.6 do not report `reach`.
         let whole_log = self.log.filter(|_| self.is_whole);
         self.reach.or_else(|| whole_log.map(|(_, last)| last))
     }
@@ -201,26 +205,27 @@ impl ReplicaStatus {
     }
 }
 
-/// What one replica of a stream holds.
+/// The usage of one replica of a stream.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StreamUsage {
     pub number: u64,
     pub bytes: u64,
     pub consumers: usize,
-    /// The group and the term of the leader that tells them.
+    /// The group and term of the reporting leader.
     pub lead: (u64, u64),
-    /// The bytes that the replica takes of `max_index` and of `max_asset_memory`.
+    /// The bytes of `max_index` and of `max_asset_memory` that the replica uses.
     #[serde(default)]
     pub memory: [u64; 2],
-    /// The number of consumers that count in each tier below the stream's, from R1 on.
+    /// The number of consumers that count in each tier below the stream's, starting with R1.
     #[serde(default, skip_serializing_if = "is_default")]
     pub in_lower_tiers: [u32; 4],
 }
 
-/// Bytes of one replica of some streams: by their number of replicas, in memory and in files.
+/// Total bytes of a set of streams, counting one replica each. Indexed by replica count, then by
+/// storage type (memory, files).
 pub type BytesByTier = [[u64; 2]; 6];
 
-/// A message from a host for the coordinator of its server.
+/// A message from a host to its server's coordinator.
 #[derive(Debug)]
 pub struct ToCoordinator {
     pub account: AccountId,
@@ -228,73 +233,75 @@ pub struct ToCoordinator {
     pub news: HostEvent,
 }
 
-/// A command of the coordinator for a host on its server.
+/// A command from the coordinator to a host on the same server.
 #[derive(Debug)]
 pub struct FromCoordinator(pub HostCommand);
 
 #[derive(Debug)]
 pub enum HostEvent {
-    /// No stream's leader has taken it.
+    /// A request that no stream leader has accepted.
     Request(Box<ClientRequest>),
     Status(StatusUpdate),
     Redefined(DefinitionChanges),
-    /// Of a stream that the host leads.
+    /// The usage of a stream that the host leads.
     Figures(StreamUsage),
-    /// The requests to the API that the host has counted for this account since it last told.
+    /// The API requests that the host has counted for this account since its last report.
     Requests(String, ApiCounts),
-    /// The streams of the server have grown or shrunk so much that the others should hear of it.
+    /// The server's streams have grown or shrunk enough that the other servers should be notified.
     Resized,
     /// An operator has chosen another leader for this stream.
     StepsDown(u64),
-    /// The host does not lead this stream any more.
+    /// The host no longer leads this stream.
     Resigned(u64),
-    /// This stream is ready to move to that shard. The coordinator may ignore this.
+    /// This stream is ready to move to the given shard. The coordinator may ignore the request.
     WantsMove(u64, ShardId),
-    /// The two answers to [`HostCommand::Move`]: of the new host, and of the old one.
+    /// The two responses to [`HostCommand::Move`]: `Arrived` from the new host, `Stayed` from the
+    /// old one.
     Arrived(u64),
     Stayed(u64),
     /// The files of this stream are gone.
     Removed(u64),
-    /// The host has begun to lead the replicated stream of this account and name.
+    /// The host has become leader of the replicated stream with this account and name.
     Leads(String, String),
     /// The history of the replica with this account and name has forked.
     Forked(String, String),
-    /// The files of this stream are ready to be set aside, in place of their removal.
+    /// This stream's files are ready to be set aside instead of removed.
     Kept(u64),
 }
 
-/// A message from the coordinator for a host.
+/// A message from the coordinator to a host.
 #[derive(Debug)]
 pub enum HostCommand {
     Peers(Arc<Peers>),
-    /// With what the start has found of it, the first time, and its mirrors.
+    /// Assigns a stream. Includes its files as found at startup (the first time only) and its
+    /// mirrors.
     Assign(
         Arc<Assignment>,
         Arc<AccountCapacity>,
         Option<Box<FoundFiles>>,
         Vec<Arc<Assignment>>,
     ),
-    /// All that the catalog has of the consumers of a stream, by name. It precedes each `Assign`.
+    /// All of the catalog's consumer definitions for a stream, by name. Precedes every `Assign`.
     Definitions(u64, BTreeMap<String, Base64Bytes>),
-    /// The catalog has put or removed one of these.
+    /// One consumer definition was added, changed or removed in the catalog.
     Definition(u64, String, Option<Base64Bytes>),
-    /// `true`: the stream is deleted. Otherwise it has moved.
+    /// Removes a stream. The flag is `true` if it was deleted, and `false` if it has moved.
     Remove(u64, bool),
-    /// The catalog does not know the stream here. It ends, and its files stay.
+    /// The catalog does not place the stream here. The host stops it, but keeps its files.
     Abandon(u64),
-    /// The host hands the lead of a stream to this server, if it can.
+    /// Transfers a stream's leadership to the given server, if possible.
     HandOver(u64, Peer),
-    /// The host has asked to move a stream to this shard, and may do so now.
+    /// Allows the host to move a stream to the shard that it requested.
     Move(u64, ShardId),
-    /// What the account's streams hold that this host does not lead.
+    /// The usage of the account's streams that this host does not lead.
     Elsewhere(Box<BytesByTier>),
-    /// For the front. `true` for a refusal.
+    /// A response for the front. The flag is `true` for an error response.
     Answer(Box<ClientRequest>, Vec<u8>, bool),
-    /// For the front: the tickets of requests that have their answers.
+    /// For the front: the tickets of requests that have been answered.
     Receipts(Vec<u64>),
 }
 
-/// The files of a stream at a start.
+/// A stream's files as found at startup.
 #[derive(Debug)]
 pub struct FoundFiles {
     pub directory: Arc<StreamDirectory>,
@@ -304,7 +311,7 @@ pub struct FoundFiles {
 }
 
 impl ClientRequest {
-    /// `None` if it has no valid subject.
+    /// Returns `None` if the subject is invalid.
     pub(crate) fn message(&self) -> Option<Publication<'_>> {
         Some(Publication {
             subject: Subject::new(self.subject.as_bytes())?,
@@ -314,14 +321,14 @@ impl ClientRequest {
         })
     }
 
-    /// About its memory.
+    /// Approximate memory usage.
     pub fn bytes(&self) -> usize {
         1000 + self.subject.len() + self.reply.0.len() + self.headers.0.len() + self.body.0.len()
     }
 }
 
 impl DefinitionChanges {
-    /// About its memory.
+    /// Approximate memory usage.
     pub fn bytes(&self) -> usize {
         let of = |(name, value): &(String, Option<Base64Bytes>)| {
             100 + name.len() + value.as_ref().map_or(0, |it| it.0.len())
@@ -338,7 +345,7 @@ pub fn read<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     serde_json::from_slice(bytes).ok()
 }
 
-/// Whether a message is JSON, and no frame of a group.
+/// Whether a message is JSON rather than a Raft frame.
 pub fn is_control(bytes: &[u8]) -> bool {
     bytes.starts_with(b"{")
 }

@@ -1,21 +1,21 @@
-//! The vocabulary of JetStream in a cluster, which the hosts of streams (`host`) and the
-//! `coordinator` of each server share.
+//! Types for clustered JetStream that the stream hosts (`host`) and each server's `coordinator`
+//! share.
 //!
-//! The *catalog* is a replicated log with one state for each stream and server. Each server has a
-//! *coordinator*, which keeps its copy, and tells the hosts of the server which replicas to run.
-//! The coordinator that leads the catalog decides about requests.
+//! The *catalog* is the replicated log of the meta group, with one state per stream and per server.
+//! Each server has a *coordinator*, which maintains its copy and instructs the server's hosts which
+//! replicas to run. The coordinator that is meta leader decides requests.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `assignment` | what the catalog says about one stream |
-//! | `messages` | what coordinators and hosts say to each other |
-//! | `subjects` | where they say it, in the system account |
-//! | `stepdown` | whom a leader hands over to |
-//! | `report` | what the monitor shows |
-//! | `replica_report` | a replica as requests and the monitor show it |
-//! | `detach` | makes a replica the stream of a single server |
+//! | `assignment` | the catalog's record of one stream |
+//! | `messages` | the messages between coordinators and hosts |
+//! | `subjects` | their subjects in the system account |
+//! | `stepdown` | chooses a leader's successor |
+//! | `report` | the reports for the monitor |
+//! | `replica_report` | describes a replica for the API and the monitor |
+//! | `detach` | converts a replica into a standalone server's stream |
 //!
-//! Invariant: only a committed entry of the catalog deletes a stream.
+//! Invariant: only a committed catalog entry deletes a stream.
 
 mod assignment;
 pub mod detach;
@@ -33,19 +33,19 @@ use crate::api::{Call, Handler};
 use crate::config::Storage;
 use std::time::Duration;
 
-/// How often each server tells the others that it is there.
+/// Interval between a server's heartbeats.
 pub const BEAT_EVERY: Duration = Duration::from_millis(250);
 
-/// The place of a kind of storage in a pair.
+/// The index of a storage type in a `[memory, files]` pair.
 pub fn storage_index(storage: Storage) -> usize {
     usize::from(storage == Storage::File)
 }
 
-/// Whether the leader of a stream answers a request.
+/// Whether a request is handled by the stream's leader.
 pub fn is_for_stream(call: &Call<'_>) -> bool {
     call.handler() == Handler::Host || call.is_stepdown()
 }
 
-/// Takes the place of the opening brace in the definition of a consumer that was deleted while its
-/// stream was offline. The stream deletes the consumer when it is back.
+/// Replaces the opening brace in the definition of a consumer that was deleted while its stream was
+/// offline. The stream deletes the consumer when it comes back.
 pub const DELETED_MARK: &[u8] = br#"{"deleted":true,"#;

@@ -1,4 +1,4 @@
-//! A replica as requests and the monitor show it. *Control path.*
+//! Describes a replica for the API and the monitor. *Control path.*
 
 use crate::api::{Cluster, PeerInfo};
 use crate::cluster::report::{GroupReport, MemberReport};
@@ -8,19 +8,20 @@ use trunkline_base::cold::SortCold;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Peer, Peers};
 
-/// A follower that lacks so many committed entries is current. Under load, some are always on
-/// their way.
+/// A follower that lacks at most this many committed entries counts as current. Under load, some
+/// entries are always in flight.
 const LAG_MAX: u64 = 8;
-/// A follower that has been silent for longer is not current, even if its server is up. That server
+/// A follower that has been silent for longer is not current, even if its server is up. The server
 /// may have come back without the replica.
 const SILENCE_MAX: std::time::Duration = std::time::Duration::from_secs(5);
 
-/// Makes the figures of a replica into the values of the API.
+/// Converts a replica's state into API values.
 #[derive(Debug)]
 pub struct ReplicaView<'a>(pub &'a Replica);
 
 impl ReplicaView<'_> {
-    /// The `cluster` of a stream or of the catalog. `servers` have a replica, or are meant to.
+    /// Builds the `cluster` field of a stream or of the meta group. `servers` are those that have a
+    /// replica or should have one.
     pub fn describe(
         &self,
         name: String,
@@ -31,7 +32,8 @@ impl ReplicaView<'_> {
         self.describe_under(self.0.group.leader(), name, servers, known_peers, now)
     }
 
-    /// The same with the leader that the caller vouches for. Without one, no replica is current.
+    /// Like `describe`, with a leader supplied by the caller. Without a leader, no replica is
+    /// current.
     pub(crate) fn describe_under(
         &self,
         leader: Option<Peer>,
@@ -75,7 +77,7 @@ impl ReplicaView<'_> {
         let is_up = known_peers.is_up(peer);
         let member = group.members().0.iter().rfind(|member| member.peer == peer);
         let progress = member.map(|member| group.progress(member.id, now));
-        // Only the leader knows how far the others are.
+        // Only the leader knows the other members' progress.
         let lag = match progress {
             _ if !group.is_leader() => 0,
             Some(progress) => group.committed().saturating_sub(progress.matched),
@@ -83,7 +85,7 @@ impl ReplicaView<'_> {
         };
         let is_voter = member.is_some_and(|member| member.is_voter);
         let is_joining = group.is_joining(peer);
-        // In a group that rests, the beats of a server stand for its members.
+        // In a quiescent group, a server's heartbeats count as activity of its members.
         let silence = progress
             .and_then(|progress| progress.silence)
             .unwrap_or_default();
@@ -107,7 +109,7 @@ impl ReplicaView<'_> {
         }
     }
 
-    /// Why a log with the entries up to `applied` is not current.
+    /// Why a log that has applied the entries up to `applied` is not current.
     pub(crate) fn trouble(&self, applied: u64) -> Option<&'static str> {
         let group = &self.0.group;
         Some(if group.leader().is_none() {

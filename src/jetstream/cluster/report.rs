@@ -1,67 +1,72 @@
-//! What the monitor learns of a cluster: of its catalog, and of each replica. *Control path.*
+//! Reports on a cluster for the monitor: on the meta group, and on each replica. *Control path.*
 
 use crate::api::{ApiCounts, Cluster};
 use crate::config::{Retention, Storage};
 use crate::json::Time;
 use std::time::Duration;
 
-/// The cluster as the coordinator of one server sees it.
+/// One coordinator's view of the cluster.
 #[derive(Clone, Debug, Default)]
 pub struct CatalogReport {
-    /// The name of the cluster, the catalog's leader, and all other servers.
+    /// The cluster's name, the meta leader, and all other servers.
     pub cluster: Cluster,
-    /// The peer id of the catalog's leader. Empty if there is none.
+    /// The meta leader's peer id, or empty if there is none.
     pub leader_peer: String,
-    /// All servers of the catalog, this one too.
+    /// All servers in the catalog, including this one.
     pub servers: Vec<ServerReport>,
     /// `None` until the server has founded or joined a cluster.
     pub group: Option<GroupReport>,
-    /// The server votes in the catalog's group, which has a leader, and has applied what is
-    /// committed.
+    /// The server is a voter in the meta group, the group has a leader, and all committed entries
+    /// are applied.
     pub is_current: bool,
-    /// A rescue was asked for, and is not over.
+    /// A rescue was requested and has not finished.
     pub is_rescuing: bool,
-    /// Requests that wait here.
+    /// Number of requests waiting on this server.
     pub pending_requests: usize,
-    /// Streams, as account and name, that are placed here while their account is not available.
+    /// The account and name of each stream that is placed here but whose account is unavailable.
     pub unplaced: Vec<(String, String)>,
     pub stranded: Vec<StrandedReport>,
-    /// Why the server cannot found or join a cluster, or what else an operator must mend.
+    /// Why the server cannot found or join a cluster, or any other problem that an operator must
+    /// fix.
     pub trouble: Option<String>,
-    /// The servers without which no cluster is founded yet, although enough others are there.
+    /// The absent servers that are delaying the founding of a cluster, although enough others are
+    /// present.
     pub awaited: Option<String>,
-    /// It only waits for those, and has no streams. A rollout may go on to the next server.
+    /// The server is only waiting for those servers, and has no streams. A rollout may proceed to
+    /// the next server.
     pub is_standing_by: bool,
-    /// The catalog has lately gone on from this server, without a majority.
+    /// The catalog was recently continued from this server, without a majority.
     pub was_rescued: bool,
     pub left_out: Vec<LeftOutReport>,
-    /// If this server leads the catalog: some of the streams that wait without a leader.
+    /// On the meta leader: some of the streams that are waiting without a leader.
     pub waits: Vec<WaitReport>,
-    /// The streams, as account and name, whose replica here has lately been found to have forked.
+    /// The account and name of each stream whose local replica was recently found to have forked.
     pub forked: Vec<(String, String)>,
-    /// How long the disk has had work and finished none, once that is too long for a pause.
+    /// How long the disk has had pending work without progress, once that is too long to be a
+    /// pause.
     pub disk_stuck_for: Option<std::time::Duration>,
-    /// How its clock differs from those of the others, as the rest of a sentence about the server.
+    /// How the server's clock differs from the others, as the predicate of a sentence about the
+    /// server.
     pub clock_skew: Option<String>,
 }
 
-/// A stream whose files are on this server, and that the cluster does not run from them.
+/// A stream whose files are on this server, but that the cluster does not run from those files.
 #[derive(Clone, Debug, Default)]
 pub struct LeftOutReport {
     pub account: String,
     pub stream: String,
-    /// Why, and what an operator can do.
+    /// The reason, and what an operator can do.
     pub why: String,
-    /// The cluster has the same stream, with at least these messages.
+    /// The cluster has the same stream, with at least the same messages.
     pub is_superseded: bool,
 }
 
-/// A stream that has no leader, and gets none by an election.
+/// A stream that has no leader and cannot elect one.
 #[derive(Clone, Debug)]
 pub struct WaitReport {
     pub account: String,
     pub stream: String,
-    /// What it waits for, as the rest of a sentence.
+    /// What the stream is waiting for, as the predicate of a sentence.
     pub why: String,
 }
 
@@ -70,28 +75,28 @@ pub struct WaitReport {
 pub struct StrandedReport {
     pub account: String,
     pub stream: String,
-    /// Their names.
+    /// The names of its servers.
     pub servers: Vec<String>,
-    /// The first few.
+    /// Its first few subjects.
     pub subjects: Vec<String>,
     pub storage: Storage,
     pub retention: Retention,
     pub replicas: usize,
 }
 
-/// Some of the subjects for dead letters that the consumers of a cluster have.
+/// One page of the dead letter subjects of a cluster's consumers.
 #[derive(Clone, Debug, Default)]
 pub struct LetterSubjects {
-    /// Each with its account before it.
+    /// Pairs of account and subject.
     pub subjects: Vec<(String, String)>,
-    /// The state of the catalog with which the next page begins.
+    /// The catalog state at which the next page starts.
     pub next: Option<Box<[u8]>>,
 }
 
-/// The usage of an account in the whole cluster.
+/// An account's usage across the whole cluster.
 #[derive(Clone, Copy, Debug)]
 pub struct AccountUsage {
-    /// The bytes of all replicas.
+    /// `memory` and `storage` count the bytes of all replicas.
     pub memory: u64,
     pub storage: u64,
     pub requests: ApiCounts,
@@ -117,13 +122,13 @@ pub struct GroupReport {
     pub voters: usize,
     pub committed: u64,
     pub applied: u64,
-    /// It is no voter yet, or gets a copy.
+    /// The member is not a voter yet, or is receiving a snapshot.
     pub is_catching_up: bool,
-    /// It has no timer, because nothing happens.
+    /// The group is idle and runs no timers.
     pub is_quiescent: bool,
-    /// The peer id of the leader. Empty if there is none.
+    /// The leader's peer id, or empty if there is none.
     pub leader: String,
-    /// Only on the leader.
+    /// Set only on the leader.
     pub leader_since: Option<Time>,
     pub ever_had_leader: bool,
     pub term: u64,
@@ -131,10 +136,10 @@ pub struct GroupReport {
     pub voted_for: String,
     pub last_term: u64,
     pub last_index: u64,
-    /// The entries in memory: the index of the first one, and their bytes.
+    /// The index of the first cached entry. `bytes` is the size of the cache.
     pub first_index: u64,
     pub bytes: u64,
-    /// All members but this one.
+    /// All other members.
     pub peers: Vec<MemberReport>,
 }
 
@@ -144,9 +149,9 @@ pub struct MemberReport {
     pub name: String,
     pub peer: String,
     pub is_voter: bool,
-    /// Only the leader knows it.
+    /// Known only on the leader.
     pub last_replicated_index: u64,
-    /// How long ago its last frame came.
+    /// Time since the member's last frame.
     pub last_seen: Option<Duration>,
 }
 
@@ -157,15 +162,15 @@ pub struct ReplicaReport {
     /// The `num_replicas` of its configuration.
     pub replicas: usize,
     pub consumers: usize,
-    /// This server answers for the stream and its consumers.
+    /// This server handles requests for the stream and its consumers.
     pub is_leader: bool,
     pub cluster: Cluster,
-    /// `None` for a stream that has always had one replica.
+    /// `None` for a stream that has always had a single replica.
     pub group: Option<GroupReport>,
-    /// Since when not all of its messages have been read: the last complete pass of the scrub began
-    /// then, or the stream was created. `None` if it is not scrubbed.
+    /// When the last complete scrub pass started, or else when the stream was created. `None` if
+    /// the stream is not scrubbed.
     pub scrubbed_at: Option<Time>,
 
-    /// Why the replica is not current, as the end of a sentence. `/healthz` fails then.
+    /// Why the replica is not current, as the end of a sentence. If set, `/healthz` fails.
     pub trouble: Option<String>,
 }

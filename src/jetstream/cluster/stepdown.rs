@@ -1,4 +1,4 @@
-//! Whom a leader hands over to when it is asked to step down. *Control path.*
+//! Chooses the successor of a leader that is asked to step down. *Control path.*
 
 use crate::api::Server;
 use crate::catalog::read;
@@ -15,11 +15,11 @@ struct StepdownRequest {
     placement: Option<Placement>,
 }
 
-/// The member that the request in `body` asks for. `None` if it asks for no certain one, and no
-/// other member can lead.
+/// Returns the member that satisfies the request in `body`. Returns `None` if the request has no
+/// placement, and no other member can lead.
 ///
 /// # Errors
-/// nats-server's, if the request cannot be read or no member suits it.
+/// The same errors as nats-server, if the request is invalid or no member satisfies it.
 pub fn successor(
     group: &Group,
     body: &[u8],

@@ -1,4 +1,4 @@
-//! Tells those who listen what happens to consumers and batches. *Control path, but for acks with
+//! Publishes advisories about consumers and batches. *Control path, except for acks that trigger
 //! advisories.*
 
 use super::view::StreamView;
@@ -8,7 +8,7 @@ use crate::history::Action;
 use trunkline_base::failures::{Failure, Outcome, Reason};
 
 impl StreamView<'_> {
-    /// Tells of the atomic batches that a stream has given up.
+    /// Publishes advisories for the atomic batches that the stream has abandoned.
     fn tell_of_batches(&mut self, clients: &mut dyn Interest) {
         while let Some(open) = self.slot.as_open_mut()
             && let Some((batch, reason)) = open.stream.intake().next_abandoned_batch()
@@ -27,7 +27,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Tells what has happened to the consumers of a stream, and to its batches.
+    /// Publishes advisories for the events of a stream's consumers, batches, transfers and losses.
     pub(super) fn tell_of_consumers(&mut self, clients: &mut dyn Interest) {
         self.tell_of_batches(clients);
         self.tell_of_transfers(clients);

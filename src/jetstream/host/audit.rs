@@ -1,17 +1,17 @@
-//! Reports requests to the API, with the client and the answer, to clients that listen. *Control
-//! path.*
+//! Publishes an audit advisory for each API request, with its client and its response, if anyone
+//! subscribes. *Control path.*
 //!
-//! An answer may take a while: it waits for the disk, or for long work. Until then, a ticket stands
-//! in place of the reply subject, and the host recognises the answer by it. The ticket has the
-//! reply subject in it, so an answer is never lost, even if its report is.
+//! A response may be delayed by the disk or by long-running work. Until it is sent, a ticket
+//! replaces the reply subject, and the host uses the ticket to recognise the response. The ticket
+//! contains the reply subject, so a response is never lost, even if its advisory is.
 
 use std::collections::BTreeMap;
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// Requests that are reported when they are answered.
+/// Pending requests that get an audit advisory when they are answered.
 #[derive(Debug, Default)]
 pub(super) struct Audits {
-    /// By the number of the ticket, so the first one is the oldest.
+    /// Keyed by ticket number, so the first entry is the oldest.
     reported: BTreeMap<u64, Audited>,
     bytes: usize,
     /// The number of the last ticket.
@@ -25,16 +25,16 @@ pub(super) struct Audited {
     pub(super) client: ClientInfo,
 }
 
-/// Requests that wait take this memory at most. Beyond it, the oldest ones are not reported.
+/// Maximum memory for pending requests. Beyond it, the oldest ones get no audit advisory.
 const BYTES_MAX: usize = 8 << 20;
 
-/// What a request costs beside its content.
+/// Memory overhead of a request, excluding its content.
 const REQUEST_BYTES: usize = 1000;
 
-/// The beginning of a ticket. Its number follows, then the reply subject. Subjects have no blanks,
-/// so no client can forge a ticket.
+/// The prefix of a ticket. It is followed by the ticket's number and the reply subject. Subjects
+/// cannot contain spaces, so no client can forge a ticket.
 pub(super) const TICKET: &[u8] = b"audit ";
-/// Digits of the number.
+/// Number of digits in a ticket's number.
 pub(super) const DIGITS: usize = 20;
 
 impl Audited {
@@ -44,17 +44,17 @@ impl Audited {
 }
 
 impl Audits {
-    /// Whether there has been a ticket.
+    /// Whether any ticket has been issued.
     pub(super) fn have_begun(&self) -> bool {
         self.last > 0
     }
 
-    /// Whether no request waits to be reported.
+    /// Whether no audited request is pending.
     pub(super) fn are_answered(&self) -> bool {
         self.reported.is_empty()
     }
 
-    /// Returns a ticket with the reply subject.
+    /// Records a request, and returns a ticket that contains `reply`.
     pub(super) fn add(&mut self, audited: Audited, reply: &[u8]) -> Vec<u8> {
         self.last += 1;
         self.bytes += audited.bytes();
@@ -76,12 +76,12 @@ impl Audits {
     }
 }
 
-/// Whether an answer is for a request that may be reported.
+/// Whether `to` is a ticket rather than a plain reply subject.
 pub(super) fn is_ticket(to: &[u8]) -> bool {
     to.starts_with(TICKET) && to.len() >= TICKET.len() + DIGITS
 }
 
-/// The client's own reply subject in a ticket, or any other subject as it is.
+/// Extracts the client's reply subject from a ticket. Returns any other subject unchanged.
 pub(super) fn reply_in(to: &[u8]) -> &[u8] {
     if is_ticket(to) {
         &to[TICKET.len() + DIGITS..]

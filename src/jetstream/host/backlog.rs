@@ -1,17 +1,17 @@
-//! Messages that wait in order: for a stream that loads, or for the front. *Control path.*
+//! FIFO queues of messages that are waiting for a stream to load, or for the front. *Control path.*
 
 use crate::stream::Publication;
 use std::collections::VecDeque;
 use trunkline_base::subject::Subject;
 
-/// A queue that knows the bytes of its items.
+/// A queue that tracks the total size of its items.
 #[derive(Debug)]
 pub(super) struct Backlog<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
 }
 
-/// A copy of a message.
+/// An owned copy of a message.
 #[derive(Debug)]
 pub(super) struct QueuedMessage {
     bytes: Box<[u8]>,
@@ -19,11 +19,11 @@ pub(super) struct QueuedMessage {
     lengths: [usize; 3],
 }
 
-/// Bytes in one backlog. Publishers are paused long before, so only those that cannot be paused
-/// fill it.
+/// Maximum size of a backlog. Publishers are paused long before this, so only those that cannot be
+/// paused can fill it.
 pub(super) const BACKLOG_BYTES_MAX: usize = crate::admission::ACCOUNT_QUEUE_BYTES;
 
-/// What a message costs beside its content.
+/// Memory overhead of a message, excluding its content.
 const MESSAGE_BYTES: usize = 200;
 
 impl<T> Default for Backlog<T> {
@@ -50,7 +50,7 @@ impl<T> Backlog<T> {
         self.items.push_back((item, bytes));
     }
 
-    /// The oldest item, with its bytes.
+    /// Pops the oldest item, with its size.
     pub(super) fn pop(&mut self) -> Option<(T, usize)> {
         let (item, bytes) = self.items.pop_front()?;
         self.bytes -= bytes;
@@ -84,7 +84,7 @@ impl QueuedMessage {
         }
     }
 
-    /// The memory that it takes in a queue.
+    /// The memory that the message uses in a queue.
     pub(super) fn size(&self) -> usize {
         MESSAGE_BYTES + self.bytes.len()
     }

@@ -1,10 +1,10 @@
-//! The part of the server's cache that the streams of one account hold. *Hot path.*
+//! Evicts from the part of the server's cache that one account's streams hold. *Hot path.*
 //!
-//! The streams with something in memory stand in a line. The first one does its lap
-//! (`log/files/cache.rs`), and goes to the end of the line. This happens for two reasons:
-//! - The host holds too much ([`Share::excess`]). The laps go on until that is over.
-//! - [`ROUND_EVERY`] has passed. In a *round*, each stream does one lap. So what is not used goes
-//!   within some rounds, and then the host has no timer.
+//! The streams with cached data form a queue. The first stream does one eviction *lap*
+//! (`log/files/cache.rs`), and moves to the back. There are two triggers:
+//! - The host holds too much ([`Share::excess`]). Laps continue until it no longer does.
+//! - [`ROUND_EVERY`] has passed. In a *round*, every stream does one lap. Unused data is therefore
+//!   evicted within a few rounds, after which the host needs no timer.
 
 use super::ready_queue::ReadyQueue;
 use super::table::StreamTable;
@@ -17,33 +17,33 @@ use trunkline_log::Shortage;
 #[derive(Debug)]
 pub(super) struct HostCache {
     share: Share,
-    /// What the streams hold. The share hears of it once in a slice.
+    /// The bytes that the streams have cached. Reported to `share` once per slice.
     bytes: u64,
     hits: u64,
     holders: ReadyQueue,
-    /// What the host must free.
+    /// The bytes that the host must free.
     excess: u64,
-    /// What the cache had left at the last look.
+    /// The cache's free space at the last check.
     room: u64,
-    /// Laps that have freed nothing, since a stream last did something.
+    /// Number of laps that have freed nothing since a stream was last active.
     vain_laps: usize,
-    /// Laps that are left of the present round.
+    /// Number of laps remaining in the current round.
     round_laps: usize,
-    /// When the last round began, or the first stream came into the line.
+    /// When the last round started, or when the first stream joined the queue.
     round_at: Now,
 }
 
 const ROUND_EVERY: Duration = Duration::from_secs(10);
 
-/// While the host holds too much and can free nothing. A round takes the pieces that were read for
-/// clients that are gone.
+/// Interval between rounds while the host holds too much but can free nothing. A round evicts the
+/// chunks that were read for clients that have gone.
 const ROUND_EVERY_WHEN_FULL: Duration = Duration::from_secs(1);
 
-/// So many laps free all that can go: one closes the tail or marks a piece, the next frees it. The
-/// first one may have begun earlier.
+/// Number of laps that free everything evictable: one closes the tail or marks a chunk, and the
+/// next frees it. The first lap may already have been in progress.
 const LAPS_TO_FREE: usize = 3;
 
-/// Streams that one slice visits, as long as they have little to free.
+/// Maximum number of streams visited in one slice, as long as they have little to free.
 const STREAMS_A_SLICE: usize = 8;
 
 impl HostCache {
@@ -65,12 +65,12 @@ impl HostCache {
         self.bytes
     }
 
-    /// Messages that were found in memory, since the start.
+    /// Number of cache hits since startup.
     pub(super) fn hits(&self) -> u64 {
         self.hits
     }
 
-    /// Counts what a stream holds after it has done something.
+    /// Updates the accounting for a stream that has been active.
     #[inline]
     pub(super) fn update(&mut self, key: u32, open: &mut OpenStream) {
         self.count(key, open);
@@ -90,13 +90,13 @@ impl HostCache {
         }
     }
 
-    /// A stream is gone.
+    /// Removes a stream from the accounting.
     pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
         self.bytes -= open.cached;
         self.holders.remove(key);
     }
 
-    /// Does a slice of the freeing that is due.
+    /// Runs one slice of the eviction that is due.
     pub(super) fn run(&mut self, streams: &mut StreamTable, now: Now) {
         self.settle();
         if self.round_laps == 0 && self.next_round() <= now {
@@ -121,7 +121,7 @@ impl HostCache {
         };
     }
 
-    /// Lets the first stream go on with its lap. Returns whether the lap is over.
+    /// Continues the lap of the first stream. Returns whether the lap is complete.
     fn visit_first(&mut self, streams: &mut StreamTable, shortage: Shortage) -> bool {
         let first = self.holders.first();
         let Some((key, open)) = first.and_then(|key| Some((key, streams[key].as_open_mut()?)))
@@ -163,7 +163,7 @@ impl HostCache {
         }
     }
 
-    /// When [`HostCache::run`] has something to do.
+    /// The next time at which [`HostCache::run`] has work.
     pub(super) fn next_time(&self) -> Now {
         if self.round_laps > 0 || self.can_free() || self.bytes != self.share.bytes() {
             Now::ZERO

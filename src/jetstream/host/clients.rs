@@ -1,7 +1,9 @@
-//! What clients say to consumers: acks and answers to flow control. *Hot path.*
+//! Handles the messages that clients send to consumers: acks and flow control responses. *Hot
+//! path.*
 //!
-//! A stream has a subscription for each form of their subjects. If it is named as a domain, that
-//! for the older form also gets those in the newer form, and ignores them.
+//! A stream has one subscription for each format of these subjects. If the stream has the same name
+//! as a domain, the subscription for the older format also matches subjects in the newer format,
+//! and ignores them.
 
 use super::requests::REQUEST_BYTES_MAX;
 use super::stream_host::StreamHost;
@@ -11,12 +13,12 @@ use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_protocols::protocol::headers;
 
-/// The header of an answer to flow control that says what the client has handled.
+/// The header in a flow control response that says how far the client has processed.
 const LAST_STREAM: &[u8] = b"Nats-Last-Stream";
 
 impl StreamView<'_> {
-    /// Gives an ack to its consumer. If it is a plain one, the plain acks for that consumer which
-    /// follow it go with it.
+    /// Passes an ack to its consumer. If it is a plain ack, the following plain acks for the same
+    /// consumer are batched with it.
     #[inline]
     pub(super) fn ack_batch<'a>(
         &mut self,
@@ -56,7 +58,8 @@ impl StreamView<'_> {
         }
     }
 
-    /// Gives an ack to its consumer. If none takes it, it has no responder.
+    /// Passes an ack to its consumer. If no consumer accepts it, the client gets a no-responders
+    /// status.
     pub(super) fn ack(
         &mut self,
         message: &Publication<'_>,
@@ -74,7 +77,7 @@ impl StreamView<'_> {
             && let Ok(name) = std::str::from_utf8(address.consumer)
             && let Some(open) = self.slot.as_open_mut()
         {
-            // Anything but a plain ack may have JSON, or be a pull request.
+            // Anything other than a plain ack may contain JSON, or be a pull request.
             if len > b"+ACK".len() {
                 let steps = price::STREAM_REQUEST + len * price::JSON_BYTE;
                 self.context.responder.meter.count(steps);
@@ -110,8 +113,8 @@ impl StreamView<'_> {
 }
 
 impl StreamHost {
-    /// The subscriptions of the patterns with these hashes have changed. The push consumers that
-    /// wait for one of them look again whether they have a receiver.
+    /// Handles changed subscriptions for the patterns with these hashes. Push consumers that are
+    /// waiting for one of them recheck whether they have a subscriber.
     pub(super) fn look_for_receivers(&mut self, patterns: &[u64]) {
         let scheduler = &mut self.context.scheduler;
         for &pattern in patterns {

@@ -1,23 +1,24 @@
-//! Lets clients that wait for each acknowledgement share one flush. *Hot path.*
+//! Delays commits so that clients that wait for each acknowledgement share one fsync. *Hot path.*
 //!
-//! Without it they form two groups. The next write begins when the last one ends, so those who have
-//! just been answered always miss it, and each waits for two flushes. Here the streams of a host
-//! commit in *rounds*, and the next round waits a moment until the answered clients are back.
+//! Without the delay, such clients form two groups. The next write starts as soon as the last one
+//! ends, so the clients that were just acknowledged always miss it, and each waits for two fsyncs.
+//! Here, a host's streams commit in *rounds*, and the next round waits briefly for the acknowledged
+//! clients to publish again.
 //!
 //! ```text
-//!           all are back, or it has waited long enough
+//!           all clients are back, or the deadline passes
 //! Gathering ─────────────────────────────────────────► Flushing
 //!     ▲────────────── all its streams are durable ───────┘
 //! ```
 //!
-//! Clients that publish at random times gain nothing from that. They give themselves away by
-//! publishing during the flush, when waiting clients are silent. Each wait in vain turns the delay
-//! off for longer.
+//! Clients that publish at random times gain nothing from the delay. They can be recognised because
+//! they publish during the fsync, while waiting clients are silent. Each wasted wait disables the
+//! delay for longer.
 //!
-//! Invariant: no message waits here for longer than twice [`DELAY_MAX`].
+//! Invariant: no message is delayed here for more than twice [`DELAY_MAX`].
 //!
-//! Gain: eight clients have two thirds of their rate without it where a flush takes 2 ms, and about
-//! three quarters where it takes 0.1 ms.
+//! Gain: without the delay, eight clients reach two thirds of their rate if an fsync takes 2 ms,
+//! and about three quarters if it takes 0.1 ms.
 
 use crate::ids::StreamId;
 use std::time::Duration;
@@ -25,47 +26,50 @@ use trunkline_base::clock::Now;
 use trunkline_log::Position;
 
 const DELAY_MAX: Duration = Duration::from_millis(20);
-/// So many messages come from windows, or from clients that keep the server busy during a flush.
+/// A round with more messages than this is not delayed. They come from publish windows, or from
+/// clients that keep the server busy during an fsync.
 const MESSAGES_MAX: usize = 256;
-/// So many streams keep the server busy during a flush, too.
+/// A round with more streams than this is not delayed, because they also keep the server busy
+/// during an fsync.
 const STREAMS_MAX: usize = 32;
 /// Minimum number of acks that makes a round a *group*. A group waits longer, and the wait succeeds
 /// if most of its clients publish again. With fewer acks, that happens by chance too often.
 const GROUP_MIN: usize = 4;
-/// A group waits this much longer, or two flushes if that is less. Each write also costs several
-/// wake-ups on the cores that the clients' messages need, which matters where the flush is short.
+/// Additional wait for a group, capped at two fsync times. Each write also costs several wake-ups
+/// on the cores that the clients' messages need, which matters when the fsync is short.
 const GROUP_EXTRA_WAIT: Duration = Duration::from_micros(160);
-/// The longest pause lasts for two to the power of so many flushes.
+/// The delay is disabled for at most 2 to the power of this many fsync times.
 const PENALTY_MAX: u32 = 9;
 
 #[derive(Debug, Default)]
 pub(super) struct CommitDelay {
-    /// The streams that wait for the next round, and the count of their messages.
+    /// The streams that are waiting for the next round, and their number of messages.
     held: Vec<StreamId>,
     messages: usize,
     /// Number of held messages that arrived while an fsync was in flight.
     late: usize,
-    /// One of these has had to wait.
+    /// Whether any held message was actually delayed.
     has_delayed: bool,
-    /// The streams of the round that is being flushed, each with its end.
+    /// The streams in the round being synced, each with its end position.
     flushing: Vec<(StreamId, Position)>,
     begun_at: Now,
     /// Number of acks that the last round sent.
     answered: usize,
     /// Number of those acks that no new message has followed yet.
     missing: usize,
-    /// When the next round begins at the latest.
+    /// The latest start of the next round.
     deadline: Now,
-    /// How long a round usually takes.
+    /// Moving average of a round's duration.
     flush_time: Duration,
     penalty: u32,
     paused_until: Now,
-    /// The next round is the first one after a pause, so the clients still form two groups.
+    /// The next round is the first after a pause, so the clients still form two groups.
     is_probing: bool,
 }
 
 impl CommitDelay {
-    /// A stream has taken so many messages whose answers wait for a flush.
+    /// Records that a stream has accepted `count` messages whose acknowledgements wait for an
+    /// fsync.
     #[inline]
     pub(super) fn note_messages(&mut self, stream: StreamId, count: usize, now: Now) {
         if now < self.paused_until || self.is_crowded() {
@@ -87,7 +91,7 @@ impl CommitDelay {
         self.messages > MESSAGES_MAX || self.held.len() > STREAMS_MAX
     }
 
-    /// Whether the changes of a stream wait for the next round.
+    /// Whether a stream's changes are held for the next round.
     #[inline]
     pub(super) fn holds(&self, stream: StreamId) -> bool {
         self.held.contains(&stream)
@@ -102,7 +106,8 @@ impl CommitDelay {
         }
     }
 
-    /// Begins the next round, if it is time. `release` lets a stream commit, and returns its end.
+    /// Starts the next round, if it is due. `release` lets a stream commit, and returns its end
+    /// position.
     #[inline]
     pub(super) fn begin_round(
         &mut self,
@@ -130,7 +135,7 @@ impl CommitDelay {
             .held
             .drain(..)
             .filter_map(|it| Some((it, release(it)?)));
-        // A round that is late goes on, so that the time of a flush can be learned.
+        // A late round keeps running, so that the fsync time can be measured.
         if !self.flushing.is_empty() && now.since(self.begun_at) < 4 * DELAY_MAX {
             ends.for_each(drop);
         } else {
@@ -146,7 +151,7 @@ impl CommitDelay {
         self.has_delayed = false;
     }
 
-    /// Whether the messages of this round look like the return of the answered clients.
+    /// Whether this round's messages look like the acknowledged clients coming back.
     fn has_wait_paid(&self) -> bool {
         if !self.flushing.is_empty() {
             return false;
@@ -163,7 +168,7 @@ impl CommitDelay {
         2 * self.missing < self.answered && self.late <= late_max
     }
 
-    /// Ends the round if all its streams are durable.
+    /// Ends the round if all of its streams are durable.
     #[inline]
     pub(super) fn end_round(&mut self, now: Now, is_durable: impl Fn(StreamId, Position) -> bool) {
         if self.flushing.is_empty() {
@@ -177,7 +182,7 @@ impl CommitDelay {
         if self.flushing.is_empty() {
             let took = now.since(self.begun_at).min(DELAY_MAX);
             self.flush_time = (7 * self.flush_time + took) / 8;
-            // After a whole flush, two groups that take turns would be as fast.
+            // If the wait took a whole fsync time, two alternating groups would be just as fast.
             let mut wait = self.flush_time * 3 / 4;
             if self.answered >= GROUP_MIN {
                 wait += GROUP_EXTRA_WAIT.min(2 * self.flush_time);
@@ -193,13 +198,14 @@ mod tests {
     use trunkline_base::rng::Rng;
     use trunkline_log::Log;
 
-    /// The time of a flush on a slow and on a fast disk, in steps of 10 µs.
+    /// The fsync time on a slow and on a fast disk, in steps of 10 µs.
     const SLOW: u64 = 200;
     const FAST: u64 = 12;
     const FLUSHES: u64 = 4000;
 
-    /// The mean wait for an answer, in flushes. A client publishes at each of the `times`, and
-    /// again after each answer if it has a `round_trip`. The answers leave 20 µs apart.
+    /// The mean wait for an acknowledgement, in fsync times. A client publishes at each of `times`,
+    /// and again after each acknowledgement if there is a `round_trip`. Acknowledgements are sent
+    /// 20 µs apart.
     fn mean_wait(mut times: Vec<u64>, round_trip: Option<u64>, flush: u64, has_delay: bool) -> f64 {
         let mut delay = CommitDelay::default();
         let mut log = Log::in_memory(1, 1);
@@ -245,7 +251,7 @@ mod tests {
         assert!(wait(false) > 1.9 && wait(true) < 1.1, "{}", wait(true));
     }
 
-    /// The last client is back after more than a flush.
+    /// The last client comes back after more than one fsync time.
     #[test]
     fn a_group_is_gathered_on_a_fast_disk() {
         let mut delay = CommitDelay {

@@ -1,7 +1,7 @@
-//! The parts of a host that all its streams share. *Hot path.*
+//! The state of a host that all of its streams share. *Hot path.*
 //!
-//! Invariant: `cluster` is set before the first stream comes, or never. A cluster counts the limits
-//! of an account across its servers, and its hosts have no front to report to.
+//! Invariant: `cluster` is set before the first stream arrives, or never. A cluster enforces an
+//! account's limits across its servers, and its hosts do not report to a front.
 
 use super::FIRST_OF_HOST;
 use super::commit_delay::CommitDelay;
@@ -30,13 +30,13 @@ use trunkline_log::tap::TappedStream;
 pub(super) struct HostContext {
     pub(super) responder: Responder,
     pub(super) interests: Interests<(u32, Role)>,
-    /// For the front.
+    /// Messages for the front.
     pub(super) outbox: VecDeque<ToFront>,
-    /// Of feeds and transfers.
+    /// Outgoing messages of feeds and transfers.
     pub(super) outbound: VecDeque<OutboundMessage>,
     pub(super) services: Services,
     pub(super) limits: AccountLimits,
-    /// For keys that no client sees.
+    /// Generates keys that are never visible to clients.
     pub(super) rng: Rng,
     pub(super) usage: Usage,
     pub(super) refusals: Refusals,
@@ -46,20 +46,20 @@ pub(super) struct HostContext {
     pub(super) deletions: Deletions,
     /// The deleted streams that the archive has not listed yet.
     pub(super) deleted_for_archive: Vec<TappedStream>,
-    /// The streams that came up with damage about which a user must decide.
+    /// The streams that were opened with damage on which a user must decide.
     pub(super) damaged: BTreeSet<String>,
-    /// `None` on a single server.
+    /// `None` on a standalone server.
     pub(super) cluster: Option<Box<ClusterContext>>,
 }
 
-/// The streams that load because the server starts.
+/// The streams that are loaded at server startup.
 #[derive(Debug, Default)]
 pub(super) struct Start {
-    /// Those that wait for their turn.
+    /// The streams waiting for their turn to load.
     pub(super) waiting: VecDeque<StreamId>,
-    /// Those that have begun, and are not open yet.
+    /// The number of streams that are loading and not open yet.
     pub(super) loading: usize,
-    /// Lists that wait for these streams.
+    /// List requests that are waiting for these streams.
     pub(super) surveys: Vec<Survey>,
 }
 
@@ -99,7 +99,7 @@ impl HostContext {
         }
     }
 
-    /// Frees the spare room of its queues.
+    /// Releases the unused capacity of the queues.
     pub(super) fn shrink(&mut self) {
         self.responder.shrink();
         self.interests.shrink();
@@ -114,7 +114,7 @@ impl HostContext {
         }
     }
 
-    /// The room for a message to a stream, or without one for those that the stream makes.
+    /// The quota for `message`, or for messages that the stream generates itself if that is `None`.
     #[inline]
     pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
         let mut room = self.usage.room(open, message);
@@ -129,7 +129,7 @@ impl HostContext {
         room
     }
 
-    /// Counts what a stream holds for the limits of its account in a cluster.
+    /// Recounts a stream's usage against its account's cluster-wide limits.
     #[inline]
     pub(super) fn recount(&mut self, slot: &mut StreamSlot) {
         if let Some(cluster) = &mut self.cluster {
@@ -137,7 +137,7 @@ impl HostContext {
         }
     }
 
-    /// The catalog of a cluster needs none of these messages, so they are dropped there.
+    /// In a cluster, the catalog needs none of these messages, so they are dropped.
     pub(super) fn send_to_front(&mut self, message: ToFront) {
         if self.cluster.is_none() {
             self.outbox.push_back(message);

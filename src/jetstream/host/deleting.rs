@@ -1,5 +1,5 @@
-//! Deleted streams. The client is told when no restart can bring the stream back, or gets an error
-//! if the removal keeps failing. The memory of a large one is freed in slices. *Control path.*
+//! Deletes streams. The client gets its response once no restart can bring the stream back, or an
+//! error if the removal keeps failing. A large stream's memory is freed in slices. *Control path.*
 
 use super::Purging;
 use super::context::HostContext;
@@ -15,11 +15,12 @@ use crate::ids::StreamId;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileResult, Log, Storage, Ticket};
 
-/// Deletions that one step of a purge looks at. The others follow when these are done.
+/// Maximum number of deletions that one purge step processes. The others follow when these are
+/// done.
 const PURGED_A_STEP: usize = 64;
 
 impl StreamView<'_> {
-    /// Ends a stream in any state. Its subjects are free at once.
+    /// Deletes the stream, whatever its state. Its subjects are released immediately.
     pub(super) fn delete(&mut self, mut deletion_reply: DeletionReply) {
         assert!(!self.slot.is_leaving, "a deleted stream is about to move");
         self.end_background(false);
@@ -47,7 +48,7 @@ impl StreamView<'_> {
         let (log, answers) = match slot.take_state() {
             State::Unloaded(closed) | State::Loading(closed, _) | State::Failed(closed) => {
                 self.context.usage.storage_changes(closed.bytes, 0);
-                // This log writes nothing, so it needs no secret.
+                // This log never writes, so it needs no secret.
                 let mut log = Log::in_files(closed.directory, 1, 0);
                 if slot.keeps_files {
                     log.keep_files();
@@ -98,11 +99,11 @@ impl StreamView<'_> {
         self.context.scheduler.changed.add(self.key);
     }
 
-    /// Some work on the files of a deleted stream is done.
+    /// Handles the result of a file operation for a deleted stream.
     pub(super) fn removal_done(&mut self, ticket: Ticket, result: FileResult) {
         let slot = &mut *self.slot;
         let State::Deleting(deleting) = &mut slot.state else {
-            // The deleted log has not waited for this read.
+            // The deleted log did not wait for this read.
             return;
         };
         deleting.log.completed(ticket, result);
@@ -123,7 +124,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Tries a removal again if that is due.
+    /// Retries a failed removal, if that is due.
     pub(super) fn run_deleting(&mut self) {
         let now = self.context.responder.time.now;
         if let State::Deleting(deleting) = &mut self.slot.state
@@ -136,7 +137,7 @@ impl StreamView<'_> {
 }
 
 impl StreamTable {
-    /// Ends a stream in any state. Its name and its subjects are free at once.
+    /// Deletes a stream, whatever its state. Its name and subjects are released immediately.
     pub(super) fn delete(
         &mut self,
         context: &mut HostContext,
@@ -147,7 +148,7 @@ impl StreamTable {
         self.view(key, context).delete(deletion_reply);
     }
 
-    /// Removes the files of a stream whose creation a crash has cut short.
+    /// Removes the files of a stream whose creation was interrupted by a crash.
     pub(super) fn delete_unfinished(&mut self, context: &mut HostContext, id: StreamId, log: Log) {
         let slot = StreamSlot::new(id, String::new(), State::Deleted);
         let key = self.insert_unnamed(slot);
@@ -157,7 +158,7 @@ impl StreamTable {
 }
 
 impl HostContext {
-    /// No restart brings the stream back: its last answers leave.
+    /// Sends a stream's last responses, once no restart can bring it back.
     fn finish_deleting(&mut self, mut deleting: Deleting) {
         for answers in &mut deleting.answers {
             while let Some(answer) = answers.pop(deleting.log.end()) {
@@ -172,7 +173,7 @@ impl HostContext {
 }
 
 impl StreamHost {
-    /// Nothing is left of a stream.
+    /// Removes the slot of a stream that is completely gone.
     pub(super) fn remove(&mut self, key: u32) {
         self.streams.remove(&mut self.context, key);
         if let Some(replicas) = &mut self.replicas {
@@ -180,7 +181,7 @@ impl StreamHost {
         }
     }
 
-    /// Goes on with the deletions so far, and says how far they are. It needs no
+    /// Advances the pending deletions, and returns their progress. Does not require
     /// [`StreamHost::run`].
     pub(super) fn purge_some(&mut self) -> Purging {
         self.context.deletions.free_some();

@@ -1,5 +1,5 @@
-//! The state of the streams that are being deleted, and the answers that wait for that. *Control
-//! path.*
+//! The state of streams that are being deleted, and the responses that wait for the deletion.
+//! *Control path.*
 
 use super::responder::Responder;
 use crate::answers::Answers;
@@ -13,36 +13,35 @@ use trunkline_log::{FileError, FileOp, Log};
 #[derive(Debug)]
 pub(super) struct Deleting {
     pub(super) log: Log,
-    /// The answers that the stream has not sent yet, above all to clients that have published
-    /// before the deletion.
+    /// The stream's unsent responses, mainly to clients that published before the deletion.
     pub(super) answers: [Answers; 2],
     pub(super) deletion_reply: DeletionReply,
-    /// When the removal is tried again, if it has failed.
+    /// When to retry the removal, if it has failed.
     pub(super) retry_at: Option<Now>,
-    /// How often the removal has failed.
+    /// The number of failed removal attempts.
     pub(super) failures: u8,
 }
 
-/// The answer for the client that has deleted a stream.
+/// The response to the client that deleted a stream.
 #[derive(Debug, Default)]
 pub(super) struct DeletionReply {
     pub(super) to: Box<[u8]>,
     pub(super) payload: Vec<u8>,
-    /// It promises nothing, so it needs no error in its place.
+    /// The response is already an error, so it need not be replaced by one.
     pub(super) is_refusal: bool,
 }
 
-/// The deleted streams of a host that are not gone yet.
+/// A host's deleted streams that are not completely gone yet.
 #[derive(Debug, Default)]
 pub(super) struct Deletions {
     /// The streams whose files are being removed.
     pub(super) keys: BTreeSet<u32>,
-    /// Memory that is not freed yet.
+    /// Memory that has yet to be freed.
     pub(super) logs: Vec<Log>,
     pub(super) consumers: Vec<Consumers>,
 }
 
-/// How long a file system gets to recover.
+/// Time that a file system gets to recover before a retry.
 pub(super) const RETRY_AFTER: Duration = Duration::from_secs(1);
 
 impl Deleting {
@@ -50,8 +49,8 @@ impl Deleting {
         self.log.take_orders(orders);
     }
 
-    /// Counts a failure of the removal. The requests that have waited long enough get an error, as
-    /// those to a stream whose writes fail, and no second answer later.
+    /// Records a failed removal attempt. Requests that have waited long enough get an error, as
+    /// they would from a stream whose writes fail, and get no second response later.
     pub(super) fn note_failure(&mut self, obstacle: FileError, responder: &mut Responder) {
         let error = error_of_unwritten(obstacle);
         let durable = self.log.durable();

@@ -1,5 +1,5 @@
-//! What the console needs to find the cause of a trouble: the pending messages and the clients of a
-//! consumer, and the messages of one subject. *Control path.*
+//! Data that the console needs to diagnose an alert: a consumer's pending messages and clients, and
+//! the messages of one subject. *Control path.*
 
 use super::JetStreamAccount;
 use crate::consumer::{Consumer, Moment, PendingMessage};
@@ -9,33 +9,33 @@ use serde::Serialize;
 use std::collections::BTreeSet;
 use trunkline_base::limits::SURVEYED_RECORDS;
 
-/// Pending messages and inboxes that are listed for one consumer.
+/// Maximum number of pending messages, and of inboxes, listed for one consumer.
 const LISTED_MAX: usize = 50;
-/// A longer inbox is left out, because the list travels in a URL.
+/// Longer inboxes are omitted, because the list is passed in a URL.
 const INBOX_BYTES_MAX: usize = 256;
 
-/// The work of a consumer that is under way.
+/// A consumer's work in flight.
 #[derive(Clone, Debug, Default, Serialize)]
 pub struct InFlight {
-    /// The first ones in stream order.
+    /// The first pending messages, in stream order.
     pub messages: Vec<PendingMessage>,
-    /// The reply subjects of the first waiting pulls, or the subject of a push consumer.
+    /// The reply subjects of the first waiting pull requests, or a push consumer's deliver subject.
     pub inboxes: BTreeSet<String>,
 }
 
-/// The messages that a stream has of one subject.
+/// A summary of a stream's messages on one subject.
 #[derive(Clone, Copy, Debug, Serialize)]
 pub struct StoredSubject {
     pub messages: u64,
     pub last_seq: u64,
     pub oldest: Time,
     pub newest: Time,
-    /// Otherwise the stream is not loaded, and these are the figures of all its subjects.
+    /// If `false`, the stream is not loaded, and the numbers cover all of its subjects.
     pub is_exact: bool,
 }
 
 impl JetStreamAccount {
-    /// `None` unless the consumer runs here.
+    /// Returns `None` unless the consumer runs here.
     pub fn in_flight(&self, stream: &str, consumer: &str, time: Moment) -> Option<InFlight> {
         let consumer = self.open_stream_named(stream)?.consumers().get(consumer)?;
         let mut inboxes = BTreeSet::new();
@@ -51,7 +51,7 @@ impl JetStreamAccount {
         })
     }
 
-    /// Gives `visit` each subject on which a client waits for the messages of a consumer.
+    /// Calls `visit` with each subject on which a client is waiting for the consumer's messages.
     pub fn visit_inboxes(&self, stream: &str, consumer: &str, visit: impl FnMut(&[u8])) {
         let stream = self.open_stream_named(stream);
         if let Some(consumer) = stream.and_then(|stream| stream.consumers().get(consumer)) {
@@ -59,15 +59,15 @@ impl JetStreamAccount {
         }
     }
 
-    /// The names of the consumers of a stream that run here, after the one called `after`. Fewer
-    /// than `SURVEYED_RECORDS` are the last ones.
+    /// One page of the names of a stream's local consumers, starting after `after`. A page with
+    /// fewer than `SURVEYED_RECORDS` names is the last.
     pub fn running_consumers<'a>(&'a self, stream: &str, after: &'a str) -> Vec<&'a str> {
         let stream = self.open_stream_named(stream).into_iter();
         let names = stream.flat_map(|stream| stream.consumers().names_after(after));
         names.take(SURVEYED_RECORDS).collect()
     }
 
-    /// `None` if the stream is not here, or has no message of this subject.
+    /// Returns `None` if the stream is not here, or has no message on this subject.
     pub fn stored_subject(&self, stream: &str, subject: &str) -> Option<StoredSubject> {
         let slot = &self.host.streams[self.host.streams.key_named(stream)?];
         let Some(open) = slot.as_open() else {

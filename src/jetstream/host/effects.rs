@@ -1,5 +1,5 @@
-//! The subscriptions and messages of a host for mirrors, sources, backups and services.
-//! *Hot path* of such streams.
+//! Handles a host's subscriptions and messages for mirrors, sources, backups and services. *Hot
+//! path* of such streams.
 
 use super::interests::{InterestKind, Role, api_patterns};
 use super::view::StreamView;
@@ -10,7 +10,7 @@ use crate::stream::service::{ServiceSubscription, Traffic};
 use crate::stream::{Publication, Quota, Rest, StreamEffect, StreamSubscription};
 
 impl StreamView<'_> {
-    /// Gives a stream a message of one of its subscriptions.
+    /// Passes a message from one of the stream's own subscriptions to the stream.
     pub(super) fn take_on_subscription(
         &mut self,
         subscription: StreamSubscription,
@@ -60,7 +60,7 @@ impl StreamView<'_> {
         self.touch();
     }
 
-    /// Does one slice of the feeds, the service and the transfers of a stream.
+    /// Runs one slice of the stream's feeds, service and transfers.
     #[inline(never)]
     pub(super) fn run_background(&mut self, mut room: Quota, clients: &mut dyn Interest) {
         let is_serving = self.is_serving() && !self.context.scheduler.is_closing;
@@ -79,7 +79,7 @@ impl StreamView<'_> {
                 clients,
             ));
         } else {
-            // A cluster counts only the streams that serve.
+            // A cluster only counts the streams that are serving.
             room.account = room.account.saturating_sub(stream.log().bytes());
         }
         if rest.or(stream.run_transfers(&room, is_serving, time, clients)) == Rest::More {
@@ -87,7 +87,8 @@ impl StreamView<'_> {
         }
     }
 
-    /// Ends the feeds, transfers and service of a stream. `is_for_good`: a user has deleted it.
+    /// Stops the stream's feeds, transfers and service. `is_for_good` means that a user has deleted
+    /// the stream.
     pub(super) fn end_background(&mut self, is_for_good: bool) {
         if let Some(open) = self.slot.as_open_mut() {
             open.stream.feeds().stop_feeds(is_for_good);
@@ -98,7 +99,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Carries out the effects of a stream.
+    /// Executes the stream's pending effects.
     #[inline(never)]
     pub(super) fn apply_effects(&mut self) {
         while let Some(effect) = self
@@ -159,7 +160,8 @@ impl StreamView<'_> {
                     let line = format!("JetStream stream {name:?} of account {account:?} {what}");
                     self.context.refusals.notices.push(line);
                 }
-                // In a cluster these two do nothing: the stream's replica tells the catalog.
+                // In a cluster these two do nothing, because the stream's replica reports to the
+                // meta leader.
                 StreamEffect::Open => {
                     let subjects = slot.config().map(|it| it.served_subjects().to_vec());
                     self.subscribe_alone(&subjects.unwrap_or_default());
@@ -171,7 +173,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Tells of the snapshots and the restore of a stream.
+    /// Publishes advisories for the stream's backups and its restore.
     pub(super) fn tell_of_transfers(&mut self, clients: &mut dyn Interest) {
         while let Some(event) = self
             .slot

@@ -1,10 +1,10 @@
 //! Streams whose files cannot be opened. *Control path.*
 //!
-//! Such a stream is *offline*. It keeps its name, and its subjects as far as a checkpoint tells
-//! them, so that no new stream takes its place. Requests and publishes get an error, but for the
-//! request that deletes it. Its files are tried again and again, at growing intervals.
+//! Such a stream is *offline*. It keeps its name, and its subjects as far as a checkpoint records
+//! them, so that no new stream takes its place. Publishes and all requests except a delete get an
+//! error. Opening the files is retried with backoff.
 //!
-//! Invariant: an offline stream is never taken for an absent or an empty one.
+//! Invariant: an offline stream is never mistaken for a missing or an empty one.
 
 use super::interests::Role;
 use super::messages::{Status, ToFront};
@@ -22,11 +22,11 @@ use crate::restored::Outage;
 use crate::stream::{Publication, publish_refusal};
 use trunkline_base::clock::Now;
 
-/// The answer to a pull or a direct get.
+/// The response to a pull request or a direct get.
 pub(super) const OFFLINE_STATUS: &[u8] = b"NATS/1.0 503 Stream Is Offline\r\n\r\n";
 
 impl Closed {
-    /// Whether a client's message should wait while the files are opened.
+    /// Whether a client's message should wait while the files are being opened.
     pub(super) fn is_worth_waiting_for(&self, now: Now) -> bool {
         match &self.cause {
             Cause::Unloaded(_) | Cause::RolledBack => true,
@@ -38,8 +38,8 @@ impl Closed {
 }
 
 impl StreamView<'_> {
-    /// An attempt to open the files of a stream has failed. `misnamed` is the stream that they
-    /// have, if its name is another one.
+    /// Handles a failed attempt to open the stream's files. `misnamed` is the stream found in the
+    /// files, if it has a different name.
     pub(super) fn fail(&mut self, outage: Outage, misnamed: Option<Entry>) {
         let slot = &mut *self.slot;
         let (earlier, is_known) = match slot.failure() {
@@ -86,7 +86,7 @@ impl StreamView<'_> {
         self.context.responder.report(&slot.name, &what);
     }
 
-    /// Begins the next attempt if it is due, or sets the timer for it.
+    /// Starts the next attempt if it is due, or else sets the timer for it.
     pub(super) fn run_failed(&mut self) {
         let slot = &mut *self.slot;
         let retry_at = slot.failure().expect("it has failed").retry_at;
@@ -99,7 +99,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Tells the publisher that the stream for its message is offline.
+    /// Rejects a published message because its stream is offline.
     #[cold]
     pub(super) fn refuse_offline_message(&mut self, message: &Publication<'_>) {
         let slot = &*self.slot;
@@ -115,7 +115,7 @@ impl StreamView<'_> {
 }
 
 impl StreamHost {
-    /// The catalog has given an offline stream the name that its files have.
+    /// Renames an offline stream, after the catalog has given it the name found in its files.
     pub(super) fn rename(&mut self, id: StreamId, entry: Entry) {
         let key = self.streams.key_of(id).expect("the front knows the stream");
         self.view(key).serve(false, false);
@@ -133,7 +133,7 @@ impl StreamHost {
     }
 }
 
-/// Answers a message with an error in the place of its stream.
+/// Responds to a published message with an error, on behalf of its stream.
 pub(super) fn refuse_message(
     responder: &mut Responder,
     config: &StreamConfig,

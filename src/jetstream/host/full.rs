@@ -1,4 +1,4 @@
-//! Logs and counts what an account's streams refuse because a limit is reached. *Control path.*
+//! Logs and counts what an account's streams reject because a limit is reached. *Control path.*
 
 use super::context::HostContext;
 use super::failed::refuse_message;
@@ -15,11 +15,11 @@ use crate::stream::service::{Service, Traffic};
 use crate::stream::{Publication, StreamSubscription};
 use trunkline_base::failures::Outcome;
 
-/// The answer to a pull or a direct get for which there is no room.
+/// The response to a pull request or a direct get that does not fit in the queue.
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
 impl HostContext {
-    /// Notes `count` refusals of a stream with this storage.
+    /// Records `count` rejections by a stream with this storage type.
     #[cold]
     pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
         let limit = match (shortage, storage) {
@@ -33,7 +33,7 @@ impl HostContext {
         self.refusals.note(limit, count, line);
     }
 
-    /// Logs that a replica with this storage has ceased to store messages.
+    /// Logs that a replica with this storage type has stopped storing messages.
     #[cold]
     pub(super) fn note_stopped_replica(&mut self, storage: Storage, is_disk: bool) {
         let limit = Limit::of_server(storage);
@@ -52,7 +52,8 @@ impl HostContext {
 }
 
 impl StreamView<'_> {
-    /// Notes `count` refusals of an open stream, and names other servers if these lack the room.
+    /// Records `count` rejections by an open stream. If other servers are the ones out of space,
+    /// the log line names them.
     #[cold]
     pub(super) fn note_shortage(&mut self, shortage: Shortage, storage: Storage, count: u64) {
         let context = &mut *self.context;
@@ -81,7 +82,7 @@ impl StreamView<'_> {
         context.refusals.note(limit, count, line);
     }
 
-    /// Notes `count` refusals of a stream for which too much waits.
+    /// Records `count` rejections by a stream whose backlog is full.
     #[cold]
     pub(super) fn note_backlog_refusals(&mut self, count: u64) {
         let stream = &self.slot.name;
@@ -95,7 +96,7 @@ impl StreamView<'_> {
 }
 
 impl StreamHost {
-    /// Refuses a message for which there is no room.
+    /// Rejects a message because a queue is full.
     #[cold]
     pub(super) fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
         let (key, role) = match self.context.interests.get(id) {
@@ -109,7 +110,7 @@ impl StreamHost {
                 }
                 return;
             }
-            // Frames are sent again, and a sink refuses no request for a leader.
+            // Frames are resent, and a sink never rejects a request for a leader.
             Some((_, role)) if role.is_of_cluster() => return,
             Some(known) => known,
         };
@@ -117,7 +118,7 @@ impl StreamHost {
             role,
             Role::Requested(StreamSubscription::Feed(_) | StreamSubscription::FeedAnswers(_))
         ) {
-            // The feed notices the gap, and asks again.
+            // The feed detects the gap, and requests the messages again.
             return;
         }
         self.view(key).note_backlog_refusals(1);
@@ -138,7 +139,7 @@ impl StreamHost {
                 Role::Acks | Role::FlowControl | Role::NewerAcks | Role::NewerFlowControl
             ) =>
             {
-                // Any other answer would confirm the ack.
+                // Any other response would confirm the ack.
                 self.view(key).no_responders(message);
             }
             _ => self
@@ -148,7 +149,8 @@ impl StreamHost {
         }
     }
 
-    /// The bytes that wait for the stream of a subscription to its subjects or its direct gets.
+    /// The bytes queued for the stream behind subscription `id`, if that is for its subjects or its
+    /// direct gets.
     pub(super) fn waiting_bytes(&self, id: InterestId) -> u64 {
         let key = match self.context.interests.get(id) {
             Some((key, Role::Messages)) => key,
@@ -169,7 +171,7 @@ impl StreamHost {
             _ => return 0,
         };
         let slot = &self.streams[key];
-        // The publishers of a log with a fault get errors, and need not wait for them.
+        // Publishers to a failing log get errors, and should not be paused while waiting for them.
         let open = slot
             .as_open()
             .filter(|open| open.stream.log().fault().is_none());

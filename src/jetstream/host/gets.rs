@@ -1,4 +1,4 @@
-//! Gives a stream its direct gets, a batch at a time. *Hot path.*
+//! Passes direct gets to a stream, in batches. *Hot path.*
 
 use super::stream_host::StreamHost;
 use super::view::StreamView;
@@ -7,8 +7,8 @@ use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 
 impl StreamHost {
-    /// Gives a stream `first` and as much of its batch as it takes, or refuses `first` if
-    /// the stream is offline.
+    /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
+    /// stream is offline.
     #[inline]
     pub(super) fn take_gets<'a>(
         &mut self,
@@ -18,7 +18,7 @@ impl StreamHost {
         clients: &mut dyn Interest,
     ) {
         let mut view = self.streams.view(key, &mut self.context);
-        // If the first get need not wait for entries, the others need not either.
+        // If the first get need not wait for entries, neither do the others.
         if (self.replicas.as_mut()).is_some_and(|all| all[key].put_off_read(&mut view, first)) {
             return;
         }
@@ -27,7 +27,7 @@ impl StreamHost {
 }
 
 impl StreamView<'_> {
-    /// The same for gets that need not wait for entries.
+    /// Serves gets that need not wait for entries.
     #[inline]
     pub(super) fn answer_gets<'a>(
         &mut self,

@@ -14,8 +14,8 @@ impl StreamView<'_> {
         }
     }
 
-    /// Records the creation or update of a stream on a single server. In a cluster, the meta leader
-    /// records these.
+    /// Records the creation or update of a stream on a standalone server. In a cluster, the meta
+    /// leader records these.
     pub(super) fn record_change(&mut self, request: &Forwarded, changes: Vec<FieldChange>) {
         let responder = &self.context.responder;
         let subject = responder.without_domain(request.message.get().subject.as_bytes());
@@ -58,7 +58,7 @@ impl StreamView<'_> {
     }
 
     /// The event for deleting a stream that is not open. A stream that has not been loaded since
-    /// the start has its counts in its checkpoint.
+    /// startup has its counts in its checkpoint.
     fn deletion_of_closed(&self) -> Event {
         let responder = &self.context.responder;
         let mut event = self.event(Action::StreamDeleted, None);

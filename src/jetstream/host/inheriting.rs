@@ -1,5 +1,5 @@
-//! The streams that were there before a restart: which of them count, and where they go. *At the
-//! start.*
+//! Decides which of the streams found after a restart are used, and which shards get them. *At
+//! startup.*
 
 use super::context::HostContext;
 use super::open_failure::Failure;
@@ -21,15 +21,15 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 use trunkline_log::{Opened, StreamDirectory};
 
-/// What one shard gets of a stream at a start. The catalog and the host each get their part before
-/// any client is served.
+/// One shard's part of a stream found at startup. The catalog and the host each receive their part
+/// before any client is served.
 #[derive(Debug)]
 pub struct Inherited {
     pub directory: Arc<StreamDirectory>,
-    /// It is the same for all streams of the account.
+    /// Shared by all streams of the account.
     pub(super) capacity: Arc<AccountCapacity>,
     pub(super) part: Part,
-    /// Both parts of a stream share it. A purge has taken the files before the account had
+    /// Shared by both parts of a stream. Set if a purge removed the files before the account had
     /// JetStream.
     is_purged: Arc<AtomicBool>,
 }
@@ -38,11 +38,12 @@ pub struct Inherited {
 pub(super) enum Part {
     Catalog(Box<Listed>),
     Host(Restored),
-    /// For the front: all streams of an account that was [`Restored::Unlisted`] have come.
+    /// Notifies the front that all streams of a formerly [`Restored::Unlisted`] account have
+    /// arrived.
     EndOfListing,
 }
 
-/// A stream for the catalog.
+/// The catalog's part of a stream.
 #[derive(Debug)]
 pub(super) struct Listed {
     pub(super) entry: Entry,
@@ -51,8 +52,8 @@ pub(super) struct Listed {
 }
 
 impl Inherited {
-    /// For the front of an account whose directory was listed after the start. It comes when all
-    /// shards have taken in the streams.
+    /// The marker for the front of an account whose directory was listed after startup. It is
+    /// delivered once all shards have registered the streams.
     pub fn end_of_listing(account: &str) -> Inherited {
         Inherited {
             directory: Arc::new(StreamDirectory {
@@ -70,12 +71,12 @@ impl Inherited {
         matches!(self.part, Part::EndOfListing)
     }
 
-    /// Whether it stands for the files of a stream.
+    /// Whether this part represents a stream's files.
     pub fn has_files(&self) -> bool {
         matches!(self.part, Part::Host(_)) && !self.is_unlisted()
     }
 
-    /// Whether it stands for all streams of its account, whose directory could not be listed.
+    /// Whether this part represents all streams of an account whose directory could not be listed.
     pub fn is_unlisted(&self) -> bool {
         matches!(self.part, Part::Host(Restored::Unlisted))
     }
@@ -84,8 +85,8 @@ impl Inherited {
         self.is_purged.load(Relaxed)
     }
 
-    /// Its files are about to be removed, so the catalog leaves it out. Returns what stands for the
-    /// stream if that fails.
+    /// Marks the stream as purged, so that the catalog omits it. Returns the part that represents
+    /// the stream if removing its files fails.
     pub fn purge(self) -> Inherited {
         self.is_purged.store(true, Relaxed);
         let unopened = Unopened {
@@ -100,8 +101,8 @@ impl Inherited {
     }
 }
 
-/// Spreads the streams of a store over the shards, and returns what each shard gets. `front_of`
-/// names the shard of an account's front. The largest streams of an account get a shard each.
+/// Distributes a store's streams over the shards, and returns the parts for each shard. `front_of`
+/// returns the shard of an account's front. An account's largest streams each get their own shard.
 pub fn spread(
     mut found: Vec<(Arc<StreamDirectory>, Restored)>,
     shards: usize,
@@ -147,7 +148,7 @@ pub fn spread(
             continue;
         };
         if let Some(first) = placement.get(&entry.config.name) {
-            // That host leaves it out, and says why.
+            // That host skips the duplicate, and logs why.
             give(first.host, Part::Host(restored));
             continue;
         }
@@ -164,12 +165,12 @@ pub fn spread(
     all
 }
 
-/// Finds the directories of a store that must give way to another one of the same stream, and
-/// returns their places in `found`. The stream that was created last keeps the name, except that a
-/// copy which a cluster has left out gives way to the one that the cluster runs.
+/// Finds the directories that are superseded by another directory of the same stream, and returns
+/// their indexes in `found`. The most recently created stream keeps the name, except that a copy
+/// that the cluster has left out yields to the one that the cluster runs.
 ///
-/// A crash between a deletion and its work on the files leaves such a directory, but so does a
-/// backup that is copied back. So the caller sets them aside, and does not remove them.
+/// A crash between a deletion and the removal of its files leaves such a directory, but so does
+/// copying a backup into the store. The caller therefore sets them aside instead of removing them.
 pub fn superseded<'a>(
     found: impl Iterator<Item = (&'a StreamDirectory, &'a Restored)>,
 ) -> BTreeSet<usize> {
@@ -179,7 +180,7 @@ pub fn superseded<'a>(
         let known = match restored {
             Restored::Read(opened) => match Entry::read(&opened.states) {
                 Some(entry) => Some(known(&entry)),
-                // Its creation was not finished, so it wants no name.
+                // Its creation was never completed, so it claims no name.
                 None => continue,
             },
             Restored::Unread(_, resting) => Some((resting.config.name.clone(), resting.created)),
@@ -188,7 +189,7 @@ pub fn superseded<'a>(
         };
         let (name, created) = known.unzip();
         let name = name.unwrap_or_else(|| directory.stream.clone());
-        // A copy under another name gives way to its original.
+        // A copy under a different directory name yields to its original.
         let rank = Reverse((created, name == directory.stream));
         let copies = by_name.entry((&directory.account, name)).or_default();
         copies.push((restored, rank, directory.number, place));
@@ -216,10 +217,10 @@ pub fn superseded<'a>(
 }
 
 impl StreamTable {
-    /// Takes in a stream that was there before a restart.
+    /// Registers a stream that existed before a restart.
     ///
     /// # Errors
-    /// If it cannot be used, with the reason. Its files stay as they are.
+    /// The reason why the stream cannot be used. Its files stay untouched.
     pub(super) fn restore(
         &mut self,
         context: &mut HostContext,
@@ -275,7 +276,7 @@ impl StreamTable {
     ) -> Result<(), &'static str> {
         let Opened { log, states, .. } = opened;
         if states.is_empty() && log.state().last == 0 {
-            // The server has ended before its creation was durable, and answered.
+            // The server stopped before the stream's creation was durable and acknowledged.
             self.check_free(id, "")?;
             self.delete_unfinished(context, id, log);
             return Ok(());

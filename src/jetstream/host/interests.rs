@@ -1,9 +1,9 @@
-//! The subscriptions of a front or a host in its account.
+//! The subscriptions that a front or a host has in its account.
 //!
-//! A host takes the traffic of its streams directly: messages, pulls, direct gets and acks. The
-//! front takes all other requests.
+//! A host receives its streams' traffic directly: messages, pull requests, direct gets and acks.
+//! The front receives all other requests.
 //!
-//! Invariant: of the subscriptions for requests and acks, at most one gets a message to act on.
+//! Invariant: at most one of the subscriptions for requests and acks acts on any message.
 
 use crate::interest::{InterestChange, InterestId};
 use crate::stream::StreamSubscription;
@@ -11,7 +11,7 @@ use hashbrown::HashMap;
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::keyed::Keyed;
 
-/// Which kind of [`InterestChange`] begins a subscription.
+/// Selects the [`InterestChange`] variant that adds a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum InterestKind {
     Own,
@@ -31,7 +31,7 @@ impl InterestKind {
     }
 }
 
-/// What a stream's subscription is for.
+/// The purpose of a stream's subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Role {
     Messages,
@@ -39,21 +39,22 @@ pub(super) enum Role {
     DirectGets,
     Acks,
     FlowControl,
-    /// The same two with the domain and the account in their subjects.
+    /// Like `Acks` and `FlowControl`, for subjects that include the domain and the account.
     NewerAcks,
     NewerFlowControl,
-    /// The stream has asked for it, for a feed, a transfer, dead letters or its service.
+    /// Requested by the stream, for a feed, a transfer, dead letters or its service.
     Requested(StreamSubscription),
-    /// The direct gets that a mirror answers for its origin.
+    /// The direct gets that a mirror serves for its origin.
     GetsOfOrigin,
-    /// In a cluster: the frames of its group, and the requests for its leader.
+    /// In a cluster: the frames of the stream's group, and the requests for its leader.
     Frames,
     Requests,
-    /// In a cluster: the badges that tell other servers which subjects this leader answers.
+    /// In a cluster: the badges that advertise to other servers which subjects this leader serves.
     Badges,
-    /// In a cluster: the requests of the account's clients. It belongs to no stream.
+    /// In a cluster: the API requests of the account's clients. Not tied to a stream.
     Front,
-    /// In a cluster: what has come too late for a former leader. Its key is that of no stream.
+    /// In a cluster: requests that arrive too late for a former leader. Its key is not that of any
+    /// stream.
     Orphans,
 }
 
@@ -65,17 +66,17 @@ impl Role {
     }
 }
 
-/// Subscriptions, each with what it is for.
+/// A set of subscriptions, each with its purpose.
 #[derive(Debug)]
 pub(super) struct Interests<T> {
     wanted: HashMap<InterestId, T, Keyed>,
-    /// By purpose and pattern.
+    /// Keyed by purpose and pattern.
     ids: BTreeMap<(T, Box<str>), InterestId>,
     next: InterestId,
     changes: VecDeque<InterestChange>,
 }
 
-/// The subjects of the API that end in `endings`. `domain` is the server's; empty: none.
+/// The API subjects that end in `endings`. `domain` is the server's domain, or empty for none.
 pub(super) fn api_patterns(domain: &str, endings: &[&str]) -> Vec<String> {
     let usual = endings.iter().map(|ending| format!("$JS.API.{ending}"));
     let endings = endings.iter().filter(|_| !domain.is_empty());
@@ -137,7 +138,8 @@ impl<T: Copy + Ord> Interests<T> {
         }
     }
 
-    /// Subscribes anew for one purpose. The ids stay, so messages on their way are still taken.
+    /// Resubscribes for one purpose with a different kind. The ids stay the same, so messages in
+    /// flight are still accepted.
     pub(super) fn move_to(&mut self, kind: InterestKind, purpose: T) {
         let known = self.ids.range((purpose, Box::default())..);
         for ((_, pattern), &id) in known.take_while(|((other, _), _)| *other == purpose) {
@@ -153,7 +155,7 @@ impl Interests<(u32, Role)> {
         self.described(key).map(|(id, ..)| id).collect()
     }
 
-    /// Those subscriptions with their roles and patterns.
+    /// All subscriptions of one stream, with their roles and patterns.
     pub(super) fn described(&self, key: u32) -> impl Iterator<Item = (InterestId, Role, &str)> {
         let from = self.ids.range(((key, Role::Messages), Box::default())..);
         let own = from.take_while(move |(((other, _), _), _)| *other == key);

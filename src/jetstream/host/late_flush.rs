@@ -1,36 +1,36 @@
-//! When the segments of a replica are written. *Hot path* of replicated streams.
+//! Decides when a replica's segments are written. *Hot path* of replicated streams.
 //!
-//! No client waits for them, because the write-ahead log has their entries. So they follow in large
-//! pieces: when much waits, when memory or the write-ahead log is short, and when the group
-//! quiesces. Flushes on quiescing are limited, or a group that quiesces between all its messages
-//! would pay a flush for each.
+//! No client waits for the segments, because the write-ahead log already has their entries. So they
+//! are written late and in large batches: when much is pending, when memory or the write-ahead log
+//! runs short, and when the group quiesces. Flushes on quiescence are rate-limited. Otherwise a
+//! group that quiesces between all of its messages would pay for one flush per message.
 //!
-//! Gain: `streams-64-busy --replicas 3` takes 2.2 times the processor time without it.
+//! Gain: without this, `streams-64-busy --replicas 3` uses 2.2 times the CPU time.
 
 use crate::stream::Stream;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// No change stays out of the segments for longer.
+/// Maximum time before a change is written to the segments.
 const AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The limit for changes that erase a message or free space.
+/// The same limit for changes that erase a message or free space.
 const PROMPT_AGE_MAX: Duration = Duration::from_millis(500);
 
-/// So many flushes on quiescing may follow each other closely. Then one is allowed in [`AGE_MAX`].
+/// Burst size for flushes on quiescence. After the burst, one is allowed per [`AGE_MAX`].
 const QUIESCENT_FLUSHES_MAX: u32 = 8;
 
-/// The flushes that a replica has made because its group quiesces.
+/// Rate-limits the flushes that a replica makes when its group quiesces.
 #[derive(Debug)]
 pub(super) struct QuiescentFlushes {
-    /// From then on it may make [`QUIESCENT_FLUSHES_MAX`] of them again.
+    /// The time at which a full burst of [`QUIESCENT_FLUSHES_MAX`] is available again.
     paid_at: Now,
 }
 
 impl QuiescentFlushes {
     pub(super) const NONE: QuiescentFlushes = QuiescentFlushes { paid_at: Now::ZERO };
 
-    /// Counts one more, if it is allowed.
+    /// Consumes one flush. Returns `false` if none is allowed.
     pub(super) fn take(&mut self, now: Now) -> bool {
         let is_allowed = self.paid_at < now.after(AGE_MAX * QUIESCENT_FLUSHES_MAX);
         if is_allowed {
@@ -40,7 +40,7 @@ impl QuiescentFlushes {
     }
 }
 
-/// How long the changes of a replica may wait for others.
+/// How long a replica's changes may be batched before they are written.
 #[inline]
 pub(super) fn age_max(stream: &Stream) -> Duration {
     let log = stream.log();

@@ -1,5 +1,5 @@
-//! Opens the files of streams after a start: at once for those that have something to do, and for
-//! the others when a client asks. Streams load side by side. *Control path.*
+//! Opens the files of streams after startup: immediately for streams that have work to do, and on a
+//! client's first request for the others. Streams load concurrently. *Control path.*
 
 use super::context::HostContext;
 use super::messages::{Status, ToFront};
@@ -17,12 +17,13 @@ use std::sync::Arc;
 use trunkline_base::budget::price;
 use trunkline_log::{Applied, Log, Opened, Opening, Report, SavedState, Step};
 
-/// Streams of one host that load at once for the start. Clients' requests do not wait for a turn.
+/// Maximum number of a host's streams that load concurrently at startup. Loads triggered by clients
+/// are not limited.
 const LOADS_MAX: usize = 8;
 
 impl StreamView<'_> {
-    /// Whether a message for a stream that is not open waits in its backlog. If so, the stream
-    /// loads. Otherwise the stream is offline.
+    /// Whether a message for a stream that is not open should wait in its backlog. If so, the
+    /// stream starts loading. Otherwise the stream is offline.
     #[cold]
     pub(super) fn must_wait(&mut self) -> bool {
         let slot = &*self.slot;
@@ -40,7 +41,7 @@ impl StreamView<'_> {
         !self.slot.is_settled()
     }
 
-    /// Begins to open the files of a stream, unless that has begun.
+    /// Starts opening the stream's files, unless that is already in progress.
     pub(super) fn load(&mut self) {
         let slot = &mut *self.slot;
         slot.state = match slot.take_state() {
@@ -62,13 +63,14 @@ impl StreamView<'_> {
         };
     }
 
-    /// A stream is open, has failed or is deleted: the start does not wait for it any more.
+    /// Stops counting the stream as loading for startup, because it is open, has failed or was
+    /// deleted.
     pub(super) fn end_start(&mut self) {
         let was_starting = std::mem::take(&mut self.slot.is_starting);
         self.context.start.loading -= usize::from(was_starting);
     }
 
-    /// Does one step of reading the files of a stream.
+    /// Runs one step of reading the stream's files.
     pub(super) fn run_loading(&mut self) {
         let slot = &mut *self.slot;
         let State::Loading(_, opening) = &mut slot.state else {
@@ -95,7 +97,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Puts the stream that the files have in the place of what was known without them.
+    /// Replaces what was known without the files by the stream that the files contain.
     fn finish_loading(&mut self, opened: Opened) {
         let orders = self.slot.opening_orders;
         assert_eq!(orders, 0, "an opening is done while its file work is out");
@@ -115,7 +117,7 @@ impl StreamView<'_> {
         if name != self.slot.name {
             return self.fail(Outage::NameTaken, Some(entry_of(&stream)));
         }
-        // A replica says what its repair has come to.
+        // A replica reports losses only after its repair.
         for lost in report.lost.iter().filter(|_| !stream.log().is_replicated()) {
             let first = lost.start();
             let last = lost.end();
@@ -139,7 +141,8 @@ impl StreamView<'_> {
         self.touch();
     }
 
-    /// Keeps the log of a replica whose configuration is lost, for the repairs of the others.
+    /// Keeps the log of a replica whose configuration is lost, so that other replicas can repair
+    /// from it.
     fn salvage(&mut self, mut log: Log, mark: Option<Applied>) {
         let Some(mark) = mark.filter(|_| self.context.cluster.is_some()) else {
             return self.fail_for_config(Salvage::Nothing);
@@ -155,7 +158,7 @@ impl StreamView<'_> {
         *self.slot.salvage().expect("it has just failed") = salvage;
     }
 
-    /// A stream has read again what it must know before it takes messages.
+    /// Opens the stream for messages, once it has reread the state that it needs.
     pub(super) fn finish_recovering(&mut self) {
         let slot = &mut *self.slot;
         let State::Recovering(open) = slot.take_state() else {
@@ -166,8 +169,8 @@ impl StreamView<'_> {
         self.end_start();
     }
 
-    /// Tells the front what the files of a stream say, once it is open. This waits until its
-    /// backlog is empty or has a request for the catalog, so that no update overtakes the backlog.
+    /// Reports the opened stream's configuration to the front. This is called only when the backlog
+    /// is empty or reaches a request for the catalog, so that no update overtakes the backlog.
     pub(super) fn announce_open(&mut self) {
         let slot = &mut *self.slot;
         if let State::Open(open) = &slot.state
@@ -191,12 +194,12 @@ impl HostContext {
             && !self.scheduler.is_stopping
     }
 
-    /// Whether streams still load for the start.
+    /// Whether streams are still loading for startup.
     pub(super) fn is_restoring(&self) -> bool {
         self.start.loading > 0 || !self.start.waiting.is_empty()
     }
 
-    /// The stream that a log remembers. `None` if its configuration cannot be read.
+    /// Restores a stream from its log. Returns `None` if its configuration cannot be read.
     pub(super) fn restore_stream(
         &mut self,
         mut log: Log,
@@ -225,7 +228,7 @@ impl HostContext {
 }
 
 impl StreamHost {
-    /// Lets one more of the streams load that do not wait for a client.
+    /// Starts loading one more of the streams that load without waiting for a client.
     #[inline]
     pub(super) fn load_for_start(&mut self) {
         if self.context.can_load_for_start()

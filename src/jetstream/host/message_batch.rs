@@ -1,10 +1,10 @@
-//! Message batches: consecutive messages for one subscription, about which the host decides once.
-//! *Hot path.*
+//! Message batches: consecutive messages for one subscription, which the host dispatches with a
+//! single lookup. *Hot path.*
 //!
-//! The first message of a batch is always taken. Of the others, a stream takes as many as
-//! it can handle in the same way, and the rest begins the next batch.
+//! The first message of a batch is always consumed. The stream consumes as many of the others as it
+//! can handle in the same way, and the rest start the next batch.
 //!
-//! Invariant: the result is that of taking the messages one by one, in their order.
+//! Invariant: the result is the same as handling the messages one by one, in order.
 
 use super::interests::Role;
 use super::stream_host::StreamHost;
@@ -14,11 +14,12 @@ use crate::interest::InterestId;
 use crate::stream::{MessageBatch, Publication};
 
 impl JetStreamAccount {
-    /// Takes `first`, and any number of the messages that follow it for the same subscription.
-    /// Those may have other publishers of the same kind, so `clients` names only that of the first.
+    /// Handles `first`, and any number of the following messages for the same subscription. Those
+    /// may come from other publishers of the same kind, so `clients` only identifies the publisher
+    /// of `first`.
     ///
-    /// The caller charges `price::IN_RUN` for each further message that is taken, and its bytes.
-    /// Work beyond that is in [`JetStreamAccount::take_steps`].
+    /// The caller charges `price::IN_RUN` for each further message that is consumed, and for its
+    /// bytes. [`JetStreamAccount::take_steps`] reports any work beyond that.
     #[inline]
     pub fn take_run<'a>(
         &mut self,
@@ -59,7 +60,7 @@ impl StreamHost {
         }
     }
 
-    /// Gives an open stream acks for its consumers.
+    /// Passes a batch of acks to the consumers of an open stream.
     #[inline]
     fn take_acks<'a>(
         &mut self,

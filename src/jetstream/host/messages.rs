@@ -1,7 +1,7 @@
-//! What the front of an account and its hosts tell each other. *Control path.*
+//! The messages between an account's front and its hosts. *Control path.*
 //!
-//! Messages are plain values, and those between two shards stay in order. They name a stream by its
-//! number, so a late message never meets a new stream of the same name.
+//! Messages are plain values, and stay in order between any two shards. They identify a stream by
+//! number, so a late message never reaches a new stream with the same name.
 
 use super::backlog::QueuedMessage;
 use super::open_stream::OpenStream;
@@ -19,7 +19,7 @@ use std::sync::Arc;
 use trunkline_base::ids::ShardId;
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// A message for the host of the same account on another shard.
+/// A message for the same account's JetStream on another shard.
 #[derive(Debug)]
 pub struct HostMessage(pub(super) Content);
 
@@ -29,11 +29,11 @@ pub(super) enum Content {
     ToFront(ShardId, ToFront),
 }
 
-/// A client's request that has passed the front.
+/// A client's request that the front has forwarded.
 #[derive(Debug)]
 pub(super) struct Forwarded {
     pub(super) message: QueuedMessage,
-    /// Who asks, if the request is reported with its answer.
+    /// The requesting client, if the request gets an audit advisory.
     pub(super) audited: Option<Box<ClientInfo>>,
     /// The client to name in the stream's history.
     pub(super) actor: Option<Box<Actor>>,
@@ -43,78 +43,81 @@ pub(super) struct Forwarded {
 pub(super) enum ToHost {
     /// Confirmed with [`ToFront::Changed`].
     Change(StreamId, Change),
-    /// The host answers the client.
+    /// The host responds to the client.
     Ask(StreamId, Question, Forwarded),
-    /// The stream gets the name that its files have.
+    /// Renames the stream to the name found in its files.
     Rename(StreamId, Box<Entry>),
     /// Answered with [`ToFront::Surveyed`].
     Survey { number: u64, streams: Vec<StreamId> },
-    /// From the coordinator of a server in a cluster.
+    /// A command from the coordinator of a clustered server.
     Order(HostCommand),
-    /// The direct gets of the stream move into the queue group of mirrors, or out of it.
+    /// Moves the stream's direct gets into the mirrors' queue group, or out of it.
     ShareGets(StreamId, bool),
     /// From another host.
     Move(StreamId, MoveStep),
 }
 
-/// What the catalog has decided. The host answers the client.
+/// A change that the catalog has decided. The host responds to the client.
 #[derive(Debug)]
 pub(super) enum Change {
     Create(Box<Entry>, Arc<AccountCapacity>, Forwarded),
     Update(Box<StreamConfig>, Forwarded),
-    /// Without a request, the whole account is purged.
+    /// Has no request if the whole account is being purged.
     Delete(Option<Forwarded>),
-    /// The host has asked for it. The new host confirms it, unless the old one refuses.
+    /// A move that the host has requested. The new host confirms it, unless the old one declines.
     Move(ShardId),
 }
 
-/// Why a request goes to the host of a stream. It waits there while the stream loads.
+/// Why a request is sent to a stream's host. The request waits there while the stream loads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Question {
-    /// The stream answers it.
+    /// The stream handles the request.
     Request,
-    /// It would create the stream as it is.
+    /// A create request that matches the existing stream.
     Show,
-    /// The catalog must know what the files say first. It comes back as [`ToFront::Returned`].
+    /// The catalog first needs the configuration from the files. The request comes back as
+    /// [`ToFront::Returned`].
     Load,
 }
 
 #[derive(Debug)]
 pub(super) enum ToFront {
-    /// The host has made the change, or has refused it.
+    /// The host has applied or rejected the change.
     Changed {
         is_made: bool,
     },
     Status(Box<Status>),
-    /// The stream is open or has failed, and its [`Status`] has said which.
+    /// Returns a request after the stream has opened or failed. Its [`Status`] has already been
+    /// sent.
     Returned(StreamId, Forwarded),
-    /// The host has refused such a request for the stream of this name, and does not return it.
+    /// The host has rejected a `Question::Load` request for the named stream, and will not return
+    /// it.
     Refused(StreamId, String),
     Surveyed(u64, Box<Figures>),
-    /// The host has taken so many bytes of [`ToHost::Ask`].
+    /// The host has received this many more bytes of [`ToHost::Ask`].
     Taken(usize),
-    /// The restore of the stream of this name has failed. The front has it deleted.
+    /// The restore of the named stream has failed. The front then deletes it.
     GivenUp(StreamId, String),
-    /// The mirror answers the direct gets for an external origin of this name, or for none.
+    /// The mirror now serves direct gets for the named external origin, or for none.
     AnswersFor(StreamId, Option<String>),
-    /// The stream of this name is ready to move to that shard. The front may ignore this.
+    /// The named stream is ready to move to the given shard. The front may ignore the request.
     WantsMove(StreamId, String, ShardId),
 }
 
-/// What has become of a stream that was there before a restart.
+/// The result of opening a stream that existed before a restart.
 #[derive(Debug)]
 pub(super) struct Status {
     pub(super) id: StreamId,
-    /// The name under which the host has it.
+    /// The name under which the host knows the stream.
     pub(super) name: String,
-    /// The best that the host knows. If its name is another one, the stream is offline until the
-    /// catalog has given it that name.
+    /// The host's best knowledge of the stream. If the name here differs from `name`, the stream
+    /// stays offline until the catalog has renamed it.
     pub(super) entry: Entry,
-    /// Why it is offline. `None`: it is open.
+    /// Why the stream is offline, or `None` if it is open.
     pub(super) outage: Option<&'static str>,
 }
 
-/// A host's part of a list, or of the information about an account.
+/// One host's contribution to a list or to account info.
 #[derive(Debug, Default)]
 pub(super) struct Figures {
     pub(super) streams: Vec<StreamInfo>,
@@ -125,22 +128,22 @@ pub(super) struct Figures {
 /// A message between the old and the new host of a moving stream.
 #[derive(Debug)]
 pub(super) enum MoveStep {
-    /// For the new host, from the old one.
+    /// From the old host to the new one.
     Expect(
         ShardId,
         Box<StreamConfig>,
         Arc<AccountCapacity>,
         Option<Box<Expected>>,
     ),
-    /// For the old host: the new shard takes no stream now.
+    /// To the old host: the new shard is not accepting streams now.
     Declined,
-    /// For both: the gate has switched for all shards.
+    /// To both hosts: the gate has switched on all shards.
     Switched,
-    /// For the new host, with the requests that have found no responder during the move.
+    /// To the new host, with the requests that found no responder during the move.
     Arrive(Box<OpenStream>, Vec<QueuedMessage>, Option<Box<Carried>>),
 }
 
-/// A host reports what it has taken in such steps.
+/// A host reports received request bytes in steps of this size.
 pub(super) const TAKEN_STEP: usize = 16 << 10;
 
 impl From<FromCoordinator> for HostMessage {
@@ -150,14 +153,15 @@ impl From<FromCoordinator> for HostMessage {
 }
 
 impl HostMessage {
-    /// For the host itself: all shards have passed the [`Gate`] of a stream.
+    /// The message that notifies a host that all shards have passed a stream's [`Gate`].
     ///
     /// [`Gate`]: crate::host::Gate
     pub fn switched(stream: StreamId) -> HostMessage {
         HostMessage(Content::ToHost(ToHost::Move(stream, MoveStep::Switched)))
     }
 
-    /// If it announces a stream that moves here: the answer of a shard that takes none.
+    /// If this message announces an incoming stream, returns the response of a shard that accepts
+    /// none.
     pub fn refusal(&self) -> Option<(ShardId, HostMessage)> {
         let Content::ToHost(ToHost::Move(id, MoveStep::Expect(from, ..))) = self.0 else {
             return None;

@@ -2,84 +2,85 @@
 //!
 //! | part | where | work |
 //! |---|---|---|
-//! | front, with the catalog | on one shard | takes API requests; decides, forwards, gathers |
-//! | host | on each shard with streams | runs them; takes their messages, pulls and acks directly |
+//! | front, with the catalog | on one shard | receives API requests; decides, forwards, gathers |
+//! | host | on each shard with streams | runs them; receives their messages, pulls and acks |
 //!
 //! | the front, and what it shares with hosts | |
 //! |---|---|
-//! | `front` | takes the requests of the API, and has the catalog |
-//! | `messages` | the host messages between the front and the hosts |
+//! | `front` | receives the API requests, and owns the catalog |
+//! | `messages` | the messages between the front and the hosts |
 //! | `interests` | the subscriptions of a front or a host in its account |
-//! | `responder` | answers that wait for no disk, and advisories |
-//! | `audit` | reports of API requests, for clients that listen |
-//! | `backlog` | messages that wait in order, for the front or for a stream that loads |
-//! | `outputs`, `speaking` | all that the shard must do for the account, in order |
+//! | `responder` | responses that do not wait for the disk, and advisories |
+//! | `audit` | audit advisories for API requests |
+//! | `backlog` | queues of messages that wait for the front or for a stream to load |
+//! | `outputs`, `speaking` | the outputs that the shard must execute for the account, in order |
 //!
 //! | the main parts of a host | |
 //! |---|---|
-//! | `stream_host` | decides which stream gets a message or a turn |
+//! | `stream_host` | dispatches messages and turns to streams |
 //! | `table`, `slot` | the streams, and the life cycle of each |
-//! | `context` | the parts that all streams share |
-//! | `view` | the work on one stream |
-//! | `scheduler`, `ready_queue` | the next work of the streams, and the queues in which they wait |
+//! | `context` | the state that all streams share |
+//! | `view` | operations on one stream |
+//! | `scheduler`, `ready_queue` | schedules the streams' work, and the queues in which they wait |
 //!
-//! | the life of a stream | |
+//! | the life cycle of a stream | |
 //! |---|---|
-//! | `inheriting` | the streams from before a restart, and the shards that get them |
-//! | `unloaded` | a stream that is known from its checkpoint only |
-//! | `loading` | opens the files of streams, at the start or when a client asks |
+//! | `inheriting` | the streams found after a restart, and the shards that get them |
+//! | `unloaded` | a stream that is known only from its checkpoint |
+//! | `loading` | opens the files of streams, at startup or on demand |
 //! | `failed`, `open_failure` | streams whose files cannot be opened |
-//! | `open_stream` | when an open stream works, and when its log is written |
-//! | `commit_delay` | lets clients that wait for each acknowledgement share one flush |
-//! | `late_flush` | when the segments of a replica are written |
+//! | `open_stream` | when an open stream runs, and when its log is written |
+//! | `commit_delay` | lets clients that wait for each acknowledgement share one fsync |
+//! | `late_flush` | when a replica's segments are written |
 //! | `subscriptions` | the subscriptions that a stream has in each state |
-//! | `stream_move` | streams that move to another shard |
+//! | `stream_move` | moves streams to another shard |
 //! | `deleting`, `deletions` | deleted streams, until their files and their memory are gone |
 //! | `replica` | the replicas of streams in a cluster |
 //!
 //! | the traffic of a host | |
 //! |---|---|
-//! | `message_batch` | consecutive messages for one subscription, about which it decides once |
-//! | `publishes` | messages for the subjects of a stream |
+//! | `message_batch` | consecutive messages for one subscription, dispatched together |
+//! | `publishes` | messages on a stream's subjects |
 //! | `gets` | direct gets |
-//! | `requests` | requests that the front has forwarded, pulls, and gets that are not plain |
-//! | `clients` | acks, and answers to flow control |
+//! | `requests` | requests forwarded by the front, pull requests, and non-plain gets |
+//! | `clients` | acks and flow control responses |
 //! | `effects` | the subscriptions and messages of mirrors, sources, backups and services |
-//! | `services` | registers the services of an account, and runs their founder |
+//! | `services` | registers an account's services, and runs their founder |
 //! | `advisories` | advisories about consumers and batches |
-//! | `traced` | messages that are traced |
+//! | `traced` | traced messages |
 //!
-//! | limits and figures | |
+//! | limits and stats | |
 //! |---|---|
-//! | `usage` | the bytes that the streams hold, and the limits of the account and the server |
+//! | `usage` | the bytes that the streams hold, and the account's and server's limits |
 //! | `cache` | the account's part of the server's cache |
-//! | `full`, `refusals` | logs and counts the refusals at a limit |
-//! | `survey` | the figures of streams and consumers, for lists and the monitor |
-//! | `tapping` | the streams as the archive lists and reads them |
+//! | `full`, `refusals` | logs and counts the rejections at a limit |
+//! | `survey` | the stats of streams and consumers, for lists and the monitor |
+//! | `tapping` | lists and reads streams for the archive |
 //! | `diagnosis` | pending messages, inboxes and dead letters, for the console |
 //!
-//! In a cluster the catalog is the coordinator's (`coordinator`). The front only passes requests
-//! on, and a host has a replica for each stream.
+//! In a cluster, the coordinator owns the catalog (`coordinator`). The front only forwards
+//! requests, and a host has a replica for each stream.
 //!
-//! Front and hosts share only counts of bytes (`capacity`). They send each other [`HostMessage`]s.
+//! The front and the hosts share only byte counters (`capacity`). They communicate through
+//! [`HostMessage`]s.
 //!
-//! An account is sans-IO. Messages, the time, and results of file work come in as values;
-//! subscriptions, messages and file work go out as values.
+//! An account is sans-IO. Messages, the time and file results come in as values. Subscriptions,
+//! messages and file operations go out as values.
 //!
 //! How to use a [`JetStreamAccount`]
-//! - `inherit` takes in what [`spread`] has given to its shard at a start.
-//! - `take` and `take_run` get the messages of its subscriptions, in the order in which they come.
-//!   A [`HostMessage`] goes to `handle_host_message` after the NATS messages that came before it.
-//! - `run` does one slice of the work that is left, while `poll_timeout` is not after the present.
-//! - After each of these, `poll_outputs` gives what the shard must do.
-//! - In a cluster, `poll_placed` and `poll_frame` follow it. Frames come in through `take_frame`.
-//! - At the end of a turn, `take_wal_requests` gives the work for files and the updates of
-//!   replicas. Results go to `file_done` and `hear_wal`.
-//! - `look_for_receivers` tells that clients of the account have subscribed, on any shard.
+//! - At startup, pass the parts that [`spread`] has assigned to this shard to `inherit`.
+//! - Pass the messages of its subscriptions to `take` and `take_run`, in arrival order. Pass a
+//!   [`HostMessage`] to `handle_host_message` after the NATS messages that arrived before it.
+//! - Call `run` while `poll_timeout` is not in the future. Each call does one slice of work.
+//! - After each of these calls, execute the outputs from `poll_outputs`.
+//! - In a cluster, then call `poll_placed` and `poll_frame`. Pass incoming frames to `take_frame`.
+//! - At the end of a turn, `take_wal_requests` returns the file operations and the replicas'
+//!   updates. Pass their results to `file_done` and `hear_wal`.
+//! - Call `look_for_receivers` when clients of the account have subscribed, on any shard.
 //!
-//! Pulls and acks for a consumer that does not exist are answered as if they had no responder.
+//! Pull requests and acks for a consumer that does not exist get a no-responders status.
 //!
-//! Invariant: each call does a limited amount of work. `take_steps` says how much.
+//! Invariant: each call does a bounded amount of work. `take_steps` reports how much.
 
 mod advisories;
 mod audit;
@@ -159,31 +160,31 @@ pub use replica::frame_subject;
 pub use stream_move::Gate;
 pub use survey::{StreamTotals, Unhealthy};
 
-/// How far the deletion of an account's streams is. Of several shards, the greatest one counts.
+/// The progress of deleting an account's streams. Across shards, the maximum applies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purging {
-    /// No restart brings one of them back.
+    /// No restart can bring any of the streams back.
     Done,
     /// Some files could not be removed.
     Failed,
-    /// The next step has work when the disk or another shard has done its own.
+    /// The next step must wait for the disk or for another shard.
     Waiting,
-    /// The next step has work.
+    /// The next step can run now.
     More,
 }
 
-/// Where an account is.
+/// The shard of this instance, and the shard of the account's front.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Location {
     pub shard: ShardId,
     /// The shard of the account's front.
     pub front: ShardId,
-    /// How many shards there are.
+    /// The number of shards.
     pub shards: usize,
 }
 
 impl Location {
-    /// On a server with one shard.
+    /// The location on a server with a single shard.
     pub const ALONE: Location = Location {
         shard: ShardId(0),
         front: ShardId(0),
@@ -198,15 +199,15 @@ pub struct JetStreamAccount {
     front: Option<Box<Front>>,
     founding: Option<Box<Founding>>,
     host: StreamHost,
-    /// For other shards.
+    /// Messages for other shards.
     outbox: VecDeque<(ShardId, HostMessage)>,
 }
 
-/// The subscriptions of a front have lower numbers.
+/// The first subscription id of a host. The front uses the lower ids.
 const FIRST_OF_HOST: InterestId = InterestId(100);
 
 impl JetStreamAccount {
-    /// An account without streams. `seed` is a secret, and another one after each start.
+    /// Creates an account without streams. `seed` must be secret, and must differ on every start.
     pub fn new(
         account: &str,
         server: Arc<Server>,
@@ -229,7 +230,8 @@ impl JetStreamAccount {
         }
     }
 
-    /// An account on a server in a cluster. Its streams come in commands of the coordinator.
+    /// Creates an account on a clustered server. Its streams arrive in commands from the
+    /// coordinator.
     pub fn in_cluster(
         id: AccountId,
         account: &str,
@@ -252,10 +254,10 @@ impl JetStreamAccount {
         }
     }
 
-    /// Takes in its part of a stream that was there before a restart.
+    /// Registers this shard's part of a stream that existed before a restart.
     ///
     /// # Errors
-    /// If the stream cannot be used, with the reason. Its files stay as they are.
+    /// The reason why the stream cannot be used. Its files stay untouched.
     pub fn inherit(&mut self, inherited: Inherited, time: Moment) -> Result<Claimed, &'static str> {
         let is_purged = inherited.is_purged();
         let Inherited {
@@ -301,8 +303,7 @@ impl JetStreamAccount {
         self.front.as_mut().expect("the front is on this shard")
     }
 
-    /// Changes what the account may store, and the limits of the server. What the account has
-    /// stored already stays.
+    /// Changes the account's and the server's limits. Data that is already stored stays.
     pub fn set_limits(&mut self, limits: AccountLimits, server: &Arc<Server>) {
         self.host.set_limits(limits, server);
         if let Some(front) = &mut self.front {
@@ -311,16 +312,17 @@ impl JetStreamAccount {
         }
     }
 
-    /// The account loses JetStream, and is not run until [`JetStreamAccount::set_limits`]. It lets
-    /// go of the owners, which keep a whole version of the server's configuration in memory.
+    /// Drops the owners, which keep a whole version of the server's configuration in memory. Call
+    /// this when the account loses JetStream, and do not run it again until
+    /// [`JetStreamAccount::set_limits`].
     pub fn forget_owners(&mut self) {
         let mut server = Server::clone(&self.host.context.responder.server);
         server.owners = Default::default();
         self.set_limits(self.host.context.limits, &Arc::new(server));
     }
 
-    /// The account has no JetStream for now. Without streams, it gives back the memory that its
-    /// empty tables and queues have kept.
+    /// Call this when the account has no JetStream for now. If it has no streams, releases the
+    /// memory of its empty tables and queues.
     pub fn rest(&mut self) {
         if !self.host.streams.is_empty() {
             return;
@@ -336,12 +338,12 @@ impl JetStreamAccount {
         }
     }
 
-    /// The work since the last call in steps of a budget, beyond that of an ordinary message.
+    /// Returns the work since the last call, in budget steps, beyond that of an ordinary message.
     pub fn take_steps(&mut self) -> usize {
         self.host.context.responder.meter.take()
     }
 
-    /// Takes what a subscription has got.
+    /// Handles a message for one of the account's subscriptions.
     pub fn take(
         &mut self,
         id: InterestId,
@@ -356,14 +358,14 @@ impl JetStreamAccount {
         if id == OF_FOUNDER {
             return self.take_for_founder(message, time);
         }
-        // The request finds what the host has had to tell.
+        // Deliver the host's pending messages first, so that the request sees their effects.
         self.pass_host_messages(clients);
         self.front_mut().take(id, message, clients);
         self.pass_host_messages(clients);
     }
 
-    /// Whether a subscription is for the messages of a stream or of its origins, or for answers,
-    /// and not for requests or acks.
+    /// Whether a subscription is for the messages of a stream or its origins, or for responses,
+    /// rather than for requests or acks.
     pub fn is_for_messages(&self, id: InterestId) -> bool {
         let context = &self.host.context;
         let known = context.interests.get(id).or_else(|| context.retired(id));
@@ -380,7 +382,7 @@ impl JetStreamAccount {
         }
     }
 
-    /// Refuses what a subscription has got, because there was no room for it.
+    /// Rejects a message for a subscription because its queue is full.
     pub fn refuse_busy(&mut self, id: InterestId, message: &Publication<'_>) {
         match id >= FIRST_OF_HOST {
             true => self.host.refuse_busy(id, message),
@@ -389,8 +391,8 @@ impl JetStreamAccount {
         }
     }
 
-    /// The bytes that wait behind a subscription: for the disk, for a stream that loads, or for
-    /// the front. Publishers should be slowed down while they are many.
+    /// The bytes queued behind a subscription: for the disk, for a loading stream, or for the
+    /// front. Publishers should be slowed down while this is high.
     pub fn waiting_bytes(&self, id: InterestId) -> u64 {
         match &self.front {
             Some(front) if id < FIRST_OF_HOST => front.waiting_bytes() as u64,
@@ -398,7 +400,7 @@ impl JetStreamAccount {
         }
     }
 
-    /// How many of those bytes each byte of a message for this subscription adds.
+    /// How many queued bytes each byte of a message for this subscription adds.
     pub fn weight(&self, id: InterestId) -> u64 {
         match self.host.context.interests.get(id) {
             Some((_, Role::DirectGets | Role::GetsOfOrigin)) => GET_WEIGHT,
@@ -406,7 +408,7 @@ impl JetStreamAccount {
         }
     }
 
-    /// Takes a message from the same account on another shard.
+    /// Handles a message from the same account on another shard.
     pub fn handle_host_message(
         &mut self,
         message: HostMessage,
@@ -425,7 +427,7 @@ impl JetStreamAccount {
         self.pass_host_messages(clients);
     }
 
-    /// Hands over the messages between the front and the host here, and sets the others aside.
+    /// Delivers the messages between the local front and host, and queues those for other shards.
     fn pass_host_messages(&mut self, clients: &mut dyn Interest) {
         let here = self.location.shard;
         let host = &mut self.host;
@@ -457,24 +459,26 @@ impl JetStreamAccount {
             .count(front.responder.meter.take());
     }
 
-    /// Begins to move a stream to another shard. Returns whether it can. It may stay all the same.
+    /// Starts moving a stream to another shard. Returns whether a move is possible. The stream may
+    /// still end up staying.
     pub fn move_stream(&mut self, id: StreamId, to: ShardId, time: Moment) -> bool {
         assert_ne!(to, self.location.shard, "a stream moves to another shard");
         self.host.context.responder.time = time;
         self.host.begin_move(id, [self.location.shard, to])
     }
 
-    /// Whether a stream is about to leave, or on its way here.
+    /// Whether a stream is about to leave this shard, or is moving to it.
     pub fn has_moving_streams(&self) -> bool {
         self.host.moves.are_under_way()
     }
 
-    /// Reports the streams that have worked since the last call, each with its steps.
+    /// Reports each stream that has done work since the last call, with its steps.
     pub fn take_work(&mut self, report: impl FnMut(StreamId, u64)) {
         self.host.take_work(report);
     }
 
-    /// The time to give to its other methods. A cluster overrules the server's `own` clock.
+    /// The time to pass to the other methods. In a cluster, the cluster's clock overrides the
+    /// server's `own`.
     #[inline]
     pub fn time(&self, own: WallClock, now: Now) -> Moment {
         let context = &self.host.context;
@@ -485,7 +489,7 @@ impl JetStreamAccount {
         Moment::on(of_cluster.unwrap_or(own), now)
     }
 
-    /// The clock has stepped, so all streams set their timers anew.
+    /// Makes all streams reset their timers after a clock step.
     #[cold]
     fn follow_clock(&mut self, time: Moment) {
         for key in self.host.streams.keys_by_name() {
@@ -496,7 +500,7 @@ impl JetStreamAccount {
         }
     }
 
-    /// Does one slice of the work that is left.
+    /// Runs one slice of the pending work.
     pub fn run(&mut self, time: Moment, clients: &mut dyn Interest) {
         self.host.context.responder.time = time;
         let before = self.host.context.scheduler.clock.replace(time.clock());
@@ -517,7 +521,7 @@ impl JetStreamAccount {
         }
     }
 
-    /// When [`JetStreamAccount::run`] has something to do.
+    /// The next time at which [`JetStreamAccount::run`] has work.
     pub fn poll_timeout(&self) -> Now {
         let has_requests = self.front.as_ref().is_some_and(|front| front.has_work());
         if has_requests || !self.host.context.outbox.is_empty() {
@@ -530,18 +534,18 @@ impl JetStreamAccount {
         }
     }
 
-    /// The subscriptions of the patterns with these hashes have changed: push consumers look again
-    /// whether they have a receiver.
+    /// Handles changed subscriptions for the patterns with these hashes: push consumers recheck
+    /// whether they have a subscriber.
     pub fn look_for_receivers(&mut self, patterns: &[u64]) {
         self.host.look_for_receivers(patterns);
     }
 
-    /// The next work for the files of a stream.
+    /// Returns the next file operation of any stream.
     pub fn poll_file_op(&mut self) -> Option<(LogId, FileOp)> {
         self.host.next_order(self.location.shard)
     }
 
-    /// Gives out all of that, and what else the write-ahead log must know.
+    /// Passes all file operations, and all other requests for the write-ahead log, to `give`.
     #[inline]
     pub fn take_wal_requests(&mut self, mut give: impl FnMut(WalRequest)) {
         while let Some((log, order)) = self.poll_file_op() {
@@ -564,14 +568,14 @@ impl JetStreamAccount {
         self.host.hear_wal(stream, news);
     }
 
-    /// The work for a file is done.
+    /// Handles the result of a file operation.
     pub fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
         self.host.file_done(log, ticket, result);
     }
 
-    /// Does the next step of deleting all streams of the account. The caller repeats this on all
-    /// shards, the front's first, until all are done or have failed. It needs no
-    /// [`JetStreamAccount::run`] in between, but messages and the work on files.
+    /// Runs the next step of deleting all of the account's streams. The caller repeats this on all
+    /// shards, starting with the front's, until all are done or have failed. In between, it must
+    /// deliver messages and execute file operations, but need not call [`JetStreamAccount::run`].
     pub fn purge_some(&mut self, time: Moment, clients: &mut dyn Interest) -> Purging {
         self.host.context.responder.time = time;
         let of_front = self.front.as_mut().map(|front| front.purge_some());
@@ -580,28 +584,29 @@ impl JetStreamAccount {
         of_front.unwrap_or(Purging::Done).max(of_host)
     }
 
-    /// Whether a stream leads while another server could, or owes answers as a former leader.
+    /// Whether any stream is leader while another server could take over, or still owes responses
+    /// as a former leader.
     pub fn has_to_hand_over(&self, now: Now) -> bool {
         let replicas = self.host.replicas.as_ref();
         replicas.is_some_and(|all| all.have_to_hand_over(self.host.context.cluster(), now))
     }
 
-    /// The server is about to stop: the pull requests that wait get their answer.
+    /// Prepares for shutdown by responding to the waiting pull requests.
     pub fn shut_down(&mut self, time: Moment, clients: &mut dyn Interest) {
         self.host.context.responder.time = time;
         self.host.shut_down(clients);
     }
 
-    /// The server stops: all changes are written, and the progress of consumers.
+    /// Writes out all changes and the consumers' progress, because the server is stopping.
     pub fn stop(&mut self) {
         self.host.stop();
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the account's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             host: own_host,
-            // These have no rule here.
+            // No invariants to check.
             location: _,
             front: _,
             founding: _,

@@ -1,4 +1,4 @@
-//! Why the files of a stream could not be opened, and when they are tried again. *Control path.*
+//! Why a stream's files could not be opened, and when to retry. *Control path.*
 
 use crate::errors::{ApiError, STREAM_OFFLINE};
 use crate::restored::Outage;
@@ -6,38 +6,38 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Log;
 
-/// The attempts to open the files of an offline stream.
+/// The retry state of an offline stream.
 #[derive(Debug)]
 pub(super) struct Failure {
     pub(super) outage: Outage,
     pub(super) attempts: u32,
     pub(super) failed_at: Now,
-    /// The time of the next one.
+    /// The time of the next attempt.
     pub(super) retry_at: Now,
     pub(super) salvage: Salvage,
 }
 
-/// The messages that a replica without its configuration can still give the other replicas.
+/// The messages that a replica without a configuration can still supply to other replicas.
 #[derive(Debug)]
 pub(super) enum Salvage {
-    /// The start has not kept the log, so the next attempt tells.
+    /// Startup did not keep the log, so the next attempt will show.
     Unknown,
     Nothing,
-    /// The log is only read, and goes with the next attempt.
+    /// The log is only read, and is dropped at the next attempt.
     Messages(Box<Log>),
 }
 
-/// The wait after the first failure. It doubles with each further one.
+/// Backoff after the first failure. It doubles with each further failure.
 pub(super) const WAIT_MIN: Duration = Duration::from_millis(250);
 
-/// The longest wait for a small stream.
+/// Maximum backoff for a small stream.
 const WAIT_MAX: Duration = Duration::from_secs(4);
 
-/// Reading so much takes some milliseconds. A client waits for a stream up to this size, and
-/// each multiple of it makes the longest wait a second longer.
+/// The size up to which a client waits for a stream to open. Reading this much takes a few
+/// milliseconds. Each multiple of it adds one second to the maximum backoff.
 pub(super) const SMALL_BYTES: u64 = 4 << 20;
 
-/// They take some eight seconds.
+/// Number of attempts after which a failure counts as permanent. They take about eight seconds.
 const PASSING_ATTEMPTS_MAX: u32 = 6;
 
 impl Failure {
@@ -46,7 +46,7 @@ impl Failure {
         self.outage != Outage::Unreadable || self.attempts >= PASSING_ATTEMPTS_MAX
     }
 
-    /// The failure of an attempt, after that of so many earlier ones, for a stream of this size.
+    /// Records a failed attempt that follows `earlier` others, for a stream of size `bytes`.
     pub(super) fn new(outage: Outage, earlier: u32, bytes: u64, now: Now) -> Failure {
         let longest = WAIT_MAX + Duration::from_secs(bytes / SMALL_BYTES);
         let wait = WAIT_MIN.saturating_mul(2_u32.saturating_pow(earlier));

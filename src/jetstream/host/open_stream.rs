@@ -1,4 +1,4 @@
-//! An open stream in its host: when it works, when its log is written, and what it uses. *Hot
+//! An open stream in its host: when it runs, when its log is written, and its resource usage. *Hot
 //! path.*
 
 use crate::consumer::{Interest, Moment};
@@ -9,50 +9,50 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp};
 
-/// A stream and what the host knows of it.
+/// A stream, with the host's bookkeeping for it.
 #[derive(Debug)]
 pub(super) struct OpenStream {
     pub(super) stream: Stream,
-    /// When changes that no client waits for are written.
+    /// When to write the changes that no client is waiting for.
     flush_at: Now,
-    /// That time has come, or there is another reason to write.
+    /// `flush_at` has passed, or there is another reason to write.
     is_flush_due: bool,
     quiescent_flushes: QuiescentFlushes,
-    /// When the log tries again what has failed.
+    /// When the log retries failed operations.
     retry_at: Now,
-    /// When the replies that the disk holds up are looked at, and what is wrong with it.
+    /// When to review the replies that are blocked by a disk error, and that error.
     review: Option<(Now, FileError)>,
-    /// Since when changes of many messages keep the log from beginning a commit batch.
+    /// Since when changes that affect many messages have kept the log from starting a commit batch.
     held_back_since: Now,
     pub(super) counted: Counted,
-    /// In a cluster: its part in the room of servers.
+    /// In a cluster: the stream's claim on the servers' free space.
     pub(super) claim: Option<Box<Claim>>,
-    /// The bytes that the host has counted for its cache.
+    /// The bytes that the host has accounted to its cache for this stream.
     pub(super) cached: u64,
 }
 
-/// Changes that no client waits for are written after this time: progress of consumers, above all.
+/// Changes that no client is waiting for, mainly consumer progress, are written after this time.
 const FLUSH_AFTER: Duration = Duration::from_millis(100);
 
-/// When commit batches were held back for so long, consumers wait too. Otherwise their acks could
-/// begin such changes without a pause, and no publisher would get an answer.
+/// Once commit batches have been held back for this long, consumers are paused too. Otherwise their
+/// acks could keep starting such changes, and no publisher would get an acknowledgement.
 const HELD_BACK_MAX: Duration = Duration::from_millis(250);
 
-/// How long a log rests after a fault.
+/// How long a log waits after an I/O error before it retries.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
 
-/// While reads fail, work that is due and needs one looks again after this time.
+/// While reads are failing, work that is due and needs a read is retried after this time.
 const LOOK_AFTER: Duration = Duration::from_millis(20);
 
-/// The bytes that a host has counted for one open stream.
+/// The bytes that a host has accounted for one open stream.
 #[derive(Debug, Default)]
 pub(super) struct Counted {
     pub(super) bytes: u64,
-    /// The bytes that wait to be written.
+    /// The bytes that are waiting to be written.
     pub(super) unwritten: u64,
     pub(super) in_batches: u64,
     pub(super) in_index: u64,
-    /// The stream itself and its consumers.
+    /// The memory of the stream itself and its consumers.
     pub(super) in_assets: u64,
 }
 
@@ -72,7 +72,7 @@ impl OpenStream {
         }
     }
 
-    /// Does one slice of work. Returns whether there is more that can be done now.
+    /// Runs one slice of work. Returns whether more work can be done now.
     pub(super) fn run(&mut self, room: &Quota, time: Moment, clients: &mut dyn Interest) -> bool {
         if let Some((_, obstacle)) = self.review.take_if(|(at, _)| *at <= time.now) {
             self.stream.review_replies(obstacle);
@@ -100,7 +100,7 @@ impl OpenStream {
         has_renewed || has_more || consumers_have_more || self.stream.can_go_on_with_change()
     }
 
-    /// What an operator should know about damage that reads have found.
+    /// Returns an alert for the operator if reads have found new corruption.
     pub(super) fn next_trouble(&mut self) -> Option<String> {
         let (first, last) = self
             .stream
@@ -108,7 +108,7 @@ impl OpenStream {
             .upkeep()
             .take_new_damage()?
             .into_inner();
-        // A replica first tries to repair them.
+        // A replica tries to repair the messages first.
         if !self.stream.log().is_replicated() {
             self.stream.list_damage();
         }
@@ -118,7 +118,7 @@ impl OpenStream {
         ))
     }
 
-    /// When the stream has something to do, if no event comes first.
+    /// The next time at which the stream has work, unless an event arrives first.
     pub(super) fn next_time(&self, time: Moment) -> Now {
         let stream = self
             .stream
@@ -143,18 +143,18 @@ impl OpenStream {
         stream.min(consumers).max(earliest).min(log)
     }
 
-    /// No timer asks for a flush, until [`OpenStream::take_orders`] sets it again.
+    /// Cancels the flush timer, until [`OpenStream::take_orders`] sets it again.
     pub(super) fn forget_flush(&mut self) {
         self.flush_at = Now::NEVER;
     }
 
-    /// The next [`OpenStream::take_orders`] writes all changes.
+    /// Makes the next [`OpenStream::take_orders`] write all changes.
     pub(super) fn flush_soon(&mut self) {
         self.flush_at = Now::NEVER;
         self.is_flush_due = true;
     }
 
-    /// The group of this replica rests.
+    /// Flushes because this replica's group has quiesced, subject to a rate limit.
     pub(super) fn flush_on_quiesce(&mut self, now: Now) {
         if self.flush_at < Now::NEVER
             && !self.stream.log().files().has_batch_out()
@@ -164,9 +164,9 @@ impl OpenStream {
         }
     }
 
-    /// Takes out the orders that are due. Returns when the stream must run again for the rest.
-    /// `now` is [`Now::NEVER`] when the server stops. `is_delayed`: its commit waits for other
-    /// clients.
+    /// Collects the file operations that are due. Returns when the stream must run again for the
+    /// remaining ones. `now` is [`Now::NEVER`] during shutdown. `is_delayed` means that the commit
+    /// is waiting for other clients.
     pub(super) fn take_orders(
         &mut self,
         now: Now,
@@ -181,7 +181,7 @@ impl OpenStream {
         self.stream.note_positions();
         let stream = &self.stream;
         let frees_full_disk = stream.is_disk_full() && stream.log().files().has_empty_files();
-        // What a replica says waits for its Raft log, not for these files.
+        // A replica's responses wait for its Raft log, not for these files.
         let (is_awaited, flush_after) = if stream.log().is_replicated() {
             (
                 stream.has_full_commit_batch() || stream.crowds_memory(),
@@ -203,7 +203,7 @@ impl OpenStream {
         }
         log.take_orders(orders);
         if is_due && log.changed() > end {
-            // The removal of a file needs a further commit batch.
+            // Removing a file needs another commit batch.
             log.flush();
             log.take_orders(orders);
         }

@@ -1,8 +1,8 @@
-//! Everything that an account wants its shard to do, in the order in which it must be done. *Hot
-//! path.*
+//! An account's outputs, in the order in which its shard must execute them. *Hot path.*
 //!
-//! Invariant: messages for clients leave last, as only [`JetStreamAccount::poll_outputs`] gives
-//! access to them. So an answer never overtakes the subscriptions that its request has caused.
+//! Invariant: messages for clients are sent last, because only [`JetStreamAccount::poll_outputs`]
+//! gives access to them. So a response never overtakes the subscriptions that its request has
+//! created.
 
 use super::JetStreamAccount;
 use super::messages::{Content, HostMessage};
@@ -12,29 +12,30 @@ use crate::interest::InterestChange;
 use crate::stream::{OutboundMessage, Outlet};
 use trunkline_base::ids::ShardId;
 
-/// One thing that the shard does for an account. They come in the order of the variants.
+/// An action for the shard to execute on behalf of an account. Outputs are returned in the order of
+/// the variants.
 #[derive(Debug)]
 pub enum Output {
-    /// An error for the log, about files.
+    /// An error about files, for the log.
     Trouble(String),
-    /// A warning for the log, about a limit. It comes again while the limit is reached.
+    /// A warning about a limit, for the log. It is repeated while the limit is reached.
     Warning(String),
-    /// A line for the log that tells of no trouble.
+    /// An informational line for the log.
     Notice(String),
     /// A line for the debug log.
     Debug(String),
     Interest(InterestChange),
     Gate(Gate),
-    /// For the same account on another shard.
+    /// A message for the same account on another shard.
     ToShard(ShardId, HostMessage),
     ToCoordinator(ToCoordinator),
-    /// A subject of the system account, and a payload.
+    /// Publishes a payload to a subject in the system account.
     SystemMessage(String, Vec<u8>),
-    /// A message of a feed, a transfer or a service.
+    /// A message from a feed, a transfer or a service.
     Outbound(OutboundMessage),
 }
 
-/// The messages of an account for its clients.
+/// An account's pending messages for its clients.
 #[derive(Debug)]
 #[must_use = "clients wait for these messages"]
 pub struct Messages<'a> {
@@ -42,7 +43,7 @@ pub struct Messages<'a> {
 }
 
 impl JetStreamAccount {
-    /// Gives all outputs to `take`, and returns the messages that follow them.
+    /// Passes all outputs to `take`, and returns the messages that must follow them.
     #[inline]
     pub fn poll_outputs(&mut self, mut take: impl FnMut(Output)) -> Messages<'_> {
         let context = &mut self.host.context;
@@ -85,8 +86,8 @@ impl JetStreamAccount {
         Messages { account: self }
     }
 
-    /// Gives `take` only the outputs that stay inside the server. This is for an account that has
-    /// lost JetStream, and whose purge must go on.
+    /// Passes only the outputs that stay within the server to `take`. For an account that has lost
+    /// JetStream, but whose purge must continue.
     #[inline]
     pub fn poll_shard_outputs(&mut self, mut take: impl FnMut(Output)) {
         while let Some(gate) = self.host.moves.gates.pop_front() {
@@ -111,9 +112,9 @@ impl JetStreamAccount {
 }
 
 impl Messages<'_> {
-    /// Gives `send` the requests for the leaders of streams: a subject of the system account, and a
-    /// payload. It returns whether the subject still has its leader. If one has not, this returns
-    /// `true`, and there are further outputs.
+    /// Passes the requests for stream leaders to `send`, each as a system account subject and a
+    /// payload. `send` returns whether the subject still has a leader. If one does not, this
+    /// returns `true`, and there are more outputs to poll.
     #[inline]
     pub fn ask_leaders(&mut self, send: impl FnMut(&str, &[u8]) -> bool) -> bool {
         let context = &mut self.account.host.context;
@@ -121,7 +122,7 @@ impl Messages<'_> {
         has_any && context.relay().ask_leaders(send)
     }
 
-    /// Sends all messages that may leave.
+    /// Sends all messages that are ready.
     #[inline]
     pub fn drain(self, outlet: &mut impl Outlet) {
         if let Some(front) = &mut self.account.front {

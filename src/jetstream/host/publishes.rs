@@ -1,8 +1,8 @@
-//! Gives a stream the messages for its subjects, a batch at a time. *Hot path.*
+//! Passes published messages to their stream, in batches. *Hot path.*
 //!
-//! The room of the account, the server and a majority is found once for a batch, and the
-//! stream's use is counted once. A batch ends before it could use up the memory for
-//! indexes, and where the entry of a replicated stream is full.
+//! The quota of the account, the server and a majority of the replicas is computed once per batch,
+//! and the stream's usage is counted once. A batch ends before it could exhaust the index memory,
+//! and where a replicated stream's open entry is full.
 
 use super::stream_host::StreamHost;
 use crate::consumer::Interest;
@@ -10,16 +10,16 @@ use crate::stream::{MessageBatch, Publication};
 use trunkline_base::budget::price;
 use trunkline_consensus::replica::ENTRY_BYTES;
 
-/// The bytes of the index for each byte that a message counts, at most: a token of two bytes may
-/// take a node.
+/// Upper bound on the index bytes per counted byte of a message: a two-byte token may need a whole
+/// node.
 const INDEX_FACTOR: u64 = 64;
 
-/// The bytes of the index for one message with the longest subject.
+/// The index bytes needed for one message with the longest subject.
 const INDEX_BYTES_OF_MESSAGE: u64 = 32 << 10;
 
 impl StreamHost {
-    /// Gives a stream `first` and as much of its batch as it takes, or refuses `first` if
-    /// the stream is offline.
+    /// Passes `first`, and as much of its batch as the stream accepts. Rejects `first` if the
+    /// stream is offline.
     #[inline]
     pub(super) fn take_publishes<'a>(
         &mut self,
@@ -37,7 +37,7 @@ impl StreamHost {
         let index = view.context.usage.index.allowance();
         let mut bytes_max = index.saturating_sub(INDEX_BYTES_OF_MESSAGE) / INDEX_FACTOR;
         if let Some(own) = open.stream.log().replication() {
-            // An entry that could not be closed has grown beyond its size.
+            // An entry that could not be closed has grown beyond its size, hence the remainder.
             let left = ENTRY_BYTES - own.open_bytes().unwrap_or(0) % ENTRY_BYTES;
             bytes_max = bytes_max.min(left.saturating_sub(first.payload.len()) as u64);
         }

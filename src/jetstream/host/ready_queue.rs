@@ -1,11 +1,11 @@
-//! Streams that wait for something, each once. *Hot path.*
+//! A FIFO queue of stream keys, without duplicates. *Hot path.*
 
 use std::collections::VecDeque;
 
 #[derive(Debug, Default)]
 pub(super) struct ReadyQueue {
     keys: VecDeque<u32>,
-    /// By key, whether it is in the queue.
+    /// Indexed by key: whether the key is in the queue.
     is_in: Vec<bool>,
 }
 
@@ -25,7 +25,7 @@ impl ReadyQueue {
         self.keys.front().copied()
     }
 
-    /// Takes the first one out.
+    /// Pops the first key.
     pub(super) fn take(&mut self) -> Option<u32> {
         let key = self.keys.pop_front()?;
         self.is_in[key as usize] = false;

@@ -1,4 +1,4 @@
-//! The limits at which an account's streams refuse messages, and the counts of such refusals.
+//! The limits at which an account's streams reject messages, and the counts of those rejections.
 
 use crate::config::Storage;
 
@@ -11,19 +11,19 @@ pub enum Limit {
     ServerFiles,
     Index,
     Assets,
-    /// The messages that may wait for a stream: for its disk, or while it loads.
+    /// The limit on messages queued for a stream, while they wait for its disk or for it to load.
     Backlog,
 }
 
-/// The refusals of an account, in the order of [`Limit::ALL`].
+/// An account's rejection counts, in the order of [`Limit::ALL`].
 #[derive(Debug, Default)]
 pub(super) struct Refusals {
     pub(super) counts: [u64; Limit::ALL.len()],
-    /// Consistent gets that no majority has confirmed in time.
+    /// Number of consistent gets that no majority confirmed in time.
     pub(super) unconfirmed_gets: u64,
-    /// Lines for the log, each once.
+    /// Warnings for the log, without duplicates.
     pub(super) warnings: Vec<String>,
-    /// Lines for the log that tell of no trouble.
+    /// Informational lines for the log.
     pub(super) notices: Vec<String>,
     pub(super) debug_lines: Vec<String>,
 }
@@ -46,7 +46,7 @@ impl Limit {
         }
     }
 
-    /// Its key in the configuration file, if it has one.
+    /// The limit's key in the configuration file, if it has one.
     pub fn name(self) -> &'static str {
         match self {
             Limit::AccountMemory => "max_memory",
@@ -59,7 +59,7 @@ impl Limit {
         }
     }
 
-    /// A line for the log about a refusal in an account. It begins as nats-server's.
+    /// The log line for a rejection in `account`. It starts like nats-server's.
     pub(super) fn line(self, account: &str) -> String {
         let (whose, what) = match self {
             Limit::AccountMemory | Limit::AccountFiles => ("account", "messages"),

@@ -1,5 +1,5 @@
-//! Requests at a host: those that the front has forwarded, pulls, and direct gets. *Control path,
-//! but for pulls and direct gets.*
+//! Handles requests at a host: those forwarded by the front, pull requests, and direct gets.
+//! *Control path, except for pull requests and direct gets.*
 
 use super::context::HostContext;
 use super::deletions::DeletionReply;
@@ -30,13 +30,13 @@ use trunkline_base::budget::price;
 use trunkline_log::{Log, StreamDirectory};
 use trunkline_protocols::events::client_info::ClientInfo;
 
-/// Bytes of a request. Reading, storing and showing a configuration of this size takes some 10 ms,
-/// and cannot be interrupted. nats-server takes `max_payload`.
+/// Maximum size of a request. Parsing, storing and returning a configuration of this size takes
+/// about 10 ms, and cannot be interrupted. nats-server accepts up to `max_payload`.
 pub(super) const REQUEST_BYTES_MAX: usize = 256 << 10;
 
 impl StreamHost {
     pub(super) fn handle_host_message(&mut self, message: ToHost, clients: &mut dyn Interest) {
-        // The request before may have taken much.
+        // The previous request may have used a lot of memory.
         self.context.usage.assets.settle();
         match message {
             ToHost::Change(id, change) => {
@@ -89,7 +89,7 @@ impl StreamHost {
                 self.view(key).note_backlog_refusals(1);
                 STREAM_TOO_MANY_REQUESTS
             }
-            // A purge of the account has removed it.
+            // An account purge has removed the stream.
             None => STREAM_NOT_FOUND,
         };
         self.context.refuse_forwarded(&request, error);
@@ -101,8 +101,8 @@ impl StreamHost {
         }
     }
 
-    /// Makes a change that the catalog has decided. Returns whether it is made, or `None` if that
-    /// is not known yet.
+    /// Applies a change that the catalog has decided. Returns whether it succeeded, or `None` if
+    /// that is not known yet.
     fn change(&mut self, id: StreamId, change: Change, clients: &mut dyn Interest) -> Option<bool> {
         let mut changes = Vec::new();
         let (result, action, request) = match change {
@@ -182,7 +182,7 @@ impl StreamHost {
             }
         });
         let Some(key) = self.streams.key_of(id) else {
-            // A purge of the account has removed it.
+            // An account purge has removed the stream.
             return self
                 .context
                 .responder
@@ -203,7 +203,7 @@ impl StreamHost {
 }
 
 impl StreamView<'_> {
-    /// Gives a forwarded request to its stream, or refuses it if the stream is not open.
+    /// Passes a forwarded request to its stream, or rejects it if the stream is not open.
     pub(super) fn answer_question(
         &mut self,
         question: Question,
@@ -216,7 +216,8 @@ impl StreamView<'_> {
                 let audited = request.audited.as_deref();
                 self.request_by(request.actor.as_deref(), &message, audited, clients);
             }
-            // Outside a cluster, nats-server shows `did_create` for a stream that was there, too.
+            // Outside a cluster, nats-server also sets `did_create` for a stream that already
+            // existed.
             Question::Show => self.show(&request, true),
             Question::Load => {
                 self.announce_open();
@@ -239,7 +240,7 @@ impl StreamView<'_> {
         self.set_requester(None);
     }
 
-    /// Gives a request to its stream.
+    /// Passes a request to its stream.
     pub(super) fn request(
         &mut self,
         message: &Publication<'_>,
@@ -273,7 +274,8 @@ impl StreamView<'_> {
         };
         let stream = &mut open.stream;
         stream.allow_memory(self.context.usage.assets.for_stream());
-        // Whether the stream, or its consumer, has a subscription for the request in nats-server.
+        // Whether the stream or its consumer would have a subscription for this request in
+        // nats-server.
         let has_responder = match call.kind {
             Kind::DirectGet | Kind::DirectGetLast
                 if !stream.config().allow_direct && !stream.config().mirror_direct =>
@@ -298,7 +300,8 @@ impl StreamView<'_> {
         self.touch();
     }
 
-    /// Answers with the present state of a stream. A new one may wait for its snapshot instead.
+    /// Responds with the stream's current state. A new stream that is being restored starts waiting
+    /// for its backup instead.
     pub(super) fn show(&mut self, request: &Forwarded, is_change: bool) {
         let slot = &mut *self.slot;
         let Some(open) = slot.as_open_mut().filter(|it| !it.stream.is_restoring()) else {
@@ -335,8 +338,8 @@ impl HostContext {
 }
 
 impl StreamTable {
-    /// Only a stream that `is_new` needs room in memory. A further replica of one that was admitted
-    /// gets it in any case.
+    /// Creates a stream. The memory limit applies only if `is_new`. An additional replica of an
+    /// already admitted stream is always created.
     pub(super) fn create(
         &mut self,
         context: &mut HostContext,
@@ -388,7 +391,7 @@ pub(super) fn call_of(subject: &[u8]) -> Call<'_> {
     Call::of(subject).expect("the front forwards only requests that it knows")
 }
 
-/// The error for a request to a stream that has failed or is deleted.
+/// The error for a request to a stream that has failed or was deleted.
 fn error_of(slot: &StreamSlot) -> ApiError {
     slot.failure()
         .map_or(STREAM_NOT_FOUND, |failure| failure.error())

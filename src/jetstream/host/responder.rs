@@ -1,5 +1,5 @@
-//! What a front or a host says to clients itself: answers that wait for no disk, and advisories.
-//! *Control path.*
+//! Sends a front's or a host's own messages to clients: responses that do not wait for the disk,
+//! and advisories. *Control path.*
 
 use super::audit::{self, Audited, Audits, DIGITS, TICKET};
 use crate::advisory::{AUDIT_SUBJECT, Advisory, ClusterEvent, Origin};
@@ -25,24 +25,24 @@ use trunkline_protocols::protocol::reply::no_responders_headers;
 pub(super) struct Responder {
     pub(super) account: Box<str>,
     pub(super) server: Arc<Server>,
-    /// Of the present call.
+    /// The time of the current call.
     pub(super) time: Moment,
-    /// For names that clients see.
+    /// Generates names that are visible to clients.
     names: Secrets,
     answers: Answers,
     pub(super) audits: Audits,
-    /// Its part of the account's counts.
+    /// This responder's share of the account's request counts.
     pub(super) requests: ApiCounts,
     pub(super) failures: Failures,
-    /// History events that do not wait for the log of a stream.
+    /// History events that do not wait for a stream's log.
     pub(super) events: Vec<Event>,
-    /// What an operator should know.
+    /// Alerts for the operator.
     pub(super) troubles: Vec<String>,
-    /// The work of its owner.
+    /// Meters the work of the responder's owner.
     pub(super) meter: Meter,
 }
 
-/// The server as the streams of one account see it.
+/// Specializes the server's settings for one account.
 fn of_account(server: Arc<Server>, account: &str) -> Arc<Server> {
     let mut server = Arc::unwrap_or_clone(server);
     server.owners.account = account.into();
@@ -80,7 +80,7 @@ impl Responder {
         }
     }
 
-    /// The usual subject of a request, which may name the server's domain.
+    /// Converts a request subject to its plain form, removing the server's domain if present.
     pub(super) fn without_domain<'a>(&self, subject: &'a [u8]) -> Cow<'a, [u8]> {
         let domain = self.server.domain.as_bytes();
         let rest = subject.strip_prefix(b"$JS.").filter(|_| !domain.is_empty());
@@ -90,12 +90,13 @@ impl Responder {
         }
     }
 
-    /// Answers a client. Without a reply subject it wants no answer.
+    /// Sends a response to a client. Does nothing if the reply subject is empty.
     pub(super) fn answer(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
         self.answer_call(None, to, headers, payload);
     }
 
-    /// The same for a request that is known. If it is refused, that counts for its stream.
+    /// Like `answer`, for a parsed request. If the response is an error, it is counted for the
+    /// request's stream.
     pub(super) fn answer_call(
         &mut self,
         call: Option<&Call<'_>>,
@@ -112,7 +113,7 @@ impl Responder {
         self.send(to, headers, payload);
     }
 
-    /// Sends an answer whose failure, if it has one, is counted.
+    /// Sends a response whose failure, if any, has already been counted.
     fn send(&mut self, to: &[u8], headers: &[u8], payload: &[u8]) {
         if to.is_empty() {
             return;
@@ -129,14 +130,14 @@ impl Responder {
         self.answers.push(Position::default(), answer);
     }
 
-    /// Answers as if nothing had subscribed to the subject of a message.
+    /// Responds as if the message's subject had no subscriber.
     pub(super) fn no_responders(&mut self, message: &Publication<'_>) {
         let headers = no_responders_headers(message.subject.as_bytes());
         let subject = self.without_domain(message.subject.as_bytes());
         self.answer_call(Call::of(&subject).as_ref(), message.reply, &headers, b"");
     }
 
-    /// Answers a request to the API with an error.
+    /// Responds to an API request with an error.
     pub(super) fn refuse(&mut self, call: &Call<'_>, to: &[u8], error: ApiError) {
         self.count_refusals(call, 1);
         self.answer_call(Some(call), to, b"", &refusal(call, error));
@@ -144,7 +145,7 @@ impl Responder {
 
     pub(super) fn count_refusals(&mut self, call: &Call<'_>, count: u64) {
         self.requests.errors += count;
-        // Of gets, only refused ones count as requests.
+        // Message gets count as requests only if they are rejected.
         self.requests.total += u64::from(call.kind == Kind::MessageGet && count > 0);
     }
 
@@ -166,7 +167,8 @@ impl Responder {
         self.send(advisory.subject().as_bytes(), b"", &payload);
     }
 
-    /// The payload of an advisory about a leader. That for the system account names the account.
+    /// The payload of a leadership advisory. The version for the system account includes the
+    /// account's name.
     pub(super) fn cluster_advisory(
         &mut self,
         event: &ClusterEvent<'_>,
@@ -180,13 +182,13 @@ impl Responder {
         event.payload(&origin, "", if is_for_system { &self.account } else { "" })
     }
 
-    /// Tells the operator something about a stream.
+    /// Raises an alert about a stream for the operator.
     pub(super) fn report(&mut self, stream: &str, what: &str) {
         let text = format!("Stream {stream:?} of account {:?} {what}", self.account);
         self.troubles.push(text);
     }
 
-    /// Sends all its answers.
+    /// Drains all queued responses into `outlet`.
     #[inline]
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
         if !self.failures.is_empty() {
@@ -205,7 +207,7 @@ impl Responder {
 }
 
 impl Responder {
-    /// The client of a request, if the request is to be reported.
+    /// The requesting client, if the request needs an audit advisory.
     pub(super) fn audited_client(
         &self,
         call: &Call<'_>,
@@ -216,7 +218,7 @@ impl Responder {
         is_audited.then(|| Box::new(self.client_of(message.headers, clients)))
     }
 
-    /// The client of a request, if the request can add an event to the history.
+    /// The requesting client, if the request can add an event to the history.
     pub(super) fn actor(
         &self,
         message: &Publication<'_>,
@@ -226,7 +228,8 @@ impl Responder {
             .then(|| Box::new(Actor::from(&self.client_of(message.headers, clients))))
     }
 
-    /// Where the answer to a request goes: to its reply subject, or to a ticket if it is reported.
+    /// The destination for a request's response: its reply subject, or a ticket if the request is
+    /// audited.
     pub(super) fn reply_to<'a>(
         &mut self,
         message: &Publication<'a>,
@@ -244,7 +247,7 @@ impl Responder {
         self.audits.add(audited, message.reply).into()
     }
 
-    /// The client that asks.
+    /// Identifies the requesting client.
     fn client_of(&self, block: &[u8], clients: &dyn Interest) -> ClientInfo {
         let imported = || {
             let mut headers = headers::iter(block);
@@ -253,17 +256,17 @@ impl Responder {
         };
         let mut client = clients.requester().or_else(imported).unwrap_or_default();
         if client.account.is_empty() {
-            // A mirror or a source asks, which is no client.
+            // The request comes from a mirror or a source, not from a client.
             client.account = self.account.to_string();
         } else if *client.account != *self.account {
-            // It asks through an import.
+            // The request came through an import.
             client.service = self.account.to_string();
             client.server.clone_from(&self.server.name);
         }
         client
     }
 
-    /// Sends an answer to the client that has asked, and reports it.
+    /// Sends a response to the requesting client, and publishes its audit advisory.
     pub(super) fn end_audit(&mut self, ticket: &[u8], headers: &[u8], payload: &[u8]) {
         let (number, reply) = ticket[TICKET.len()..].split_at(DIGITS);
         self.send(reply, headers, payload);

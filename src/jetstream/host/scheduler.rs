@@ -1,4 +1,4 @@
-//! What the streams of a host have to do next. *Hot path.*
+//! Tracks the pending work of a host's streams. *Hot path.*
 
 use super::ready_queue::ReadyQueue;
 use crate::file_work::WalRequest;
@@ -12,30 +12,30 @@ use trunkline_log::FileOp;
 pub(super) struct Scheduler {
     /// Streams with work to do.
     pub(super) busy: ReadyQueue,
-    /// When the others have some.
+    /// The wake-up times of the other streams.
     wakes: BTreeSet<(Now, u32)>,
-    /// The clock by which dates became these times.
+    /// The wall clock that was used to convert dates to these times.
     pub(super) clock: Option<WallClock>,
     /// Streams that may have messages to send.
     pub(super) speaking: ReadyQueue,
-    /// Streams that may have file orders.
+    /// Streams that may have file operations to submit.
     pub(super) changed: ReadyQueue,
-    /// Those that were taken out of a stream, and not given out yet.
+    /// File operations that were collected from a stream but not yet returned.
     pub(super) orders: VecDeque<(LogId, FileOp)>,
-    /// Updates of members and news of moves, for the write-ahead log.
+    /// Member updates and move notifications for the write-ahead log.
     pub(super) wal_requests: Vec<WalRequest>,
     /// Streams with push consumers that have no subscriber.
     pub(super) unheard: Unheard,
-    /// Streams that have worked since the driver last asked.
+    /// Streams that have done work since the driver last asked.
     pub(super) active: ReadyQueue,
     /// The server is about to stop.
     pub(super) is_closing: bool,
-    /// The server stops, so no change waits for more to write with it.
+    /// The server is stopping, so changes are written without waiting to be batched.
     pub(super) is_stopping: bool,
 }
 
 impl Scheduler {
-    /// Moves the timer of a stream from `wake`, which the stream keeps, to `at`.
+    /// Moves a stream's timer from `wake`, which is stored in its slot, to `at`.
     #[inline]
     pub(super) fn set_wake(&mut self, key: u32, wake: &mut Now, at: Now) {
         if *wake < Now::NEVER {
@@ -47,7 +47,7 @@ impl Scheduler {
         }
     }
 
-    /// The streams whose timers are due become busy.
+    /// Marks the streams whose timers are due as busy.
     pub(super) fn wake_due(&mut self, now: Now) {
         while let Some((wake, key)) = self.wakes.first().copied()
             && wake <= now
@@ -57,7 +57,7 @@ impl Scheduler {
         }
     }
 
-    /// When a stream has something to do.
+    /// The next time at which any stream has work.
     pub(super) fn next_time(&self) -> Now {
         if self.busy.is_empty() {
             self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
@@ -66,7 +66,7 @@ impl Scheduler {
         }
     }
 
-    /// A stream is gone, and another one may get its key.
+    /// Forgets a removed stream, whose key may be reused.
     pub(super) fn forget(&mut self, key: u32, wake: Now) {
         self.wakes.remove(&(wake, key));
         self.unheard.forget(key);

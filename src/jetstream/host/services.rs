@@ -1,5 +1,5 @@
-//! Registers the services of an account, runs their founder, and shows them to the monitor.
-//! *Control path.*
+//! Registers an account's services, runs their founder, and exposes them to the monitor. *Control
+//! path.*
 
 use super::{FIRST_OF_HOST, JetStreamAccount};
 use crate::consumer::{Interest, Moment};
@@ -8,10 +8,10 @@ use crate::stream::Publication;
 use crate::stream::service::{Founder, FounderEffect, Service, Services};
 use std::any::Any;
 
-/// The subscription for the answers to the founder.
+/// The subscription for responses to the founder.
 pub(super) const OF_FOUNDER: InterestId = InterestId(FIRST_OF_HOST.0 - 1);
 
-/// Only the host with the front of an account may have a founder.
+/// The state of a founder. Only the host on the shard of the account's front can have one.
 #[derive(Debug)]
 pub(super) struct Founding {
     pub(super) founder: Box<dyn Founder>,
@@ -20,7 +20,7 @@ pub(super) struct Founding {
 }
 
 impl JetStreamAccount {
-    /// Registers the kinds of services, before the host has any stream.
+    /// Registers the kinds of services. Must be called before the host has any stream.
     pub fn with_services(mut self, services: Services) -> JetStreamAccount {
         assert!(
             self.host.streams.is_empty(),

@@ -1,14 +1,14 @@
 //! The life cycle of a stream in its host.
 //!
 //! ```text
-//! Unloaded ──► Loading ──► Recovering ──► Open        a new stream begins as Open
+//! Unloaded ──► Loading ──► Recovering ──► Open        a new stream starts as Open
 //!               ▲   │                     ▲
 //!               │   ▼                     │           any but Arriving ──► Deleting
 //!               Failed                 Arriving
 //! ```
 //!
-//! What comes for a stream that is not open waits in its own backlog, so it holds up no other
-//! stream. The backlog is handled in order when the stream is open, has failed or is deleted.
+//! Messages for a stream that is not open wait in that stream's own backlog, so they block no other
+//! stream. The backlog is processed in order once the stream is open, has failed or was deleted.
 
 use super::backlog::{Backlog, QueuedMessage};
 use super::deletions::Deleting;
@@ -31,84 +31,87 @@ pub(super) struct StreamSlot {
     pub(super) name: String,
     pub(super) state: State,
     pub(super) backlog: Backlog<Queued>,
-    /// Its timer.
+    /// The stream's timer.
     pub(super) wake: Now,
-    /// File work of the last [`Opening`], or of its [`Salvage`], that is not done. No other work
-    /// begins before it is.
+    /// Number of file operations in flight for the last [`Opening`] or its [`Salvage`]. No other
+    /// operation starts until they are done.
     pub(super) opening_orders: usize,
-    /// File work of the open stream that is not done.
+    /// Number of file operations in flight for the open stream.
     pub(super) orders_out: usize,
-    /// It is about to move to another shard, and begins no file work.
+    /// The stream is about to move to another shard, and starts no file operations.
     pub(super) is_leaving: bool,
-    /// Its work since the driver last asked.
+    /// The stream's work since the driver last asked.
     pub(super) steps: u64,
-    /// It loads because the server starts, and not because a client asks.
+    /// The stream is loading because of startup, not because of a client's request.
     pub(super) is_starting: bool,
-    /// Whether the front knows that it is open.
+    /// Whether the front knows that the stream is open.
     pub(super) is_announced: bool,
-    /// Whether it subscribes to pulls and acks.
+    /// Whether the stream subscribes to pull requests and acks.
     pub(super) serves_consumers: bool,
     pub(super) serves_direct_gets: bool,
-    /// A mirror here answers the direct gets for an external stream of the same name.
+    /// A local mirror serves the direct gets for an external stream with the same name.
     pub(super) has_sharing_mirror: bool,
-    /// Once the front has agreed to its move: the requests that have found no responder since.
+    /// Set once the front has agreed to the stream's move: the requests that have found no
+    /// responder since.
     pub(super) unanswered: Option<Vec<QueuedMessage>>,
-    /// In a cluster: its part of the account's usage.
+    /// In a cluster: the stream's share of the account's usage.
     pub(super) counted: CountedUsage,
-    /// In a cluster: whether it has its subjects, and whether it may answer direct gets.
+    /// In a cluster: whether the stream subscribes to its subjects. `serves_reads` is whether it
+    /// may serve direct gets.
     pub(super) is_serving: bool,
-    /// Its files cannot be opened, and its removal sets them aside.
+    /// The stream's files cannot be opened, and removing it sets them aside.
     pub(super) keeps_files: bool,
     pub(super) serves_reads: bool,
 }
 
 #[derive(Debug)]
 pub(super) enum State {
-    /// Its files have not been needed since the start.
+    /// The files have not been needed since startup.
     Unloaded(Box<Closed>),
-    /// Its files are read.
+    /// The files are being read.
     Loading(Box<Closed>, Box<Opening>),
-    /// The second part of loading: it reads its message ids, and counts for its consumers.
+    /// The second phase of loading: the stream reads its message ids, and computes its consumers'
+    /// counts.
     Recovering(Box<OpenStream>),
-    /// It is on its way from another shard.
+    /// The stream is moving here from another shard.
     Arriving(Box<StreamConfig>),
     Open(Box<OpenStream>),
-    /// Its files could not be opened, and are tried again. Clients know it as offline.
+    /// The files could not be opened, and opening is retried. Clients see the stream as offline.
     Failed(Box<Closed>),
-    /// Its files are removed.
+    /// The files are being removed.
     Deleting(Box<Deleting>),
-    /// Only its backlog is left.
+    /// Only the backlog is left.
     Deleted,
 }
 
-/// What is known of a stream whose files are not open.
+/// What is known about a stream whose files are not open.
 #[derive(Debug)]
 pub(super) struct Closed {
     pub(super) directory: Arc<StreamDirectory>,
     pub(super) entry: Entry,
-    /// What it counts for the limits of storage.
+    /// The bytes that it counts against the storage limits.
     pub(super) bytes: u64,
     pub(super) cause: Cause,
 }
 
-/// Why the files of a stream are not open.
+/// Why a stream's files are not open.
 #[derive(Debug)]
 pub(super) enum Cause {
     Unloaded(Unloaded),
     Failed(Failure),
-    /// It was a leader with changes that may never be committed.
+    /// The stream was a leader with changes that may never be committed.
     RolledBack,
 }
 
-/// What waits for a stream.
+/// An item in a stream's backlog.
 #[derive(Debug)]
 pub(super) enum Queued {
-    /// One of its subscriptions has got it.
+    /// A message for one of the stream's subscriptions.
     Message(InterestId, QueuedMessage),
     Forwarded(Question, Forwarded),
 }
 
-/// The figures that a stream adds to the tally of its host.
+/// The values that a stream adds to its host's tally.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Counted {
     pub(super) tier: usize,
@@ -117,12 +120,12 @@ pub(super) struct Counted {
     pub(super) consumers: usize,
 }
 
-/// The part of a stream in the tally of its host.
+/// A stream's share of its host's tally.
 #[derive(Debug, Default)]
 pub(super) struct CountedUsage {
-    /// `None` unless the stream serves here.
+    /// `None` unless the stream is serving here.
     pub(super) part: Option<Counted>,
-    /// The coordinator has been told of it.
+    /// Whether `part` has been reported to the coordinator.
     pub(super) is_told: bool,
 }
 
@@ -182,7 +185,7 @@ impl StreamSlot {
         }
     }
 
-    /// The best that is known of its configuration. `None` if it is deleted.
+    /// The best known configuration. Returns `None` if the stream was deleted.
     pub(super) fn config(&self) -> Option<&StreamConfig> {
         match &self.state {
             State::Open(open) | State::Recovering(open) => Some(open.stream.config()),
@@ -191,7 +194,7 @@ impl StreamSlot {
         }
     }
 
-    /// What the checkpoint says, until the files are open or have failed.
+    /// The data from the checkpoint, until the files have opened or failed.
     pub(super) fn unloaded(&self) -> Option<&Unloaded> {
         match &self.closed()?.cause {
             Cause::Unloaded(unloaded) => Some(unloaded),
@@ -207,7 +210,7 @@ impl StreamSlot {
         }
     }
 
-    /// The salvage of the last attempt to open the files, while no other attempt is under way.
+    /// The salvage from the last attempt to open the files, unless another attempt is in progress.
     pub(super) fn salvage(&mut self) -> Option<&mut Salvage> {
         match &mut self.state {
             State::Failed(closed) => match &mut closed.cause {
@@ -218,13 +221,13 @@ impl StreamSlot {
         }
     }
 
-    /// Whether a message goes to the stream at once.
+    /// Whether a message goes straight to the stream, rather than to its backlog.
     #[inline]
     pub(super) fn is_open(&self) -> bool {
         matches!(self.state, State::Open(_)) && self.backlog.is_empty()
     }
 
-    /// Whether a message can be answered now: by the stream, or with an error.
+    /// Whether a message can be answered now, either by the stream or with an error.
     pub(super) fn is_settled(&self) -> bool {
         !matches!(
             self.state,
@@ -232,7 +235,7 @@ impl StreamSlot {
         )
     }
 
-    /// Whether its traffic switches from one shard to another.
+    /// Whether the stream's traffic is switching from one shard to another.
     #[inline]
     pub(super) fn is_switching(&self) -> bool {
         self.unanswered.is_some() || self.is_arriving()
@@ -243,7 +246,7 @@ impl StreamSlot {
         matches!(self.state, State::Arriving(_))
     }
 
-    /// Takes the state out, for a transition.
+    /// Takes the state for a transition, leaving `Deleted` in its place.
     pub(super) fn take_state(&mut self) -> State {
         std::mem::replace(&mut self.state, State::Deleted)
     }

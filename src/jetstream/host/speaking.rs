@@ -1,4 +1,4 @@
-//! Gives the messages of a host's streams to an outlet, one stream after the other. *Hot path.*
+//! Drains each stream's outgoing messages into the shard's outlet. *Hot path.*
 
 use super::audit::{is_ticket, reply_in};
 use super::responder::Responder;
@@ -8,7 +8,8 @@ use crate::stream::{Outgoing, Outlet};
 use trunkline_base::budget::price;
 use trunkline_base::failures::{Failure, kept};
 
-/// The outlet of one stream. It counts the messages, and takes out the answers that are reported.
+/// The outlet for one stream. It counts the messages, and intercepts the responses to audited
+/// requests.
 struct Speaker<'a, O> {
     outlet: &'a mut O,
     responder: &'a mut Responder,
@@ -49,7 +50,7 @@ impl<O: Outlet> Outlet for Speaker<'_, O> {
 }
 
 impl StreamHost {
-    /// Sends all messages for clients of the account that may leave.
+    /// Sends all messages for the account's clients that are ready.
     #[inline]
     pub(super) fn drain(&mut self, outlet: &mut impl Outlet) {
         let responder = &mut self.context.responder;

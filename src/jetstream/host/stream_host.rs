@@ -1,9 +1,9 @@
 //! The streams of one account on one shard. *Hot path.*
 //!
-//! The host decides which stream gets a message or a turn. The work on that stream is a
-//! [`StreamView`]'s, and in a cluster also its replica's.
+//! The host dispatches messages and turns to its streams. The work on a stream is done by a
+//! [`StreamView`] and, in a cluster, also by the stream's replica.
 //!
-//! Invariant: `backlog_bytes` is the sum of the backlogs of all its streams.
+//! Invariant: `backlog_bytes` is the total size of all streams' backlogs.
 
 use crate::api::{Call, Kind, Server};
 use crate::config::AccountLimits;
@@ -33,21 +33,21 @@ pub(super) struct StreamHost {
     pub(super) streams: StreamTable,
     pub(super) context: HostContext,
     pub(super) moves: Moves,
-    /// `None` on a single server.
+    /// `None` on a standalone server.
     pub(super) replicas: Option<Box<Replicas>>,
-    /// Bytes in the backlogs of all its streams.
+    /// Total size of all streams' backlogs.
     backlog_bytes: usize,
-    /// Bytes of the front's requests that the front does not know to be taken.
+    /// Bytes of forwarded requests that were received but not yet reported to the front.
     pub(super) taken_bytes: usize,
 }
 
-/// Streams that are run in one call, as long as they have little to do.
+/// Maximum number of streams run in one call, as long as they have little to do.
 const STREAMS_A_SLICE: usize = 4;
 
-/// Messages of a backlog that one slice handles.
+/// Maximum number of backlog messages handled in one slice.
 const QUEUED_A_SLICE: usize = 64;
 
-/// The backlogs of a host together hold as much as so many full ones.
+/// All of a host's backlogs together may hold as much as this many full backlogs.
 const FULL_BACKLOGS_MAX: usize = 2;
 
 impl StreamHost {
@@ -67,7 +67,7 @@ impl StreamHost {
         }
     }
 
-    /// Makes it a host in a cluster, before it has any stream.
+    /// Makes this a clustered host. Must be called before it has any stream.
     pub(super) fn join_cluster(&mut self, account: AccountId) {
         assert!(self.streams.is_empty(), "a stream has no replica");
         self.context.usage.set_limits(&AccountLimits::default());
@@ -96,7 +96,7 @@ impl StreamHost {
         }
     }
 
-    /// Takes what a subscription has got.
+    /// Handles a message for one of the host's subscriptions.
     #[inline]
     pub(super) fn take(
         &mut self,
@@ -121,7 +121,8 @@ impl StreamHost {
             self.refuse_busy(id, message)
         }
         if self.streams[key].is_settled() {
-            // So a backlog ends, however fast messages come.
+            // Handling two messages for each new one drains the backlog, however fast messages
+            // arrive.
             self.run_backlog(key, 2, clients);
         }
     }
@@ -140,8 +141,9 @@ impl StreamHost {
         replicas.handle_message(streams, context, key, role, message, clients);
     }
 
-    /// A message was on its way when its subscription ended. Others may want a published message,
-    /// but none answers a pull, a direct get or an ack.
+    /// Handles a message that was in flight when its subscription was removed. Other subscribers
+    /// may want a published message, but nobody else responds to a pull request, a direct get or an
+    /// ack.
     #[cold]
     pub(super) fn take_late(&mut self, id: InterestId, message: &Publication<'_>) {
         if let Some(retired) = self.context.retired(id) {
@@ -152,8 +154,9 @@ impl StreamHost {
             .responder
             .without_domain(message.subject.as_bytes());
         if self.is_shared_get(message) {
-            // A status that names its subject is held back while that has other subscribers. But
-            // the other replicas are in the same queue group, and have not got this request.
+            // A status that names its subject is held back while that subject has other
+            // subscribers. But the other replicas are in the same queue group, and have not
+            // received this request.
             let responder = &mut self.context.responder;
             responder.answer(message.reply, NO_RESPONDERS, b"");
         } else if Call::of(&subject).is_some() || read_ack(&subject).is_some() {
@@ -161,7 +164,7 @@ impl StreamHost {
         }
     }
 
-    /// Whether a message is a direct get that has come to the queue group of replicas.
+    /// Whether a message is a direct get that was delivered to the replicas' queue group.
     fn is_shared_get(&self, message: &Publication<'_>) -> bool {
         let responder = &self.context.responder;
         let subject = responder.without_domain(message.subject.as_bytes());
@@ -169,7 +172,7 @@ impl StreamHost {
         self.replicas.is_some() && matches!(kind, Some(Kind::DirectGet | Kind::DirectGetLast))
     }
 
-    /// Gives a message to its stream, or refuses it if the stream is not open.
+    /// Passes a message to its stream, or rejects it if the stream is not open.
     #[inline]
     pub(super) fn handle(
         &mut self,
@@ -204,7 +207,7 @@ impl StreamHost {
         }
     }
 
-    /// Whether a stream's backlog takes so many bytes more.
+    /// Whether a stream's backlog can accept `bytes` more.
     pub(super) fn has_room(&self, key: u32, bytes: usize) -> bool {
         let backlog = &self.streams[key].backlog;
         let waiting_max = self.context.responder.server.capacity.disk.waiting_max();
@@ -220,7 +223,7 @@ impl StreamHost {
         self.streams[key].backlog.push(queued, bytes);
     }
 
-    /// Handles at most `max` of the messages that have waited for a stream.
+    /// Handles up to `max` messages from a stream's backlog.
     fn run_backlog(&mut self, key: u32, max: usize, clients: &mut dyn Interest) {
         let slice = self.context.responder.meter.after(price::SLICE);
         for _ in 0..max {
@@ -256,7 +259,7 @@ impl StreamHost {
         self.context.scheduler.busy.add(key);
     }
 
-    /// Does one slice of the work that is left.
+    /// Runs one slice of the pending work.
     pub(super) fn run(&mut self, clients: &mut dyn Interest) {
         let now = self.context.responder.time.now;
         self.context.scheduler.wake_due(now);
@@ -300,11 +303,11 @@ impl StreamHost {
             State::Open(_) | State::Recovering(_) => self.view(key).run(clients),
             State::Loading(..) => self.view(key).run_loading(),
             State::Deleting(_) => self.view(key).run_deleting(),
-            // Its backlog is refused first.
+            // The backlog is rejected first.
             State::Failed(_) if self.streams[key].backlog.is_empty() => self.view(key).run_failed(),
             State::Failed(_) | State::Unloaded(_) | State::Arriving(_) | State::Deleted => {}
         }
-        // Surveys wait only for the streams that load for the start.
+        // Surveys wait only for the streams that are loading for startup.
         if self.context.start.loading != loading {
             self.answer_surveys();
         }
@@ -328,7 +331,7 @@ impl StreamHost {
         }
     }
 
-    /// When [`StreamHost::run`] has something to do.
+    /// The next time at which [`StreamHost::run`] has work.
     pub(super) fn next_time(&self) -> Now {
         match self.context.scheduler.next_time() {
             Now::ZERO => Now::ZERO,
@@ -338,7 +341,7 @@ impl StreamHost {
         }
     }
 
-    /// The same, apart from the work of streams.
+    /// Like `next_time`, but excluding the streams' own work.
     fn next_own_time(&self) -> Now {
         if self.context.can_load_for_start() || !self.context.deletions.is_freed() {
             Now::ZERO
@@ -356,7 +359,8 @@ impl StreamHost {
         }
     }
 
-    /// The next work for the files of a stream. Updates for the WAL of `shard` are set aside.
+    /// Returns the next file operation of any stream. Updates for the WAL of `shard` are queued
+    /// separately.
     pub(super) fn next_order(&mut self, shard: ShardId) -> Option<(LogId, FileOp)> {
         let mut orders = Vec::new();
         let now = if self.context.scheduler.is_stopping {
@@ -401,7 +405,7 @@ impl StreamHost {
         self.context.scheduler.orders.pop_front()
     }
 
-    /// Whether the small commit batches of a log may go through the write-ahead log.
+    /// Whether a log's small commit batches may go through the write-ahead log.
     #[inline]
     pub(super) fn deferral(&self, log: LogId) -> Deferral {
         let open = self.streams.open_log(log.stream());
@@ -425,9 +429,9 @@ impl StreamHost {
         }
     }
 
-    /// The work for a file is done.
+    /// Handles the result of a file operation.
     pub(super) fn file_done(&mut self, log: LogId, ticket: Ticket, result: FileResult) {
-        // A deleted log has not waited for its reads.
+        // A deleted log does not wait for its reads.
         let Some(key) = self.streams.key_of(log.stream()) else {
             return;
         };
@@ -447,7 +451,8 @@ impl StreamHost {
             if slot.is_leaving {
                 self.moves.ask_wal(&self.streams, &mut self.context, key);
             }
-            // The stream is counted when it runs, but that of a resting account does not run.
+            // A stream is normally counted when it runs, but the streams of an inactive account do
+            // not run.
             self.context.scheduler.changed.add(key);
             if self.streams[key].orders_out == 0 {
                 self.view(key).count();
@@ -457,7 +462,7 @@ impl StreamHost {
         }
     }
 
-    /// The server is about to stop: the pull requests that wait get their answer.
+    /// Prepares for shutdown by responding to the waiting pull requests.
     pub(super) fn shut_down(&mut self, clients: &mut dyn Interest) {
         self.context.scheduler.is_closing = true;
         self.moves
@@ -476,7 +481,7 @@ impl StreamHost {
         }
     }
 
-    /// The server stops: all changes are written, and the progress of consumers.
+    /// Writes out all changes and the consumers' progress, because the server is stopping.
     pub(super) fn stop(&mut self) {
         self.context.scheduler.is_closing = true;
         self.context.scheduler.is_stopping = true;
@@ -487,7 +492,7 @@ impl StreamHost {
 }
 
 impl StreamHost {
-    /// Begins to move a stream from this shard to another one. Returns whether it can.
+    /// Starts moving a stream from this shard to another. Returns whether a move is possible.
     pub(super) fn begin_move(&mut self, id: StreamId, shards: [ShardId; 2]) -> bool {
         let streams = &mut self.streams;
         let context = &mut self.context;
@@ -497,7 +502,7 @@ impl StreamHost {
         })
     }
 
-    /// Reports the streams that have worked since the last call, each with its steps.
+    /// Reports each stream that has done work since the last call, with its steps.
     pub(super) fn take_work(&mut self, mut report: impl FnMut(StreamId, u64)) {
         while let Some(key) = self.context.scheduler.active.take() {
             let slot = &mut self.streams[key];

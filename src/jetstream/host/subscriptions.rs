@@ -1,17 +1,18 @@
-//! Which subscriptions a stream has in its present state. *Control path.*
+//! Maintains the subscriptions that a stream needs in its current state. *Control path.*
 //!
-//! On a single server a stream always serves. In a cluster its replica says when it does.
+//! On a standalone server, a stream always serves. In a cluster, its replica decides when it does.
 
 use super::interests::{InterestKind, Role, api_patterns};
 use super::view::StreamView;
 use trunkline_base::subject::leaders::badge_of;
 
 impl StreamView<'_> {
-    /// Subscribes to the pulls, acks and direct gets that a stream answers in its present state.
+    /// Subscribes to the pull requests, acks and direct gets that the stream handles in its current
+    /// state.
     pub(super) fn follow_state(&mut self) {
         let slot = &*self.slot;
         let (consumers, direct_gets) = match (slot.as_open(), slot.closed()) {
-            // Consumers come and go. The subscriptions for them stay.
+            // The subscriptions for consumers stay, even when the consumers come and go.
             (Some(open), _) => (
                 slot.serves_consumers || !open.stream.consumers().is_empty(),
                 open.stream.config().allow_direct,
@@ -31,10 +32,10 @@ impl StreamView<'_> {
         }
     }
 
-    /// Where the subscriptions for the direct gets of a stream belong.
+    /// The kind of subscription to use for the stream's direct gets.
     fn kind_of_gets(&self) -> InterestKind {
         let slot = &*self.slot;
-        // It may answer for its origin under these very subjects, in the queue group.
+        // A mirror may serve its origin's gets on these very subjects, in the queue group.
         let origin = slot.config().and_then(|it| it.mirror.as_ref());
         let is_namesake = origin.is_some_and(|origin| origin.name == slot.name);
         if self.context.cluster.is_some() || is_namesake || slot.has_sharing_mirror {
@@ -44,7 +45,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Takes the direct gets of a stream into the queue group of a mirror, or out of it.
+    /// Moves the stream's direct gets into a mirror's queue group, or out of it.
     pub(super) fn share_gets(&mut self, has_sharing_mirror: bool) {
         let before = self.kind_of_gets();
         self.slot.has_sharing_mirror = has_sharing_mirror;
@@ -99,12 +100,13 @@ impl StreamView<'_> {
         }
     }
 
-    /// Whether it takes messages, and runs its feeds and its service.
+    /// Whether the stream accepts messages, and runs its feeds and its service.
     pub(super) fn is_serving(&self) -> bool {
         self.context.cluster.is_none() || self.slot.is_serving
     }
 
-    /// Subscribes to its subjects in a cluster, and tells other servers if it answers publishes.
+    /// Subscribes to the stream's subjects in a cluster. If it acknowledges publishes, advertises
+    /// that to other servers.
     pub(super) fn subscribe_as_leader(&mut self, subjects: &[String], has_acks: bool) {
         let answered = subjects.iter().filter(|_| has_acks);
         let badges: Vec<_> = answered.map(|subject| badge_of(subject)).collect();
@@ -113,7 +115,8 @@ impl StreamView<'_> {
         interests.set((self.key, Role::Messages), subjects);
     }
 
-    /// Subscribes to its subjects on a single server. In a cluster its replica does that.
+    /// Subscribes to the stream's subjects on a standalone server. In a cluster, its replica does
+    /// that.
     pub(super) fn subscribe_alone(&mut self, subjects: &[String]) {
         if self.context.cluster.is_none() {
             self.context

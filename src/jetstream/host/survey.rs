@@ -1,4 +1,4 @@
-//! What lists and the monitor show of an account: its streams and consumers, some at a time.
+//! Reports an account's streams and consumers for lists and the monitor, one page at a time.
 //! *Control path.*
 
 use super::slot::StreamSlot;
@@ -16,7 +16,7 @@ use std::iter::Sum;
 use std::ops::Bound;
 use trunkline_base::budget::price;
 
-/// What all streams of some accounts hold together.
+/// Totals over all streams of one or more accounts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StreamTotals {
     pub accounts: usize,
@@ -25,39 +25,39 @@ pub struct StreamTotals {
     pub storage: u64,
     pub reserved_memory: u64,
     pub reserved_storage: u64,
-    /// Requests to the API since the start.
+    /// API requests since startup.
     pub requests: u64,
     pub refused_requests: u64,
-    /// Memory that records of files take.
+    /// Memory used for caching records from files.
     pub cache_bytes: u64,
-    /// Messages of files that were found there, since the start.
+    /// Messages of file streams that were found in the cache, since startup.
     pub cache_hits: u64,
-    /// Memory that the indexes of streams take.
+    /// Memory used by the streams' indexes.
     pub index_bytes: u64,
-    /// Memory that streams and consumers themselves take.
+    /// Memory used by the streams and consumers themselves.
     pub asset_bytes: u64,
     /// Streams whose files cannot be opened.
     pub offline: u64,
-    /// Streams that have come from another shard, and that have left for one, since the start.
+    /// Streams that have moved here from another shard, and that have moved away, since startup.
     pub moved_here: u64,
     pub moved_away: u64,
-    /// In a cluster: streams with several replicas, streams that are led here, and their consumers.
+    /// In a cluster: replicated streams, streams that are led here, and the consumers of each.
     pub replicated: u64,
     pub led: u64,
     pub replicated_consumers: u64,
     pub led_consumers: u64,
-    /// Refusals since the start, in the order of [`Limit::ALL`].
+    /// Rejections since startup, in the order of [`Limit::ALL`].
     pub refused_at_limit: [u64; Limit::ALL.len()],
-    /// Consistent gets since the start that no majority has confirmed in time.
+    /// Consistent gets since startup that no majority confirmed in time.
     pub unconfirmed_gets: u64,
 }
 
-/// Why a stream is unhealthy. Its text is the rest of a sentence about the stream.
+/// Why a stream is unhealthy. Displays as the predicate of a sentence about the stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Unhealthy {
     /// Its replica on this server is not current, for this reason.
     NotCurrent(String),
-    /// It is offline, or waits for a user after damage.
+    /// The stream is offline, or is waiting for a user's decision after damage.
     Unavailable(String),
 }
 
@@ -106,18 +106,19 @@ impl<'a> Sum<&'a StreamTotals> for StreamTotals {
     }
 }
 
-/// The front's question about some streams.
+/// The front's request for the stats of some streams.
 #[derive(Debug)]
 pub(super) struct Survey {
     number: u64,
     streams: Vec<StreamId>,
-    /// So many of them are known to be ready for it.
+    /// The number of leading `streams` that are known to be ready.
     ready: usize,
 }
 
 impl StreamHost {
-    /// Tells the front about streams, or without any about the account. Those that load for the
-    /// start count when they are open: their checkpoints may be old, and messages may have expired.
+    /// Reports `streams` to the front or, if that is empty, the account. Streams that are loading
+    /// for startup are reported only once they are open, because their checkpoints may be old and
+    /// messages may have expired.
     pub(super) fn survey(&mut self, number: u64, streams: Vec<StreamId>) {
         self.answer_survey(Survey {
             number,
@@ -126,7 +127,7 @@ impl StreamHost {
         });
     }
 
-    /// Answers the surveys that need not wait any more.
+    /// Responds to the surveys that no longer need to wait.
     #[inline]
     pub(super) fn answer_surveys(&mut self) {
         if self.context.start.surveys.is_empty() {
@@ -173,7 +174,7 @@ impl StreamHost {
         self.context.send_to_front(message);
     }
 
-    /// The group of a stream, in a cluster.
+    /// Describes a stream's group, in a cluster.
     fn describe_group(&self, key: u32, time: Moment) -> Option<Cluster> {
         Some(self.replicas.as_ref()?[key].describe(self.context.known_peers(), true, time.now))
     }
@@ -188,7 +189,8 @@ impl StreamHost {
 }
 
 impl StreamSlot {
-    /// A stream as lists show it. `None` if it is offline or deleted, or its figures are not known.
+    /// The stream's info for a list. Returns `None` if it is offline or deleted, or its state is
+    /// unknown.
     pub(super) fn info(
         &self,
         cluster: Option<Cluster>,
@@ -217,8 +219,8 @@ impl StreamSlot {
 }
 
 impl JetStreamAccount {
-    /// Its part of the account's sums. On a server alone, this costs the same for any number of
-    /// streams.
+    /// This shard's part of the account's totals. On a standalone server, the cost does not depend
+    /// on the number of streams.
     pub fn totals(&self) -> StreamTotals {
         let usage = &self.host.context.usage;
         let requests = self.requests();
@@ -252,7 +254,7 @@ impl JetStreamAccount {
         totals
     }
 
-    /// Its part of the account's requests to the API since the start.
+    /// This shard's part of the account's API request counts since startup.
     pub fn requests(&self) -> ApiCounts {
         let of_host = self.host.context.responder.requests;
         let of_front = self.front.as_ref().map(|front| front.responder.requests);
@@ -264,13 +266,13 @@ impl JetStreamAccount {
         }
     }
 
-    /// Whether streams here still load for the start.
+    /// Whether local streams are still loading for startup.
     pub fn is_restoring(&self) -> bool {
         self.host.context.is_restoring()
     }
 
-    /// The streams that are offline, behind, or wait for a user. The empty name stands for streams
-    /// that are not known.
+    /// The streams that are offline, lagging, or waiting for a user. The empty name stands for
+    /// unknown streams.
     pub fn unhealthy_streams(&self) -> impl Iterator<Item = (&str, Unhealthy)> {
         let host = &self.host;
         let offline = self.front.iter().flat_map(|front| front.offline_streams());
@@ -285,25 +287,25 @@ impl JetStreamAccount {
             }))
     }
 
-    /// A stream, if it is here.
+    /// A stream's info, if the stream is on this shard.
     pub fn stream_info(&self, name: &str, time: Moment) -> Option<StreamInfo> {
         let host = &self.host;
         host.info(host.streams.key_named(name)?, time)
     }
 
-    /// The next streams here by name, after the one called `after`.
+    /// The local streams in name order, starting after `after`.
     pub fn streams_after(&self, after: &str, time: Moment) -> impl Iterator<Item = StreamInfo> {
         let keys = self.host.streams.by_name(Bound::Excluded(after));
         keys.filter_map(move |(_, key)| self.host.info(key, time))
     }
 
-    /// The names of the streams here from `from` on, and whether each has consumers.
+    /// The names of the local streams, starting at `from`, and whether each has consumers.
     pub fn stream_names_from(&self, from: &str) -> impl Iterator<Item = (&str, bool)> {
         let streams = self.host.streams.by_name(Bound::Included(from));
         streams.map(|(name, key)| (name, self.host.streams[key].consumers() > 0))
     }
 
-    /// The next consumers of a stream by name, after the one called `after`.
+    /// Up to `max` consumers of a stream in name order, starting after `after`.
     pub fn consumers_after(
         &self,
         stream: &str,

@@ -1,7 +1,7 @@
-//! The streams of a host, by key, by number and by name. *Hot path.*
+//! A host's streams, indexed by key, by number and by name. *Hot path.*
 //!
-//! Invariant: each slot has a number of its own, and a name leads to one slot at most. A stream
-//! that is deleted or abandoned keeps its slot, but its name is free.
+//! Invariant: each slot has a unique number, and a name maps to at most one slot. A deleted or
+//! abandoned stream keeps its slot, but releases its name.
 
 use super::context::HostContext;
 use super::slot::StreamSlot;
@@ -18,7 +18,7 @@ pub(super) struct StreamTable {
     slots: Slab<StreamSlot>,
     by_name: BTreeMap<String, u32>,
     by_id: BTreeMap<StreamId, u32>,
-    /// Has the entries of `by_id`, for the look-up of each file order and result.
+    /// A hashed copy of `by_id`, for the lookup on every file operation and result.
     hashed_ids: KeyMap<StreamId, u32>,
 }
 
@@ -58,7 +58,7 @@ impl StreamTable {
         key
     }
 
-    /// Adds a stream that only waits for the removal of its files.
+    /// Adds a stream that is only waiting for its files to be removed.
     pub(super) fn insert_unnamed(&mut self, slot: StreamSlot) -> u32 {
         let id = slot.id;
         let key = self.slots.insert(slot);
@@ -67,7 +67,7 @@ impl StreamTable {
         key
     }
 
-    /// Nothing is left of a stream, and another one may get its key.
+    /// Removes a stream's slot. Its key may then be reused.
     pub(super) fn remove(&mut self, context: &mut HostContext, key: u32) {
         let slot = self.slots.remove(key).expect("it is removed once");
         self.by_id.remove(&slot.id);
@@ -88,7 +88,7 @@ impl StreamTable {
         self.hashed_ids.get(id).copied()
     }
 
-    /// The log of a stream, if that is open.
+    /// A stream's log, if the stream is open.
     #[inline]
     pub(super) fn open_log(&self, id: StreamId) -> Option<&Log> {
         Some(self[self.key_of(id)?].as_open()?.stream.log())
@@ -98,18 +98,18 @@ impl StreamTable {
         self.by_name.get(name).copied()
     }
 
-    /// The streams that have a name, in the order of the names.
+    /// The streams that have a name, in name order.
     pub(super) fn by_name(&self, from: Bound<&str>) -> impl Iterator<Item = (&str, u32)> + use<'_> {
         let names = self.by_name.range::<str, _>((from, Bound::Unbounded));
         names.map(|(name, key)| (&**name, *key))
     }
 
-    /// The keys of the streams that have a name, for a loop that changes the streams.
+    /// The keys of the streams that have a name, for a loop that modifies the streams.
     pub(super) fn keys_by_name(&self) -> Vec<u32> {
         self.by_name.values().copied().collect()
     }
 
-    /// The streams in the order of their numbers.
+    /// The streams in order of their numbers.
     pub(super) fn by_id(&self, after: Option<StreamId>) -> impl Iterator<Item = (StreamId, u32)> {
         let from = after.map_or(Bound::Unbounded, Bound::Excluded);
         let later = self.by_id.range((from, Bound::Unbounded));
@@ -143,7 +143,7 @@ impl StreamTable {
         }
     }
 
-    /// Gives a stream the name in its slot, whichever stream has had it.
+    /// Maps the name in a stream's slot to that stream, replacing any previous owner of the name.
     pub(super) fn take_name(&mut self, key: u32) {
         self.by_name.insert(self.slots[key].name.clone(), key);
     }
@@ -152,7 +152,7 @@ impl StreamTable {
         self.by_name.remove(name);
     }
 
-    /// The name of a stream is free. In a cluster, another stream may have it already.
+    /// Releases a stream's name. In a cluster, another stream may already have taken it.
     pub(super) fn forget_name(&mut self, context: &mut HostContext, key: u32) {
         let name = &self.slots[key].name;
         if self.by_name.get(name) == Some(&key) {

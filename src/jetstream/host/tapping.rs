@@ -1,6 +1,6 @@
-//! The streams of a host as the archive lists and reads them. *Control path.*
+//! Lists and reads a host's streams for the archive. *Control path.*
 //!
-//! Invariant: in a cluster, only a stream that serves here is listed or read.
+//! Invariant: in a cluster, only streams that are serving here are listed or read.
 
 use super::JetStreamAccount;
 use super::context::HostContext;
@@ -11,11 +11,12 @@ use crate::ids::StreamId;
 use crate::stream::Role;
 use trunkline_log::tap::{Chunk, TapRefusal, TapRequest, TapState, TappedStream};
 
-/// Streams that one call looks at.
+/// Maximum number of streams examined in one call.
 const LISTED_MAX: usize = 256;
 
 impl JetStreamAccount {
-    /// Lists the next streams by number. Returns the one to go on after, if there may be more.
+    /// Lists the next page of streams by number. Returns the id to continue after, if there may be
+    /// more.
     pub fn list_for_archive(
         &mut self,
         after: Option<StreamId>,
@@ -34,8 +35,10 @@ impl JetStreamAccount {
         last.filter(|_| streams.by_id(last).next().is_some())
     }
 
+    /// Handles the archive's request to a stream.
+    ///
     /// # Errors
-    /// If there is no answer now. A stream that is not loaded begins to load.
+    /// If the request cannot be answered now. A stream that is not loaded starts loading.
     pub fn answer_tap(
         &mut self,
         id: StreamId,
@@ -80,7 +83,8 @@ impl JetStreamAccount {
 }
 
 impl HostContext {
-    /// A client has deleted the stream. A replica that only leaves this server does not count.
+    /// Records that a client has deleted the stream. Not for a replica that merely leaves this
+    /// server.
     pub(super) fn note_deletion(&mut self, slot: &StreamSlot) {
         if self.responder.server.limits.has_archive {
             self.deleted_for_archive

@@ -1,4 +1,4 @@
-//! Messages that are traced: the stream says what becomes of them. *Off the hot path.*
+//! Handles traced messages, for which the stream reports the outcome. *Off the hot path.*
 
 use super::JetStreamAccount;
 use super::interests::Role;
@@ -9,8 +9,8 @@ use trunkline_protocols::events::trace::{DESTINATION, DISABLED, StreamStep};
 use trunkline_protocols::protocol::headers;
 
 impl JetStreamAccount {
-    /// [`JetStreamAccount::take`] for a traced message. Returns the step of its stream, if it is
-    /// for one. A message that is only traced changes nothing.
+    /// Like [`JetStreamAccount::take`], for a traced message. Returns its stream's trace step, if
+    /// the message is for a stream. A trace-only message changes nothing.
     pub fn take_traced(
         &mut self,
         id: InterestId,
@@ -25,7 +25,7 @@ impl JetStreamAccount {
             }
             return None;
         };
-        // Otherwise each delivery to a consumer would ask other servers for a trace again.
+        // Otherwise every delivery to a consumer would request a trace from other servers again.
         let headers = headers::with(message.headers, DESTINATION, DISABLED.as_bytes());
         let message = Publication {
             headers: &headers,
@@ -46,7 +46,7 @@ impl JetStreamAccount {
             host.view(key).touch();
             return Some(step);
         }
-        // The trace does not wait until the files of the stream are read.
+        // The trace does not wait for the stream's files to be read.
         if !is_only {
             host.take(id, &message, clients);
         } else if host.streams[key].failure().is_none() {

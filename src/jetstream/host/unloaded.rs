@@ -1,5 +1,5 @@
-//! What a checkpoint tells of a stream whose files were not read. Lists and the monitor show the
-//! stream from it. *Control path.*
+//! What a checkpoint says about a stream whose files have not been read. Lists and the monitor
+//! report the stream from it. *Control path.*
 
 use crate::api::{ConsumerInfo, Server, StreamState};
 use crate::catalog::Entry;
@@ -34,7 +34,7 @@ impl Unloaded {
         (unloaded, entry)
     }
 
-    /// Whether the stream loads before a client asks for it. Then its figures may be out of date.
+    /// Whether the stream loads before any client asks for it. If so, its checkpoint may be stale.
     pub(super) fn loads_at_once(&self) -> bool {
         self.loads_at_once.is_some()
     }
@@ -55,13 +55,13 @@ impl Unloaded {
         Chunk::of_checkpoint(&self.checkpoint)
     }
 
-    /// Begins to read its files.
+    /// Starts reading the stream's files.
     pub(super) fn opening(&self, directory: Arc<StreamDirectory>, seed: u64) -> Opening {
         let fit = self.loads_at_once.unwrap_or(Fit::Exact);
         Opening::new(directory, self.checkpoint.files.clone(), 1, seed).with_fit(fit)
     }
 
-    /// The next consumers by name, after the one called `after`.
+    /// Up to `max` consumers in name order, starting after `after`.
     pub(super) fn consumers_after(
         &self,
         after: &str,
@@ -71,7 +71,7 @@ impl Unloaded {
     ) -> Vec<ConsumerInfo> {
         let state = &self.checkpoint.state;
         let states = self.checkpoint.states();
-        // No key of a client comes into the tables of this stream, which has no messages.
+        // This stream has no messages, so no client-chosen key enters its hash tables.
         let seed = 0;
         let log = Log::in_memory(state.last + 1, seed);
         let Some(stream) = Stream::restored(Arc::clone(server), log, &states, seed, time) else {
@@ -81,7 +81,7 @@ impl Unloaded {
         let infos = names.filter_map(|name| {
             let mut info = stream.consumer_info_at(name, time)?;
             info.num_pending = UnloadedStream::left_for(name, state, &states)?;
-            // A pull would have loaded the stream.
+            // A pull request would have loaded the stream.
             let may_be_between_batches = !info.config.is_push()
                 && info.delivered.consumer_seq > 0
                 && time.now.since(Now::ZERO) < BATCH_INTERVAL_MAX;

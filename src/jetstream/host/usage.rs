@@ -1,4 +1,5 @@
-//! What the streams of a host hold, beside what their account and the server may hold. *Hot path.*
+//! Tracks the usage of a host's streams against the limits of their account and the server. *Hot
+//! path.*
 
 use super::cache::HostCache;
 use crate::capacity::{AccountCapacity, Allowance, Capacity, FairPool, Holding, Pool, Share};
@@ -14,45 +15,47 @@ pub(super) struct Usage {
     pub(super) cache: HostCache,
     pub(super) index: SharedUse,
     pub(super) assets: SharedUse,
-    /// All hosts of the account share it.
+    /// Shared by all hosts of the account.
     pub(super) account: Arc<AccountCapacity>,
-    /// All accounts share it.
+    /// Shared by all accounts.
     capacity: Arc<Capacity>,
 }
 
-/// The bytes in one kind of storage.
+/// The usage of one storage type.
 #[derive(Debug, Default)]
 struct Use {
     bytes: u64,
     of_server: Lease,
     of_account: Lease,
-    /// Whether the account has a limit. Without one, it needs no leases.
+    /// Whether the account has a limit. Without one, no account lease is needed.
     is_limited: bool,
 }
 
-/// What a host has taken of a [`Pool`]: the bytes that it stores, and some for what comes.
+/// The bytes that a host has taken from a [`Pool`]: what it stores, plus some for upcoming
+/// messages.
 #[derive(Debug, Default)]
 struct Lease(u64);
 
-/// Memory of a pool that all accounts share.
+/// A host's usage of a memory pool that all accounts share.
 #[derive(Debug)]
 pub(super) struct SharedUse {
-    /// The share hears of it once in a slice.
+    /// Reported to `share` once per slice.
     bytes: u64,
     share: Share,
-    /// What it has allowed then in addition. So most messages read nothing that other shards write.
+    /// The additional bytes allowed at the last report. Caching this means that most messages read
+    /// nothing that other shards write.
     allowance: u64,
 }
 
-/// What a message counts at most, beside its content.
+/// Upper bound on what a message counts in addition to its content.
 const MESSAGE_BYTES: usize = 64;
 
-/// The disk's space hears of what waits to be written in such steps.
+/// Granularity in which unwritten bytes are reported to the disk space tracker.
 const UNWRITTEN_STEP: u64 = 16 << 10;
 
 impl Lease {
-    /// Takes `needed` bytes beyond the `stored` ones, as far as the pool has them. Returns what it
-    /// has beyond them.
+    /// Extends the lease to `needed` bytes beyond `stored`, as far as the pool allows. Returns the
+    /// leased bytes beyond `stored`.
     #[inline]
     fn extend(&mut self, pool: &Pool, stored: u64, needed: u64) -> u64 {
         if self.0 < stored {
@@ -64,7 +67,7 @@ impl Lease {
         self.0 - stored
     }
 
-    /// Keeps exactly the `stored` bytes.
+    /// Resizes the lease to exactly `stored`.
     #[inline]
     fn settle(&mut self, pool: &Pool, stored: u64) {
         if self.0 != stored {
@@ -86,8 +89,8 @@ impl SharedUse {
         self.bytes
     }
 
-    /// What the host may take in addition. The host's own bytes count at once. Those of other hosts
-    /// may be as old as one slice, unless nothing is left.
+    /// The additional bytes that the host may use. Its own usage counts immediately. That of other
+    /// hosts may be one slice old, unless nothing is left.
     pub(super) fn allowance(&self) -> u64 {
         let unsettled = self.bytes.saturating_sub(self.share.bytes());
         match self.allowance.saturating_sub(unsettled) {
@@ -106,7 +109,7 @@ impl SharedUse {
         }
     }
 
-    /// A stream that has taken `counted` bytes takes `now` bytes.
+    /// Changes a stream's usage from `counted` to `now`.
     fn recount(&mut self, counted: &mut u64, now: u64) {
         self.bytes = self.bytes - std::mem::replace(counted, now) + now;
     }
@@ -136,7 +139,8 @@ impl Usage {
         usage
     }
 
-    /// Counts together with the other hosts of the account. This comes with its first stream.
+    /// Joins the counters that the account's hosts share. Called when the host gets its first
+    /// stream.
     pub(super) fn join(&mut self, limits: &AccountLimits, account: &Arc<AccountCapacity>) {
         if !Arc::ptr_eq(&self.account, account) {
             assert_eq!(self.bytes(), [0, 0], "an account has two capacities");
@@ -144,7 +148,7 @@ impl Usage {
         }
     }
 
-    /// Changes the limits. The streams hold what they did.
+    /// Changes the limits. The streams keep their data.
     pub(super) fn set_limits(&mut self, limits: &AccountLimits) {
         for (used, pool, limit) in [
             (&mut self.memory, &self.account.memory, limits.max_memory),
@@ -163,7 +167,7 @@ impl Usage {
         }
     }
 
-    /// What is left for a message to a stream, or without one for those that the stream makes.
+    /// The quota for `message`, or for messages that the stream generates itself if that is `None`.
     pub(super) fn room(&mut self, open: &OpenStream, message: Option<&Publication<'_>>) -> Quota {
         let config = open.stream.config();
         let needed = message.map_or(0, |message| {
@@ -176,8 +180,8 @@ impl Usage {
             Storage::Memory => (&mut self.memory, &account.memory, &server.memory),
             Storage::File => (&mut self.storage, &account.storage, &server.storage),
         };
-        // More than the message may be stored: its whole batch, a counter's value, another subject,
-        // or the header that names its source.
+        // More than the message itself may be stored: its whole batch, a counter's value, a
+        // transformed subject, or the header that names its source.
         let has_batches = config.allow_atomic || config.allow_batched;
         let may_grow = config.allow_msg_counter
             || config.subject_transform.is_some()
@@ -193,7 +197,7 @@ impl Usage {
         };
         let of_server = left_in(server_pool, &mut used.of_server, needed);
         let of_account = match used.is_limited {
-            // The message may commit a batch, whose room no other host must take meanwhile.
+            // The message may commit a batch, whose space no other host must take in the meantime.
             true if message.is_some() => {
                 let needed = needed + open.counted.in_batches;
                 left_in(account_pool, &mut used.of_account, needed)
@@ -201,7 +205,7 @@ impl Usage {
             true => left_in(account_pool, &mut used.of_account, 0),
             false => u64::MAX,
         };
-        // Open batches wait in memory, as unwritten messages do.
+        // Open batches are held in memory, like unwritten messages.
         let batches_max = server.disk.waiting_max().min(BATCHES_BYTES_MAX as u64);
         let of_others = account.in_batches.bytes() - open.counted.in_batches;
         Quota {
@@ -214,12 +218,12 @@ impl Usage {
         }
     }
 
-    /// Whether a new stream with this storage could be written.
+    /// Whether a new stream with this storage type could be written.
     pub(super) fn has_disk_for(&self, storage: Storage) -> bool {
         storage == Storage::Memory || !self.capacity.disk.is_full()
     }
 
-    /// Gives back what is left of the leases, and tells the shared pools what the host takes.
+    /// Returns the unused parts of the leases, and reports the host's usage to the shared pools.
     pub(super) fn settle(&mut self) {
         self.index.settle();
         self.assets.settle();
@@ -234,7 +238,7 @@ impl Usage {
         }
     }
 
-    /// Counts what a stream holds now.
+    /// Recounts a stream's usage.
     pub(super) fn update(&mut self, open: &mut OpenStream) {
         let OpenStream {
             stream, counted, ..
@@ -259,12 +263,12 @@ impl Usage {
             .recount(&mut counted.in_assets, stream.asset_bytes());
     }
 
-    /// Counts streams whose files are not open.
+    /// Accounts for streams whose files are not open.
     pub(super) fn storage_changes(&mut self, from: u64, to: u64) {
         self.storage.bytes = self.storage.bytes - from + to;
     }
 
-    /// A stream is gone.
+    /// Removes a stream from the accounting.
     pub(super) fn forget(&mut self, key: u32, open: &OpenStream) {
         let counted = &open.counted;
         self.cache.forget(key, open);
@@ -275,7 +279,8 @@ impl Usage {
         self.assets.bytes -= counted.in_assets;
     }
 
-    /// A stream leaves for another host. It takes along what it has of the limits of storage.
+    /// Accounts for a stream that leaves for another host. It takes its share of the storage leases
+    /// with it.
     pub(super) fn hand_over(&mut self, key: u32, open: &mut OpenStream) {
         self.settle();
         self.cache.forget(key, open);
@@ -293,7 +298,7 @@ impl Usage {
         self.assets.bytes -= counted.in_assets;
     }
 
-    /// A stream has come from another host.
+    /// Accounts for a stream that has arrived from another host.
     pub(super) fn take_over(&mut self, open: &OpenStream) {
         let used = self.of(open.stream.config().storage);
         let counted = &open.counted;

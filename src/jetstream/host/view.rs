@@ -1,9 +1,11 @@
-//! One stream together with the shared parts of its host, for the length of a call. *Hot path.*
+//! Borrows one stream together with its host's shared state, for the duration of a call. *Hot
+//! path.*
 //!
-//! A view reaches no other stream. The stream goes through the life cycle of its [`StreamSlot`].
+//! A view cannot reach any other stream. The stream follows the life cycle of its [`StreamSlot`].
 //!
-//! Invariant: after a stream has worked, [`StreamView::count`] runs before its messages leave. So
-//! its subscriptions follow its configuration and its consumers before any client hears of those.
+//! Invariant: after a stream has done work, [`StreamView::count`] runs before its messages are
+//! sent. Its subscriptions therefore reflect its configuration and its consumers before any client
+//! learns of those.
 
 use super::context::HostContext;
 use super::slot::{State, StreamSlot};
@@ -19,14 +21,16 @@ pub(super) struct StreamView<'a> {
 }
 
 impl StreamView<'_> {
-    /// Something has happened to an open stream.
+    /// Schedules an open stream to run and updates its accounting, after something has happened to
+    /// it.
     #[inline]
     pub(super) fn touch(&mut self) {
         self.context.scheduler.busy.add(self.key);
         self.count();
     }
 
-    /// The stream has taken so many publishes or acks, whose clients wait if there is a `reply`.
+    /// Records that the stream has accepted `count` publishes or acks, whose clients are waiting if
+    /// `reply` is not empty.
     #[inline]
     pub(super) fn note_waiting(&mut self, reply: &[u8], count: usize) {
         let open = self.slot.as_open().filter(|_| !reply.is_empty());
@@ -41,7 +45,7 @@ impl StreamView<'_> {
         }
     }
 
-    /// Takes note of the work that a stream has done.
+    /// Accounts for the work that the stream has done.
     pub(super) fn count(&mut self) {
         self.context.scheduler.speaking.add(self.key);
         self.context.scheduler.changed.add(self.key);
@@ -95,7 +99,8 @@ impl StreamView<'_> {
         let open = slot.as_open_mut().expect("it has just been used");
         let was_ready = open.stream.is_ready();
         let has_more = open.run(&room, time, clients);
-        // Its feeds and its service have run before it, and may have waited for this.
+        // The stream's feeds and service ran before it, and may have been waiting for it to become
+        // ready.
         let frees_background =
             !was_ready && open.stream.is_ready() && open.stream.may_have_effects();
         if has_more || frees_background {

@@ -1,5 +1,5 @@
-//! Answers that need the figures of several hosts: lists of streams, and the information about an
-//! account. Other requests go on meanwhile. *Control path.*
+//! Builds responses that need stats from several hosts: stream lists and account info. Other
+//! requests proceed in the meantime. *Control path.*
 
 use super::Front;
 use crate::api::{ApiCounts, Call, Page};
@@ -10,13 +10,13 @@ use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 use trunkline_base::ids::ShardId;
 
-/// A request that waits for figures.
+/// A request that is waiting for the hosts' stats.
 #[derive(Debug)]
 pub(super) struct Gathering {
     request: Forwarded,
-    /// `None`: the request is about the account.
+    /// `None` for an account info request.
     page: Option<Page>,
-    /// Hosts that have not answered.
+    /// Number of hosts that have not responded yet.
     awaited: usize,
     sum: Figures,
 }

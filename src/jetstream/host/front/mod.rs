@@ -1,13 +1,13 @@
-//! The front of an account: it takes the requests of the API, and has the catalog. *Control path.*
+//! An account's front, which receives its API requests and owns its catalog. *Control path.*
 //!
-//! It answers what needs no stream, forwards a request about one stream to that stream's host, and
-//! gathers lists from all hosts.
+//! The front responds to requests that need no stream, forwards a request about one stream to that
+//! stream's host, and gathers lists from all hosts.
 //!
 //! Invariants
-//! - Requests are decided in the order in which they come. While a host has not confirmed a change,
-//!   later requests wait. A confirmation waits for no disk and no load.
-//! - The catalog decides about a stream only after the stream's files were opened, or have failed.
-//!   Until then, such requests wait at the host. Only a deletion needs no open files.
+//! - Requests are decided in arrival order. While a host has not confirmed a change, later requests
+//!   wait. A confirmation never waits for the disk or for a stream to load.
+//! - The catalog decides about a stream only after opening its files has succeeded or failed. Until
+//!   then, such requests wait at the host. Only a deletion does not need open files.
 
 mod gathering;
 mod sharing;
@@ -40,58 +40,58 @@ use trunkline_base::rng::Rng;
 pub(super) struct Front {
     pub(super) responder: Responder,
     pub(super) interests: Interests<Purpose>,
-    /// For the hosts.
+    /// Messages for the hosts.
     pub(super) outbox: VecDeque<(ShardId, ToHost)>,
     pub(super) catalog: Catalog,
     placement: Placement,
-    /// What the hosts share.
+    /// The capacity that all of the account's hosts share.
     pub(super) capacity: Arc<AccountCapacity>,
-    /// For the numbers of streams.
+    /// Generates stream numbers.
     rng: Rng,
     /// The change that a host has yet to confirm.
     unconfirmed: Option<Unconfirmed>,
     gatherings: BTreeMap<u64, Gathering>,
     last_gathering: u64,
-    /// Bytes of requests that hosts have not reported as taken.
+    /// Bytes of forwarded requests that the hosts have not reported as received yet.
     forwarded_bytes: usize,
-    /// Requests that have come while the front was held up.
+    /// Requests that arrived while the front was blocked.
     waiting: Backlog<Waiting>,
-    /// Streams that are ready to move, each with its name and its new shard.
+    /// Streams that are ready to move, each with its name and target shard.
     moves: VecDeque<(StreamId, String, ShardId)>,
     /// Streams whose restore has failed.
     given_up: Vec<(StreamId, String)>,
-    /// The mirrors that answer direct gets for an external origin, each with its name.
+    /// The mirrors that serve direct gets for an external origin, each with the origin's name.
     sharing_mirrors: BTreeMap<(ShardId, StreamId), String>,
-    /// The account may have any streams: its directory could not be listed.
+    /// The account's directory could not be listed, so its streams are unknown.
     is_unlisted: bool,
 }
 
-/// What a subscription of the front is for.
+/// The purpose of one of the front's subscriptions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Purpose {
     Requests,
-    /// Pulls and direct gets, while the streams are not known.
+    /// Pull requests and direct gets, while the streams are unknown.
     Unlisted,
 }
 
 #[derive(Debug)]
 enum Unconfirmed {
     Create(String),
-    /// With the configuration before it.
+    /// Contains the previous configuration.
     Update(Box<StreamConfig>),
     Delete(StreamId),
-    /// With the new shard.
+    /// Contains the target shard.
     Move(String, ShardId),
 }
 
 #[derive(Debug)]
 enum Waiting {
     New(Forwarded),
-    /// It has waited for this stream to load.
+    /// A request that has waited for this stream to load.
     Returned(StreamId, Forwarded),
 }
 
-/// All requests but pulls and direct gets.
+/// Patterns for all API requests except pull requests and direct gets.
 pub(super) const REQUESTS: [&str; 7] = [
     "*",
     "STREAM.>",
@@ -102,13 +102,13 @@ pub(super) const REQUESTS: [&str; 7] = [
     "CONSUMER.LEADER.*.*.*",
 ];
 
-/// Bytes of requests on their way to hosts. It is more than a step for each shard.
+/// Maximum bytes of requests in flight to hosts. It exceeds one `TAKEN_STEP` for every shard.
 const FORWARDED_BYTES_MAX: usize = 8 << 20;
-/// Lists that are gathered at once.
+/// Maximum number of concurrent gatherings.
 const GATHERINGS_MAX: usize = 1024;
-/// Moves that wait. Their hosts soon give up further ones.
+/// Maximum number of queued moves. The hosts soon give up on any further ones.
 const MOVES_MAX: usize = 256;
-/// Waiting requests that one slice handles.
+/// Maximum number of queued requests handled in one slice.
 const REQUESTS_A_SLICE: usize = 64;
 
 const UNLISTED: &str = "the directory of its account cannot be read";
@@ -144,7 +144,7 @@ impl Front {
         }
     }
 
-    /// Takes what a subscription has got.
+    /// Handles a message for one of the front's subscriptions.
     pub(super) fn take(
         &mut self,
         id: InterestId,
@@ -184,7 +184,7 @@ impl Front {
         self.responder.answer_call(Some(call), reply, b"", &payload);
     }
 
-    /// Refuses a request for which there is no room.
+    /// Rejects a request because a queue is full.
     pub(super) fn refuse_busy(&mut self, message: &Publication<'_>) {
         let subject = self.responder.without_domain(message.subject.as_bytes());
         match Call::of(&subject).filter(|call| !call.is_of_asset()) {
@@ -197,7 +197,7 @@ impl Front {
         }
     }
 
-    /// The bytes of requests that wait.
+    /// The bytes of queued requests.
     pub(super) fn waiting_bytes(&self) -> usize {
         self.waiting.bytes()
     }
@@ -208,14 +208,14 @@ impl Front {
             || self.gatherings.len() >= GATHERINGS_MAX
     }
 
-    /// Whether [`Front::run`] has something to do.
+    /// Whether [`Front::run`] has work to do.
     #[inline]
     pub(super) fn has_work(&self) -> bool {
         (!self.waiting.is_empty() || !self.moves.is_empty() || !self.given_up.is_empty())
             && !self.is_held_up()
     }
 
-    /// Handles some of the requests that have waited, and then one move.
+    /// Handles a slice of the queued requests, and then one move.
     pub(super) fn run(&mut self) {
         if !self.is_held_up()
             && let Some((id, name)) = self.given_up.pop()
@@ -253,7 +253,7 @@ impl Front {
             ToFront::Changed { is_made } => self.confirm(is_made),
             ToFront::Status(status) => self.note_status(from, *status),
             ToFront::Returned(id, request) => {
-                // The host's backlog has limited these.
+                // These requests are already bounded by the host's backlog.
                 let bytes = request.message.size();
                 self.waiting.push(Waiting::Returned(id, request), bytes);
             }
@@ -312,7 +312,7 @@ impl Front {
                 self.dispatch(&call, request, is_same);
             }
         }
-        // An answer does not count its own request.
+        // Count afterwards, so that a response does not include its own request.
         self.responder.requests.total += u64::from(returned.is_none() && call.is_counted());
     }
 
@@ -322,7 +322,8 @@ impl Front {
         self.outbox.push_back((stream.host, message));
     }
 
-    /// Passes a request to the part that answers it. `has_waited`: for its stream to load.
+    /// Routes a request to the part that handles it. `has_waited` means that it has already waited
+    /// for its stream to load.
     fn dispatch(&mut self, call: &Call<'_>, request: Forwarded, has_waited: bool) {
         if self.is_unlisted && call.kind != Kind::AccountInfo {
             return self.refuse(call, &request, STREAM_OFFLINE.with(UNLISTED));
@@ -331,7 +332,7 @@ impl Front {
             return self.decide(call, request);
         };
         let needs_files = call.handler() == Handler::Catalog && call.kind != Kind::StreamDelete;
-        // A request follows those that are away, so that it does not overtake them.
+        // A request follows earlier ones to the host, so that it does not overtake them.
         let must_wait = placed.requests_away > 0 || (needs_files && !placed.is_open);
         if must_wait && !has_waited {
             if let Some(placed) = self.placement.get_mut(call.stream, placed.id) {
@@ -405,7 +406,7 @@ impl Front {
         self.outbox.push_back((stream.host, message));
     }
 
-    /// Has a stream deleted that the catalog has forgotten.
+    /// Orders the deletion of a stream that the catalog has already removed.
     fn delete(&mut self, name: &str, request: Option<Forwarded>) {
         let placed = self.placed(name);
         self.placement.remove(name);

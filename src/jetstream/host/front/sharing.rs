@@ -1,8 +1,9 @@
-//! Which streams share their direct gets with a mirror, on a server alone. *Control path.*
+//! Decides which streams share their direct gets with a mirror, on a standalone server. *Control
+//! path.*
 //!
-//! A mirror answers for its origin in a queue group. If that origin is external, a stream here may
-//! have its name, and must join the group, or both would answer. Other streams stay out of it: a
-//! group is dearer to route to.
+//! A mirror serves its origin's direct gets in a queue group. If the origin is external, a local
+//! stream may have the same name. That stream must join the group, or both would respond. Other
+//! streams stay out of the group, because routing to a queue group costs more.
 
 use super::{Front, Unconfirmed};
 use crate::host::messages::ToHost;
@@ -10,7 +11,7 @@ use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
 impl Front {
-    /// A mirror on this host begins or ceases to answer for an external origin.
+    /// Records that a mirror starts or stops serving direct gets for an external origin.
     pub(super) fn note_sharing_mirror(
         &mut self,
         mirror: (ShardId, StreamId),
@@ -28,7 +29,7 @@ impl Front {
         }
     }
 
-    /// A stream has come to a host, where it begins outside the group.
+    /// Handles a stream's arrival at a host, where it starts outside the queue group.
     pub(super) fn review_sharing(&mut self, name: &str) {
         if self.has_sharing_mirror(name) {
             self.tell_sharing(name);
@@ -40,7 +41,7 @@ impl Front {
     }
 
     fn tell_sharing(&mut self, name: &str) {
-        // The end of the move makes up for it.
+        // A moving stream is notified when its move ends.
         let moves = matches!(&self.unconfirmed, Some(Unconfirmed::Move(own, _)) if own == name);
         if let Some(placed) = self.placement.get(name).filter(|_| !moves) {
             let message = ToHost::ShareGets(placed.id, self.has_sharing_mirror(name));

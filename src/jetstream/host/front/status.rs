@@ -1,4 +1,4 @@
-//! What changes the catalog beside requests: a start, streams that load or fail, and the purge of
+//! Catalog changes that do not come from requests: startup, streams that load or fail, and purging
 //! the account. *Control path.*
 
 use super::{Front, Purpose, UNLISTED, Unconfirmed};
@@ -11,7 +11,7 @@ use crate::ids::StreamId;
 use trunkline_base::ids::ShardId;
 
 impl Front {
-    /// Takes in a stream that was there before a restart.
+    /// Registers a stream that existed before a restart.
     pub(in crate::host) fn restore(
         &mut self,
         id: StreamId,
@@ -37,8 +37,8 @@ impl Front {
         Ok(claimed)
     }
 
-    /// While the directory of the account cannot be listed, any stream may be there, and all are
-    /// offline.
+    /// Sets whether the account's directory cannot be listed. In that case any stream may exist,
+    /// and all count as offline.
     pub(in crate::host) fn set_unlisted(&mut self, is_unlisted: bool) {
         self.is_unlisted = is_unlisted;
         let endings = ["CONSUMER.MSG.NEXT.*.*", "DIRECT.GET.>"];
@@ -47,7 +47,7 @@ impl Front {
         self.interests.set(Purpose::Unlisted, patterns);
     }
 
-    /// A stream is open, or has failed.
+    /// Handles a host's report that a stream has opened or failed.
     pub(super) fn note_status(&mut self, host: ShardId, status: Status) {
         let Status {
             id,
@@ -61,7 +61,7 @@ impl Front {
         let is_misnamed = entry.config.name != name;
         let Some(placed) = self.placement.get_mut(&name, id) else {
             if outage.is_some() && !is_misnamed {
-                // A purge could not remove its files, when the account had no JetStream.
+                // A purge could not remove the stream's files while the account had no JetStream.
                 let _ = self.adopt(entry, id, host, outage);
             }
             return;
@@ -84,7 +84,8 @@ impl Front {
         }
     }
 
-    /// The catalog has had only what was known without the files.
+    /// Updates the catalog's entry from the opened files. Until now it only had what was known
+    /// without them.
     fn note_open(&mut self, name: &str, entry: Entry) {
         let was_offline = self.catalog.offline().contains_key(name);
         if !was_offline && self.catalog.entry(name) == Some(&entry) {
@@ -101,7 +102,8 @@ impl Front {
         self.responder.report(name, what);
     }
 
-    /// Has one more stream deleted. It is done when the catalog is empty, and the hosts know that.
+    /// Deletes one more stream. The purge is done when the catalog is empty and the hosts have
+    /// confirmed that.
     pub(in crate::host) fn purge_some(&mut self) -> Purging {
         if self.is_unlisted {
             return Purging::Failed;
@@ -119,8 +121,8 @@ impl Front {
         }
     }
 
-    /// The streams that are offline, each with the rest of a sentence that says so. The empty name
-    /// stands for streams that are not known.
+    /// The offline streams, each with a description in the form of a sentence's predicate. The
+    /// empty name stands for unknown streams.
     pub(in crate::host) fn offline_streams(&self) -> impl Iterator<Item = (&str, String)> {
         let unlisted = self.is_unlisted.then_some(("", UNLISTED));
         let known = self.catalog.offline().iter();

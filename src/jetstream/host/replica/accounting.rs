@@ -1,7 +1,7 @@
-//! What the streams of an account hold in a cluster, and what is left of its limits. *Hot path.*
+//! Tracks an account's usage in a cluster, and how much of its limits remains. *Hot path.*
 //!
-//! A host counts the streams that it leads itself. The coordinator tells it of all others. A plain
-//! limit counts each replica, and a tier counts one replica of its own streams.
+//! A host counts the streams that it leads, and the coordinator reports the usage of all others. An
+//! untiered limit counts every replica. A tier counts one replica of each of its own streams.
 
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::api::ApiCounts;
@@ -20,17 +20,18 @@ use trunkline_base::clock::Now;
 pub(super) struct Accounts {
     pub(super) elsewhere: BytesByTier,
     led: BytesByTier,
-    /// The streams whose figures the coordinator does not know, and when it is told.
+    /// The streams whose usage has not been reported to the coordinator, and when to report it.
     untold: BTreeSet<StreamId>,
     tell_at: Option<Now>,
-    /// The requests to the API of which the coordinator knows.
+    /// The API request counts that have been reported to the coordinator.
     told_requests: ApiCounts,
 }
 
 const TELL_AFTER: Duration = Duration::from_millis(100);
 
 impl Accounts {
-    /// A stream leaves for another host. Returns what all streams of the account hold.
+    /// Accounts for a stream that leaves for another host. Returns the usage of all of the
+    /// account's streams.
     pub(super) fn hand_over(&mut self, counted: &CountedUsage) -> BytesByTier {
         if let Some(Counted {
             tier, kind, bytes, ..
@@ -44,7 +45,8 @@ impl Accounts {
         })
     }
 
-    /// A stream has come from another host, which has known that the account holds `all`.
+    /// Accounts for a stream that has arrived from another host. `all` is the account's usage as
+    /// that host knew it.
     pub(super) fn take_over(
         &mut self,
         id: StreamId,
@@ -63,7 +65,7 @@ impl Accounts {
         });
     }
 
-    /// Lets the coordinator hear soon if the host has counted further requests.
+    /// Schedules a report to the coordinator if the host has counted more requests.
     #[inline]
     pub(super) fn note_requests(&mut self, counts: ApiCounts, now: Now) {
         if counts != self.told_requests {
@@ -83,7 +85,7 @@ fn tier_of(config: &StreamConfig) -> usize {
 }
 
 impl ClusterContext {
-    /// The bytes that the account's limits leave for one replica of a stream.
+    /// The bytes that the account's limits leave available for one replica of a stream.
     #[inline]
     pub(in crate::host) fn room(&self, limits: &AccountLimits, config: &StreamConfig) -> u64 {
         let max_of = |limits: &AccountLimits| match config.storage {
@@ -114,7 +116,7 @@ impl ClusterContext {
 }
 
 impl ClusterContext {
-    /// Counts what a stream holds, after it has worked.
+    /// Recounts a stream's usage after it has done work.
     #[inline]
     pub(in crate::host) fn recount(&mut self, slot: &mut StreamSlot, now: Now) {
         if let Some(open) = slot.as_open_mut()
@@ -144,8 +146,9 @@ impl ClusterContext {
             slot.counted.is_told = false;
             self.news.push_back(HostEvent::Resigned(id.0));
         } else if before.is_none() {
-            // The coordinator has counted the stream as one of another host. Until it sends a new
-            // tally, these bytes would count twice, and messages within the limit would be refused.
+            // The coordinator has counted this stream as another host's. Until it sends a new
+            // tally, these bytes would count twice, and messages within the limit would be
+            // rejected.
             if let Some(new) = counted {
                 let others = &mut accounts.elsewhere[new.tier][new.kind];
                 *others = others.saturating_sub(new.bytes);

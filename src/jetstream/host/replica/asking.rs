@@ -1,9 +1,9 @@
-//! Requests in a cluster: from the front of the client's server to the stream's leader, and at that
-//! leader. *Control path.*
+//! Requests in a cluster: forwarding from the front on the client's server to the stream's leader,
+//! and handling at that leader. *Control path.*
 //!
-//! The leader answers in the client's account, behind the subscriptions that the request has
-//! caused. The request has come over another link, so the leader first waits a moment for the
-//! subscription of its reply subject.
+//! The leader responds in the client's account, after the subscriptions that the request has
+//! created. The request arrives over a different link than the client's subscriptions, so the
+//! leader first waits briefly for a subscription to the reply subject.
 
 use super::{ClusterContext, Replicas, StreamReplica};
 use crate::advisory::{Action, Advisory};
@@ -34,7 +34,8 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_consensus::Frame;
 
-/// Requests that wait at their leader: for a reply subject, or for a revision of the catalog.
+/// Requests that are waiting at their leader, for a subscription to the reply subject or for a
+/// catalog revision.
 #[derive(Debug, Default)]
 pub(super) struct Pending {
     waiting: Waiting,
@@ -42,31 +43,33 @@ pub(super) struct Pending {
     look_at: Option<Now>,
 }
 
-/// Requests, each with its stream and the time at which it came.
+/// Requests, each with its stream and its arrival time.
 pub(super) type Waiting = VecDeque<(StreamId, Box<ClientRequest>, Now)>;
 
-/// A request that is about to leave, with the subject of its leader. A pull has its stream too.
+/// A request that is about to be sent, with its leader's subject. A pull request also has its
+/// stream.
 pub(in crate::host) type ForLeader = (String, Box<ClientRequest>, Option<StreamId>);
 
-/// A view of a host for the requests that pass it on their way to a leader or a coordinator.
+/// A view of a host for requests that pass through it on their way to a leader or a coordinator.
 #[derive(Debug)]
 pub(in crate::host) struct Relay<'a> {
     responder: &'a mut Responder,
     cluster: &'a mut ClusterContext,
 }
 
-/// The key of the front's subscriptions, which belong to no stream.
+/// The key for the front's subscriptions, which belong to no stream.
 const FRONT: u32 = u32::MAX;
 const LOOK_EVERY: Duration = Duration::from_millis(1);
 const REPLY_WAIT_MAX: Duration = Duration::from_millis(250);
-/// It outlasts a short pause of a server, and ends before a client gives up.
+/// Maximum wait for a revision. It outlasts a short pause of a server, and ends before a client
+/// times out.
 const REVISION_WAIT_MAX: Duration = Duration::from_secs(4);
 const LEADER_WAIT_MAX: Duration = Duration::from_secs(2);
 const PENDING_BYTES_MAX: usize = 8 << 20;
 const CHANGED_STREAMS_MAX: usize = 8;
 
 impl Pending {
-    /// Takes out the requests of a stream that leaves.
+    /// Removes and returns the requests of a stream that is leaving this host.
     pub(super) fn take_of(&mut self, stream: StreamId) -> Waiting {
         let all = std::mem::take(&mut self.waiting).into_iter();
         let (taken, others): (Waiting, Waiting) = all.partition(|(id, ..)| *id == stream);
@@ -75,7 +78,7 @@ impl Pending {
         taken
     }
 
-    /// Takes in those of a stream that has come.
+    /// Queues the requests of a stream that has arrived, at the front.
     pub(super) fn put_first(&mut self, requests: Waiting) {
         for request in requests.into_iter().rev() {
             self.bytes += request.1.bytes();
@@ -94,8 +97,8 @@ impl Pending {
 }
 
 impl HostContext {
-    /// Takes the requests of the account's clients on this server, and of servers without
-    /// JetStream.
+    /// Subscribes to the API requests of the account's clients on this server, and on servers
+    /// without JetStream.
     pub(in crate::host) fn become_front(&mut self) {
         let endings = [&REQUESTS[..], &["CONSUMER.PEER.*.*.*"]].concat();
         let patterns = api_patterns(&self.responder.server.domain, &endings);
@@ -112,7 +115,7 @@ impl HostContext {
 }
 
 impl Replicas {
-    /// Takes what a subscription has got that only a host in a cluster has.
+    /// Handles a message for one of the cluster-only subscriptions.
     pub(in crate::host) fn handle_message(
         &mut self,
         streams: &mut StreamTable,
@@ -127,7 +130,7 @@ impl Replicas {
             let limits = context.limits;
             return context.relay().forward(limits, message, clients);
         }
-        // Any client of the account may have published this, so it is no frame.
+        // Any client of the account may have published this, so it must not be treated as a frame.
         if role == Role::Badges {
             return;
         }
@@ -166,7 +169,7 @@ impl Replicas {
         }
     }
 
-    /// Gives a pull to the leader of its stream. Returns it while there is none.
+    /// Passes a pull request to its stream's leader. Returns the request while there is no leader.
     fn pass_pull(
         streams: &mut StreamTable,
         context: &mut HostContext,
@@ -214,7 +217,7 @@ impl Replicas {
         }
     }
 
-    /// Gives a request to its stream. Returns it if it must wait.
+    /// Passes a request to its stream. Returns the request if it must wait.
     fn try_asked(
         &mut self,
         streams: &mut StreamTable,
@@ -256,7 +259,7 @@ impl Replicas {
         let revised = self[key].lead.revised.0;
         let is_unheard =
             !message.reply.is_empty() && waited < REPLY_WAIT_MAX && !clients.exists(message.reply);
-        // After a stepdown has been answered, the next leader takes all requests.
+        // Once a stepdown has been acknowledged, the next leader handles all requests.
         let is_leaving = self[key].lead.announced.is_some();
         if is_leaving || is_unheard || revised < asked.revision && waited < REVISION_WAIT_MAX {
             return Some(asked);
@@ -315,7 +318,7 @@ impl Replicas {
 }
 
 impl Relay<'_> {
-    /// Sends a client's request on: to the leader of its stream, or to the coordinator.
+    /// Forwards a client's request to its stream's leader, or to the coordinator.
     fn forward(
         &mut self,
         limits: AccountLimits,
@@ -358,7 +361,7 @@ impl Relay<'_> {
         let cluster = &mut *self.cluster;
         let leader = subjects::leader(cluster.known_peers.cluster, &asked.account, call.stream);
         let is_direct = is_for_stream(&call) && clients.has_system_receiver(leader.as_bytes());
-        // The founder of a restored stream answers without seeing the request.
+        // The founder of a restored stream responds without seeing the request.
         if call.kind != Kind::Restore {
             asked.ticket = cluster
                 .tickets
@@ -371,8 +374,8 @@ impl Relay<'_> {
         }
     }
 
-    /// Remembers a request that changes an account's figures without passing the meta leader, or
-    /// attaches the remembered streams to a request for those figures.
+    /// Remembers a request that changes an account's usage without going through the meta leader,
+    /// or attaches the remembered streams to an account info request.
     fn track_changed_streams(&mut self, call: &Call<'_>, request: &mut ClientRequest) {
         let changed = &mut self.cluster.changed_streams;
         match call.kind {
@@ -390,8 +393,9 @@ impl Relay<'_> {
         }
     }
 
-    /// Lets `send` publish the requests for leaders. It refuses one whose leader has resigned since
-    /// the request came, which then waits for the next. Returns whether there was such a request.
+    /// Publishes the requests for leaders through `send`. `send` rejects a request whose leader has
+    /// resigned since it arrived, and that request then waits for the next leader. Returns whether
+    /// any was rejected.
     pub(in crate::host) fn ask_leaders(
         &mut self,
         mut send: impl FnMut(&str, &[u8]) -> bool,
@@ -414,7 +418,7 @@ impl Relay<'_> {
         has_returned
     }
 
-    /// Gives a client the answer of a coordinator.
+    /// Passes a coordinator's response on to the client.
     pub(super) fn pass_answer(&mut self, asked: &ClientRequest, payload: &[u8], is_refusal: bool) {
         self.cluster
             .owe_receipt(asked, None, self.responder.time.now);
@@ -429,7 +433,8 @@ impl Relay<'_> {
         self.responder.answer_call(call.as_ref(), &to, b"", payload);
     }
 
-    /// Keeps a pull until its stream has another leader. After a status, some clients wait long.
+    /// Holds a pull request until its stream has a new leader. Responding with a status instead
+    /// makes some clients wait a long time.
     pub(super) fn keep_pull(
         &mut self,
         slot: &StreamSlot,
@@ -448,7 +453,7 @@ impl Relay<'_> {
         self.put_off(slot.id, Box::new(asked), self.responder.time.now);
     }
 
-    /// The server stops, so no request can wait any longer.
+    /// Rejects all pending requests, because the server is stopping.
     pub(super) fn refuse_pending(&mut self) {
         for (_, asked, _) in std::mem::take(&mut self.cluster.pending).waiting {
             self.refuse_asked(&asked, CLUSTER_NOT_AVAILABLE);
@@ -481,7 +486,8 @@ impl Relay<'_> {
 }
 
 impl StreamReplica {
-    /// A consumer has the leader of its stream, so that one steps down for both.
+    /// Handles a stepdown request. A consumer's leader is its stream's leader, so the stream steps
+    /// down for both.
     fn step_down(
         &mut self,
         view: &mut StreamView<'_>,

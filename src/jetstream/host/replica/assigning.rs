@@ -1,4 +1,4 @@
-//! The orders of the coordinator: replicas that begin and end here. *Control path.*
+//! Handles the coordinator's commands, which start and remove local replicas. *Control path.*
 
 use super::{ClusterContext, Lead, Replicas, Stage, StreamReplica};
 use crate::advisory::{Action, Advisory};
@@ -24,7 +24,7 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Members, RaftLog};
 
-/// How often a replica that could not be created is tried again.
+/// Retry interval for a replica that could not be created.
 const CREATE_EVERY: Duration = Duration::from_secs(1);
 
 impl Replicas {
@@ -90,7 +90,8 @@ impl Replicas {
                         streams.view(key, context).record_deletion(None);
                         streams.view(key, context).end_background(true);
                     } else if !is_deleted && self[key].member.is_some() {
-                        // Another server may lead already, and have got the same messages.
+                        // Another server may already be leader, and may have received the same
+                        // messages.
                         self[key].set_serving(&mut streams.view(key, context), false);
                         self[key].make_way(context, Vec::new());
                     }
@@ -135,9 +136,9 @@ impl Replicas {
         capacity: &Arc<AccountCapacity>,
         found: Option<Box<FoundFiles>>,
     ) {
-        // The limits of the account are counted for the whole cluster.
+        // The account's limits are enforced across the whole cluster instead.
         context.usage.join(&AccountLimits::default(), capacity);
-        // A stream of this name that is still here is about to go.
+        // Any stream with this name that is still here is about to be removed.
         streams.free_name(stream.name());
         let Some(FoundFiles {
             directory,
@@ -165,7 +166,8 @@ impl Replicas {
         }
     }
 
-    /// Makes the files of a stream that has none here. `member` is the id that has been admitted.
+    /// Creates a stream that has no files on this server. `member` is the id that has already been
+    /// admitted, if any.
     pub(in crate::host) fn create(
         &mut self,
         streams: &mut StreamTable,
@@ -315,7 +317,8 @@ impl Replicas {
         self.scrub.begin(now);
     }
 
-    /// Removes the files of a replica. With `rebirth`, that member takes its place.
+    /// Removes a replica's files. If `rebirth` is set, a new replica with that member id replaces
+    /// it.
     pub(in crate::host) fn end(
         &mut self,
         streams: &mut StreamTable,
@@ -326,7 +329,8 @@ impl Replicas {
         let replica = &mut self[key];
         replica.rebirth = rebirth;
         if !matches!(streams[key].state, State::Deleting(_) | State::Deleted) {
-            // While it is a member, so that it listens for all that is still on its way.
+            // Stop serving while still a member, so that the replica keeps listening for messages
+            // in flight.
             replica.set_serving(&mut streams.view(key, context), false);
             let of_member = replica
                 .member
@@ -348,7 +352,7 @@ impl Replicas {
         }
     }
 
-    /// Nothing is left of a replica.
+    /// Handles the completed removal of a replica.
     pub(in crate::host) fn handle_removal(
         &mut self,
         streams: &mut StreamTable,
@@ -376,7 +380,7 @@ impl Replicas {
 }
 
 impl StreamReplica {
-    /// Takes a new assignment. Returns whether the replica was abandoned until now.
+    /// Applies a new assignment. Returns whether the replica had been abandoned.
     fn reassign(&mut self, view: &mut StreamView<'_>, stream: Arc<Assignment>) -> bool {
         if let Some(member) = self
             .member
@@ -397,7 +401,7 @@ impl StreamReplica {
         std::mem::take(&mut self.is_abandoned)
     }
 
-    /// Ceases to serve, and keeps the files. Returns whether that is new.
+    /// Stops serving, but keeps the files. Returns `false` if the replica was already abandoned.
     fn abandon(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) -> bool {
         let is_new = !std::mem::replace(&mut self.is_abandoned, true);
         if is_new {
@@ -412,7 +416,7 @@ impl StreamReplica {
     }
 }
 
-/// `None` for a stream in memory.
+/// Returns `None` for a memory stream.
 pub(super) fn new_raft_log(stream: &Assignment) -> Option<RaftLog> {
     (stream.config.storage == Storage::File).then(|| RaftLog::new(stream.number))
 }

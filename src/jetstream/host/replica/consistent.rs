@@ -1,13 +1,13 @@
-//! The direct gets of a stream with consistent reads. *Hot path* of such streams.
+//! Serves the direct gets of a stream with consistent reads. *Hot path* of such streams.
 //!
-//! Each get waits for a round of its group that begins after the get has come. The round ends with
-//! the read index, and the replica answers when it has applied that far. One round serves all gets
-//! that wait. The gets stay in their queue when the lead changes, so a failover only delays them.
+//! Each get waits for a read index round that starts after the get has arrived. The replica
+//! responds once it has applied the entries up to that round's index. One round serves all waiting
+//! gets. The gets stay queued across a leader change, so a failover only delays them.
 //!
 //! Invariants
-//! - A get is answered from a log that has every change that was committed before the get came.
-//! - Each get leaves within [`WAIT_MAX`], with its answer or with an error.
-//! - The bytes of all queues of a host are in `ClusterContext::waiting_gets_bytes`.
+//! - A get is served from a log that has every change committed before the get arrived.
+//! - Every get receives a response or an error within [`WAIT_MAX`].
+//! - `ClusterContext::waiting_gets_bytes` is the total size of all of a host's queues.
 
 use super::{Stage, StreamReplica};
 use crate::consumer::Interest;
@@ -22,34 +22,35 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_consensus::{Group, Identity};
 
-/// The gets that wait at one replica. They are numbered from 0 as they come.
+/// The gets waiting at one replica. They are numbered from 0 in arrival order.
 #[derive(Debug, Default)]
 pub(super) struct ConsistentGets {
-    /// Each with the time at which it gets an error.
+    /// Each get with its deadline.
     waiting: VecDeque<(Now, QueuedMessage)>,
     bytes: usize,
-    /// The number of the first one that waits.
+    /// The number of the first waiting get.
     first: u64,
-    /// The member whose rounds they wait for.
+    /// The member whose rounds the gets are waiting for.
     member: Option<Identity>,
-    /// The rounds without an answer, and the read indexes of those with one. Each is for the gets
-    /// before the number beside it.
+    /// The rounds in flight, and the read indexes of completed rounds. Each covers the gets before
+    /// the number that it is paired with.
     rounds: VecDeque<(u64, u64)>,
     indexes: VecDeque<(u64, u64)>,
 }
 
-/// Not 503, which clients take for "no responders", and not 404, which is a missing key.
+/// Uses neither 503, which clients treat as "no responders", nor 404, which means a missing key.
 const UNCONFIRMED: &[u8] = b"NATS/1.0 500 Read Not Confirmed By A Majority\r\n\r\n";
 
-/// It outlasts a short pause of a server, and ends before a client gives up.
+/// Maximum wait of a get. It outlasts a short pause of a server, and ends before a client times
+/// out.
 const WAIT_MAX: Duration = Duration::from_secs(4);
-/// The gets of one stream, and those of all streams of a host.
+/// Maximum size of the queued gets of one stream, and of all streams of a host.
 const BYTES_MAX: usize = 4 << 20;
 const HOST_BYTES_MAX: usize = 32 << 20;
 const GETS_A_SLICE: usize = 256;
 
 impl ConsistentGets {
-    /// The number of the next get that comes.
+    /// The number that the next get will receive.
     fn end(&self) -> u64 {
         self.first + self.waiting.len() as u64
     }
@@ -58,7 +59,7 @@ impl ConsistentGets {
         self.indexes.back().map_or(self.first, |(_, end)| *end) < self.end()
     }
 
-    /// Takes the answers of the group, and asks it for the gets without one.
+    /// Collects the group's responses, and starts a round for the gets that are not covered yet.
     fn follow_rounds(&mut self, group: &mut Group, now: Now) {
         if self.member != Some(group.identity()) {
             self.forget_rounds();
@@ -102,8 +103,8 @@ impl ConsistentGets {
 }
 
 impl StreamReplica {
-    /// Takes a direct get of a stream with consistent reads. Returns `false` if the stream can
-    /// answer at once, because it has never had another replica.
+    /// Queues a direct get for a stream with consistent reads. Returns `false` if the stream can
+    /// respond immediately, because it has never had another replica.
     pub(super) fn put_off_consistent_get(
         &mut self,
         view: &mut StreamView<'_>,
@@ -134,15 +135,15 @@ impl StreamReplica {
         self.consistent_gets.as_ref().map_or(0, |gets| gets.bytes)
     }
 
-    /// What the waiting gets count for holding the clients that send a burst of them.
+    /// The weight of the waiting gets for backpressure on clients that send a burst of them.
     #[inline]
     pub(in crate::host) fn awaited_read_bytes(&self) -> u64 {
         let gets = self.consistent_gets.as_ref();
         gets.map_or(0, |gets| read_bytes_of_gets(gets.waiting.len()))
     }
 
-    /// Does one slice of the gets that wait, before the frames of the group leave. Returns when it
-    /// has something to do, if no event comes first.
+    /// Serves one slice of the waiting gets. Must run before the group's frames are sent. Returns
+    /// the next time at which there is work, unless an event arrives first.
     #[inline]
     pub(super) fn run_consistent_gets(
         &mut self,
@@ -170,8 +171,8 @@ impl StreamReplica {
         let is_member = matches!(self.stage, Stage::Member) && !self.is_abandoned;
         let mut round_at = Now::NEVER;
         let mut lacks_majority = false;
-        // Half a Raft snapshot is no state that the stream ever had. Only a later index covers all
-        // of it.
+        // A partly applied snapshot is not a state that the stream ever had. Only a later index
+        // covers all of it.
         match (self.member.as_mut()).filter(|it| is_member && !it.is_receiving()) {
             Some(replica) => {
                 gets.follow_rounds(&mut replica.group, now);
@@ -203,7 +204,8 @@ impl StreamReplica {
             } else {
                 view.context.refusals.unconfirmed_gets += 1;
                 (view.context.responder).answer(get.get().reply, UNCONFIRMED, b"");
-                // It is far behind, so it leaves the gets to the others until it is current.
+                // This replica is far behind, so it leaves the gets to the others until it has
+                // caught up.
                 if index.is_some() && !lacks_majority {
                     self.has_caught_up = false;
                     view.context.scheduler.busy.add(view.key);
@@ -217,7 +219,8 @@ impl StreamReplica {
         Now::NEVER
     }
 
-    /// The index up to which the stream has all entries. `None` while it cannot answer.
+    /// The index up to which the stream has all entries. Returns `None` while it cannot serve
+    /// reads.
     fn reached_index(&self, view: &mut StreamView<'_>) -> Option<u64> {
         let group = &self.member.as_ref()?.group;
         let stream = view.slot.recovered_stream();
@@ -225,11 +228,12 @@ impl StreamReplica {
         if !log.is_leading() {
             return Some(log.applied().index);
         }
-        // A log that leads applies nothing, and so does not count the group's own entries.
+        // A leader's log applies no entries, so its applied index omits the group's own entries.
         (group.is_leader() && group.term() == self.lead.term).then(|| group.committed())
     }
 
-    /// The replica ends. Clients take "no responders" neither for a value nor for a missing key.
+    /// Rejects the waiting gets because the replica is being removed. Clients mistake "no
+    /// responders" for neither a value nor a missing key.
     pub(super) fn refuse_consistent_gets(&mut self, context: &mut HostContext) {
         if let Some(gets) = self.consistent_gets.take() {
             context.cluster_mut().waiting_gets_bytes -= gets.bytes;

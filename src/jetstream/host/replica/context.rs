@@ -1,4 +1,4 @@
-//! The parts of a host that its replicas share. *Hot path.*
+//! The state of a host that all of its replicas share. *Hot path.*
 
 use super::accounting::Accounts;
 use super::asking::{ForLeader, Pending};
@@ -17,18 +17,18 @@ use trunkline_consensus::{Frame, Peer, Peers};
 #[derive(Debug)]
 pub(in crate::host) struct ClusterContext {
     pub(in crate::host) account: AccountId,
-    /// Empty until the coordinator has met the host.
+    /// Empty until the coordinator has registered the host.
     pub(super) known_peers: Arc<Peers>,
-    /// For the coordinator.
+    /// Events for the coordinator.
     pub(in crate::host) news: VecDeque<HostEvent>,
-    /// Subjects of the system account, and payloads.
+    /// Messages to publish in the system account, as subject and payload.
     pub(in crate::host) messages: VecDeque<(String, Vec<u8>)>,
     pub(in crate::host) for_leaders: VecDeque<ForLeader>,
-    /// Frames to send, each with the server of its receiver.
+    /// Outgoing frames, each with its destination server.
     pub(super) frames: VecDeque<(Peer, Address, Frame)>,
-    /// The streams whose replicas have come here (`true`) or have gone.
+    /// The streams whose replicas have arrived on this host (`true`) or have left it.
     pub(super) placed: VecDeque<(u64, bool)>,
-    /// What the catalog has of the consumers of each stream here.
+    /// The catalog's consumer definitions for each local stream.
     pub(super) defined: BTreeMap<u64, Defined>,
     pub(super) pending: Pending,
     pub(super) retirements: Retirements,
@@ -36,14 +36,14 @@ pub(in crate::host) struct ClusterContext {
     pub(super) tickets: Tickets,
     pub(super) receipts: Receipts,
     pub(super) accounts: Accounts,
-    /// Of the consistent gets that wait at its replicas.
+    /// Total size of the consistent gets waiting at this host's replicas.
     pub(super) waiting_gets_bytes: usize,
-    /// The streams that the last requests from this server's clients changed, oldest first.
+    /// The streams most recently changed by requests from this server's clients, oldest first.
     pub(super) changed_streams: VecDeque<String>,
 }
 
 impl ClusterContext {
-    /// Frees the spare room of its queues.
+    /// Releases the unused capacity of the queues.
     pub(in crate::host) fn shrink(&mut self) {
         self.news.shrink_to_fit();
         self.messages.shrink_to_fit();

@@ -1,10 +1,12 @@
-//! Keeps the catalog's copy of the definitions of a stream's consumers current. *Control path.*
+//! Keeps the catalog's copy of a stream's consumer definitions up to date. *Control path.*
 //!
-//! The leader compares each consumer that changes, and each change of the catalog, and sends what
-//! differs until the catalog shows it. So it also corrects what a deposed leader has sent.
+//! The leader compares the two whenever a consumer or the catalog changes, and resends any
+//! difference until the catalog reflects it. This also corrects anything that a deposed leader has
+//! sent.
 //!
-//! Invariant: a stream takes definitions from the catalog only when it begins without any data.
-//! From then on, its own log decides, except about a consumer that was deleted in its absence.
+//! Invariant: a stream takes definitions from the catalog only when it starts without any data.
+//! From then on its own log is authoritative, except for a consumer that was deleted while the
+//! stream was offline.
 
 use super::{ClusterContext, NOTE_EVERY, StreamReplica};
 use crate::cluster::DELETED_MARK;
@@ -18,31 +20,31 @@ use std::ops::Bound;
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// What the catalog has of the consumers of one stream.
+/// The catalog's definitions of one stream's consumers.
 #[derive(Debug, Default)]
 pub(super) struct Defined {
     known: BTreeMap<String, Base64Bytes>,
-    /// While the stream serves here.
+    /// Set while the stream is serving on this host.
     comparison: Option<Box<Comparison>>,
 }
 
 #[derive(Debug, Default)]
 struct Comparison {
-    /// The consumers that may differ. They take turns, from behind `last` on.
+    /// The consumers that may differ. They are compared round-robin, starting after `last`.
     open: BTreeSet<String>,
     last: String,
-    /// Those of the last message that the catalog does not show yet, and when that is repeated.
+    /// The consumers in the last message that the catalog does not reflect yet, and when to resend.
     sent: BTreeSet<String>,
     repeat_at: Option<Now>,
-    /// The first message since the catalog has last shown a change.
+    /// When the first message was sent since the catalog last reflected a change.
     unanswered_since: Option<Now>,
 }
 
-/// Consumers that one slice compares, and the bytes after which a message ends.
+/// Maximum number of consumers compared in one slice, and the size at which a message is cut off.
 const COMPARED_A_SLICE: usize = 64;
 const MESSAGE_BYTES: usize = 128 << 10;
-/// Clients do not wait for a catalog that has been silent for so long: a running stream needs only
-/// its own replicas. Messages are then repeated after the same time.
+/// Clients stop waiting for a catalog that has been unresponsive for this long, because a running
+/// stream needs only its own replicas. Messages are then resent at the same interval.
 const SILENCE_MAX: Duration = Duration::from_secs(1);
 
 impl ClusterContext {
@@ -54,7 +56,8 @@ impl ClusterContext {
         self.defined.insert(number, defined);
     }
 
-    /// Returns whether the stream compares its consumers, and so has work now.
+    /// Records a changed definition. Returns whether the stream is comparing its consumers, and so
+    /// has work now.
     pub(super) fn set_definition(
         &mut self,
         number: u64,
@@ -79,7 +82,7 @@ impl ClusterContext {
 }
 
 impl HostContext {
-    /// Gives a stream without data the consumers that the catalog knows.
+    /// Creates the consumers that the catalog knows on a stream without data.
     pub(super) fn restore_definitions(&self, slot: &mut StreamSlot) {
         let defined = self.cluster().defined.get(&slot.id.0);
         if let Some((defined, stream)) = defined.zip(slot.recovered_stream()) {
@@ -93,7 +96,7 @@ impl HostContext {
 }
 
 impl StreamReplica {
-    /// Does one slice of the comparison. Returns when it goes on.
+    /// Runs one slice of the comparison. Returns when to run next.
     pub(super) fn compare_definitions(&self, view: &mut StreamView<'_>) -> Now {
         let slot = &mut *view.slot;
         let now = view.context.responder.time.now;

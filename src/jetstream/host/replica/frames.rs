@@ -1,6 +1,7 @@
-//! The frames of the replicas' groups, as they enter and leave a host. *Hot path.*
+//! Passes the Raft frames of the replicas' groups into and out of a host. *Hot path.*
 //!
-//! The shard chooses the way of each frame: a replica link, or a message of the system account.
+//! The shard chooses the transport for each frame: a replica link, or a message in the system
+//! account.
 
 use super::Replicas;
 use crate::cluster::subjects;
@@ -12,13 +13,13 @@ use crate::ids::StreamId;
 use trunkline_consensus::link::Address;
 use trunkline_consensus::{Frame, Peer};
 
-/// The subject in the system account for a frame that takes no replica link.
+/// The system account subject for a frame that is not sent over a replica link.
 pub fn frame_subject(server: Peer, to: Address) -> String {
     subjects::replica(to.cluster, server, to.stream)
 }
 
 impl JetStreamAccount {
-    /// Takes a frame that has come on a replica link.
+    /// Handles a frame that has arrived on a replica link.
     pub fn take_frame(&mut self, to: Address, frame: Frame, time: Moment) {
         let host = &mut self.host;
         host.context.responder.time = time;
@@ -30,13 +31,13 @@ impl JetStreamAccount {
         }
     }
 
-    /// The next frame to send, with the server of its receiver.
+    /// Returns the next outgoing frame, with its destination server.
     #[inline]
     pub fn poll_frame(&mut self) -> Option<(Peer, Address, Frame)> {
         self.host.context.cluster.as_mut()?.frames.pop_front()
     }
 
-    /// The next stream whose replica has come to this host (`true`) or has left it.
+    /// Returns the next stream whose replica has arrived on this host (`true`) or has left it.
     #[inline]
     pub fn poll_placed(&mut self) -> Option<(u64, bool)> {
         self.host.context.cluster.as_mut()?.placed.pop_front()

@@ -1,7 +1,8 @@
-//! The first step of a planned change of leader. *Control path.*
+//! The first step of a planned leadership transfer. *Control path.*
 //!
-//! The leader announces it, so that the servers hold back their clients' messages for the stream.
-//! It serves on until those that were on their way have come. Only then do its subscriptions end.
+//! The leader announces the transfer, so that the servers hold back their clients' messages for the
+//! stream. It keeps serving until the messages in flight have arrived, and only then removes its
+//! subscriptions.
 
 use super::StreamReplica;
 use crate::host::view::StreamView;
@@ -9,17 +10,18 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::Sequence;
 
-/// The clients count as held back when no message has come for so long.
+/// The clients are assumed to be held back once no message has arrived for this long.
 const QUIET: Duration = Duration::from_millis(60);
-/// The clients of leaf nodes are never held back, and neither are the origins of a stream.
+/// Maximum wait after the announcement. Clients of leaf nodes are never held back, and neither are
+/// a stream's origins.
 const ANNOUNCED_MAX: Duration = Duration::from_millis(300);
 
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Announced {
-    /// The member that is to lead.
+    /// The member that will take over.
     successor: u64,
     at: Now,
-    /// The next sequence of the stream, and since when it is that.
+    /// The stream's next sequence, and when it last changed.
     quiet: (Sequence, Now),
 }
 
@@ -30,7 +32,7 @@ impl Announced {
 }
 
 impl StreamReplica {
-    /// Announces that a member is to lead.
+    /// Announces a leadership transfer to `successor`.
     pub(super) fn begin_handover(&mut self, view: &mut StreamView<'_>, successor: u64, why: &str) {
         if let Some(member) = self
             .member
@@ -55,7 +57,7 @@ impl StreamReplica {
         }
     }
 
-    /// Returns whether the wait after the announcement is over, and the stream has ceased to serve.
+    /// Returns whether the wait after the announcement is over and the stream has stopped serving.
     pub(super) fn follow_announcement(&mut self, view: &mut StreamView<'_>) -> bool {
         let now = view.context.responder.time.now;
         let own = self.lead.announced.as_mut().expect("it has announced");
@@ -72,7 +74,8 @@ impl StreamReplica {
         is_over
     }
 
-    /// Takes no more messages, and hands over to a member when all so far is committed.
+    /// Stops accepting messages, and transfers leadership to `member` once everything so far is
+    /// committed.
     fn wind_down(&mut self, view: &mut StreamView<'_>, member: u64) {
         self.lead.announced = None;
         self.set_serving(view, false);

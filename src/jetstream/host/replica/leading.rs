@@ -1,10 +1,10 @@
-//! How a replica follows, takes over, serves, hands over and rolls back. *Hot path.*
+//! How a replica follows, takes over, serves, transfers leadership and rolls back. *Hot path.*
 //!
 //! Invariants
-//! - A stream leads only in the term in which it has taken over.
-//! - A stream that ceases to lead leaves its answers to `uncommitted_answers`. If it has
-//!   uncommitted changes, it is opened again, and so loses them. It keeps what it has known beyond
-//!   its log.
+//! - A stream is leader only in the term in which it took over.
+//! - A stream that loses leadership passes its pending responses to `uncommitted_answers`. If it
+//!   has uncommitted changes, it is reopened, which discards them. It keeps the state that is not
+//!   in its log.
 
 use super::{Lead, NOTE_EVERY, Replicas, Stage, StreamReplica};
 use crate::advisory::ClusterEvent;
@@ -30,18 +30,20 @@ use trunkline_consensus::{MembershipChange, Peer, Peers, majority, voters_needed
 use trunkline_log::{Log, Rollback};
 use trunkline_log::{Loss, LossCause};
 
-/// How long a member that is elected and unfit tries to pass the lead on.
+/// How long an elected but unfit member tries to transfer leadership.
 const HANDOVER_MAX: Duration = Duration::from_secs(1);
-/// A leader whose disk fails hands over when it has led for so long: the others may fail too.
+/// A leader with a failing disk transfers leadership only after it has led for this long, because
+/// the other disks may be failing too.
 const LEAD_MIN: Duration = Duration::from_secs(5);
-/// How long a new group waits for all of its servers. Then a majority is enough.
+/// How long a new group waits for all of its servers. After that, a majority is enough.
 const ESTABLISH_WITHIN: Duration = Duration::from_secs(1);
-/// So many messages of a slice count as a follower's work. Its sequence may leap further.
+/// Maximum number of messages per slice that count as a follower's work. Its sequence may jump
+/// further than that.
 const APPLIED_COUNTED_MAX: u64 = 8192;
 
 impl StreamReplica {
-    /// Tells a stream that leads what is committed, before it runs. If it learned that only
-    /// afterwards, it would have to run twice for each commit.
+    /// Passes the commit index to a leading stream before it runs. If the stream learned of it only
+    /// afterwards, it would have to run twice per commit.
     pub(in crate::host) fn commit_ahead(&mut self, view: &mut StreamView<'_>) {
         let is_steady = self.is_steady(view);
         if let Some(replica) = self.member.as_mut().filter(|_| is_steady)
@@ -56,8 +58,8 @@ impl StreamReplica {
         }
     }
 
-    /// Ends an entry that is full, between two publishes. A burst that one turn takes would
-    /// otherwise be one entry, whose first publisher waits for the last.
+    /// Proposes the open entry between two publishes if it is full. Otherwise a burst received in
+    /// one turn would become a single entry, whose first publisher would wait for the last.
     #[inline]
     pub(in crate::host) fn end_full_entry(&mut self, view: &mut StreamView<'_>) {
         let replication = (view.slot.as_open()).and_then(|it| it.stream.log().replication());
@@ -74,7 +76,7 @@ impl StreamReplica {
         }
     }
 
-    /// Whether it serves as a member, and no change of that is under way.
+    /// Whether the replica is serving as a member, and no change of that state is in progress.
     fn is_steady(&self, view: &StreamView<'_>) -> bool {
         view.slot.is_serving
             && !view.slot.is_switching()
@@ -84,7 +86,7 @@ impl StreamReplica {
             && self.lead.handover.is_none()
     }
 
-    /// Does one slice of a member's work.
+    /// Runs one slice of a member's work.
     pub(super) fn run_member(
         &mut self,
         view: &mut StreamView<'_>,
@@ -133,7 +135,8 @@ impl StreamReplica {
         }
     }
 
-    /// A member whose files cannot be opened may win an election, and cannot serve.
+    /// Transfers leadership away from a member whose files cannot be opened. It may win an
+    /// election, but cannot serve.
     fn pass_on_lead(&mut self, view: &StreamView<'_>, known_peers: &Peers) -> Rest {
         let now = view.context.responder.time.now;
         let has_failed = view.slot.failure().is_some();
@@ -159,11 +162,12 @@ impl StreamReplica {
         view.slot.steps += stored.min(APPLIED_COUNTED_MAX) * price::STORED as u64;
         let stream = view.slot.recovered_stream().expect("it is open");
         let applied = stream.log().applied().index;
-        // Without a leader, no replica comes further than what it knows to be committed.
+        // Without a leader, no replica can get further than what it knows to be committed.
         let group = &replica.group;
         let is_left_alone =
             group.ever_had_leader() && group.leader().is_none() && applied >= group.committed();
-        // Under load, the leader is always a little ahead. So the goal is fixed when it is near.
+        // Under load, the leader is always slightly ahead, so the goal is fixed once the replica is
+        // close.
         let is_near = !self.has_caught_up && ReplicaView(replica).trouble(applied).is_none();
         let goal = self.catches_up_to.unwrap_or_else(|| group.known_commit());
         self.catches_up_to = is_near.then_some(goal);
@@ -185,7 +189,8 @@ impl StreamReplica {
         let shape = replica
             .group
             .change_membership(wanted, known_peers, time.now);
-        // A repair mostly takes less time than an election, and the others may need one too.
+        // A repair usually takes less time than an election, and the other replicas may need one
+        // too.
         let repairs = self
             .repairs
             .as_mut()
@@ -201,7 +206,7 @@ impl StreamReplica {
                 .successor(known_peers, time.now, |it| wanted.contains(&it))
         });
         if let Some(next) = next.flatten().filter(|_| self.lead.handover.is_none()) {
-            // If that fails, it serves until it tries again.
+            // If the transfer fails, the replica serves until it tries again.
             self.lead.handover = Some((next.id, time.now.after(HANDOVER_MAX)));
             replica
                 .group
@@ -294,7 +299,7 @@ impl StreamReplica {
                 return Rest::More;
             }
         }
-        // Its consumers may have waited for the commit.
+        // The stream's consumers may have been waiting for the commit.
         if is_news { Rest::More } else { Rest::Idle }
     }
 
@@ -314,7 +319,8 @@ impl StreamReplica {
         }
     }
 
-    /// Whether it hands over, or leads while another server could.
+    /// Whether the replica is transferring leadership, or is leader while another server could take
+    /// over.
     pub(super) fn has_to_hand_over(&self, known_peers: &Peers, now: Now) -> bool {
         let Some(Replica { group, .. }) = self.member.as_ref().filter(|_| !self.is_abandoned)
         else {
@@ -326,7 +332,7 @@ impl StreamReplica {
                 || group.successor(known_peers, now, is_wanted).is_some())
     }
 
-    /// Ceases to lead, if the stream does. One without a group only ceases to serve.
+    /// Gives up leadership, if the stream has it. A stream without a group only stops serving.
     pub(super) fn resign(&mut self, view: &mut StreamView<'_>) {
         self.set_serving(view, false);
         let mut pulls = self.keep_answers(view);
@@ -352,7 +358,7 @@ impl StreamReplica {
         self.open_again(view);
     }
 
-    /// Reads the stream's files anew, after a repair has changed them.
+    /// Rereads the stream's files after a repair has changed them.
     pub(super) fn reopen(&mut self, view: &mut StreamView<'_>) {
         self.resign(view);
         self.member.iter_mut().for_each(Replica::forget_log);
@@ -363,11 +369,11 @@ impl StreamReplica {
         if view.slot.recovered_stream().is_some() {
             self.open_again(view);
         }
-        // The stream must learn the ids of the messages that are back.
+        // The stream must learn the ids of the repaired messages.
         self.unlogged_state = None;
     }
 
-    /// Drops all that the stream's files do not have. It does not lead.
+    /// Discards everything that is not in the stream's files. The stream must not be leader.
     fn open_again(&mut self, view: &mut StreamView<'_>) {
         let slot = &mut *view.slot;
         self.has_caught_up = false;
@@ -392,7 +398,7 @@ impl StreamReplica {
             bytes,
             cause: Cause::RolledBack,
         }));
-        // Its files are opened when the work that is out is done.
+        // The files are reopened once the operations in flight have completed.
         slot.opening_orders += std::mem::take(&mut slot.orders_out);
         view.context.usage.forget(view.key, &open);
         view.context.usage.storage_changes(0, bytes);
@@ -400,7 +406,7 @@ impl StreamReplica {
         view.follow_state();
     }
 
-    /// Does one slice of the rollback of a stream in memory.
+    /// Runs one slice of a memory stream's rollback.
     pub(super) fn run_rollback(&mut self, view: &mut StreamView<'_>) -> Rest {
         let Some(rollback) = &mut self.rollback else {
             return Rest::Idle;
@@ -427,8 +433,8 @@ impl StreamReplica {
         Rest::More
     }
 
-    /// Lets a leader take the configuration of the catalog, and tells the catalog what it has done.
-    /// Returns when that is repeated.
+    /// Applies the catalog's configuration on a leader, and reports its progress to the meta
+    /// leader. Returns when to report again.
     pub(super) fn report(&mut self, view: &mut StreamView<'_>) -> Now {
         let time = view.context.responder.time;
         let assigned = Arc::clone(&self.assignment);
@@ -523,7 +529,7 @@ impl StreamReplica {
             .iter()
             .any(|peer| known_peers.is_up(*peer) && !voters.contains(peer));
         let ends_replicas = assigned.active.len() > wanted;
-        // The other copies are about to be deleted, so this one must be sound.
+        // The other replicas are about to be deleted, so this one must be verified as intact.
         let is_shrinking =
             (assigned.origin.as_ref()).is_some_and(|it| it.0.len() > assigned.wanted.len());
         let mut verification = Rest::Idle;
@@ -577,7 +583,7 @@ impl StreamReplica {
         }
     }
 
-    /// The catalog then deletes the stream.
+    /// Reports a failed restore to the meta leader, which then deletes the stream.
     fn report_failed_restore(&mut self, view: &mut StreamView<'_>, error: ApiError) -> Now {
         let now = view.context.responder.time.now;
         let stream = &self.assignment;
@@ -598,7 +604,7 @@ impl StreamReplica {
         self.note_at
     }
 
-    /// Begins and ends the subscriptions of a stream as its replica is now.
+    /// Updates the stream's subscriptions to match the replica's current state.
     pub(super) fn update_subscriptions(
         &mut self,
         view: &mut StreamView<'_>,
@@ -612,7 +618,7 @@ impl StreamReplica {
                 (Stage::Alone | Stage::Founding(_) | Stage::Member, Some(stream)) => {
                     stream.role() == Role::Leading && stream.is_ready() && self.lead.revised.0 > 0
                 }
-                // It answers that it is offline.
+                // A failed stream serves only to respond that it is offline.
                 (Stage::Opening(_), None) => has_failed,
                 _ => false,
             };
@@ -687,7 +693,7 @@ impl StreamReplica {
         }
         view.subscribe_as_leader(&subjects, has_acks);
         view.follow_state();
-        // Last, so that a server which finds the leader has heard of its subjects.
+        // This comes last, so that a server that finds the leader already knows its subjects.
         view.context.interests.set_in(
             InterestKind::System,
             (view.key, Purpose::Requests),
@@ -698,7 +704,8 @@ impl StreamReplica {
 }
 
 impl Replicas {
-    /// The server is about to stop: what consumers have done goes to the other replicas.
+    /// Replicates the consumers' progress to the other replicas, because the server is about to
+    /// stop.
     pub(in crate::host) fn hand_over_all(
         &mut self,
         streams: &mut StreamTable,
@@ -719,7 +726,7 @@ impl Replicas {
     }
 }
 
-/// Whether the catalog waits for nothing from the leader of a stream.
+/// Whether the meta leader is not waiting for anything from the stream's leader.
 pub(super) fn is_quiet(stream: &Assignment) -> bool {
     stream.phase == Phase::Ready
         && stream.previous.is_none()

@@ -1,36 +1,36 @@
-//! The replicas that the catalog of a cluster places on a host.
+//! The stream replicas that a cluster's catalog places on a host.
 //!
-//! A [`StreamReplica`] stays in its place in [`Replicas`]. It borrows its stream and the shared
-//! parts of its host as a [`StreamView`].
+//! A [`StreamReplica`] stays in its slot in [`Replicas`]. It borrows its stream and the host's
+//! shared state as a [`StreamView`].
 //!
 //! | file | what it does |
 //! |---|---|
 //! | `replicas` | the replicas of one host |
-//! | `context` | what they share: the servers, the account's usage, and what leaves |
-//! | `assigning` | takes the coordinator's orders: creates, restores and removes replicas |
+//! | `context` | their shared state: the peers, the account's usage, and the outgoing queues |
+//! | `assigning` | handles the coordinator's commands: creates, restores and removes replicas |
 //! | `stages` | makes a replica a member of its group, or replaces it |
-//! | `stale` | a replica that waits for its replacement, and what is kept of it |
-//! | `repairing` | fetches damaged messages from the other replicas |
-//! | `frames` | the frames of their groups, as they enter and leave the host |
-//! | `leading` | takes over, serves, hands over and rolls back |
-//! | `handover` | announces a planned change of leader, so that clients wait |
-//! | `uncommitted_answers` | answers that wait for a commit which may never come |
-//! | `retiring` | answers what reaches a stream after it has ceased to serve |
-//! | `pulls` | lets the next leader end the pulls of one that is gone |
-//! | `asking` | requests: from the front to the leader, and at the leader |
-//! | `receipts` | answers the requests that a lost server has taken with it |
-//! | `surveys` | answers for lists, which name a leader only when a majority has confirmed it |
-//! | `defining` | keeps the definitions of consumers in the catalog, and restores them |
-//! | `reading` | direct gets at a follower |
+//! | `stale` | a replica that awaits replacement, and what is kept of it |
+//! | `repairing` | fetches corrupt messages from the other replicas |
+//! | `frames` | passes the groups' Raft frames into and out of the host |
+//! | `leading` | takes over, serves, transfers leadership and rolls back |
+//! | `handover` | announces a planned leadership transfer, so that clients wait |
+//! | `uncommitted_answers` | responses that wait for a commit that may never happen |
+//! | `retiring` | responds to messages that reach a stream after it has stopped serving |
+//! | `pulls` | lets the next leader end the pull requests of a failed leader |
+//! | `asking` | forwards requests from the front to the leader, and handles them there |
+//! | `receipts` | responds to requests that were lost with a failed server |
+//! | `surveys` | responses for lists, which name a leader only once a majority confirms it |
+//! | `defining` | keeps the consumer definitions in the catalog, and restores them |
+//! | `reading` | direct gets on a follower |
 //! | `consistent` | direct gets that wait for the read index |
-//! | `accounting` | what the account's streams hold, and what is left of its limits |
-//! | `room` | keeps a replica within the memory budget and the store of its server |
-//! | `replica_move` | takes a replica along when its stream moves to another shard |
-//! | `scrubbing` | looks for damage in the background |
-//! | `showing` | what requests and the monitor show of replicas |
+//! | `accounting` | the usage of the account's streams, and what remains of its limits |
+//! | `room` | keeps a replica within its server's memory budget and storage limit |
+//! | `replica_move` | moves a replica along with its stream to another shard |
+//! | `scrubbing` | scans for corruption in the background |
+//! | `showing` | describes replicas for the API and the monitor |
 //!
-//! Invariant: a stream subscribes to its subjects, pulls and acks only while it *serves*: it leads,
-//! and the catalog says that it is ready.
+//! Invariant: a stream subscribes to its subjects, pull requests and acks only while it *serves*:
+//! it is leader, and the catalog marks it as ready.
 
 mod accounting;
 mod asking;
@@ -80,89 +80,89 @@ pub use frames::frame_subject;
 pub(super) use replica_move::{Carried, Expected};
 pub(super) use replicas::Replicas;
 
-/// One stream's part in its cluster.
+/// One stream's replica on this host.
 #[derive(Debug)]
 pub(super) struct StreamReplica {
     assignment: Arc<Assignment>,
-    /// Its mirrors.
+    /// The stream's mirrors.
     mirrors: Vec<Arc<Assignment>>,
-    /// When the wanted servers have last changed.
+    /// When the set of desired servers last changed.
     membership_changed_at: Option<Time>,
-    /// The catalog does not know it here any more.
+    /// The catalog no longer places the stream on this server.
     is_abandoned: bool,
     stage: Stage,
-    /// Its member of the Raft group.
+    /// The replica's member of the Raft group.
     member: Option<Replica>,
-    /// The Raft log while no member uses it.
+    /// The Raft log, while no member is using it.
     spare_log: Option<Box<RaftLog>>,
-    /// The last group that it has founded.
+    /// The number of the last group that this replica founded.
     founded: u64,
-    /// It has founded that group with damaged files, because no replica had better ones.
+    /// It founded that group with damaged files, because no replica had better ones.
     accepts_damage: bool,
-    /// `None` while it repairs nothing, and helps no other replica.
+    /// `None` unless the replica is repairing itself or helping another replica.
     repairs: Option<Box<repairing::Repairs>>,
-    /// The member that it becomes when its files are gone.
+    /// The member id under which it is recreated once its files are gone.
     rebirth: Option<u64>,
     lead: Lead,
     rollback: Option<Box<Rollback>>,
-    /// What the stream has known beyond its log, until it is open again.
+    /// The stream's state that is not in its log, held until the stream is reopened.
     unlogged_state: Option<Box<UnloggedState>>,
-    /// Since when it knows no leader, and whether an advisory has said so.
+    /// Since when no leader has been known, and whether an advisory has reported that.
     leaderless: Option<(Now, bool)>,
-    /// The catalog has heard that it knows no leader.
+    /// Whether the meta leader has been told that this replica has no leader.
     has_told_status: bool,
-    /// When it may repeat what it tells the catalog.
+    /// The earliest time to resend a report to the meta leader.
     note_at: Now,
-    /// It has been current, so it answers direct gets.
+    /// The replica has caught up at some point, so it serves direct gets.
     has_caught_up: bool,
-    /// Until then: the entry that it must apply first.
+    /// Until it has caught up: the entry that it must apply first.
     catches_up_to: Option<u64>,
     reads: reading::Reads,
-    /// `None` while no such get waits.
+    /// `None` while no consistent get is waiting.
     consistent_gets: Option<Box<consistent::ConsistentGets>>,
     held_frames: Option<Box<replica_move::HeldFrames>>,
-    /// Lists that wait until a majority has confirmed its lead, oldest first.
+    /// List requests that are waiting for a majority to confirm its leadership, oldest first.
     surveys: VecDeque<surveys::Survey>,
-    /// Its key among the streams that have ceased to serve, if it ever has.
+    /// Its key in `Retirements`, if it has ever stopped serving.
     retirement: Option<u32>,
-    /// `None` before the first pull.
+    /// `None` before the first pull request.
     pulls: Option<Box<pulls::Pulls>>,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// The start reads its files. With what its Raft log says.
+    /// The files are being read at startup. Contains the state from the Raft log.
     Opening(Option<Box<Saved>>),
-    /// It has always had one replica, and has no group.
+    /// The stream has always had a single replica, and has no group.
     Alone,
-    /// The group of this number begins when the log has stored its mark.
+    /// The group with this number starts once the log has persisted its mark.
     Founding(u64),
     Member,
     Stale(Box<stale::Stale>),
 }
 
-/// What a stream has done since it began to lead.
+/// A stream's state for its current period of leadership.
 #[derive(Debug, Default)]
 struct Lead {
-    /// The term in which its log leads.
+    /// The term in which the log is leader.
     term: u64,
     since: Option<(Now, Time)>,
-    /// The revision of the catalog that it has taken, and where that is durable.
+    /// The catalog revision that was applied, and the log position at which that is durable.
     revised: (u64, Position),
-    /// Or the one that it has refused.
+    /// A revision that was rejected, with the error.
     refusal: Option<(u64, ApiError)>,
-    /// The member that it hands over to, and until when it waits for its last commit.
+    /// The target of a leadership transfer, and the deadline for the final commit.
     handover: Option<(u64, Now)>,
-    /// The step before that.
+    /// The announcement that precedes `handover`.
     announced: Option<handover::Announced>,
     stall: Option<uncommitted_answers::Stall>,
-    /// For a revision with fewer replicas: it has read its messages before this one.
+    /// For a revision that reduces the replica count: the revision, and the next message to verify.
     verified: (u64, u64),
-    /// Stands for its last report.
+    /// A summary of the last report, to detect changes.
     reported: (u64, usize, bool, bool),
 }
 
-/// How often a note is repeated until the catalog shows it.
+/// Interval at which a report is resent until the catalog reflects it.
 const NOTE_EVERY: Duration = Duration::from_millis(250);
 
 impl StreamReplica {
@@ -204,12 +204,12 @@ impl StreamReplica {
         of_member.or(self.spare_log.as_deref_mut())
     }
 
-    /// Whether a restart could still find the member of this deleted replica.
+    /// Whether a restart could still find this deleted replica's member.
     pub(super) fn is_ending(&self) -> bool {
         self.spare_log.is_some()
     }
 
-    /// Gives out the updates for the write-ahead log of `shard`.
+    /// Passes the updates for the write-ahead log of `shard` to `give`.
     #[inline]
     pub(super) fn take_updates(&mut self, shard: ShardId, mut give: impl FnMut(Update)) {
         if let Some(member) = &mut self.member {
@@ -226,7 +226,7 @@ impl StreamReplica {
             member: own_member,
             spare_log,
             lead,
-            // These have no rule here.
+            // No invariants to check.
             assignment: _,
             mirrors: _,
             membership_changed_at: _,
@@ -277,7 +277,7 @@ impl StreamReplica {
 }
 
 impl StreamSlot {
-    /// The stream, once it knows all that its files say.
+    /// The stream, once it has finished recovering from its files.
     fn recovered_stream(&mut self) -> Option<&mut Stream> {
         match &mut self.state {
             State::Open(open) => Some(&mut open.stream),
@@ -287,7 +287,7 @@ impl StreamSlot {
 }
 
 impl StreamReplica {
-    /// Does one slice of its work, after the stream itself has run.
+    /// Runs one slice of the replica's work, after the stream itself has run.
     pub(super) fn run(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         if view.slot.is_switching() {
             return;
@@ -371,7 +371,7 @@ impl StreamReplica {
         self.run_reads(view, clients);
         let slot = &mut *view.slot;
         wake = wake.min(self.reads.next_time());
-        // A timer of the stream that is due has made it busy already.
+        // If one of the stream's timers is due, the stream is already marked as busy.
         let own = Some(slot.wake)
             .filter(|wake| *wake > now)
             .unwrap_or(Now::NEVER);
@@ -384,7 +384,8 @@ impl StreamReplica {
         view.count();
     }
 
-    /// Takes a frame of a stream's group. Returns the member that is to replace this replica.
+    /// Handles a frame of the stream's group. Returns the id of the member that must replace this
+    /// replica, if any.
     fn handle_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) -> Option<u64> {
         let slot = &mut *view.slot;
         let now = view.context.responder.time.now;
@@ -407,7 +408,7 @@ impl StreamReplica {
         let leader = frame.from;
         let offered = replica.take(frame, log, now);
         view.context.scheduler.busy.add(view.key);
-        // The group has admitted it, so a majority has all that is committed.
+        // The group has admitted the new member, so a majority has everything that is committed.
         let (gaps, Stage::Stale(stale)) = (offered?, &mut self.stage) else {
             return None;
         };
@@ -422,7 +423,7 @@ impl StreamReplica {
         is_replaced.then(|| joiner.identity().member)
     }
 
-    /// Takes what the write-ahead log says about its member.
+    /// Handles an event from the write-ahead log about this replica's member.
     pub(super) fn hear_wal(&mut self, view: &mut StreamView<'_>, news: News) {
         if let Some(raft_log) = self.raft_log() {
             raft_log.hear(news);

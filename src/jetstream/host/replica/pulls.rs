@@ -1,14 +1,17 @@
-//! Lets the next leader end the pulls that have waited at a leader which is gone. *Once per pull.*
+//! Lets the next leader end the pull requests that were waiting at a failed leader. *Once per
+//! pull.*
 //!
-//! A leader sends its followers the reply subjects of its pulls, outside the log and a moment after
-//! they have come. So pulls that are served at once cost no message. A new leader sends `409
-//! Leadership Change` to those subjects when it serves, and their clients pull again.
+//! A leader sends the reply subjects of its pull requests to its followers, outside the log and
+//! shortly after they arrive. Requests that are served immediately therefore cost no message. Once
+//! a new leader is serving, it sends `409 Leadership Change` to those subjects, and their clients
+//! pull again.
 //!
-//! A client with heartbeats keeps its reply subject, and always has a pull on the way. It stays on
-//! the list between its pulls, because it would wait for two missed heartbeats after a lost one.
+//! A client that uses heartbeats keeps its reply subject, and always has a pull request in flight.
+//! It stays on the list between requests, because after a lost request it would wait for two missed
+//! heartbeats.
 //!
-//! Invariant: each list replaces the one before, so a lost or stale one costs no more than a wait
-//! or a status that no client needs.
+//! Invariant: each list replaces the previous one, so a lost or stale list costs no more than a
+//! wait, or an unnecessary status.
 
 use super::StreamReplica;
 use crate::cluster::messages::{self, ToReplica};
@@ -22,39 +25,43 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_base::fnv::fnv_1a_64;
 
-/// The pulls of a stream, as far as they concern its other replicas.
+/// The state of a stream's pull requests that is shared with its other replicas.
 #[derive(Debug, Default)]
 pub(super) struct Pulls {
-    /// The reply subjects of pulls with heartbeats, and when each was last used.
+    /// The reply subjects of pull requests with heartbeats, and when each was last used.
     steady: BTreeMap<Box<[u8]>, Now>,
-    /// The pulls that have waited at the last look.
+    /// The number of pull requests that were waiting at the last check.
     waiting: usize,
-    /// Stands for the last list and its receivers. It is 0 while the followers have no pulls.
+    /// A hash of the last list and its receivers. 0 while the followers have an empty list.
     sent: u64,
     look_at: Option<Now>,
-    /// No look comes before, so that looks take a small part of the time.
+    /// The earliest time of the next check, so that checks use only a small share of the time.
     rest_until: Now,
-    /// The reply subjects of another leader, each with a blank behind it, and the term of that one.
+    /// The reply subjects received from another leader, each followed by a space, and that leader's
+    /// term.
     inherited: String,
     inherited_term: u64,
-    /// While a new leader looks for their clients: when it does so next, and how often still.
+    /// While a new leader is searching for those clients: the time of the next attempt, and the
+    /// attempts left.
     search: Option<(Now, u8)>,
 }
 
-/// How long after a pull the leader looks whether it still waits.
+/// Delay after a pull request before the leader checks whether it is still waiting.
 const NEW_AFTER: Duration = Duration::from_millis(20);
-/// How long after other work it looks whether pulls have ended.
+/// Delay after other work before the leader checks whether pull requests have ended.
 const ENDED_AFTER: Duration = Duration::from_millis(250);
-/// The pause after a list, and for each consumer and pull that it has looked at.
+/// The pause after sending a list, and the pause per consumer and pull request scanned.
 const LIST_REST: Duration = Duration::from_millis(100);
 const ITEM_REST: Duration = Duration::from_micros(50);
-/// A longer list goes in several messages.
+/// A longer list is split into several messages.
 const PART_BYTES: usize = 256 << 10;
-/// So many clients are remembered between their pulls, beside two for each pull that waits.
+/// Number of clients that are remembered between their pull requests, in addition to two per
+/// waiting request.
 const STEADY_SPARE: usize = 1024;
 const STEADY_BYTES_MAX: usize = 256;
 const STEADY_FOR: Duration = Duration::from_secs(5);
-/// The leaf nodes of a dead server need some seconds to connect to another one.
+/// Interval and number of searches. The leaf nodes of a dead server need a few seconds to connect
+/// to another server.
 const SEARCH_EVERY: Duration = Duration::from_millis(250);
 const SEARCHES: u8 = 40;
 
@@ -64,7 +71,7 @@ impl Pulls {
         self.look_at = Some(self.look_at.map_or(at, |known| known.min(at)));
     }
 
-    /// Ends the inherited pulls whose clients can be reached.
+    /// Ends the inherited pull requests whose clients are reachable.
     fn search(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         let now = view.context.responder.time.now;
         let (at, left) = self.search.unwrap_or((now, SEARCHES));
@@ -88,7 +95,7 @@ impl Pulls {
 }
 
 impl StreamReplica {
-    /// A pull has come to the leader.
+    /// Records a pull request that has arrived at the leader.
     pub(in crate::host) fn note_pull(&mut self, pull: &Publication<'_>, now: Now) {
         if self.member.is_none() {
             return;
@@ -105,7 +112,7 @@ impl StreamReplica {
         }
     }
 
-    /// Takes a part of the list of the leader of `term`.
+    /// Stores a part of the list sent by the leader of `term`.
     pub(super) fn inherit_pulls(&mut self, term: u64, replies: String, continues: bool) {
         if (self.member.as_ref()).is_some_and(|it| it.group.term() <= term) {
             let pulls = self.pulls.get_or_insert_default();
@@ -119,8 +126,8 @@ impl StreamReplica {
         }
     }
 
-    /// The stream ceases to serve, and sees to its pulls itself. A deposed leader's followers keep
-    /// their list, because it may not reach the clients.
+    /// Withdraws the list, because the stream stops serving and ends its pull requests itself. A
+    /// deposed leader's followers keep their list, because it may be unable to reach the clients.
     pub(super) fn withdraw_pulls(&mut self, view: &mut StreamView<'_>) {
         let leads = self.member.as_ref().is_some_and(|it| it.group.is_leader());
         if self.pulls.take().is_some_and(|it| it.sent != 0) && leads {
@@ -128,7 +135,7 @@ impl StreamReplica {
         }
     }
 
-    /// Does what is due at a leader. Returns when there is more.
+    /// Runs a leader's work that is due. Returns when to run next.
     #[inline]
     pub(super) fn run_pulls(
         &mut self,
@@ -140,7 +147,8 @@ impl StreamReplica {
             return Now::NEVER;
         };
         if !pulls.inherited.is_empty() {
-            // A leader that hands over withdraws its list, but on a link that may be slower.
+            // A leader that transfers leadership withdraws its list, but over a link that may be
+            // slower.
             let member = self.member.as_ref();
             if member.is_some_and(|it| it.group.handover_term == pulls.inherited_term) {
                 pulls.inherited.clear();
@@ -158,7 +166,7 @@ impl StreamReplica {
         next
     }
 
-    /// Sends the followers the pulls that wait, unless they have that list.
+    /// Sends the list of waiting pull requests to the followers, unless they already have it.
     fn list_pulls(&self, pulls: &mut Pulls, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         let now = view.context.responder.time.now;
         let (Some(open), Some(member)) = (view.slot.as_open(), &self.member) else {
@@ -184,7 +192,7 @@ impl StreamReplica {
         let group = &member.group;
         view.context.responder.meter.count(items * price::LOOK_UP);
         pulls.rest_until = now.after(ITEM_REST * u32::try_from(items).unwrap_or(u32::MAX));
-        // A follower that has started again needs the list again.
+        // A follower that has restarted needs the list again.
         let servers = &view.context.known_peers().servers;
         let current = group.members().voters();
         let current = current.filter(|it| group.progress(it.id, now).is_replicating);
@@ -224,8 +232,8 @@ impl StreamReplica {
     }
 }
 
-/// A list in parts, of which there is at least one. The shortest comes first, because a follower of
-/// release 0.5 keeps only the last one.
+/// Splits a list into one or more parts. The shortest comes first, because a follower of release
+/// 0.5 keeps only the last part.
 fn parts_of(mut list: &str) -> Vec<&str> {
     let mut parts = Vec::new();
     while list.len() > PART_BYTES
@@ -241,7 +249,7 @@ fn parts_of(mut list: &str) -> Vec<&str> {
     parts
 }
 
-/// Whether the body of a pull asks for heartbeats. It is not read as JSON a second time.
+/// Whether the body of a pull request asks for heartbeats. Avoids parsing the JSON a second time.
 fn has_heartbeats(body: &[u8]) -> bool {
     const FIELD: &[u8] = br#""idle_heartbeat":"#;
     let value = memchr::memmem::find(body, FIELD).map(|at| &body[at + FIELD.len()..]);

@@ -1,8 +1,8 @@
-//! Direct gets at a follower. *Hot path* of replicated key-value buckets.
+//! Serves direct gets on a follower. *Hot path* of replicated key-value buckets.
 //!
-//! A client hears of its write before the followers hear of the commit. But they have the entry by
-//! then, unless they are behind. So a get waits for the entries that have come before it.
-//! That promises nothing. `consistent` has the gets of streams that do.
+//! A client's write is acknowledged before the followers learn of the commit. But by then they have
+//! the entry, unless they are lagging. So a get waits for the entries that arrived before it. This
+//! is best effort only. See `consistent` for streams with guaranteed consistency.
 
 use super::StreamReplica;
 use crate::consumer::Interest;
@@ -17,25 +17,26 @@ use trunkline_base::clock::Now;
 
 #[derive(Debug, Default)]
 pub(super) struct Reads {
-    /// Each with the index that it waits for, and until when.
+    /// Each get with the index that it is waiting for, and its deadline.
     waiting: VecDeque<(u64, Now, QueuedMessage)>,
     bytes: usize,
 }
 
-/// Beyond these, a get is answered from what the replica has.
+/// Beyond either of these limits, a get is served from the replica's current state.
 const WAIT_MAX: Duration = Duration::from_millis(250);
 const WAITING_BYTES_MAX: usize = 4 << 20;
 const READS_A_SLICE: usize = 64;
 
 impl Reads {
-    /// The entries up to `index` have come before the gets that wait.
+    /// Makes the waiting gets also wait for the entries up to `index`, which arrived before them.
     pub(super) fn wait_for(&mut self, index: u64) {
         for (awaited, ..) in &mut self.waiting {
             *awaited = index.max(*awaited);
         }
     }
 
-    /// The replica ends. Clients take "no responders" neither for a value nor for a missing key.
+    /// Rejects all gets because the replica is being removed. Clients mistake "no responders" for
+    /// neither a value nor a missing key.
     pub(super) fn refuse_all(&mut self, responder: &mut Responder) {
         for (.., get) in std::mem::take(self).waiting {
             responder.answer(get.get().reply, NO_RESPONDERS, b"");
@@ -50,7 +51,7 @@ impl Reads {
 }
 
 impl StreamReplica {
-    /// Returns whether a direct get waits for entries.
+    /// Queues a direct get if it must wait for entries. Returns whether it was queued.
     pub(in crate::host) fn put_off_read(
         &mut self,
         view: &mut StreamView<'_>,
@@ -82,7 +83,7 @@ impl StreamReplica {
         true
     }
 
-    /// Answers some of the gets whose entries are applied.
+    /// Serves a slice of the gets whose entries have been applied.
     pub(super) fn run_reads(&mut self, view: &mut StreamView<'_>, clients: &mut dyn Interest) {
         for _ in 0..READS_A_SLICE {
             let slot = &mut *view.slot;

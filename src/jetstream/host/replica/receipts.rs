@@ -1,12 +1,13 @@
-//! Answers the requests to the API that a lost server has taken with it. *Control path.*
+//! Responds to API requests that were lost with a failed server. *Control path.*
 //!
-//! A leader answers in the client's account, so the front that has forwarded a request does not see
-//! its answer. The front gives each request a *ticket*, and the leader returns that in a *receipt*
-//! when the answer has left. If a server goes down, tickets without a receipt get an error.
+//! A leader responds directly in the client's account, so the front that forwarded a request never
+//! sees the response. The front therefore gives each request a *ticket*, which the leader returns
+//! in a *receipt* once the response is sent. If a server goes down, requests without a receipt get
+//! an error.
 //!
 //! Invariants
-//! - While all servers stay up, no error comes from here.
-//! - A change is never said to have failed, and no request is sent again.
+//! - While all servers stay up, this module produces no errors.
+//! - A change is never reported as failed, and no request is resent.
 
 use super::ClusterContext;
 use crate::api::{Call, Kind};
@@ -25,14 +26,14 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::{Peer, Peers};
 use trunkline_log::Position;
 
-/// The requests of a front that have no receipt yet.
+/// A front's forwarded requests that have no receipt yet.
 #[derive(Debug, Default)]
 pub(super) struct Tickets {
-    /// By ticket: those that went straight to the leader of a stream, and the others.
+    /// Keyed by ticket: the requests that went directly to a stream's leader, and all others.
     open: [BTreeMap<u64, Open>; 2],
     count: u64,
     bytes: usize,
-    /// When a server has last gone down.
+    /// When a server last went down.
     lost_at: Option<Now>,
 }
 
@@ -51,23 +52,26 @@ pub(super) struct Receipts(VecDeque<Receipt>);
 struct Receipt {
     to: Peer,
     ticket: u64,
-    /// The answer leaves when this stream has committed so far.
+    /// The response is sent once this stream has committed up to this position.
     awaits: Option<(StreamId, Position)>,
     since: Now,
     look_at: Now,
 }
 
-/// A request may wait so long for an election. Clients wait five seconds.
+/// Maximum lifetime of a ticket. A request may wait this long for an election, and clients wait
+/// five seconds.
 const OPEN_MAX: Duration = Duration::from_millis(4600);
-/// After the loss of a server, the leader of a stream that lives has this time for its receipt.
+/// After a server is lost, a surviving stream leader has this long to send its receipt.
 const RECEIPT_WITHIN: Duration = Duration::from_secs(1);
-/// The subscriptions of a vanished server outlast it, and attract requests until others lead.
+/// A vanished server's subscriptions outlive it, and attract requests until other servers take
+/// over.
 const ELECTIONS_WITHIN: Duration = Duration::from_secs(10);
-/// A receipt takes another link than its answer, and must not overtake that.
+/// Delay before a receipt is sent. It uses a different link than its response, and must not
+/// overtake it.
 const RECEIPT_AFTER: Duration = Duration::from_millis(50);
-/// Receipts and tickets that are due one after the other share a look.
+/// Timer slack, so that receipts and tickets that are due in quick succession share one wake-up.
 const LOOK_LATE: Duration = Duration::from_millis(20);
-/// Beyond these, a request gets no ticket, or no receipt.
+/// Beyond these limits, a request gets no ticket, or no receipt.
 const OPEN_BYTES_MAX: usize = 4 << 20;
 const RECEIPTS_MAX: usize = 1 << 15;
 const A_SLICE: usize = 256;
@@ -78,7 +82,7 @@ impl Open {
     }
 }
 
-/// Whether a request changes nothing.
+/// Whether a request is read-only.
 pub(super) fn only_reads(kind: Kind) -> bool {
     matches!(
         kind,
@@ -94,7 +98,8 @@ pub(super) fn only_reads(kind: Kind) -> bool {
 }
 
 impl Tickets {
-    /// Returns the ticket of a request, or 0. With `is_direct`, it goes to the leader of a stream.
+    /// Issues a ticket for a request, or returns 0. `is_direct` means that the request goes
+    /// straight to a stream's leader.
     pub(super) fn issue(&mut self, asked: &ClientRequest, is_direct: bool, now: Now) -> u64 {
         if asked.reply.0.is_empty() || self.bytes >= OPEN_BYTES_MAX {
             return 0;
@@ -110,7 +115,7 @@ impl Tickets {
         self.count
     }
 
-    /// Forgets a request that has its answer. Returns whether it was known.
+    /// Closes the ticket of a request that was answered. Returns whether the ticket was open.
     pub(super) fn close(&mut self, ticket: u64) -> bool {
         let open = self.open.iter_mut().find_map(|all| all.remove(&ticket));
         self.bytes -= open.as_ref().map_or(0, Open::bytes);
@@ -128,11 +133,11 @@ impl Tickets {
         }
     }
 
-    /// Whether a server that is gone may have had a request.
+    /// Whether a server that has gone down may have received the request.
     fn may_be_lost(&self, open: &Open, call: &Call<'_>) -> bool {
-        // Only the subscription of a stream's leader attracts requests after the loss, among them
-        // the creation of a stream that exists. The others go to a catalog's leader that is up,
-        // which may take long to give a stream a new group.
+        // After a loss, only a stream leader's subscription still attracts requests, including the
+        // creation of an existing stream. Other requests go to a live meta leader, which may take a
+        // long time to give a stream a new group.
         let is_attracted = is_for_stream(call) || call.kind == Kind::StreamCreate;
         self.lost_at.is_some_and(|at| {
             if is_attracted {
@@ -143,7 +148,7 @@ impl Tickets {
         })
     }
 
-    /// When the oldest request of one kind is given up.
+    /// When the oldest request in `open[place]` expires.
     fn end_of_first(&self, place: usize) -> Option<Now> {
         let (_, open) = self.open[place].first_key_value()?;
         let lost_at = self.lost_at.filter(|at| place == 0 && open.since <= *at);
@@ -156,7 +161,7 @@ impl Tickets {
         ends.min().map_or(Now::NEVER, |at| at.after(LOOK_LATE))
     }
 
-    /// Does one slice of giving up.
+    /// Expires one slice of the tickets.
     pub(super) fn run(&mut self, responder: &mut Responder) {
         let now = responder.time.now;
         for _ in 0..A_SLICE {
@@ -194,7 +199,8 @@ impl Receipts {
 }
 
 impl ClusterContext {
-    /// This host has answered a request, or does so when a stream has committed up to `awaits`.
+    /// Records that this host has responded to a request, or will once a stream has committed up to
+    /// `awaits`.
     pub(super) fn owe_receipt(
         &mut self,
         asked: &ClientRequest,

@@ -1,10 +1,11 @@
-//! Runs the repair of a replica's damaged messages, and tells its leader of a fork. *Control path.*
+//! Drives the repair of a replica's corrupt messages, and reports a fork to its leader. *Control
+//! path.*
 //!
-//! | the damage | what mends it |
+//! | damage | repair |
 //! |---|---|
-//! | records of messages | The replica fetches them from the others, and keeps its vote. |
-//! | a message on all replicas | The leader lists it as lost, and removes it. |
-//! | anything else | The replica goes stale, and gets a whole copy: `stages`. |
+//! | message records | The replica fetches them from the others, and keeps its vote. |
+//! | a message on all replicas | The leader records it as lost, and removes it. |
+//! | anything else | The replica becomes stale, and gets a full snapshot: `stages`. |
 
 use super::{Stage, StreamReplica};
 use crate::host::open_failure::Salvage;
@@ -19,21 +20,22 @@ use trunkline_consensus::replica::{Donors, Repair};
 use trunkline_consensus::{ABSENT_WAIT, Body, Frame, Peer, Peers, RepairStep, Testimony};
 use trunkline_log::{Rest, Work};
 
-/// What a replica keeps while it repairs itself, or helps another one.
+/// A replica's state while it repairs itself or helps another replica.
 #[derive(Debug, Default)]
 pub(super) struct Repairs {
     exchange: Repair,
-    /// What it waits for, as the log has said it.
+    /// The logged description of what the repair is waiting for.
     pub(super) stall: Option<String>,
-    /// Since when it follows a leader, and lacks a message that the list of losses does not have.
+    /// Since when it has been following a leader while lacking a message that is not recorded as
+    /// lost.
     unlisted_since: Option<Now>,
-    /// Since when it leads its group, and cannot serve before the repair is done.
+    /// Since when it has been its group's leader, but unable to serve until the repair is done.
     elected_at: Option<Now>,
-    /// Limits how often a repair that makes no progress reopens the stream.
+    /// Limits how often a repair without progress reopens the stream.
     reopenings: Backoff,
 }
 
-/// A leader lists a loss as soon as it has found it too.
+/// How long to wait for a loss to be recorded. A leader records it as soon as it has found it too.
 const LISTED_WITHIN: Duration = Duration::from_secs(5);
 
 const LEAD_HELD_UP_MAX: Duration = Duration::from_secs(2);
@@ -47,14 +49,14 @@ impl Repairs {
         self.exchange.awaits_commit()
     }
 
-    /// To be asked while it leads its group, and cannot serve. Returns whether it should let
-    /// another member try now.
+    /// Call this while the replica is its group's leader but cannot serve. Returns whether it
+    /// should let another member try now.
     pub(super) fn holds_up_lead(&mut self, now: Now) -> bool {
         let is_due = self.elected_at.get_or_insert(now).after(LEAD_HELD_UP_MAX) <= now;
         self.elected_at.take_if(|_| is_due).is_some()
     }
 
-    /// Whether its leader has a message that this replica has given up.
+    /// Whether the leader has a message that this replica has given up on.
     pub(super) fn lacks_message_of_leader(&self, now: Now) -> bool {
         self.unlisted_since
             .is_some_and(|since| since.after(LISTED_WITHIN) <= now)
@@ -62,7 +64,7 @@ impl Repairs {
 }
 
 impl StreamReplica {
-    /// Takes a frame with a step of a repair.
+    /// Handles a frame that contains a repair step.
     pub(super) fn handle_repair_frame(&mut self, view: &mut StreamView<'_>, frame: Frame) {
         let now = view.context.responder.time.now;
         let stream = view
@@ -99,7 +101,7 @@ impl StreamReplica {
                 stale.note_listed_fork()
             }
             (_, Stage::Stale(stale)) if stale.has_forked() => {
-                // Its messages may be others than those that are asked for.
+                // A forked replica's messages may differ from the requested ones.
                 if let (&Body::Repair(sequence, RepairStep::Ask { .. }), Some(member)) =
                     (&frame.body, &mut self.member)
                 {
@@ -116,7 +118,7 @@ impl StreamReplica {
         }
     }
 
-    /// Does what is due of repairs. Returns when that is next.
+    /// Runs the repair work that is due. Returns when to run next.
     #[inline]
     pub(super) fn run_repairs(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
         let is_open = self.member.is_some() && self.rollback.is_none();
@@ -131,8 +133,9 @@ impl StreamReplica {
         self.repair(view, rest)
     }
 
-    /// A replica that has only lost its configuration still gives its messages. One whose files
-    /// cannot be opened has nothing to give.
+    /// Responds to repair requests while the stream is not open. A replica that has only lost its
+    /// configuration still supplies its messages. One whose files cannot be opened has nothing to
+    /// supply.
     fn answer_without_files(&mut self, view: &mut StreamView<'_>) -> Now {
         let (Some(repairs), Some(member)) = (&mut self.repairs, &mut self.member) else {
             return Now::NEVER;
@@ -159,7 +162,7 @@ impl StreamReplica {
     fn repair(&mut self, view: &mut StreamView<'_>, rest: &mut Rest) -> Now {
         let known_peers = Arc::clone(view.context.known_peers());
         let now = view.context.responder.time.now;
-        // A stale replica is about to get a whole copy, unless the stream goes on from it.
+        // A stale replica is about to get a full snapshot, unless the stream continues from it.
         let is_needed = matches!(self.stage, Stage::Member) || self.must_found(&known_peers);
         let open = view.slot.as_open_mut().expect("it is open");
         let group = &mut self.member.as_mut().expect("it has one").group;
@@ -169,7 +172,7 @@ impl StreamReplica {
         let may_apply = group.last().0 > log.applied().index;
         repairs.exchange.answer(log, group, may_apply);
         if is_needed {
-            // A server that is leaving has its files until the others are known to be sound.
+            // A departing server keeps its files until the other replicas are known to be intact.
             let wanted = &self.assignment.wanted;
             let is_leaving = |it: &&Peer| !wanted.contains(it) && known_peers.is_up(**it);
             let leaving = self.assignment.active.iter().filter(is_leaving);
@@ -205,7 +208,7 @@ impl StreamReplica {
                 view.context.responder.report(name, text);
             }
             repairs.stall = stall;
-            // Readers that cannot wait get their error.
+            // Lets readers that cannot wait get their error.
             *rest = Rest::More;
         }
         let repaired = if is_repairing {
@@ -241,7 +244,8 @@ impl StreamReplica {
     }
 }
 
-/// The rest of a sentence about a stream whose repair waits for these servers.
+/// Describes a repair that is waiting for `servers`, as the predicate of a sentence about the
+/// stream.
 fn stall_text(sequence: u64, servers: &[Peer], known_peers: &Peers) -> String {
     let end = if known_peers.continues_without_majority {
         "After a minute, the message counts as lost"

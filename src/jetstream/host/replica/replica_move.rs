@@ -1,16 +1,16 @@
-//! The part of a replica in the move of its stream to another shard (`host::stream_move`). *Per
-//! move.*
+//! A replica's part in moving its stream to another shard (`host::stream_move`). *Per move.*
 //!
-//! While the stream's traffic switches, its replica stands still: it keeps the frames that come,
+//! While the stream's traffic is switching over, the replica is frozen: it buffers incoming frames,
 //! and requests for its leader wait. The new host has a placeholder that does the same. The other
-//! members notice only a pause of a few trips over the lanes.
+//! members only notice a pause of a few trips over the lanes.
 //!
 //! Invariants
-//! - A replica that stands still neither begins nor ceases to serve. So both hosts have the same
-//!   subscriptions for it, and all of them pass the gates.
-//! - A replica leaves with no update at the write-ahead log. Its first one on the new shard has
-//!   everything.
-//! - Frames and requests that the old host has kept come before those of the new host.
+//! - A frozen replica neither starts nor stops serving. So both hosts have the same subscriptions
+//!   for it, and all of them pass the gates.
+//! - A replica leaves with no update in flight in the write-ahead log. Its first update on the new
+//!   shard contains its complete state.
+//! - Frames and requests buffered by the old host are handled before those buffered by the new
+//!   host.
 
 use super::asking::Waiting;
 use super::defining::Defined;
@@ -27,42 +27,43 @@ use std::sync::Arc;
 use trunkline_base::ids::ShardId;
 use trunkline_consensus::{Frame, Peers};
 
-/// The frames that have come while a replica stands still.
+/// The frames that arrived while a replica was frozen.
 #[derive(Debug, Default)]
 pub(super) struct HeldFrames {
     frames: Vec<Frame>,
     bytes: usize,
 }
 
-/// The new host needs this to subscribe for a replica.
+/// What the new host needs to subscribe on behalf of an incoming replica.
 #[derive(Debug)]
 pub(in crate::host) struct Expected {
     assignment: Arc<Assignment>,
-    /// For a host that the coordinator has not met.
+    /// For a host that the coordinator has not registered yet.
     known_peers: Arc<Peers>,
     is_serving: bool,
     serves_reads: bool,
 }
 
-/// A replica between two hosts, with all that its old host has kept for it.
+/// A replica in transit between two hosts, with everything that the old host held for it.
 #[derive(Debug)]
 pub(in crate::host) struct Carried {
     replica: Box<StreamReplica>,
     defined: Option<Defined>,
     requests: Waiting,
     counted: CountedUsage,
-    /// The bytes of all streams of the account, as the old host has known them.
+    /// The usage of all of the account's streams, as the old host knew it.
     tally: BytesByTier,
     known_peers: Arc<Peers>,
 }
 
-/// Further frames are dropped, and their senders repeat them.
+/// Maximum size of the buffered frames. Further frames are dropped, and their senders resend them.
 const HELD_BYTES_MAX: usize = 16 << 20;
-/// The memory of a frame beside its bytes.
+/// Memory overhead of a frame, excluding its payload.
 const FRAME_BYTES: usize = size_of::<Frame>();
 
 impl StreamReplica {
-    /// Whether it does nothing but lead or follow, and nothing at this host waits for its group.
+    /// Whether the replica is simply leading or following, and nothing on this host is waiting for
+    /// its group.
     pub(in crate::host) fn can_move(&self, context: &HostContext) -> bool {
         let cluster = context.cluster();
         let stream = &self.assignment;
@@ -75,7 +76,7 @@ impl StreamReplica {
             }
             _ => false,
         };
-        // A former leader answers from here what comes late.
+        // A former leader responds to late messages from this host.
         let is_retiring = (self.retirement).is_some_and(|key| cluster.retirements.contains(key));
         is_settled
             && is_quiet(stream)
@@ -87,7 +88,7 @@ impl StreamReplica {
             && !cluster.uncommitted.contains(stream.number)
     }
 
-    /// Whether the write-ahead log of this shard has yet to answer an update of its member.
+    /// Whether an update of this replica's member is in flight in the shard's write-ahead log.
     pub(in crate::host) fn has_update_out(&mut self) -> bool {
         self.raft_log().is_some_and(|log| log.has_update_out())
     }
@@ -101,7 +102,7 @@ impl StreamReplica {
         })
     }
 
-    /// Keeps a frame until the replica goes on.
+    /// Buffers a frame until the replica resumes.
     #[cold]
     pub(super) fn hold_frame(&mut self, frame: Frame) {
         let held = self.held_frames.get_or_insert_default();
@@ -125,7 +126,7 @@ impl StreamReplica {
 }
 
 impl Replicas {
-    /// Subscribes for a replica that is about to come. Its slot is there.
+    /// Subscribes on behalf of an incoming replica. Its slot must already exist.
     pub(in crate::host) fn expect(&mut self, view: &mut StreamView<'_>, expected: &Expected) {
         let known_peers = &mut view.context.cluster_mut().known_peers;
         if known_peers.servers.is_empty() {
@@ -138,7 +139,7 @@ impl Replicas {
         self.attach(view.context, view.key, placeholder);
     }
 
-    /// Takes out a replica that leaves, and ends its subscriptions in the system account.
+    /// Removes a departing replica, and its subscriptions in the system account.
     pub(in crate::host) fn depart(&mut self, view: &mut StreamView<'_>) -> Box<Carried> {
         let mut replica = self.remove(view.key);
         let id = view.slot.id;
@@ -163,7 +164,7 @@ impl Replicas {
         })
     }
 
-    /// Puts a replica in the place of its placeholder.
+    /// Replaces the placeholder with the replica that has arrived.
     pub(in crate::host) fn arrive(&mut self, view: &mut StreamView<'_>, carried: Carried) {
         let Carried {
             mut replica,
@@ -179,7 +180,7 @@ impl Replicas {
         for frame in later.into_iter().flat_map(|it| it.frames) {
             replica.hold_frame(frame);
         }
-        // It has missed a change of the servers on its way.
+        // The replica has missed a change of the peer list while in transit.
         if let Some(member) = &mut replica.member
             && !Arc::ptr_eq(&known_peers, view.context.known_peers())
         {
@@ -200,7 +201,7 @@ impl ClusterContext {
         self.news.push_back(HostEvent::WantsMove(stream.0, to));
     }
 
-    /// Answers the coordinator's command to move a stream.
+    /// Responds to the coordinator's command to move a stream.
     pub(in crate::host) fn answer_move(&mut self, stream: StreamId, has_arrived: bool) {
         self.news.push_back(if has_arrived {
             HostEvent::Arrived(stream.0)

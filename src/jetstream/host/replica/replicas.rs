@@ -1,6 +1,7 @@
-//! The replicas of a host in a cluster. *Hot path.*
+//! The replicas of a clustered host. *Hot path.*
 //!
-//! Invariant: each stream of the host has one replica here, under its key, until its slot is gone.
+//! Invariant: every stream of the host has exactly one replica here, under its key, until its slot
+//! is removed.
 
 use super::scrubbing::Scrub;
 use super::{ClusterContext, StreamReplica};
@@ -17,7 +18,7 @@ use trunkline_base::clock::Now;
 #[derive(Debug)]
 pub(in crate::host) struct Replicas {
     by_key: Vec<Option<Box<StreamReplica>>>,
-    /// Streams that are placed here and have no files, each with the reason.
+    /// Streams that are placed here but have no files, each with the reason.
     pub(super) missing: BTreeMap<u64, (Arc<Assignment>, ApiError)>,
     pub(super) create_at: Now,
     pub(super) scrub: Scrub,
@@ -64,7 +65,7 @@ impl Replicas {
         self.by_key[key as usize].take().expect(ONE_EACH)
     }
 
-    /// When [`Replicas::run`] has something to do.
+    /// The next time at which [`Replicas::run`] has work.
     pub(in crate::host) fn next_time(&self, cluster: &ClusterContext) -> Now {
         let own = self.create_at.min(self.scrub.next_time());
         own.min(cluster.pending.next_time())
@@ -75,7 +76,8 @@ impl Replicas {
             .min(cluster.retirements.next_time())
     }
 
-    /// Whether one leads while another server could, or has answers or pulls of a former leader.
+    /// Whether any replica is leader while another server could take over, or responses or pull
+    /// requests of a former leader are pending.
     pub(in crate::host) fn have_to_hand_over(&self, cluster: &ClusterContext, now: Now) -> bool {
         let mut all = self.by_key.iter().flatten();
         !cluster.uncommitted.is_empty()
@@ -85,7 +87,7 @@ impl Replicas {
             || all.any(|replica| replica.has_to_hand_over(&cluster.known_peers, now))
     }
 
-    /// Does the work that belongs to no single stream.
+    /// Runs the work that belongs to no single stream.
     pub(in crate::host) fn run(
         &mut self,
         streams: &mut StreamTable,

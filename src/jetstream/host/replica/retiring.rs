@@ -1,14 +1,16 @@
-//! Answers the messages that reach a stream after it has ceased to serve. *Control path.*
+//! Responds to messages that reach a stream after it has stopped serving. *Control path.*
 //!
-//! They wait in the sink under the ids of its ended subscriptions, or in sockets and lanes. The
-//! router reports the latter as *orphaned requests*, to which the host listens for a while.
+//! Such messages are either in the sink, under the ids of the stream's removed subscriptions, or
+//! still in sockets and lanes. The router reports the latter as *orphaned requests*, to which the
+//! host subscribes for a while.
 //!
-//! A leader that hands over has no successor before it resigns, so no other server has got such a
-//! message: a publish has no responders, and a request goes to the next leader. A deposed leader
-//! has been subscribed beside its successor, which may have carried out the same message.
+//! A leader that transfers leadership has no successor until it resigns, so no other server has
+//! received such a message. A publish then gets a no-responders status, and a request is forwarded
+//! to the next leader. A deposed leader, however, was subscribed at the same time as its successor,
+//! which may have executed the same message.
 //!
-//! Invariant: a change that another server may have got is neither passed on nor said to have
-//! failed. Its error waits a moment, so that the successor's answer comes first.
+//! Invariant: a change that another server may have received is neither forwarded nor reported as
+//! failed. Its error is delayed briefly, so that the successor's response arrives first.
 
 use super::StreamReplica;
 use super::receipts::only_reads;
@@ -30,20 +32,20 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::failures::Outcome;
 use trunkline_base::subject::{Subject, handovers, orphans};
 
-/// The streams of a host that have lately ceased to serve.
+/// A host's streams that have recently stopped serving.
 #[derive(Debug, Default)]
 pub(super) struct Retirements {
-    /// By the key of their subscriptions for orphaned requests, which no stream has.
+    /// Keyed by the key of their subscriptions for orphaned requests, which no stream uses.
     all: BTreeMap<u32, Retirement>,
-    /// Those keys, by the subject of the leader. A name has one, so an orphaned request is answered
-    /// once.
+    /// Maps a leader's subject to its key in `all`. A stream name has only one key, so an orphaned
+    /// request gets only one response.
     keys: BTreeMap<String, u32>,
     count: u32,
-    /// Their ended subscriptions, with those keys.
+    /// The streams' removed subscriptions, each with its key in `all`.
     ended: BTreeMap<InterestId, (u32, Role)>,
-    /// Errors that wait, oldest first: when each leaves, its subject and its payload.
+    /// Delayed errors, oldest first: the time to send each, its subject and its payload.
     errors: VecDeque<(Now, Box<[u8]>, Vec<u8>)>,
-    /// Bytes of the errors, and of the reply subjects of the pulls that wait.
+    /// Total size of the errors, and of the reply subjects of the waiting pull requests.
     bytes: usize,
     look_at: Option<Now>,
 }
@@ -52,38 +54,41 @@ pub(super) struct Retirements {
 struct Retirement {
     /// The subject that the next leader subscribes to.
     leader: String,
-    /// The error for a publish.
+    /// The error response for a publish.
     unknown: Vec<u8>,
     ended: Vec<InterestId>,
-    /// Until then, no other server can serve the stream.
+    /// No other server can serve the stream before this time.
     alone_until: Now,
-    /// When it has ceased to serve, or the last message has come.
+    /// When the stream stopped serving, or when the last message arrived.
     heard_at: Now,
-    /// When it next counts a quiet period, and how many of those have passed in a row.
+    /// When the current quiet period ends, and the number of consecutive quiet periods.
     quiet: (Now, u8),
-    /// Pulls that are ended when the next leader serves, and when that is done at the latest.
+    /// Pull requests to end once the next leader is serving, and the deadline for that.
     pulls: Vec<ReplySubject>,
     pulls_until: Now,
-    /// The servers hold back their clients until the next leader serves, or until then.
+    /// The servers hold back their clients until the next leader is serving, or until this time.
     holds_until: Option<Now>,
 }
 
-/// How long an error waits for the answer that another leader may give.
+/// How long an error is delayed, so that another leader's response can arrive first.
 pub(super) const SUCCESSOR_FIRST: Duration = Duration::from_millis(500);
-/// A leader that hands over resigns when no message has come for so long.
+/// A leader that is transferring leadership resigns once no message has arrived for this long.
 const DRAINED_AFTER: Duration = Duration::from_millis(10);
-/// A server that stops waits until no message has come for so long.
+/// A stopping server waits until no message has arrived for this long.
 const STOP_AFTER: Duration = Duration::from_millis(50);
-/// A leader that hands over is not sure to be alone for longer than this: it may have been paused.
+/// A leader that is transferring leadership can only assume for this long that it is the sole
+/// leader, because it may have been paused.
 const ALONE_MAX: Duration = Duration::from_secs(1);
-/// A stream is forgotten after two such periods without a message. A pause counts as one.
+/// A stream is forgotten after two such periods without a message. A pause of the server counts as
+/// one.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// A client that pulls again while there is no leader has no responders, and then waits long.
+/// Maximum time that pull requests are held. A client that pulls again while there is no leader
+/// gets no responders, and then waits a long time.
 const PULLS_WAIT_MAX: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(10);
-/// Beyond this, errors and pulls do not wait.
+/// Beyond this size, errors and pull requests are no longer delayed.
 const WAITING_BYTES_MAX: usize = 8 << 20;
-/// The memory of each beside its bytes.
+/// Memory overhead of each delayed error or pull request.
 const WAITING_BYTES: usize = 64;
 const ERRORS_A_SLICE: usize = 256;
 
@@ -96,14 +101,14 @@ impl Retirements {
         self.look_at.unwrap_or(Now::NEVER)
     }
 
-    /// Whether errors or pulls wait, or more messages may be on their way.
+    /// Whether errors or pull requests are waiting, or more messages may be in flight.
     pub(super) fn are_busy(&self, now: Now) -> bool {
         let is_busy =
             |it: &Retirement| it.holds_until.is_some() || now < it.heard_at.after(STOP_AFTER);
         self.bytes > 0 || self.all.values().any(is_busy)
     }
 
-    /// The key for the stream with this subject of its leader.
+    /// The key for the stream whose leader has this subject.
     fn key_for(&mut self, leader: &str) -> u32 {
         *self.keys.entry(leader.to_owned()).or_insert_with(|| {
             self.count = (self.count + 1) % (1 << 30);
@@ -117,15 +122,16 @@ impl Retirements {
 }
 
 impl StreamReplica {
-    /// When the messages that were on their way to a leader have probably all come. A server that
-    /// stops does not wait for them.
+    /// When all messages that were in flight to this leader have probably arrived. A stopping
+    /// server does not wait for them.
     pub(super) fn drained_at(&self, context: &HostContext) -> Now {
         let key = self.retirement.filter(|_| !context.scheduler.is_closing);
         let own = key.and_then(|key| context.cluster().retirements.all.get(&key));
         own.map_or(Now::ZERO, |it| it.heard_at.after(DRAINED_AFTER))
     }
 
-    /// Asks all servers to hold back the publishes, pulls and acks for a stream that still serves.
+    /// Asks all servers to hold back the publishes, pull requests and acks for a stream that is
+    /// still serving.
     pub(super) fn hold_clients(&mut self, view: &mut StreamView<'_>) {
         let context = &mut *view.context;
         let stream = &self.assignment;
@@ -152,7 +158,7 @@ impl StreamReplica {
         (context.interests).set_in(InterestKind::System, (key, Role::Badges), &patterns);
     }
 
-    /// Begins to listen for orphaned requests. The subscriptions of the stream are about to end.
+    /// Subscribes to orphaned requests, just before the stream's subscriptions are removed.
     pub(super) fn retire(&mut self, view: &mut StreamView<'_>) {
         let context = &mut *view.context;
         let stream = &self.assignment;
@@ -174,7 +180,8 @@ impl StreamReplica {
                 _ => continue,
             };
             ended.push((id, role));
-            // A stream without a group has no successor. But the catalog answers its requests.
+            // A stream without a group has no successor, but the meta leader responds to its API
+            // requests.
             if group.is_some() || role == Role::Requests {
                 patterns.push(orphans::prefix(account) + pattern);
             }
@@ -200,7 +207,8 @@ impl StreamReplica {
             .set_in(InterestKind::System, (key, Role::Orphans), &patterns);
     }
 
-    /// The stream has resigned, so another server may serve it. Then `pulls` are ended.
+    /// Records that the stream has resigned, so another server may serve it. `pulls` are ended once
+    /// that happens.
     pub(super) fn make_way(&self, context: &mut HostContext, mut pulls: Vec<ReplySubject>) {
         let all = &mut context.cluster_mut().retirements.all;
         if let Some(own) = self.retirement.and_then(|key| all.get_mut(&key)) {
@@ -215,7 +223,8 @@ impl StreamReplica {
 }
 
 impl HostContext {
-    /// The key of its retirement and its role, if a subscription has lately ended with one.
+    /// If subscription `id` was recently removed by a retirement, returns that retirement's key and
+    /// the subscription's role.
     pub(in crate::host) fn retired(&self, id: InterestId) -> Option<(u32, Role)> {
         self.cluster.as_ref()?.retirements.ended.get(&id).copied()
     }
@@ -227,7 +236,7 @@ impl HostContext {
         };
         let usual = self.responder.without_domain(subject.as_bytes());
         let role = match Call::of(&usual) {
-            // Orphaned requests of the account come with a reply subject.
+            // Orphaned requests from the account itself always have a reply subject.
             _ if orphan.reply.is_empty() => Role::Requests,
             Some(_) => Role::Pulls,
             None if read_ack(&usual).is_some() => Role::Acks,
@@ -236,7 +245,7 @@ impl HostContext {
         self.take_retired((key, role), &Publication { subject, ..*orphan });
     }
 
-    /// Answers a message that was on its way when its stream ceased to serve.
+    /// Responds to a message that was in flight when its stream stopped serving.
     pub(in crate::host) fn take_retired(
         &mut self,
         (key, role): (u32, Role),
@@ -275,7 +284,8 @@ impl HostContext {
         else {
             return;
         };
-        // With a revision, the catalog has made the change, and the stream only shows it.
+        // If there is a revision, the meta leader has made the change, and the stream only reports
+        // it.
         if is_alone || only_reads(call.kind) || asked.revision > 0 {
             return self.cluster_mut().news.push_back(HostEvent::Request(asked));
         }
@@ -320,13 +330,14 @@ impl HostContext {
         all.look_by(now.after(LOOK_EVERY));
     }
 
-    /// Tells the client of a pull that it must ask again.
+    /// Notifies the client of a pull request that it must pull again.
     pub(super) fn end_pull(&mut self, reply: &[u8]) {
         let status = Status::LeadershipChange.to_string();
         self.responder.answer(reply, status.as_bytes(), b"");
     }
 
-    /// Sends the errors that are due, ends pulls, and forgets streams that get no more messages.
+    /// Sends the errors that are due, ends pull requests, and forgets streams that no longer
+    /// receive messages.
     pub(super) fn run_retirements(&mut self, clients: &mut dyn Interest) {
         let now = self.responder.time.now;
         if self.cluster().retirements.next_time() > now {
@@ -344,7 +355,7 @@ impl HostContext {
         if next <= now {
             return;
         }
-        // Errors that are due one after the other share a look at the streams.
+        // Errors that are due in quick succession share one scan of the streams.
         next = next.max(now.after(LOOK_EVERY));
         let mut pulls = Vec::new();
         let mut over = Vec::new();

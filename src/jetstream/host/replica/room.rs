@@ -1,4 +1,4 @@
-//! Keeps a replica within the memory budget of its server, and within its store. *Hot path.*
+//! Keeps a replica within its server's memory budget and storage limit. *Hot path.*
 
 use super::StreamReplica;
 use crate::cluster::messages::HostEvent;
@@ -10,7 +10,8 @@ use crate::room::Claim;
 use trunkline_consensus::Members;
 
 impl StreamReplica {
-    /// The bytes of stored messages for which publishers wait, because a follower lacks them.
+    /// The bytes of stored messages that apply backpressure to publishers, because a follower lacks
+    /// them.
     #[inline]
     pub(in crate::host) fn awaited_bytes(&self) -> u64 {
         self.member
@@ -18,7 +19,8 @@ impl StreamReplica {
             .map_or(0, |it| it.group.awaited_bytes())
     }
 
-    /// Counts the stream for the room of servers, and tells its member what it may take.
+    /// Updates the stream's claim on the servers' free space, and sets how much its member may
+    /// accept.
     pub(super) fn keep_to_room(&mut self, view: &mut StreamView<'_>) {
         let me = view.context.known_peers().me;
         let capacity = &view.context.responder.server.capacity;

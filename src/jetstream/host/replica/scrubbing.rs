@@ -1,8 +1,8 @@
-//! Reads the messages of replicated streams in the background, so that damage is found and repaired
-//! while the other replicas are whole. *Control path.*
+//! Reads the messages of replicated streams in the background, so that corruption is found and
+//! repaired while the other replicas are still intact. *Control path.*
 //!
-//! A host reads one stream at a time, at some 2.5 MB a second. A replica stores when its last pass
-//! began, so a server that restarts often still gets to all streams.
+//! A host reads one stream at a time, at about 2.5 MB per second. A replica persists when its last
+//! pass started, so a server that restarts often still reaches all streams.
 
 use crate::host::context::HostContext;
 use crate::host::table::StreamTable;
@@ -16,32 +16,32 @@ use trunkline_log::{Copied, Log, Sequence, Storage};
 pub(super) struct Scrub {
     step_at: Option<Now>,
     pass: Option<Pass>,
-    /// The streams up to this one have had their turn in this round.
+    /// The streams up to this id have been visited in the current round.
     visited: Option<StreamId>,
 }
 
-/// The reading of one stream.
+/// The scrub of one stream.
 #[derive(Clone, Copy, Debug)]
 struct Pass {
     stream: StreamId,
     next: Sequence,
     end: Sequence,
-    /// In seconds since 1970.
+    /// In seconds since the Unix epoch.
     begun_at: u64,
 }
 
 const FIRST_AFTER: Duration = Duration::from_secs(60);
 const PASS_EVERY: Duration = Duration::from_secs(6 * 3600);
-/// The pause between two rounds, each of which takes the streams that are due.
+/// The pause between two rounds. Each round scrubs the streams that are due.
 const ROUND_EVERY: Duration = Duration::from_secs(600);
 const STEP_EVERY: Duration = Duration::from_millis(100);
 const READ_WAIT: Duration = Duration::from_millis(20);
 const STEP_BYTES: usize = 256 << 10;
-/// Streams that one step passes in search of one that is due.
+/// Maximum number of streams that one step examines to find one that is due.
 const STREAMS_A_STEP: usize = 256;
 
-/// When the last complete pass over a log began, or else when its stream was created. `None` for a
-/// log that is not scrubbed.
+/// When the last complete pass over a log started, or else when its stream was created. Returns
+/// `None` for a log that is not scrubbed.
 pub(super) fn scrubbed_at(log: &Log, created: Time) -> Option<Time> {
     let at = Time::since_epoch(log.scrubbed_at().saturating_mul(1_000_000_000));
     is_scrubbed(log).then(|| at.max(created))
@@ -78,12 +78,12 @@ impl Scrub {
         self.step_at = Some(time.now.after(wait));
     }
 
-    /// Looks at some streams. At the end of a round, none counts as visited.
+    /// Searches the next few streams for one that is due. At the end of a round, resets `visited`.
     fn next_pass(&mut self, streams: &StreamTable, seconds: u64) -> Option<Pass> {
         for (id, key) in streams.by_id(self.visited.take()).take(STREAMS_A_STEP) {
             self.visited = Some(id);
             let log = streams[key].as_open().map(|open| open.stream.log());
-            // A clock that was wrong must not put off the next pass.
+            // A timestamp from a wrong clock must not postpone the next pass.
             let is_due = |log: &&Log| seconds.abs_diff(log.scrubbed_at()) >= PASS_EVERY.as_secs();
             if let Some(log) = log.filter(|log| is_scrubbed(log)).filter(is_due) {
                 return Some(Pass {
@@ -97,7 +97,7 @@ impl Scrub {
         None
     }
 
-    /// Reads some messages. Returns the time until the next step.
+    /// Reads the next messages. Returns the delay until the next step.
     fn step(
         &mut self,
         mut pass: Pass,
@@ -112,7 +112,7 @@ impl Scrub {
             return STEP_EVERY;
         };
         let copied = log.copy_messages(&mut pass.next, pass.end, STEP_BYTES, &mut Vec::new());
-        // The log has noted the damage, and the replica sees to the repair.
+        // The log has recorded the damage, and the replica handles the repair.
         pass.next += u64::from(copied == Copied::Damaged);
         match copied {
             Copied::All => log.set_scrubbed_at(pass.begun_at),

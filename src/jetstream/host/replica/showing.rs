@@ -1,4 +1,4 @@
-//! What requests, advisories and the monitor show of replicas. *Control path.*
+//! Describes replicas for API responses, advisories and the monitor. *Control path.*
 
 use super::scrubbing::scrubbed_at;
 use super::{Replicas, Stage, StreamReplica};
@@ -23,9 +23,9 @@ use trunkline_base::cold::SortCold;
 use trunkline_consensus::{Peer, Peers};
 
 impl StreamReplica {
-    /// Describes its group and its mirrors to clients. Those in the cluster of `server` come first.
-    /// Clients take the state beside a leader's name for that leader's, so a replica that does not
-    /// serve names none.
+    /// Describes the replica's group and mirrors for a client. Mirrors in the cluster of `server`
+    /// come first. Clients assume that the state shown with a leader's name is that leader's, so a
+    /// replica that is not serving names no leader.
     pub(super) fn describe_for(&self, view: &StreamView<'_>, server: Peer) -> Cluster {
         let known_peers = view.context.known_peers();
         let alternate = |stream: &Arc<Assignment>| Alternate {
@@ -52,7 +52,7 @@ impl StreamReplica {
         }
     }
 
-    /// Describes its group as this member sees it.
+    /// Describes the group from this member's point of view.
     pub(in crate::host) fn describe(
         &self,
         known_peers: &Peers,
@@ -70,7 +70,7 @@ impl StreamReplica {
                 ..Cluster::default()
             };
         };
-        // A server that is neither wanted nor a member has only its files left.
+        // A server that is neither desired nor a member only has leftover files.
         let is_member = |peer| member.group.members().0.iter().any(|it| it.peer == peer);
         let servers = stream
             .active
@@ -118,14 +118,14 @@ impl StreamReplica {
         }))
     }
 
-    /// The stream as lists show it.
+    /// The stream's info for a list response.
     pub(super) fn shown(&self, view: &StreamView<'_>, names_leader: bool) -> Option<StreamInfo> {
         let Responder { server, time, .. } = &view.context.responder;
         let cluster = self.describe(view.context.known_peers(), names_leader, time.now);
         view.slot.info(Some(cluster), server, *time)
     }
 
-    /// Why a replica is not current.
+    /// Why the replica is not current.
     pub(super) fn trouble(&self, slot: &StreamSlot, known_peers: &Peers) -> Option<String> {
         let stall = self.repairs.as_ref().and_then(|it| it.stall.as_ref());
         let stall = stall.map(|text| format!("it {text}"));
@@ -142,7 +142,7 @@ impl StreamReplica {
             (Stage::Stale(..), ..) => Some("it waits for a copy from a leader"),
             (_, _, None) if slot.failure().is_some() => slot.failure().map(|it| it.outage.text()),
             (_, _, None) | (Stage::Opening(_), ..) => Some("its files are being read"),
-            // No client has heard of it yet.
+            // No client knows of the stream yet.
             _ if self.assignment.phase == Phase::Creating => None,
             (_, Some(_), Some(log)) if log.is_repairing() => Some("it repairs damaged messages"),
             (_, Some(member), Some(log)) if member.has_fault(Some(log)) => {
@@ -150,7 +150,8 @@ impl StreamReplica {
             }
             (_, Some(_), _) if self.is_dispensable(known_peers.me) => None,
             (_, Some(member), Some(log)) => {
-                // A small lag is no trouble under load, but what it has missed while away is.
+                // A small lag is normal under load, but entries missed during an absence are a
+                // problem.
                 let group = &member.group;
                 let applied = log.applied().index;
                 let takes_over = group.is_leader() && applied < group.last().0;
@@ -162,8 +163,9 @@ impl StreamReplica {
         }
     }
 
-    /// Whether the replica is about to go, and need not hold up a rolling restart. One that still
-    /// counts as a voter must have the data, or the next restart costs the majority.
+    /// Whether the replica is about to be removed, and so need not hold up a rolling restart. A
+    /// replica that still counts as a voter must have the data, or the next restart would cost the
+    /// majority.
     fn is_dispensable(&self, me: Peer) -> bool {
         let stream = &self.assignment;
         !stream.wanted.contains(&me) && (self.has_caught_up || !stream.voters.contains(&me))
@@ -218,7 +220,7 @@ impl Replicas {
         )
     }
 
-    /// Adds what only a host in a cluster knows.
+    /// Adds the totals that only a clustered host knows.
     pub(in crate::host) fn add_totals(&self, streams: &StreamTable, totals: &mut StreamTotals) {
         let all = streams.by_name(Bound::Unbounded);
         for (_, key) in all.filter(|(_, key)| !streams[*key].is_arriving()) {
@@ -244,7 +246,7 @@ impl Replicas {
 }
 
 impl JetStreamAccount {
-    /// The next replicas here by name, after the one called `after`.
+    /// Reports on up to `max` local replicas in name order, starting after `after`.
     pub fn replicas_after(&self, after: &str, max: usize, time: Moment) -> Vec<ReplicaReport> {
         let (host, Some(replicas)) = (&self.host, &self.host.replicas) else {
             return Vec::new();

@@ -6,11 +6,12 @@
 //! ```
 //!
 //! Invariants
-//! - A member goes on under its id only if its Raft log and its stream are whole and fit together.
-//! - The files of a stale replica go only when a leader has admitted its new id.
-//! - A stale replica founds a group only when it has read all its messages, and has fetched the
-//!   damaged ones. The other replicas give up their files afterwards.
-//! - A group's Raft log is written when the stream has stored the group's first mark.
+//! - A member continues under its id only if its Raft log and its stream are intact and consistent
+//!   with each other.
+//! - A stale replica's files are removed only after a leader has admitted its new id.
+//! - A stale replica founds a group only after it has verified all of its messages and fetched the
+//!   corrupt ones. The other replicas discard their files afterwards.
+//! - A group's Raft log is written only after the stream has persisted the group's first mark.
 
 use super::assigning::new_raft_log;
 use super::stale::{Stale, status_of};
@@ -29,14 +30,14 @@ use trunkline_consensus::replica::Replica;
 use trunkline_consensus::{Group, Identity, Member, Members, Peers, Saved, Suspicion};
 use trunkline_log::{Applied, LOSS_STATE};
 
-/// How long a member waits for an election before it tells the catalog what it has, and how often
-/// it repeats that.
+/// How long a member waits for an election before it reports its status to the meta leader, and the
+/// interval at which it repeats the report.
 const STANDING_AFTER: Duration = Duration::from_secs(1);
-/// After so long without a leader there is an advisory.
+/// An advisory is published after this long without a leader.
 const QUORUM_LOST_AFTER: Duration = Duration::from_secs(3);
 
 impl StreamReplica {
-    /// Takes the next step towards being a member of the group that the catalog names.
+    /// Takes the next step towards membership in the group that the catalog specifies.
     pub(super) fn run_stage(&mut self, view: &mut StreamView<'_>) -> Rest {
         let stream = Arc::clone(&self.assignment);
         let must_found = self.must_found(view.context.known_peers());
@@ -103,7 +104,8 @@ impl StreamReplica {
         Rest::More
     }
 
-    /// Whether the catalog wants this start of the server to found the stream's group.
+    /// Whether the catalog has chosen this server, in its current boot, to found the stream's
+    /// group.
     pub(super) fn must_found(&self, known_peers: &Peers) -> bool {
         self.is_founder(known_peers) && self.assignment.group > self.founded
     }
@@ -115,7 +117,7 @@ impl StreamReplica {
         })
     }
 
-    /// Decides what a replica is that the start has found.
+    /// Determines the stage of a replica that was found at startup.
     fn classify(&mut self, view: &mut StreamView<'_>, saved: Option<Saved>) {
         let me = view.context.known_peers().me;
         let cluster = view.context.known_peers().cluster;
@@ -157,7 +159,7 @@ impl StreamReplica {
                 );
                 self.stage = Stage::Member;
                 self.member = Some(Replica::new(group, view.context.rng.next_u64()));
-                // The members that its committed entries have set.
+                // Apply the membership changes in its committed entries.
                 self.member
                     .iter_mut()
                     .for_each(|it| it.group.advance(view.context.responder.time.now));
@@ -165,7 +167,7 @@ impl StreamReplica {
                 if let Some(why) = damage.or_else(|| self.fault_of_member(view)) {
                     self.go_stale(view, Some(why));
                 } else if self.founded != self.assignment.group {
-                    // It may have promised before the restart to take no part in its group.
+                    // Before the restart, it may have promised to take no part in its group.
                     self.go_stale(view, None);
                 }
             }
@@ -173,13 +175,14 @@ impl StreamReplica {
         }
     }
 
-    /// Why a member cannot go on under its id.
+    /// Why the member cannot continue under its id, if it cannot.
     fn fault_of_member(&self, view: &mut StreamView<'_>) -> Option<&'static str> {
         let group = &self.member.as_ref()?.group;
         let slot = &mut *view.slot;
-        // A sole voter has no other replica to be repaired from.
+        // A sole voter has no other replica to repair from.
         let has_others = || !group.is_voter() || group.members().voters().count() > 1;
-        // A Raft log that is cut or old may know no other voters, and would elect its member alone.
+        // A truncated or stale Raft log may list no other voters, so its member would elect itself
+        // alone.
         let is_behind = group.identity().group == self.assignment.group
             && group.last().0 < self.assignment.committed;
         if group.has_forked() {
@@ -192,7 +195,7 @@ impl StreamReplica {
             return Some("it has lost entries that it had acknowledged");
         }
         if let Some(failure) = slot.failure() {
-            // It goes on voting while the failure may pass.
+            // The member keeps voting while the failure may be transient.
             return (failure.is_lasting() && has_others()).then_some("its files cannot be opened");
         }
         let log = slot
@@ -208,7 +211,8 @@ impl StreamReplica {
             return Some("its files are older than its Raft log");
         }
         log.damage()?;
-        // The others have their copies from it, and must be able to go on without it.
+        // The other replicas got their copies from this one, and must be able to continue without
+        // it.
         let is_needed = group.is_leader() || group.members().voters().count() < 3;
         let known_peers = view.context.known_peers();
         let mut donors = self
@@ -224,7 +228,7 @@ impl StreamReplica {
         (needs_copy && may_go).then_some("its files are damaged")
     }
 
-    /// Gives up the member, if there is one, and asks to join under a new id.
+    /// Gives up the current member, if any, and asks to join under a new id.
     fn go_stale(&mut self, view: &mut StreamView<'_>, fault: Option<&str>) {
         self.resign(view);
         if let Some(why) = fault {
@@ -248,7 +252,7 @@ impl StreamReplica {
         self.repairs = None;
     }
 
-    /// Makes what the stream has the first entry of a new group.
+    /// Founds a new group, whose first entry is the stream's current contents.
     fn found(&mut self, view: &mut StreamView<'_>) -> Rest {
         let group = self.assignment.group;
         let time = view.context.responder.time;
@@ -269,7 +273,7 @@ impl StreamReplica {
                     Rest::Idle => {}
                     rest => return rest,
                 }
-                // The catalog's leader may be of an earlier release.
+                // The meta leader may run an earlier release.
                 cause = cause.or_else(|| stale.status.is_suspect.then_some(LostEnd::Unflushed));
                 lost = std::mem::take(&mut stale.lost_in_holes);
                 let last = stream.log().next_sequence() - 1;
@@ -352,7 +356,7 @@ impl StreamReplica {
         self.member = Some(Replica::new(group, view.context.rng.next_u64()));
     }
 
-    /// Tells the catalog what it must know. Returns when that is repeated.
+    /// Sends the replica's status or report to the meta leader. Returns when to send again.
     pub(super) fn tell_catalog(
         &mut self,
         view: &mut StreamView<'_>,
@@ -421,7 +425,7 @@ impl StreamReplica {
         } else {
             since
         });
-        // A founder that tells its status has failed, and the catalog chooses anew.
+        // A founder reports its status only if it has failed. The meta leader then chooses again.
         let known_peers = view.context.known_peers();
         let has_failed = view.slot.failure().is_some();
         let has_left = !self.must_found(known_peers) && matches!(self.stage, Stage::Stale(_));
@@ -460,7 +464,7 @@ impl StreamReplica {
                 standing.is_damaged = log.needs_copy();
             }
             Some(_) => (standing.group, standing.applied, standing.can_found) = (0, 1, true),
-            // Its Raft log tells that it has had data.
+            // Its Raft log shows that it had data.
             None if has_failed => {
                 standing.applied = standing.log.map_or(0, |(_, (_, index))| index)
             }
@@ -476,7 +480,7 @@ impl StreamReplica {
     }
 }
 
-/// A member without files, which only asks to join in place of a stale replica.
+/// Creates a member without files, whose only job is to ask to join in place of a stale replica.
 fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
     let log = view.slot.recovered_stream().map(|it| it.log());
     let has_data = log.is_none_or(|it| !it.is_replicated() || it.applied().index > 0);
@@ -494,7 +498,7 @@ fn joiner(view: &mut StreamView<'_>, group: u64) -> Replica {
     Replica::new(group, context.rng.next_u64())
 }
 
-/// Does one slice of making a stale replica the best copy that can be had.
+/// Runs one slice of turning a stale replica into the best available copy.
 fn prepare_founding(stale: &mut Stale, stream: &mut Stream, must_verify: bool) -> Rest {
     let log = stream.log_mut();
     if must_verify {
@@ -509,6 +513,6 @@ fn prepare_founding(stale: &mut Stale, stream: &mut Stream, must_verify: bool) -
     if log.is_repairing() {
         return Rest::Reading;
     }
-    // Any entry of the earlier group may have been acknowledged.
+    // Any entry of the previous group may have been acknowledged.
     stale.apply_all(stream)
 }

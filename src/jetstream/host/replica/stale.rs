@@ -1,10 +1,10 @@
-//! A *stale* replica: its data is damaged, or of an earlier group. *Control path.*
+//! A *stale* replica, whose data is damaged or belongs to an earlier group. *Control path.*
 //!
 //! It asks to join under a new id, and keeps its files until a leader offers a Raft snapshot. Until
-//! then it tells the catalog what it has, because the stream may have to go on from it.
+//! then it reports its status to the meta leader, because the stream may have to continue from it.
 //!
-//! Invariant: files that may have a message which the leader lacks are set aside, and never
-//! deleted. They first get all that is left of the earlier member's entries.
+//! Invariant: files that may contain a message that the leader lacks are set aside, and never
+//! deleted. All remaining entries of the previous member are applied to them first.
 
 use crate::cluster::messages::ReplicaStatus;
 use crate::stream::Stream;
@@ -16,33 +16,33 @@ use trunkline_log::{Applied, Change, Forgotten, Log, Rest, Sequence};
 
 #[derive(Debug)]
 pub(super) struct Stale {
-    /// What its earlier member has known.
+    /// The status of the previous member.
     pub(super) status: ReplicaStatus,
     earlier: Option<Replica>,
-    /// Its files are to be set aside.
+    /// Whether the files must be set aside.
     is_kept: bool,
-    /// The stream has all that the earlier member's entries can give.
+    /// The stream has applied everything that the previous member's entries can supply.
     has_applied_all: bool,
-    /// It has passed a hole of the earlier member's log.
+    /// Whether replay has skipped a hole in the previous member's log.
     has_passed_hole: bool,
-    /// The first sequence that the earlier member did not know to be committed.
+    /// The first sequence that the previous member did not know to be committed.
     pub(super) first_uncommitted: Option<Sequence>,
-    /// The ranges of sequences that such holes have had.
+    /// The sequence ranges that were lost in such holes.
     pub(super) lost_in_holes: Vec<(Sequence, Sequence)>,
-    /// Until when it tells its leader of its fork. `None` before it has begun to.
+    /// Until when it keeps reporting its fork to the leader. `None` before the first report.
     fork_told_until: Option<Now>,
     has_testified: bool,
-    /// As a founder, it has read its messages before this one.
+    /// As a founder: the next message to verify.
     pub(super) verified: Sequence,
-    /// As a founder, it has given its segments their former lengths.
+    /// As a founder: whether its segments have been padded to their former lengths.
     pub(super) has_padded: bool,
 }
 
-/// A leader of an earlier release does not answer.
+/// How long a fork is reported. A leader of an earlier release never responds.
 const FORK_TOLD_FOR: Duration = Duration::from_secs(5);
 
-/// Takes only the messages and removals of entries. Behind a hole, the change of a state would rest
-/// on changes that are lost.
+/// Applies only the messages and removals in entries. After a hole, a state change could depend on
+/// changes that were lost.
 struct BehindHole<'a> {
     stream: &'a mut Stream,
     lost: &'a mut Vec<(Sequence, Sequence)>,
@@ -69,7 +69,7 @@ impl StateMachine for BehindHole<'_> {
 }
 
 impl Stale {
-    /// `is_sound`: the member has only been replaced by a later group.
+    /// `is_sound` means that the member is intact, and was only superseded by a later group.
     pub(super) fn new(earlier: Option<Replica>, is_sound: bool) -> Box<Stale> {
         let group = earlier.as_ref().map(|it| &it.group);
         let mut status = group.map(status_of).unwrap_or_default();
@@ -101,7 +101,8 @@ impl Stale {
         self.is_kept
     }
 
-    /// Lets the removal of the files set them aside. Returns whether they have all entries.
+    /// Marks the files to be set aside when they are removed. Returns whether they contain all
+    /// entries.
     pub(super) fn keep(&mut self, log: &mut Log) -> bool {
         self.is_kept = true;
         log.keep_files();
@@ -112,19 +113,20 @@ impl Stale {
         self.fork_told_until = Some(Now::ZERO);
     }
 
-    /// The earlier member, if its entries continue this log.
+    /// The previous member, if its entries continue `log`.
     fn continuation(&self, log: &Log) -> Option<&Group> {
         let Applied { group, index, .. } = log.applied();
         let earlier = self.earlier.as_ref().map(|it| &it.group);
         earlier.filter(|it| it.identity().group == group && index >= it.cache().0)
     }
 
-    /// The term and the index of the last entry up to which it can give a stream all entries.
+    /// The term and index of the last entry up to which this replica can give a stream every entry.
     pub(super) fn reach(&self, log: &Log) -> Option<(u64, u64)> {
         Some(self.continuation(log)?.reach(log.applied().index))
     }
 
-    /// Does one slice of giving a stream all entries of the earlier member, committed or not.
+    /// Runs one slice of applying all of the previous member's entries to `stream`, whether
+    /// committed or not.
     pub(super) fn apply_all(&mut self, stream: &mut Stream) -> Rest {
         if self.continuation(stream.log()).is_none() {
             self.has_applied_all = true;
@@ -163,14 +165,14 @@ impl Stale {
         }
     }
 
-    /// The stream's files were opened again, so an entry that was half applied begins anew.
+    /// Handles a reopening of the stream's files: a partly applied entry starts over.
     pub(super) fn forget_log(&mut self) {
         self.earlier.iter_mut().for_each(Replica::forget_log);
         self.has_applied_all = false;
     }
 
-    /// A leader with these gaps offers a snapshot to the `joiner`. Returns whether the files can
-    /// make way for it now. The leader repeats its offer until then.
+    /// Handles a snapshot offer to `joiner` from a leader with these `gaps`. Returns whether the
+    /// files can be replaced now. Until then, the leader repeats its offer.
     pub(super) fn may_be_replaced(
         &mut self,
         log: &mut Log,
@@ -183,7 +185,8 @@ impl Stale {
             && !gaps.is_empty()
         {
             joiner.send(leader, testimony.to_body());
-            // The joiner's unsent frames go with its files, so it waits for the next offer.
+            // The joiner's unsent frames would be dropped with the files, so wait for the next
+            // offer.
             if !std::mem::replace(&mut self.has_testified, true) {
                 return false;
             }
@@ -214,13 +217,13 @@ impl Stale {
     }
 }
 
-/// Whether any number of entries may be missing at the end of a member's log.
+/// Whether an unknown number of entries may be missing at the end of a member's log.
 fn ends_with_hole(group: &Group) -> bool {
     let last = group.last().0;
     last > group.cache().0 && group.hole_after(last - 1).is_some()
 }
 
-/// What a member tells the catalog while it knows no leader.
+/// The status that a leaderless member reports to the meta leader.
 pub(super) fn status_of(group: &Group) -> ReplicaStatus {
     let (index, term) = group.last();
     let identity = group.identity();

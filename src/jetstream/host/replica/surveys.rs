@@ -1,7 +1,7 @@
-//! Answers the catalog's leader, which gathers the streams of a list. *Control path.*
+//! Responds to the meta leader's surveys, which gather the streams for a list. *Control path.*
 //!
-//! Invariant: an answer names the leader of a group only if a majority has confirmed that leader
-//! since the question came.
+//! Invariant: a response names a group's leader only if a majority has confirmed that leader after
+//! the survey arrived.
 
 use super::StreamReplica;
 use crate::cluster::messages::{self, ControlMessage};
@@ -12,19 +12,20 @@ use trunkline_base::clock::Now;
 use trunkline_consensus::Peer;
 use trunkline_log::Position;
 
-/// A question that waits at a leader.
+/// A survey that is waiting at a leader.
 #[derive(Debug)]
 pub(super) struct Survey {
     number: u64,
     from: Peer,
-    /// The lead is confirmed when the log is durable up to here.
+    /// Leadership is confirmed once the log is durable up to this position.
     position: Position,
     until: Now,
 }
 
-/// After this time the stream is shown without a leader. A list waits 2 s for its streams.
+/// After this time, the stream is reported without a leader. A list request waits 2 s for its
+/// streams.
 const CONFIRM_WITHIN: Duration = Duration::from_millis(1500);
-/// The catalog's leader gathers no more lists than this at once.
+/// Maximum number of waiting surveys. The meta leader gathers no more lists than this at once.
 const WAITING_MAX: usize = 256;
 
 impl StreamReplica {
@@ -57,7 +58,7 @@ impl StreamReplica {
         view.context.scheduler.busy.add(view.key);
     }
 
-    /// Answers the questions that have waited enough. Returns when the next one is given up.
+    /// Responds to the surveys that are confirmed or have timed out. Returns the next deadline.
     #[inline]
     pub(super) fn run_surveys(&mut self, view: &mut StreamView<'_>) -> Now {
         loop {
@@ -83,7 +84,8 @@ impl StreamReplica {
         }
     }
 
-    /// `names_leader` is `None` if only the figures of the stream are wanted.
+    /// Sends the response to a survey. `names_leader` is `None` if only the stream's usage was
+    /// requested.
     fn tell_surveyed(
         &self,
         view: &mut StreamView<'_>,

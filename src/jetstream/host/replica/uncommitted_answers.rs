@@ -1,13 +1,14 @@
-//! Answers whose changes are not known to be committed. *Control path.*
+//! Handles responses whose changes are not known to be committed. *Control path.*
 //!
-//! A former leader keeps the answers that it has held, and learns the fate of its entries from its
-//! successor. A leader whose majority commits nothing gives up its answers after some seconds.
+//! A former leader keeps the responses that it was holding, and learns the fate of its entries from
+//! its successor. A leader whose majority commits nothing gives up on its responses after a few
+//! seconds.
 //!
 //! Invariants
-//! - A held answer leaves unchanged only if an entry that ends behind it is committed with the
-//!   index and the term that it was proposed with. Then nothing has come between its request and
-//!   that entry.
-//! - Each held answer leaves, or has an error in its place, within [`FATE_WAIT`].
+//! - A held response is sent unchanged only if an entry that ends after it was committed with the
+//!   index and term under which it was proposed. That proves that nothing came between its request
+//!   and that entry.
+//! - Every held response is sent, or replaced by an error, within [`FATE_WAIT`].
 
 use super::StreamReplica;
 use super::retiring::SUCCESSOR_FIRST;
@@ -23,7 +24,7 @@ use trunkline_consensus::replica::TURN_WAIT_MAX;
 use trunkline_consensus::{Group, Identity};
 use trunkline_log::Position;
 
-/// The answers that the former leaders of a host hold, by the numbers of their streams.
+/// The responses held by a host's former leaders, by stream number.
 #[derive(Debug, Default)]
 pub(super) struct UncommittedAnswers {
     of_streams: BTreeMap<u64, Vec<HeldAnswers>>,
@@ -33,35 +34,38 @@ pub(super) struct UncommittedAnswers {
 #[derive(Debug)]
 struct HeldAnswers {
     answers: Unanswered,
-    /// The member that has proposed the entries, and its term then.
+    /// The member that proposed the entries, and its term at that time.
     proposer: Option<(Identity, u64)>,
     since: Now,
 }
 
-/// The time for which a leader has held answers without any commit, or any other progress.
+/// How long a leader has held responses without a commit or any other progress.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Stall {
-    /// In the log, and in the group, which also commits the parts of an entry.
+    /// The commit position of the log, and the commit index of the group, which also advances for
+    /// the parts of an entry.
     committed: (Position, u64),
-    /// It is counted in ticks, so that a pause of this server counts as one.
+    /// The duration in ticks, so that a pause of this server counts as only one tick.
     ticks: u32,
-    /// The last ones of these, in which no other leader of the server has committed either.
+    /// How many of the most recent ticks passed without a commit by any other leader on this
+    /// server.
     still_ticks: u32,
     server_committed_at: Now,
     since: Now,
     tick_at: Now,
 }
 
-/// How long a former leader waits to hear from its successor.
+/// How long a former leader waits to learn the outcome from its successor.
 const FATE_WAIT: Duration = Duration::from_secs(2);
 const ANSWERS_A_SLICE: usize = 256;
 
 const STALL_TICK: Duration = Duration::from_secs(1);
-/// Clients wait five seconds for an answer of the API.
+/// Number of ticks after which API responses are given up. Clients wait five seconds for them.
 const TICKS_OF_REQUESTS: u32 = 4;
-/// A late acknowledgement serves a publisher better than an early error. So only those ticks count
-/// in which the whole server commits nothing, up to [`TURN_WAIT_MAX`]. Both times are at least
-/// twice `peer_timeout`, so that a pause which is forgiven costs no publish.
+/// Minimum wait before publishes are given up. A late acknowledgement serves a publisher better
+/// than an early error, so only ticks in which the whole server commits nothing count, up to
+/// [`TURN_WAIT_MAX`]. Both limits are at least twice `peer_timeout`, so that a tolerated pause
+/// fails no publish.
 const PUBLISH_WAIT_MIN: Duration = Duration::from_secs(8);
 
 impl HeldAnswers {
@@ -94,7 +98,7 @@ impl UncommittedAnswers {
                 continue;
             };
             while let Some(index) = held.answers.open_entry() {
-                // The entries of a term end where a later term begins.
+                // A term's entries end where a later term starts.
                 let known = index.min(group.committed()).max(group.cache().0);
                 match group.at(known).map(|(term, _)| term) {
                     Some(found) if found > term => held.answers.settle_entry(false),
@@ -106,7 +110,7 @@ impl UncommittedAnswers {
         }
     }
 
-    /// Does one slice of answering.
+    /// Sends one slice of the responses whose outcome is known, or whose wait has expired.
     pub(super) fn run(&mut self, responder: &mut Responder) {
         let now = responder.time.now;
         if self.next_time() > now {
@@ -134,8 +138,8 @@ impl UncommittedAnswers {
 }
 
 impl StreamReplica {
-    /// Takes over the answers of a stream that is about to lose its lead, if it has that. Returns
-    /// the reply subjects of pulls whose last message or status has not left.
+    /// Takes over the held responses of a stream that is about to lose leadership, if it is leader.
+    /// Returns the reply subjects of pull requests whose last message or status has not been sent.
     pub(super) fn keep_answers(&self, view: &mut StreamView<'_>) -> Vec<ReplySubject> {
         let stream = view.slot.recovered_stream();
         let Some(stream) = stream.filter(|it| it.log().is_leading()) else {
@@ -157,7 +161,7 @@ impl StreamReplica {
         pulls
     }
 
-    /// Gives up the answers of a leader that commits nothing. Returns when it looks again.
+    /// Gives up on the responses of a leader that commits nothing. Returns when to check again.
     #[inline]
     pub(super) fn watch_stall(&mut self, view: &mut StreamView<'_>) -> Now {
         let stream = view.slot.recovered_stream();

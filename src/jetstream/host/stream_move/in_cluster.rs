@@ -1,10 +1,11 @@
-//! The steps of a move that only a host in a cluster takes. *Per move.*
+//! The steps of a move that are specific to a clustered host. *Per move.*
 //!
-//! The coordinator has the part of the front. Before the host asks it, the stream's member holds
-//! back its updates until the write-ahead log has answered those that it has got.
+//! The coordinator takes the role of the front. Before the host asks it, the stream's member holds
+//! back new updates until the write-ahead log has completed those in flight.
 //!
-//! Invariant: a stream stays as soon as its replica has more to do than to lead or follow, unless
-//! the coordinator has agreed. Then the replica stands still (`replica::replica_move`).
+//! Invariant: a move is cancelled as soon as the replica has more to do than lead or follow, unless
+//! the coordinator has already agreed. In that case the replica is frozen
+//! (`replica::replica_move`).
 
 use super::{Moves, Stage};
 use crate::cluster::messages::HostCommand;
@@ -18,7 +19,7 @@ use crate::stream::Publication;
 use trunkline_base::ids::ShardId;
 
 impl Moves {
-    /// Whether the member of a leaving stream gives the write-ahead log no more updates.
+    /// Whether a leaving stream's member holds back its updates from the write-ahead log.
     #[cold]
     pub(in crate::host) fn holds_updates(&self, key: u32) -> bool {
         let stage = self.leaving.get(&key).map(|it| it.stage);
@@ -27,7 +28,7 @@ impl Moves {
 }
 
 impl StreamHost {
-    /// Takes a command of the coordinator.
+    /// Handles a command from the coordinator.
     pub(in crate::host) fn take_command(
         &mut self,
         command: HostCommand,
@@ -47,7 +48,7 @@ impl StreamHost {
         replicas.handle_command(streams, context, command, clients);
     }
 
-    /// The coordinator agrees to a move, which the host may have given up.
+    /// Handles the coordinator's approval of a move, which the host may have cancelled since.
     fn leave_for(&mut self, id: StreamId, to: ShardId) {
         let streams = &mut self.streams;
         let context = &mut self.context;
@@ -65,7 +66,7 @@ impl StreamHost {
         context.end_move(id, false);
     }
 
-    /// The replica of a leaving stream has run. Asks the coordinator, or gives the move up.
+    /// Asks the coordinator for the move or cancels it, after a leaving stream's replica has run.
     #[cold]
     pub(in crate::host) fn review_move(&mut self, key: u32) {
         let streams = &mut self.streams;
@@ -84,7 +85,8 @@ impl StreamHost {
         }
     }
 
-    /// Whether a message of another server waits behind what has come before its stream.
+    /// Whether a message from another server must queue behind the messages that arrived before its
+    /// stream did.
     #[inline]
     pub(in crate::host) fn joins_backlog(
         &self,
@@ -101,7 +103,8 @@ impl StreamHost {
             State::Open(_) => !slot.backlog.is_empty(),
             _ => false,
         };
-        // Without room it overtakes them, and its replica keeps it if that stands still.
+        // If the backlog is full, the message overtakes it. A frozen replica then buffers the
+        // message itself.
         has_backlog && self.has_room(key, QueuedMessage::new(message).size())
     }
 }

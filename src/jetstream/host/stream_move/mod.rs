@@ -1,25 +1,26 @@
 //! Moves an open stream to the host on another shard. *Per move, not per message.*
 //!
-//! 1. The old host gives out no more file work for the stream. When none is out, and the shard's
-//!    write-ahead log has nothing of the stream, it asks the front.
+//! 1. The old host stops submitting file operations for the stream. Once none are in flight, and
+//!    the shard's write-ahead log holds none of the stream's data, it asks the front.
 //! 2. The front treats the move as a change: it holds back requests until the move is confirmed.
-//! 3. The new host subscribes for the stream, and keeps what comes in a backlog.
+//! 3. The new host subscribes on behalf of the stream, and queues incoming messages in a backlog.
 //! 4. Shard by shard, the stream's traffic switches from the old host to the new one ([`Gate`]).
-//!    The stream works on meanwhile.
-//! 5. When the old host has read all NATS messages for it, the stream itself goes in a host
-//!    message, with its consumers, its cache and its unsent answers. The new host confirms the
-//!    move.
+//!    The stream keeps running meanwhile.
+//! 5. Once the old host has read all NATS messages for the stream, it sends the stream itself in a
+//!    host message, with its consumers, its cache and its unsent responses. The new host confirms
+//!    the move.
 //!
-//! In a cluster the coordinator takes the place of the front, and the stream's replica goes along
+//! In a cluster, the coordinator takes the role of the front, and the stream's replica moves too
 //! (`in_cluster`).
 //!
 //! Invariants
-//! - The stream gets each message once, and those of one publisher in order.
-//! - The result of file work comes to the host that has the stream.
-//! - The front waits for no disk. Until it is asked, the old host can give the move up.
-//! - Only a host that subscribes alone says "no responders": the shard drops that answer if another
-//!   subscription gets the request too. So those of the old host go with the stream.
-//! - The bytes of the stream count for the limits all the time.
+//! - The stream receives each message once, and each publisher's messages in order.
+//! - The result of a file operation arrives at the host that has the stream.
+//! - The front never waits for a disk. Until the front is asked, the old host can cancel the move.
+//! - Only a host that is the sole subscriber can send "no responders", because the shard drops that
+//!   status if another subscription also receives the request. So the old host's statuses travel
+//!   with the stream.
+//! - The stream's bytes count against the limits at all times.
 
 mod in_cluster;
 
@@ -44,37 +45,40 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_log::Storage;
 
-/// Decides which of two hosts gets a message for a moving stream, by the shard that it comes from.
-/// The shard keeps the gate, and says when all shards have switched ([`HostMessage::switched`]).
+/// Decides which of two hosts receives a message for a moving stream, based on the shard that the
+/// message comes from. The shard holds the gate, and reports when all shards have switched
+/// ([`HostMessage::switched`]).
 ///
 /// [`HostMessage::switched`]: super::HostMessage::switched
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Gate {
-    /// These subscriptions get the messages of each shard until it switches.
+    /// These subscriptions receive each shard's messages until that shard switches.
     Leaving {
         stream: StreamId,
         interests: Vec<InterestId>,
     },
-    /// These get the messages of each shard from when it switches. All shards must now do that.
+    /// These subscriptions receive each shard's messages once that shard has switched. All shards
+    /// must now switch.
     Arriving {
         stream: StreamId,
         interests: Vec<InterestId>,
         from: ShardId,
     },
-    /// The stream has left and its subscriptions have ended, or it stays after all.
+    /// The stream has left and its subscriptions are removed, or the move was cancelled.
     Remove { stream: StreamId },
 }
 
-/// The moves of a host.
+/// A host's moves in progress.
 #[derive(Debug, Default)]
 pub(super) struct Moves {
     leaving: BTreeMap<u32, Leaving>,
-    /// How many of the stream and the switch of its gate a move still waits for.
+    /// For each incoming move, how many of its two events are outstanding: the stream's arrival and
+    /// the gate's switch.
     arriving: BTreeMap<u32, u8>,
     pub(super) gates: VecDeque<Gate>,
-    /// For other hosts.
+    /// Messages for other hosts.
     pub(super) outbox: VecDeque<(ShardId, ToHost)>,
-    /// Streams that have come, and that have left, since the start.
+    /// Number of streams that have arrived, and that have left, since startup.
     pub(super) came: u64,
     pub(super) left: u64,
 }
@@ -84,38 +88,40 @@ struct Leaving {
     from: ShardId,
     to: ShardId,
     stage: Stage,
-    /// When the stream stays after all. Never, once the front has agreed.
+    /// When the move is cancelled. `NEVER` once the front has agreed.
     until: Now,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    /// File work is out.
+    /// File operations are in flight.
     Writing,
-    /// The write-ahead log brings the segments up to date.
+    /// The write-ahead log is bringing the segments up to date.
     Settling,
-    /// In a cluster: the write-ahead log has updates of its member.
+    /// In a cluster: updates of the stream's member are in flight in the write-ahead log.
     Draining,
     /// The front has been asked.
     Asked,
 }
 
-/// How long the writes of a stream wait for its disk and for the front, before it stays.
+/// How long a stream's writes are held while it waits for the disk and the front, before the move
+/// is cancelled.
 const WAIT_MAX: Duration = Duration::from_millis(100);
 
-/// Streams of one host that wait for their move. The front lets one move at a time.
+/// Maximum number of a host's streams that are waiting to move. The front moves one at a time.
 const LEAVING_MAX: usize = 16;
 
-/// So many requests without a responder go with a stream. The clients of further ones time out.
+/// Maximum number of requests without a responder that travel with a stream. The clients of further
+/// ones time out.
 const UNANSWERED_MAX: usize = 4096;
 
 impl Moves {
-    /// Whether a stream is between this host and another one, or about to leave.
+    /// Whether any stream is moving to or from this host, or is about to leave.
     pub(super) fn are_under_way(&self) -> bool {
         !self.leaving.is_empty() || !self.arriving.is_empty()
     }
 
-    /// When [`Moves::run`] has something to do.
+    /// The next time at which [`Moves::run`] has work.
     #[inline]
     pub(super) fn next_time(&self) -> Now {
         let times = self.leaving.values().map(|leaving| leaving.until);
@@ -144,7 +150,7 @@ impl Moves {
         self.leaving.insert(key, leaving);
         let slot = &mut streams[key];
         slot.is_leaving = true;
-        // Early answers would keep a burst on this shard for as long as it lasts.
+        // Early acknowledgements would keep the stream on this shard for as long as a burst lasts.
         if let Some(log) = slot.as_open_mut().map(|open| open.stream.log_mut())
             && log.is_early()
             && !log.is_replicated()
@@ -157,7 +163,8 @@ impl Moves {
         true
     }
 
-    /// Asks the write-ahead log to let a stream go, as soon as no file work of the stream is out.
+    /// Asks the write-ahead log to release a stream, once none of its file operations are in
+    /// flight.
     #[cold]
     pub(super) fn ask_wal(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let slot = &streams[key];
@@ -174,7 +181,8 @@ impl Moves {
         }
     }
 
-    /// The write-ahead log has nothing of a stream. Asks the front, unless the move is given up.
+    /// Asks the front for the move, once the write-ahead log has released the stream, unless the
+    /// move was cancelled.
     #[cold]
     pub(super) fn ask_front(&mut self, streams: &StreamTable, context: &mut HostContext, key: u32) {
         let leaving = self.leaving.get_mut(&key);
@@ -189,7 +197,7 @@ impl Moves {
         }
     }
 
-    /// Gives up the moves that have waited too long for the disk or the front.
+    /// Cancels the moves that have waited too long for the disk or the front.
     #[inline]
     pub(super) fn run(&mut self, streams: &mut StreamTable, context: &mut HostContext, now: Now) {
         let is_due = |(key, leaving): (&u32, &Leaving)| {
@@ -200,7 +208,7 @@ impl Moves {
         }
     }
 
-    /// Gives up a move, if there is one. The file work of the stream goes on.
+    /// Cancels a stream's move, if there is one. Its file operations resume.
     pub(super) fn stay(&mut self, streams: &mut StreamTable, context: &mut HostContext, key: u32) {
         if self.leaving.remove(&key).is_some() {
             streams[key].is_leaving = false;
@@ -210,7 +218,7 @@ impl Moves {
         }
     }
 
-    /// The front agrees to a move. Returns `false` if the stream cannot leave any more.
+    /// Handles the front's approval of a move. Returns `false` if the stream can no longer leave.
     pub(super) fn leave(
         &mut self,
         streams: &mut StreamTable,
@@ -236,7 +244,7 @@ impl Moves {
         let open = streams[key].as_open().expect("it is open");
         let config = Box::new(open.stream.config().clone());
         if replica.is_none() {
-            // A request that is under way may create a consumer, whose pulls must pass the gates.
+            // A request in flight may create a consumer, whose pull requests must pass the gates.
             streams.view(key, context).serve(true, config.allow_direct);
         }
         self.gates.push_back(Gate::Leaving {
@@ -265,7 +273,7 @@ impl Moves {
         let key = || known.expect("no stream is deleted while it moves");
         match step {
             MoveStep::Expect(from, config, capacity, replica) => {
-                // A cluster counts the limits of the account across its servers.
+                // A cluster enforces the account's limits across its servers.
                 let limits = replica
                     .as_ref()
                     .map_or(context.limits, |_| AccountLimits::default());
@@ -273,7 +281,7 @@ impl Moves {
                 let name = config.name.clone();
                 let subjects = config.served_subjects().to_vec();
                 if replica.is_some() {
-                    // A stream of this name that is still here is about to go.
+                    // Any stream with this name that is still here is about to be removed.
                     streams.free_name(&name);
                 }
                 let mut slot = StreamSlot::new(id, name, State::Arriving(config));
@@ -316,12 +324,12 @@ impl Moves {
         key: u32,
     ) {
         if context.scheduler.is_stopping {
-            // The stop writes its files from here.
+            // During shutdown, this host writes the stream's files.
             return;
         }
         let leaving = self.leaving.remove(&key).expect("it is leaving");
         let mut view = streams.view(key, context);
-        // The next dead letter opens it again. One that is on its way is repeated, with its id.
+        // The next dead letter reopens the inbox. A letter in flight is resent with the same id.
         if (view.slot.as_open()).is_some_and(|open| open.stream.has_letter_inbox()) {
             view.end_background(false);
         }
@@ -357,7 +365,7 @@ impl Moves {
         let tier = (context.limits).of_replicas(open.stream.config().num_replicas);
         open.stream
             .set_limits(tier.unwrap_or(context.limits), server);
-        // It has missed the news of subscriptions on its way.
+        // The stream has missed subscription changes while in transit.
         open.stream.dispatcher().look_for_receivers(0..=u64::MAX);
         if context.scheduler.is_closing {
             open.stream.dispatcher().shut_down();
@@ -382,7 +390,8 @@ impl Moves {
     }
 }
 
-/// Whether nothing at this host waits for the stream, and no user has to hear of it from here.
+/// Whether nothing on this host is waiting for the stream, and this host has nothing to report to a
+/// user about it.
 fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
     // The subscriptions of feeds and transfers change too often to pass a gate. A follower runs no
     // feeds.
@@ -402,7 +411,7 @@ fn can_leave(slot: &StreamSlot, context: &HostContext) -> bool {
 }
 
 impl StreamView<'_> {
-    /// Answers as if nothing had subscribed to a request for this stream.
+    /// Responds to a request for this stream as if it had no subscriber.
     #[cold]
     pub(super) fn no_responders(&mut self, request: &Publication<'_>) {
         match &mut self.slot.unanswered {
@@ -421,7 +430,7 @@ impl StreamView<'_> {
 }
 
 impl HostContext {
-    /// Tells the front or the coordinator whether the stream that it has let move has done so.
+    /// Reports the result of an approved move to the front or the coordinator.
     fn end_move(&mut self, id: StreamId, is_made: bool) {
         match &mut self.cluster {
             Some(cluster) => cluster.answer_move(id, is_made),

@@ -1,4 +1,5 @@
-//! What one client can make an account do at once, or keep: each limit at its edge.
+//! Tests the limits on how much work or memory one client can cause in an account, each at its
+//! boundary.
 
 use super::*;
 use crate::host::requests::REQUEST_BYTES_MAX;
@@ -9,7 +10,7 @@ use serde_json::{Value, json};
 const IN_MEMORY: &str = r#","storage":"memory","allow_direct":true,"allow_atomic":true"#;
 
 impl World {
-    /// A memory stream with a message for each of these subjects.
+    /// A memory stream with one message on each of `count` subjects.
     fn with_subjects(count: usize, subject: impl Fn(usize) -> String) -> World {
         let mut world = World::new(AccountLimits::default());
         world.create_stream(IN_MEMORY);
@@ -28,7 +29,7 @@ impl World {
             .concat()
     }
 
-    /// Does all work for a request. Returns the steps of its longest slice, and of all together.
+    /// Runs all work for a request. Returns the steps of its longest slice, and the total.
     fn steps_of(&mut self, subject: &str, body: &str) -> (usize, usize) {
         self.account.take_steps();
         self.send(&format!("$JS.API.{subject}"), "", body);
@@ -203,7 +204,7 @@ fn requests_have_a_largest_size() {
     }
 }
 
-/// Nested nodes for such patterns overflowed the stack when they were dropped.
+/// Regression test: dropping the nested nodes of such patterns must not overflow the stack.
 #[test]
 fn the_deepest_patterns_come_and_go() {
     let mut world = World::new(AccountLimits::default());
@@ -327,8 +328,8 @@ fn with_small_index() -> Arc<Capacity> {
 }
 
 impl World {
-    /// Sends a subject and headers for each number, until the server has no room. Returns how many
-    /// messages it has taken.
+    /// Publishes the subject and headers returned for each number, until the server is full.
+    /// Returns the number of accepted messages.
     fn fill(&mut self, message: impl Fn(usize) -> (String, String)) -> usize {
         let is_refused = |number: &usize| {
             let (subject, headers) = message(*number);
@@ -351,7 +352,7 @@ fn ids_of_messages_that_are_gone_count_for_the_index() {
     };
     // Seven eighths of the limit, at 36 bytes each.
     assert!((19_430..19_450).contains(&world.fill(with_id)));
-    // Each message is a nanosecond later than the one before it.
+    // Each message is one nanosecond later than the previous one.
     world.wait(120_001);
     assert!(world.account.totals().index_bytes < 1000);
     assert!(
@@ -386,7 +387,7 @@ const ASSETS_MAX: u64 = 800_000;
 const STORED: usize = 10_000;
 
 impl World {
-    /// An account with the stream `S` and its consumer `c`, and a small limit for such.
+    /// An account with stream `S` and its consumer `c`, and a small limit for asset memory.
     fn with_few_assets() -> (World, Arc<Capacity>) {
         let capacity = Arc::new(Capacity::default());
         capacity.assets.set_max(ASSETS_MAX);
@@ -396,7 +397,7 @@ impl World {
         (world, capacity)
     }
 
-    /// Whether a request is refused for lack of memory. It has no other error.
+    /// Whether a request is rejected for lack of memory. Asserts that it has no other error.
     fn lacks_memory(&mut self, subject: &str, body: &serde_json::Value) -> bool {
         let error = self.answer(subject, body)["error"].take();
         assert!(error.is_null() || error["err_code"] == 10023, "{error}");
@@ -424,7 +425,7 @@ fn streams_and_consumers_have_a_limit_in_bytes() {
     capacity.assets.set_max(capacity.assets.used() / 7 * 8);
     assert!(world.lacks_memory("STREAM.CREATE.T", &json!({"name": "T"})));
 
-    // What exists can be asked for again, but cannot grow.
+    // An existing asset can be requested again, but cannot grow.
     assert!(!world.lacks_memory_for_consumer("n0", json!({})));
     assert!(world.lacks_memory_for_consumer("n0", json!({"description": "more"})));
     assert!(!world.lacks_memory_for_consumer("n1", json!({})));
@@ -525,7 +526,7 @@ fn the_last_messages_of_subjects_count_while_they_are_sought() {
     world.heard();
     let config = json!({"deliver_policy": "last_per_subject", "filter_subject": "a.*"});
     let body = json!({"stream_name": "S", "config": config}).to_string();
-    // Without their lists, all would fit.
+    // Without their lists, all of them would fit.
     (0..30).for_each(|_| world.send("$JS.API.CONSUMER.CREATE.S", "", &body));
     let answers = world.heard();
     let refused = answers
@@ -627,7 +628,7 @@ fn states_are_refused_while_the_disk_is_behind() {
     assert_eq!(heard.matches(r#""err_code":10167"#).count(), 4);
 }
 
-/// It would forge lines of the protocol for other clients, or a ticket of the audit.
+/// White space could forge protocol lines for other clients, or an audit ticket.
 #[test]
 fn white_space_gets_into_no_subject() {
     let mut world = World::new(AccountLimits::default());
@@ -646,7 +647,7 @@ fn white_space_gets_into_no_subject() {
 #[test]
 fn a_rate_limit_lets_messages_of_any_size_pass() {
     let mut world = World::new(AccountLimits::default());
-    // With its ack subject, a message is larger than this burst.
+    // Including its ack subject, a message is larger than the burst size.
     world.create_stream(r#","max_msg_size":1500"#);
     world.create_consumer(r#","deliver_subject":"inbox","rate_limit_bps":8000"#);
     let payload = "x".repeat(1500);
@@ -746,7 +747,7 @@ fn copies_of_a_message_do_not_pile_up_while_the_disk_writes_it() {
         world.is_disk_idle = true;
         world.ask("a.1", &"x".repeat(1_100_000));
         (0..10).for_each(|_| world.send(get, "", r#"{"last_by_subj":"a.1"}"#));
-        // The gets that have waited find this one.
+        // The gets that had to wait find this message.
         world.ask("a.1", "later");
         world.is_disk_idle = false;
         let heard = world.heard();

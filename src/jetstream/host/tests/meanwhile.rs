@@ -1,11 +1,11 @@
-//! Work that takes several slices, and what happens to the stream meanwhile: other requests, acks,
-//! or the end of the server.
+//! Tests work that spans several slices while other things happen to the stream: other requests,
+//! acks, or a server shutdown.
 
 use super::*;
 use crate::catalog::Claimed;
 use serde_json::json;
 
-/// More than any slice handles.
+/// More than any single slice handles.
 const MANY: usize = 5000;
 
 impl World {

@@ -1,4 +1,5 @@
-//! An account with clients and a disk: what the dialogues with nats-server do not show.
+//! Tests an account with simulated clients and a disk, for behaviour that the dialogues with
+//! nats-server do not cover.
 
 mod bounds;
 mod meanwhile;
@@ -20,16 +21,16 @@ use trunkline_base::subject::{Subject, matches};
 use trunkline_log::FileError;
 use trunkline_log::{Checkpoint, FileNumber, Opened, Opening, Step, StreamDirectory, Work};
 
-/// Its names survive a restart, and all that was written.
+/// A disk on which all file names and all written data survive a restart.
 #[derive(Default)]
 struct Disk {
     files: BTreeMap<FileNumber, Vec<u8>>,
     directory: Option<Arc<StreamDirectory>>,
-    /// Where the last write has ended.
+    /// The offset at which the last write ended.
     end: usize,
 }
 
-/// Subjects with a subscriber.
+/// The subjects that have a subscriber.
 #[derive(Default)]
 struct Clients(BTreeSet<String>);
 
@@ -39,9 +40,9 @@ struct World {
     troubles: String,
     clients: Clients,
     disk: Disk,
-    /// Whether file orders are done.
+    /// If set, the disk executes no file operations.
     is_disk_idle: bool,
-    /// Whether all file orders but reads fail.
+    /// If set, all file operations except reads fail.
     is_disk_full: bool,
     time: Moment,
 }
@@ -93,18 +94,18 @@ impl Disk {
                 self.directory = None;
             }
             Work::Sync | Work::Pack | Work::SyncDirectory | Work::Quarantine | Work::List => {}
-            // Without index files, the entries come from the segments.
+            // Without index files, the entries are rebuilt from the segments.
             Work::WriteIndex { .. } | Work::ReadIndex { .. } => {}
         }
         Bytes::new()
     }
 
-    /// Changes the checksum of the record at `offset` of the first file.
+    /// Corrupts the checksum of the record at `offset` in the first file.
     fn damage_record(&mut self, offset: usize) {
         self.files.values_mut().next().expect("a file")[offset + 4] ^= 1;
     }
 
-    /// Opens the log, as the server does at its start.
+    /// Opens the log, as the server does at startup.
     fn open(&mut self) -> Option<(Arc<StreamDirectory>, Opened)> {
         let directory = Arc::clone(self.directory.as_ref()?);
         let files = self.files.iter();
@@ -125,7 +126,7 @@ impl Disk {
 }
 
 impl JetStreamAccount {
-    /// Takes in both parts of a stream, as a start does.
+    /// Registers both parts of a stream, as startup does.
     fn restore_as(
         &mut self,
         directory: &Arc<StreamDirectory>,
@@ -135,7 +136,7 @@ impl JetStreamAccount {
         let mut parts = spread(vec![(Arc::clone(directory), restored)], 1, |_| ShardId(0));
         let mut claimed = Claimed::Alone;
         for mut part in parts.remove(0) {
-            // A start spreads all streams at once, so they share one capacity.
+            // Startup distributes all streams at once, so they share one capacity.
             part.capacity = Arc::clone(&self.front_mut().capacity);
             if self.inherit(part, time)? == Claimed::Shared {
                 claimed = Claimed::Shared;
@@ -154,7 +155,7 @@ impl JetStreamAccount {
     }
 }
 
-/// Follows the subscriptions of an account, and collects its errors for the log.
+/// Applies an account's subscription changes, and collects the errors that it logs.
 fn poll<'a>(
     account: &'a mut JetStreamAccount,
     subscriptions: &mut BTreeMap<InterestId, Box<str>>,
@@ -176,7 +177,7 @@ impl World {
         World::on(Arc::default(), limits)
     }
 
-    /// An account of a server with this capacity.
+    /// An account on a server with this capacity.
     fn on(capacity: Arc<Capacity>, limits: AccountLimits) -> World {
         let clients = ["$JS.EVENT.ADVISORY.STREAM.CREATED.S", "inbox"].map(str::to_owned);
         let mut world = World {
@@ -196,7 +197,7 @@ impl World {
         world
     }
 
-    /// The server ends at once, and starts again.
+    /// Crashes and restarts the server.
     fn restart(&mut self) {
         self.account = new_account(AccountLimits::default(), 2);
         self.subscriptions.clear();
@@ -207,7 +208,7 @@ impl World {
         let _ = self.messages_out();
     }
 
-    /// The same, but the files of the stream are not read.
+    /// Like `restart`, but without reading the stream's files.
     fn restart_unread(&mut self) {
         let (directory, opened) = self.disk.open().expect("a stream");
         let files = self.disk.files.iter();
@@ -249,7 +250,8 @@ impl World {
         }
     }
 
-    /// What clients get now: the subject that they see, the reply subject, headers and payload.
+    /// The messages that clients receive now, each as the subject that they see, reply subject,
+    /// headers and payload.
     fn heard(&mut self) -> Vec<String> {
         let mut heard = Vec::new();
         loop {
@@ -290,14 +292,14 @@ impl World {
         self.heard()
     }
 
-    /// The answer to a request to the API.
+    /// Sends an API request, and returns its response.
     fn answer(&mut self, subject: &str, body: &serde_json::Value) -> serde_json::Value {
         let answers = self.ask(&format!("$JS.API.{subject}"), &body.to_string());
         let answer = answers.iter().find_map(|one| one.strip_prefix("inbox|||"));
         serde_json::from_str(answer.expect("an answer")).expect("JSON")
     }
 
-    /// Does the work that is left. [`World::heard`] would hang if that had no end.
+    /// Runs the remaining work, and asserts that it ends. [`World::heard`] would hang otherwise.
     fn expect_to_finish(&mut self) {
         for _ in 0..1000 {
             self.account.run(self.time, &mut self.clients);
@@ -368,7 +370,7 @@ fn an_acknowledgement_waits_for_the_disk() {
     assert_eq!(world.heard(), [r#"inbox|||{"stream":"S","seq":1}"#]);
 }
 
-/// The message `1` is durable. The message `2` waits for the disk, which is full.
+/// Message `1` is durable. Message `2` is waiting for the disk, which is full.
 fn with_full_disk() -> World {
     let mut world = World::new(AccountLimits::default());
     world.create_stream(r#","allow_direct":true"#);
@@ -444,7 +446,7 @@ fn damage_costs_no_valid_message_where_new_ones_are_discarded() {
     world.disk.damage_record(removal);
     world.restart();
     assert!(world.info().contains(r#""messages":3,"#));
-    // An update removes none either.
+    // An update does not remove any messages either.
     let body = format!(r#"{{"name":"S","subjects":["a.>"]{}}}"#, limits(1));
     let updated = world.ask("$JS.API.STREAM.UPDATE.S", &body).concat();
     assert!(updated.contains(r#""messages":3,"#), "{updated}");
@@ -466,7 +468,7 @@ fn a_restart_forgets_nothing() {
         .to_owned();
     assert_eq!(world.ask(&ack, ""), ["inbox|||"], "the ack is durable");
     world.restart();
-    // It comes before the stream has read its ids again.
+    // This message arrives before the stream has reread its ids.
     world.send("a.1", "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n", "x");
     let first = r#"inbox|||{"stream":"S","seq":1,"duplicate": true}"#;
     assert_eq!(world.heard(), [first]);
@@ -503,8 +505,7 @@ fn a_deletion_swallows_no_acknowledgement() {
     assert!(heard[1].contains(r#""success":true"#), "{heard:?}");
 }
 
-/// A stream in which nothing happens is shown without its files, and is there when a client wants
-/// it.
+/// An idle stream is reported without reading its files, and loads when a client needs it.
 #[test]
 fn a_resting_stream_wakes_when_it_is_used() {
     let mut world = World::new(AccountLimits::default());
@@ -538,7 +539,7 @@ fn a_resting_stream_wakes_when_it_is_used() {
     assert_eq!(numbers(&resting), numbers(&consumers));
     assert_eq!(world.account.streams_after("", world.time).count(), 1);
 
-    // The first message comes while the files are read, and its id is known.
+    // The first message arrives while the files are being read, and is a duplicate.
     world.send("a.1", "NATS/1.0\r\nNats-Msg-Id: one\r\n\r\n", "x");
     world.send("a.2", "", "y");
     let acks = world.heard();
@@ -575,14 +576,14 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     let mut with_hole = begin("");
     with_hole.ask("$JS.API.STREAM.MSG.DELETE.S", r#"{"seq":3}"#);
     let with_filter = begin(r#","filter_subject":"a.1""#);
-    // Only a running stream shows the trouble of its lost work.
+    // Only a running stream can report its lost work.
     let mut with_loss = begin("");
     with_loss.ask(
         "$JS.API.STREAM.UPDATE.S",
         r#"{"name":"S","subjects":["a.>"],"max_msgs":2}"#,
     );
     with_loss.wait(1000);
-    // The first one waits for acks now.
+    // The first stream is now waiting for acks.
     world.wait(1000);
     world.wait(1000);
     for mut world in [world, with_hole, with_filter, with_loss] {
@@ -593,7 +594,7 @@ fn a_stream_rests_if_its_state_says_how_far_consumers_are_behind() {
     }
 }
 
-/// Clients create it anew with another start.
+/// Clients recreate such a consumer with a different start position.
 #[test]
 fn a_restart_ends_consumers_in_memory() {
     let mut world = World::new(AccountLimits::default());
@@ -609,8 +610,8 @@ fn a_restart_ends_consumers_in_memory() {
     world.create_consumer(r#","mem_storage":true,"deliver_policy":"new""#);
 }
 
-/// Some messages never end, others leave a marker, and a schedule goes on. The server is down while
-/// all of their times pass.
+/// Some messages never expire, others leave a marker, and a schedule continues. All of their
+/// deadlines pass while the server is down.
 #[test]
 fn messages_keep_their_times_over_a_restart() {
     let mut world = World::new(AccountLimits::default());
@@ -648,7 +649,7 @@ fn messages_keep_their_times_over_a_restart() {
     );
 }
 
-/// A crash between the commit batches leaves all messages of a batch, or none.
+/// A crash between commit batches leaves either all messages of an atomic batch or none.
 #[test]
 fn a_batch_is_stored_in_one_commit_batch() {
     let mut world = World::new(AccountLimits::default());
@@ -718,7 +719,7 @@ fn what_reaches_no_client_is_delivered_again() {
     );
     let to = [trunkline_base::fnv::fnv_1a_64(b"to")];
     world.account.look_for_receivers(&to);
-    // The client leaves before the message does.
+    // The client unsubscribes before the message is sent.
     world.account.run(world.time, &mut world.clients);
     world.clients.0.remove("to");
     assert_eq!(world.heard().len(), 1);
@@ -736,7 +737,7 @@ fn full_accounts_take_no_messages() {
     };
     let mut world = World::new(limits);
     world.create_stream(r#","storage":"memory""#);
-    // Each counts 16 bytes, its subject and its payload.
+    // Each message counts 16 bytes, plus its subject and its payload.
     assert!(world.ask("a.1", "x").concat().ends_with(r#""seq":1}"#));
     assert!(world.ask("a.1", "x").concat().ends_with(r#""seq":2}"#));
     let refusal = world.ask("a.1", "x").concat();
@@ -760,7 +761,7 @@ fn accounts_share_the_capacity_of_the_server() {
         world.create_stream(memory);
         world
     });
-    // Each counts 16 bytes, its subject and its payload: three fit.
+    // Each message counts 16 bytes, plus its subject and its payload, so three fit.
     let is_stored = |answers: Vec<String>| !answers.concat().contains("error");
     let full = r#""err_code":10023"#;
     let [one, other] = &mut worlds;
@@ -772,7 +773,7 @@ fn accounts_share_the_capacity_of_the_server() {
     }
     one.ask("$JS.API.STREAM.PURGE.S", "");
     assert!(is_stored(other.ask("a.1", "x")));
-    // Reservations count beside it.
+    // Reservations are counted separately.
     let reserve = |world: &mut World, name: &str, bytes: u64| {
         let subject = format!("$JS.API.STREAM.CREATE.{name}");
         let body = format!(r#"{{"name":"{name}","max_bytes":{bytes}}}"#);
@@ -843,7 +844,7 @@ fn requests_are_reported_with_their_answers() {
         r#""server":"S1",{client},"subject":"$JS.API.STREAM.INFO.S","request":"{{}}","response":{text}}}"#
     );
     assert!(report.expect("a report").ends_with(&expected), "{report:?}");
-    // Neither are requests for messages reported, nor without a listener.
+    // Message gets are not audited, and nothing is without a subscriber.
     assert_eq!(
         world.ask("$JS.API.STREAM.MSG.GET.S", r#"{"seq":1}"#).len(),
         1
@@ -859,7 +860,7 @@ fn reports_that_wait_have_a_limit() {
     world.clients.0.insert("$JS.EVENT.ADVISORY.API".to_owned());
     world.is_disk_idle = true;
     world.send("a.1", "", "x");
-    // 33 of these requests fit into the 8 MiB that may wait.
+    // 33 of these requests fit in the 8 MiB limit.
     let body = format!("{{{}}}", " ".repeat(250_000));
     for _ in 0..35 {
         world.send("$JS.API.STREAM.INFO.S", "", &body);
@@ -875,7 +876,7 @@ fn reports_that_wait_have_a_limit() {
     );
 }
 
-/// An account with a stream of 4 MB, on a server with this cache.
+/// An account with a 4 MB stream, on a server with this capacity.
 fn with_large_stream(capacity: &Arc<Capacity>, mut after_each: impl FnMut()) -> World {
     let mut world = World::on(Arc::clone(capacity), AccountLimits::default());
     world.create_stream(r#","allow_direct":true"#);
@@ -902,7 +903,7 @@ fn accounts_share_one_cache_with_a_limit() {
     assert!(held(&first) > MAX * 3 / 4, "one account uses nearly all");
     let mut second = with_large_stream(&capacity, keeps_limit);
     assert_eq!(held(&first) + held(&second), capacity.cache.used());
-    // Both go on, and get about the same.
+    // Both keep publishing, and get about the same share.
     for _ in 0..400 {
         for world in [&mut first, &mut second] {
             world.ask("a.1", &"x".repeat(10_000));
@@ -919,7 +920,7 @@ fn an_idle_account_gives_its_cache_back() {
     let capacity = with_cache(u64::MAX);
     let mut world = with_large_stream(&capacity, || {});
     assert!(capacity.cache.used() > 4_000_000);
-    // A client goes on to use one message.
+    // A client keeps using one message.
     for _ in 0..3 {
         world.ask("$JS.API.DIRECT.GET.S", r#"{"seq":1}"#);
         world.wait(10_000);
@@ -938,7 +939,7 @@ fn an_idle_account_gives_its_cache_back() {
 fn readers_get_their_messages_without_any_cache() {
     let capacity = with_cache(0);
     let mut world = with_large_stream(&capacity, || assert_eq!(capacity.cache.used(), 0));
-    // More requests wait than a slice looks at.
+    // More requests are waiting than one slice handles.
     for sequence in 1..=20 {
         let body = format!(r#"{{"seq":{}}}"#, sequence * 20);
         world.send("$JS.API.DIRECT.GET.S", "", &body);
@@ -946,7 +947,7 @@ fn readers_get_their_messages_without_any_cache() {
     assert_eq!(world.heard().len(), 20);
     world.create_consumer("");
     assert_eq!(world.ask("$JS.API.CONSUMER.MSG.NEXT.S.c", "400").len(), 400);
-    // The progress of the consumer is noted, and then written.
+    // The consumer's progress is recorded, and then written.
     world.wait(1000);
     world.wait(1000);
     assert_eq!(capacity.cache.used(), 0);
