@@ -1,17 +1,17 @@
-//! The clock of the shards.
+//! The shards' monotonic clock, and wall-clock time.
 #![allow(clippy::disallowed_methods, reason = "this is where the clock is read")]
 
 use rustix::time::ClockId;
 use std::time::{Duration, Instant, SystemTime};
 use trunkline_base::clock::{Now, WallClock};
 
-/// If a spinning thread has not run for so long, another thread had its core.
+/// If a spinning thread has not run for this long, it was preempted by another thread.
 const TAKEN_BY_OTHERS: Duration = Duration::from_micros(20);
 
-/// A smaller difference between two readings of the time of day is no step.
+/// The smallest wall-clock discrepancy that counts as a clock step.
 const STEP_MIN: Duration = Duration::from_millis(10);
 
-/// How long this thread has run on a core.
+/// The CPU time that this thread has used.
 pub fn processor_time() -> Duration {
     let time = rustix::time::clock_gettime(ClockId::ThreadCPUTime);
     Duration::try_from(time).unwrap_or_default()
@@ -23,7 +23,7 @@ pub struct Clock {
     origin: Instant,
 }
 
-/// The time of day, in seconds since the Unix epoch.
+/// The wall-clock time, in seconds since the Unix epoch.
 pub fn unix_seconds() -> i64 {
     i64::try_from(since_epoch().as_secs()).unwrap_or(i64::MAX)
 }
@@ -40,15 +40,17 @@ impl Clock {
         }
     }
 
-    /// The time of day. It is right until [`Clock::stepped`] has another one.
+    /// Returns the mapping to wall-clock time. It stays valid until [`Clock::stepped`] returns a
+    /// new one.
     pub fn wall(self) -> WallClock {
-        // A thread that loses its core between the two readings gets too early a clock.
+        // Preemption between the two readings makes the result too early, so take the latest of
+        // three.
         let read = || WallClock::showing(since_epoch(), self.now());
         read().max(read()).max(read())
     }
 
-    /// The new time of day, if the system's clock was set or the machine was suspended since
-    /// `known` was read. `now` is a reading of this clock from a moment ago.
+    /// Returns a new wall clock if the system clock was set, or the machine suspended, since
+    /// `known` was read. `now` is a recent reading of this clock.
     #[inline]
     pub fn stepped(self, known: WallClock, now: Now) -> Option<WallClock> {
         if since_epoch().abs_diff(known.at(now)) < STEP_MIN {
@@ -62,8 +64,8 @@ impl Clock {
         Now::from_duration(self.origin.elapsed())
     }
 
-    /// Spins until `is_done`, for `budget` at most. It offers the core to other threads again and
-    /// again, and ends when one has taken it. Gives whether `is_done` came in time.
+    /// Busy-waits until `is_done` returns `true`, for at most `budget`. Yields the core regularly,
+    /// and stops once another thread has used it. Returns whether `is_done` became true in time.
     #[inline]
     pub fn spin(self, budget: Duration, mut is_done: impl FnMut() -> bool) -> bool {
         let start = Instant::now();

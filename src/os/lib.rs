@@ -1,17 +1,18 @@
-//! The process and its operating system: the server's log, the clock, the machine, and the basics
-//! of files and threads. The crates with I/O build on it. It knows neither clients nor streams.
+//! The interface to the operating system: the server's log, clocks, the machine's resources, and
+//! basic file and thread utilities. The crates that do I/O build on it. It knows nothing of clients
+//! or streams.
 //!
-//! | module | what is in it |
+//! | module | contents |
 //! |---|---|
 //! | [`logger`] | the log: a thread that writes lines to a file, a terminal or syslog |
-//! | [`clock`] | the monotonic clock of the shards, and the time of day |
-//! | [`machine`] | cores, scheduler, memory, disk space, and what the process uses |
-//! | [`regular_file`] | opens regular files, and no others |
-//! | [`ownership`] | advice for an operator whose directory the server may not write to |
-//! | [`progress`] | a sign that a long start or stop moves on |
-//! | [`work_queue`] | the work of threads that may wait |
+//! | [`clock`] | the shards' monotonic clock, and wall-clock time |
+//! | [`machine`] | cores, scheduler, memory, disk space, and the process's resource usage |
+//! | [`regular_file`] | opens a file only if it is a regular file |
+//! | [`ownership`] | advice for the operator when the server may not write to a directory |
+//! | [`progress`] | a signal that a long startup or shutdown is making progress |
+//! | [`work_queue`] | a job queue for threads that may block |
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! This crate is internal to the Trunkline broker, not a public API: any release may change it.
 #![deny(unsafe_code)]
 
 pub mod clock;

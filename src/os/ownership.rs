@@ -1,6 +1,6 @@
-//! What to tell an operator whose directory the server may not write to. *Control path.*
+//! Advice for the operator when the server may not write to a directory. *Control path.*
 //!
-//! In a container the owner is the usual cause: a new volume belongs to root, and the server runs
+//! In a container, ownership is the usual cause: a new volume belongs to root, and the server runs
 //! as another user.
 
 use rustix::process::{getegid, geteuid};
@@ -9,8 +9,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// The sentences that follow the text of `error`, which came from writing at `path`. Empty unless
-/// the error is about permissions or a read-only file system.
+/// Returns advice to append to the text of `error`, which occurred while writing to `path`. Empty
+/// unless the error is about permissions or a read-only file system.
 pub fn advice(path: &Path, error: &io::Error) -> String {
     match error.kind() {
         ErrorKind::ReadOnlyFilesystem => {
@@ -22,9 +22,9 @@ pub fn advice(path: &Path, error: &io::Error) -> String {
 }
 
 fn about_owner(path: &Path) -> Option<String> {
-    // The folder of a bare file name is the empty path.
+    // The parent of a bare file name is the empty path.
     let path = std::path::absolute(Path::new(".").join(path)).ok()?;
-    // What lies below the obstacle does not exist, or cannot be seen.
+    // Find the deepest visible ancestor. Anything below it does not exist or is inaccessible.
     let (obstacle, metadata) = path
         .ancestors()
         .find_map(|path| Some((path, fs::metadata(path).ok()?)))?;
@@ -39,7 +39,7 @@ fn about_owner(path: &Path) -> Option<String> {
              mode, and the rules of SELinux or AppArmor"
         ));
     }
-    // The obstacle may be `/` or `/var/lib`, so the advice names no path to give away.
+    // The obstacle may be `/` or `/var/lib`, so the advice does not name a path to `chown`.
     Some(format!(
         ". The server runs as user {user}, but {shown} belongs to user {owner} and has mode \
          {mode:04o}. Give the server a directory of its own (`chown -R {user}:{group} DIRECTORY`), \

@@ -1,20 +1,20 @@
-//! A sign that the long work of a start or a stop moves on. *Control path.*
+//! A progress counter for a long startup or shutdown. *Control path.*
 //!
-//! Any thread calls [`advance`] when it has finished a piece of such work, such as a file or an
-//! account. The supervisor asks for more time as long as that happens, and needs to know nothing
-//! else about the work. Waiting and trying again are no progress.
+//! Any thread calls [`advance`] when it has finished a unit of such work, such as a file or an
+//! account. The supervisor requests more time as long as the counter advances, and needs to know
+//! nothing else about the work. Waiting and retrying do not count as progress.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One for the process, which starts and stops once.
+/// Global, because the process starts and stops only once.
 static STEPS: AtomicU64 = AtomicU64::new(0);
 
-/// A piece of work is done.
+/// Records that a unit of work is done.
 pub fn advance() {
     STEPS.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Notices calls of [`advance`].
+/// Detects calls to [`advance`].
 #[derive(Debug)]
 pub struct Observer {
     seen: u64,

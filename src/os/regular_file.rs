@@ -1,19 +1,20 @@
-//! Opens regular files, and no others. *At start and on reload.*
+//! Opens a file only if it is a regular file. *At start and on reload.*
 //!
-//! A pipe ends when its writer closes it, and a device perhaps never. The main thread would wait,
-//! and with it every signal.
+//! Reading a pipe blocks until its writer closes it, and a device may never end. That would block
+//! the main thread, and with it all signal handling.
 
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// Opens a file for reading. A directory is an error only when it is read, with a better text.
+/// Opens a file for reading. Directories are let through, because reading them fails with a better
+/// message.
 ///
 /// # Errors
-/// When it cannot be opened, or is a pipe, a socket or a device.
+/// If the file cannot be opened, or is a pipe, a socket or a device.
 pub fn open(path: &Path) -> io::Result<File> {
-    // Without this flag, opening a pipe waits for a process at its other end.
+    // Without this flag, opening a pipe blocks until it has a writer.
     let flags = libc::O_NONBLOCK;
     let file = OpenOptions::new()
         .read(true)

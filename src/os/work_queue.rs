@@ -1,4 +1,4 @@
-//! What threads that may wait have to do. They sleep until there is something.
+//! A job queue for worker threads that may block. The workers sleep until there is work.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -8,7 +8,7 @@
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// `W` holds the work that waits.
+/// A blocking queue. `W` is the container for the pending work.
 #[derive(Debug, Default)]
 pub struct WorkQueue<W> {
     waiting: Mutex<Waiting<W>>,
@@ -23,23 +23,22 @@ pub struct Waiting<W> {
 
 impl<W> WorkQueue<W> {
     pub fn lock(&self) -> MutexGuard<'_, Waiting<W>> {
-        // A panic of a worker ends the process.
+        // Poisoning can be ignored, because a worker's panic ends the process.
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// There is more to do for one thread.
+    /// Wakes one waiting thread.
     pub fn wake_one(&self) {
         self.filled.notify_one();
     }
 
-    /// No more work comes. The threads finish what is there.
+    /// Closes the queue. The workers finish the remaining work.
     pub fn close(&self) {
         self.lock().is_closed = true;
         self.filled.notify_all();
     }
 
-    /// Lets the one who brings work wait for its result, which the thread announces with
-    /// [`WorkQueue::wake_one`].
+    /// Lets a submitter wait for its result, which the worker signals with [`WorkQueue::wake_one`].
     pub fn wait_while<'a>(
         &self,
         waiting: MutexGuard<'a, Waiting<W>>,
@@ -52,7 +51,7 @@ impl<W> WorkQueue<W> {
         woken.unwrap_or_else(PoisonError::into_inner).0
     }
 
-    /// Waits until `take` finds something. `None` when no more can come.
+    /// Blocks until `take` returns a job. Returns `None` once the queue is closed and drained.
     pub fn next<T>(&self, take: impl Fn(&mut W) -> Option<T>) -> Option<T> {
         let mut waiting = self.lock();
         loop {

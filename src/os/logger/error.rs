@@ -1,4 +1,4 @@
-//! Why the log could not be started, with the texts of nats-server.
+//! Errors from starting the log, worded as in nats-server.
 
 use crate::ownership;
 use std::fmt;
@@ -11,7 +11,7 @@ use trunkline_base::go_text::{go_error, go_quote};
 pub enum LogStartError {
     Open(PathBuf, io::Error),
     Thread(io::Error),
-    /// There is no syslog at the given place. The text is that of Go.
+    /// Syslog is unreachable at the given address. The text matches Go's.
     Syslog(String),
 }
 

@@ -1,7 +1,7 @@
-//! One line of the log: process id, time, level and text, as nats-server prints it; or a JSON
-//! object. Unlike in nats-server, control characters are escaped: a record is always one line.
+//! Formats a log line: process id, time, level and text as nats-server prints them, or a JSON
+//! object. Unlike nats-server, it escapes control characters, so a record is always one line.
 //!
-//! *Control path.* Only the log's thread uses it.
+//! *Control path.* Used only by the log thread.
 
 use super::entry::Entry;
 use super::output::{self, Output};
@@ -16,20 +16,20 @@ use trunkline_base::log::{Level, Record};
 use trunkline_base::visible::is_hidden;
 use trunkline_configuration::config::{LogFormat, Options};
 
-/// The form of the lines.
+/// Formats log lines.
 #[derive(Debug)]
 pub(super) struct Form {
     pub(super) pid: u32,
-    /// `None` if lines have no time.
+    /// `None` if lines have no timestamp.
     pub(super) stamp: Option<Stamp>,
     pub(super) coloured: bool,
-    /// Whether lines begin with their level for systemd's journal. The journal removes it.
+    /// Whether lines start with a priority prefix for systemd's journal, which strips it.
     pub(super) for_journal: bool,
     pub(super) format: LogFormat,
 }
 
 impl Form {
-    /// The form that `options` ask for, on `output`.
+    /// Creates the formatter that `options` specify for `output`.
     pub(super) fn new(output: &Output, options: &Options) -> Form {
         Form {
             pid: std::process::id(),
@@ -40,7 +40,7 @@ impl Form {
         }
     }
 
-    /// Appends a whole line. As in Go's `log`, a line end at the end of the text is not doubled.
+    /// Appends a complete line. As in Go's `log`, a trailing newline in the text is not doubled.
     pub(super) fn push_line(&mut self, block: &mut String, entry: &Entry) {
         if self.for_journal {
             let _ = write!(block, "<{}>", journal_priority(entry.record.level));
@@ -52,7 +52,7 @@ impl Form {
         block.push('\n');
     }
 
-    /// The text for syslog, which adds process id, time and level itself.
+    /// Formats the message for syslog, which adds the process id, time and level itself.
     pub(super) fn message<'a>(&self, entry: &'a Entry) -> Cow<'a, str> {
         match self.format {
             LogFormat::Text => printable(ended(&entry.record.text)),
@@ -75,7 +75,8 @@ impl Form {
         block.push_str(&printable(ended(text)));
     }
 
-    /// The keys are documented in docs/reference/endpoints.md. They must not change.
+    /// Formats a JSON line. The keys are documented in docs/reference/endpoints.md, and must not
+    /// change.
     fn object(&self, entry: &Entry) -> String {
         let Entry {
             when,
@@ -97,7 +98,7 @@ impl Form {
             program: party.and_then(|party| known_text(party.program())),
             message: ended(&record.text[about.map_or(0, |about| about.prefix)..]),
         };
-        // Strings and numbers can always be JSON.
+        // Serializing strings and numbers cannot fail.
         in_visible_json(serde_json::to_string(&object).unwrap_or_default())
     }
 }
@@ -130,8 +131,8 @@ fn known_text(text: &str) -> Option<&str> {
     Some(text).filter(|text| !text.is_empty())
 }
 
-/// The text without line ends, and without characters that a terminal would obey. Texts contain
-/// names that clients, other servers and tokens have chosen, and none of these may make up a line.
+/// Escapes line breaks and terminal control characters. Log texts contain names chosen by clients,
+/// other servers and tokens, which must not be able to forge a line.
 fn printable(text: &str) -> Cow<'_, str> {
     let does_something = |one: char| is_hidden(one) && one != '\t';
     if !text.contains(does_something) {
@@ -152,7 +153,7 @@ fn printable(text: &str) -> Cow<'_, str> {
     Cow::Owned(shown)
 }
 
-/// The same for JSON: only letters of its strings may be outside of ASCII.
+/// Like `printable`, for JSON, in which non-ASCII characters can occur only inside strings.
 fn in_visible_json(json: String) -> String {
     if !json.contains(is_hidden) {
         return json;
@@ -174,7 +175,7 @@ fn ended(text: &str) -> &str {
     text.strip_suffix('\n').unwrap_or(text)
 }
 
-/// The colours of nats-server.
+/// The ANSI colour that nats-server uses for a level.
 fn colour(level: Level) -> &'static str {
     match level {
         Level::Fatal | Level::Error => "31",
@@ -185,7 +186,7 @@ fn colour(level: Level) -> &'static str {
     }
 }
 
-/// The number of the level in `sd-daemon(3)`.
+/// The level's priority in `sd-daemon(3)`.
 fn journal_priority(level: Level) -> u8 {
     match level {
         Level::Fatal => 2,
@@ -196,13 +197,13 @@ fn journal_priority(level: Level) -> u8 {
     }
 }
 
-/// Writes times of day. It computes the date once a second at most, because that costs more than
-/// the line.
+/// Formats timestamps. The date is cached for each second, because it costs more than the rest of a
+/// line.
 #[derive(Debug)]
 pub(super) struct Stamp {
     zone: TimeZone,
     second: Option<i64>,
-    /// `YYYY/MM/DD hh:mm:ss.` of the last second.
+    /// The cached `YYYY/MM/DD hh:mm:ss.` for `second`.
     shown: String,
 }
 
@@ -224,7 +225,7 @@ impl Stamp {
         }
     }
 
-    /// `2006-01-02T15:04:05.000000Z`, or with the offset of the time zone.
+    /// Formats as `2006-01-02T15:04:05.000000Z`, or with the time zone's offset.
     pub(super) fn rfc_3339(&self, when: SystemTime) -> String {
         let when = Timestamp::try_from(when).unwrap_or(Timestamp::UNIX_EPOCH);
         match self.zone.to_offset(when) {

@@ -1,8 +1,9 @@
-//! The log file. As in nats-server, it has a size limit, and there are so many old files at most.
+//! The log file. As in nats-server, it is rotated at a size limit, and the number of old files is
+//! bounded.
 //!
-//! *Control path.* The log's thread uses it, and the main thread once at the start.
+//! *Control path.* Used by the log thread, and once by the main thread at startup.
 //!
-//! The log removes only files whose names a rotation has given.
+//! Only files with names that a rotation would produce are ever removed.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -22,7 +23,7 @@ use trunkline_base::cold::SortCold;
 use trunkline_base::go_text::{go_error, go_quote};
 use trunkline_base::log::Level;
 
-/// A log file. It knows its size, and moves itself aside when it has grown over its limit.
+/// A log file that tracks its size, and rotates when it exceeds its limit.
 #[derive(Debug)]
 pub(super) struct LogFile {
     path: PathBuf,
@@ -32,9 +33,9 @@ pub(super) struct LogFile {
     size_limit: u64,
     /// The size limit, or a multiple of it after a rotation has failed.
     rotate_above: u64,
-    /// How many files there may be, with this one; 0 for no limit.
+    /// Maximum number of files, including this one. 0 for no limit.
     files_max: u32,
-    /// Why the last write was cut short.
+    /// Why the last write was incomplete.
     failure: Option<io::Error>,
 }
 
@@ -57,7 +58,8 @@ impl LogFile {
         let opened = LogFile::open_with(path, size_limit, files_max, libc::O_NONBLOCK);
         opened
             .and_then(|opened| {
-                // Writing may wait for a reader: it happens on the log's thread.
+                // Switch to blocking mode: writes happen on the log thread, which may wait for a
+                // reader.
                 rustix::io::ioctl_fionbio(&opened.file, false)?;
                 Ok(opened)
             })
@@ -87,18 +89,18 @@ impl LogFile {
         &self.path
     }
 
-    /// Why the last write was cut short, if it was.
+    /// Why the last write was incomplete, if it was.
     pub(super) fn failure(&self) -> Option<&io::Error> {
         self.failure.as_ref()
     }
 
-    /// Opens the file that has this name now.
+    /// Reopens the path, which may now refer to a different file.
     pub(super) fn opened_anew(&self) -> Result<LogFile, LogStartError> {
         LogFile::open(&self.path, self.size_limit, self.files_max)
     }
 
-    /// Writes whole lines. Returns how many bytes the file has taken. If the disk has no room for a
-    /// line, no part of it stays in the file. So the next line begins at the start of a line.
+    /// Writes whole lines, and returns the number of bytes written. If the disk fills up, a partial
+    /// line is truncated away, so that the next write starts at a line boundary.
     pub(super) fn write(&mut self, lines: &[u8]) -> usize {
         let mut taken = 0;
         self.failure = None;
@@ -108,7 +110,8 @@ impl LogFile {
                     self.failure = Some(io::ErrorKind::StorageFull.into());
                     break;
                 }
-                // The file was emptied between two writes, and would begin inside a line.
+                // The file was truncated between two writes, and would start in the middle of a
+                // line.
                 Ok(more) if taken > 0 && self.has_only(more) => {
                     self.shorten(more);
                     taken = whole_lines(&lines[..taken]);
@@ -137,18 +140,18 @@ impl LogFile {
         (self.file.metadata()).is_ok_and(|it| it.is_file() && it.len() == bytes as u64)
     }
 
-    /// Removes so many bytes from the end. It asks for the size of the file, because another
-    /// program may have shortened it.
+    /// Truncates `bytes` bytes from the end. Queries the file's size, because another program may
+    /// have truncated it.
     fn shorten(&self, bytes: usize) {
         if let Ok(metadata) = self.file.metadata() {
-            // A pipe cannot be shortened, and keeps the part of the line.
+            // A pipe cannot be truncated, so it keeps the partial line.
             let _ = self
                 .file
                 .set_len(metadata.len().saturating_sub(bytes as u64));
         }
     }
 
-    /// How many bytes are left until the limit.
+    /// Number of bytes left before the file reaches its limit.
     pub(super) fn room(&self) -> usize {
         if self.size_limit == 0 {
             return usize::MAX;
@@ -162,7 +165,7 @@ impl LogFile {
         self.size_limit > 0 && self.size_bytes > self.rotate_above
     }
 
-    /// Moves the file aside if it is over its limit, and begins a new one.
+    /// Rotates the file if it is over its limit.
     pub(super) fn rotate_if_due(&mut self) -> Rotation {
         if !self.is_due() {
             return Rotation::NotDue;
@@ -176,8 +179,8 @@ impl LogFile {
         }
     }
 
-    /// Renames the file as nats-server names old ones, and begins a new one. Returns the new name,
-    /// in quotes.
+    /// Renames the file following nats-server's scheme, and starts a new one. Returns the backup's
+    /// name, in quotes.
     fn rotate(&mut self) -> io::Result<String> {
         let now = TimeZone::system().to_datetime(Timestamp::now());
         let mut aside = self.path.clone().into_os_string();
@@ -193,8 +196,8 @@ impl LogFile {
             now.subsec_nanosecond()
         );
         std::fs::rename(&self.path, &aside)?;
-        // The name was free a moment ago. A link with this name is the work of another program, and
-        // is not followed.
+        // The name was free a moment ago, so a symlink there was planted by another program. Do not
+        // follow it.
         match LogFile::open_with(
             &self.path,
             self.size_limit,
@@ -203,8 +206,8 @@ impl LogFile {
         ) {
             Ok(opened) => *self = opened,
             Err(error) => {
-                // The file in use keeps its name. If that fails too, the next rotation looks for
-                // the name again.
+                // Give the open file its name back. If that fails too, the next rotation tries that
+                // name again.
                 let _ = std::fs::rename(&aside, &self.path);
                 return Err(error);
             }
@@ -212,8 +215,8 @@ impl LogFile {
         Ok(go_quote(&aside.to_string_lossy()))
     }
 
-    /// Removes the oldest of the files that were moved aside, until there are as many as allowed.
-    /// Returns lines for the log. If a file cannot be removed, the next rotation tries again.
+    /// Removes the oldest backups in excess of the limit, and returns lines for the log. If a file
+    /// cannot be removed, the next rotation retries.
     pub(super) fn purge(&self) -> Vec<(Level, String)> {
         let Some(backups_max) = self.files_max.checked_sub(1) else {
             return Vec::new();
@@ -250,7 +253,7 @@ impl LogFile {
         lines
     }
 
-    /// The names of the files that were moved aside, the oldest first.
+    /// The names of the backup files, oldest first.
     fn backups(&self, folder: &Path) -> io::Result<Vec<String>> {
         let own = self.path.file_name().unwrap_or_default();
         let own = format!("{}.", own.to_string_lossy());
@@ -270,7 +273,7 @@ impl LogFile {
     }
 }
 
-/// Whether `text` is the time of a rotation: `2006.01.02.15.04.05`, perhaps with a fraction.
+/// Whether `text` is a rotation timestamp: `2006.01.02.15.04.05`, optionally with a fraction.
 fn is_moment(text: &str) -> bool {
     let parts: Vec<&str> = text.split('.').collect();
     let is_number =
@@ -295,7 +298,7 @@ fn is_moment(text: &str) -> bool {
 /// The mode of nats-server's log files.
 const LOG_FILE_MODE: u32 = 0o640;
 
-/// The length of `text` up to its last line break.
+/// The length of `text` up to and including its last newline.
 fn whole_lines(text: &[u8]) -> usize {
     memchr::memrchr(b'\n', text).map_or(0, |end| end + 1)
 }

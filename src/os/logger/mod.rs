@@ -1,16 +1,16 @@
-//! The log. A thread of its own writes the lines that shards and the supervisor hand over.
+//! The server's log. A dedicated thread writes the lines that the shards and the supervisor submit.
 //!
-//! *Control path*, but for [`Logger::log`]: shards call it, and it never waits.
+//! *Control path*, except for [`Logger::log`], which shards call and which never blocks.
 //!
-//! - A slow pipe or disk costs lines, not time. The queue is bounded in lines and in bytes. The log
-//!   drops and counts what does not fit, and writes the count as soon as there is room again.
-//! - A line has the time at which it was logged, not the time at which it was written.
-//! - Lines of one thread are written in their order.
-//! - Lines are the same as those of nats-server to the byte, unless JSON is asked for. Labels have
-//!   colours on a terminal only.
+//! - A slow pipe or disk causes dropped lines, never stalls. The queue is bounded in lines and in
+//!   bytes. Lines that do not fit are dropped and counted, and the count is logged as soon as
+//!   possible.
+//! - A line's timestamp is the time at which it was logged, not written.
+//! - The lines of each thread are written in order.
+//! - Lines match nats-server's byte for byte, unless JSON is requested. Labels are coloured only on
+//!   a terminal.
 //!
-//! The thread may run on the cores that its creator may use. So it starts before any thread is
-//! pinned.
+//! The thread inherits its creator's CPU affinity, so it is started before any thread is pinned.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -52,8 +52,8 @@ impl Logger {
     /// Opens the log that `options` describe, and starts its thread.
     ///
     /// # Errors
-    /// When the log file or syslog cannot be opened, with the text of nats-server. When the thread
-    /// cannot be started.
+    /// If the log file or syslog cannot be opened, worded as in nats-server, or if the thread
+    /// cannot be spawned.
     pub fn start(options: &Options) -> Result<Logger, LogStartError> {
         Logger::start_on(Output::open(options)?, options)
     }
@@ -75,7 +75,7 @@ impl Logger {
         spawned.map(|_| logger).map_err(LogStartError::Thread)
     }
 
-    /// The same log, for the lines of one shard.
+    /// Returns a handle that tags its lines with `shard`.
     pub fn of_shard(&self, shard: ShardId) -> Logger {
         Logger {
             shard: Some(shard),
@@ -83,8 +83,8 @@ impl Logger {
         }
     }
 
-    /// Whether a line of `level` would be written. It costs one relaxed load: call it before
-    /// formatting a text.
+    /// Whether a line at `level` would be written. Costs one relaxed load, so call it before
+    /// formatting a message.
     pub fn enabled(&self, level: Level) -> bool {
         match level {
             Level::Debug => self.shared.debug.load(Ordering::Relaxed),
@@ -99,8 +99,8 @@ impl Logger {
         self.shared.trace.store(trace, Ordering::Relaxed);
     }
 
-    /// Hands a record over, if its level is enabled. Never waits. Drops and counts what does not
-    /// fit.
+    /// Queues a record if its level is enabled. Never blocks: a record that does not fit is dropped
+    /// and counted.
     pub fn log(&self, record: Record) {
         if !self.enabled(record.level) {
             return;
@@ -127,26 +127,27 @@ impl Logger {
         }
     }
 
-    /// How many lines have been dropped so far, for any reason.
+    /// Total number of lines dropped so far, for any reason.
     pub fn lost_lines(&self) -> u64 {
         self.shared.lost_lines.load(Ordering::Relaxed)
     }
 
-    /// Opens the log file again by its name, after another program has moved it. Lines that are
-    /// still queued go to the new file.
+    /// Reopens the log file by name, after another program has moved it. Lines that are still
+    /// queued go to the new file.
     ///
-    /// As in nats-server, a line says that this has happened, or that there is no log file. If it
-    /// fails, the old file stays in use and an error says so. nats-server exits then.
+    /// As in nats-server, a line reports the reopening, or that there is no log file. On failure,
+    /// the old file stays in use and an error is logged, whereas nats-server exits.
     pub fn reopen(&self) {
         self.shared.reopen.store(true, Ordering::Release);
-        // A full queue needs no wake-up: the thread looks at the flag after the next line.
+        // A full queue needs no wake-up: the thread checks the flag after the next line.
         let _ = self.queue.try_send(Order::Wake);
     }
 
-    /// Opens the log that other options describe, for [`Logger::change`]. Changes nothing yet.
+    /// Opens the log that new options describe, for a later [`Logger::change`]. Has no effect on
+    /// the current log.
     ///
     /// # Errors
-    /// When the log file or syslog cannot be opened, with the text of nats-server.
+    /// If the log file or syslog cannot be opened, worded as in nats-server.
     pub fn prepare(options: &Options) -> Result<LogChange, LogStartError> {
         let output = Output::open(options)?;
         let form = Form::new(&output, options);
@@ -157,11 +158,10 @@ impl Logger {
         })
     }
 
-    /// Changes to a log that [`Logger::prepare`] has opened. Lines that were logged before still go
-    /// to the old one.
+    /// Switches to a log that [`Logger::prepare`] has opened. Lines logged earlier still go to the
+    /// old one.
     ///
-    /// If the thread takes nothing for a while, because the reader of the log does not read, the
-    /// log stays as it is.
+    /// If the queue stays full because the log's reader is stuck, the output is left unchanged.
     pub fn change(&self, change: LogChange) {
         self.set_levels(change.debug, change.trace);
         let deadline = Instant::now() + CHANGE_WAIT_MAX;
@@ -175,9 +175,10 @@ impl Logger {
         }
     }
 
-    /// Waits until all lines so far are written, and ends the thread. Later lines are lost.
+    /// Waits until all queued lines are written, and stops the thread. Later lines are lost.
     ///
-    /// Gives up after [`STOP_WAIT_MAX`]: a stuck pipe must not keep the process from exiting.
+    /// Gives up after [`STOP_WAIT_MAX`], because a stuck pipe must not keep the process from
+    /// exiting.
     pub fn flush_and_stop(&self) {
         let deadline = Instant::now() + STOP_WAIT_MAX;
         let (written, done) = sync_channel(1);
@@ -194,7 +195,7 @@ impl Logger {
     }
 }
 
-/// A log that is open and not in use yet.
+/// A log output that is open but not yet in use.
 #[derive(Debug)]
 pub struct LogChange {
     to: Box<(Output, Form)>,
@@ -202,7 +203,7 @@ pub struct LogChange {
     trace: bool,
 }
 
-/// What all handles share with the thread.
+/// State shared between the handles and the thread.
 #[derive(Debug, Default)]
 struct Shared {
     debug: AtomicBool,
@@ -225,22 +226,23 @@ impl Shared {
 #[derive(Debug)]
 enum Order {
     Line(Entry),
-    /// Look at the flags.
+    /// Makes the thread check the shared flags and counters.
     Wake,
-    /// Write the next lines to another output, or in another form.
+    /// Switches to another output or format.
     Change(Box<(Output, Form)>),
-    /// Write all lines before this one, answer, and end.
+    /// Writes all earlier lines, replies, and stops the thread.
     Stop(SyncSender<()>),
 }
 
-/// Lines that may wait. At 100 bytes each, a very talkative server logs as many in a second.
+/// Queue capacity in lines. At 100 bytes each, this is about one second's output of a very verbose
+/// server.
 const QUEUE_LINES_MAX: usize = 8192;
-/// Bytes that may wait. Trace lines contain payloads, so a limit on lines alone would not bound the
+/// Queue capacity in bytes. Trace lines contain payloads, so a line limit alone would not bound
 /// memory.
 const QUEUE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// How long an exit waits for the log.
+/// How long process exit waits for the log to drain.
 pub const STOP_WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long a reload waits for room in the queue.
+/// How long a reload waits for space in the queue.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(2);
 const STOP_RETRY: Duration = Duration::from_millis(1);
 

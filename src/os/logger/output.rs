@@ -1,6 +1,6 @@
-//! The place that log lines go to.
+//! The destination of log lines.
 //!
-//! *Control path.* The log's thread writes to it. The main thread opens it, at the start and on a
+//! *Control path.* The log thread writes to it. The main thread opens it, at startup and on a
 //! reload.
 #![allow(
     clippy::disallowed_methods,
@@ -16,7 +16,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::{env, fs};
 use trunkline_configuration::config::Options;
 
-/// Bytes of one write.
+/// Target size of one batched write.
 pub(super) const BLOCK_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Debug)]
@@ -27,8 +27,8 @@ pub(super) enum Output {
 }
 
 impl Output {
-    /// Opens the output that the options ask for. As in nats-server, they are tried in this order:
-    /// a file, a remote syslog server, the syslog of the system, standard error.
+    /// Opens the output that the options specify. As in nats-server, the order of precedence is: a
+    /// file, a remote syslog server, the local syslog, standard error.
     pub(super) fn open(options: &Options) -> Result<Output, LogStartError> {
         let server = options.remote_syslog.as_ref();
         Ok(match &options.log_file {
@@ -44,8 +44,8 @@ impl Output {
         })
     }
 
-    /// Writes whole lines. Returns how many bytes were taken. Not for syslog, which takes one line
-    /// at a time.
+    /// Writes whole lines, and returns the number of bytes written. Not for syslog, which takes one
+    /// line at a time.
     pub(super) fn write(&mut self, lines: &[u8]) -> usize {
         match self {
             Output::Stderr => match io::stderr().lock().write_all(lines) {
@@ -57,7 +57,7 @@ impl Output {
         }
     }
 
-    /// How many bytes to gather for one write: no more than the file has room for.
+    /// How many bytes to batch into one write. Capped at the space left before the file rotates.
     pub(super) fn block_bytes_max(&self) -> usize {
         match self {
             Output::File(log) => log.room().min(BLOCK_BYTES_MAX),
@@ -66,9 +66,9 @@ impl Output {
     }
 }
 
-/// Whether standard error goes to systemd's journal. An environment variable says so. But the
-/// process may have it from a parent with another standard error, so the file behind standard error
-/// is compared.
+/// Whether standard error is connected to systemd's journal. `JOURNAL_STREAM` may have been
+/// inherited from a parent with a different standard error, so its device and inode are compared
+/// with the actual file's.
 pub(super) fn stderr_is_journal() -> bool {
     let Ok(stream) = env::var("JOURNAL_STREAM") else {
         return false;

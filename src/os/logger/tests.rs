@@ -1,4 +1,4 @@
-//! The log's lines, its behaviour at its limits, and its files.
+//! Tests the log's format, its behaviour at its limits, and its files.
 
 use super::line::Stamp;
 use super::log_file::LogFile;
@@ -238,7 +238,7 @@ fn the_oldest_files_are_removed() {
     for name in mine.iter().chain(&aside) {
         fs::write(directory.join(name), "kept?").unwrap();
     }
-    // A folder is no log file, so it stays.
+    // A directory is not a log file, so it must not be removed.
     fs::create_dir(directory.join("log.2020.01.01.00.00.00.5")).unwrap();
     let limited = Options {
         log_size_limit: 1000,
@@ -302,14 +302,14 @@ fn lines_for_a_full_disk_are_dropped_and_counted() {
     for number in 0..3 {
         info(&logger, &format!("lost {number}"));
     }
-    // The disk has room again.
+    // Simulate the disk having space again.
     let change = Logger::prepare(&options(&path)).unwrap();
     logger.change(change);
     info(&logger, "kept");
     logger.flush_and_stop();
     let pid = std::process::id();
     let written = fs::read_to_string(&path).unwrap();
-    // The warning comes first if the writer has a pause before the new line.
+    // The warning comes first if the writer goes idle before the new line.
     let mut lines: Vec<&str> = written.lines().collect();
     lines.sort_unstable();
     let warning = "Log could not be written: 3 lines dropped (no space left on device)";

@@ -1,11 +1,11 @@
-//! The log's thread: it takes lines from the queue and writes them.
+//! The log thread, which takes lines from the queue and writes them.
 //!
-//! *Control path.* It may wait for the disk, a pipe or a syslog server. No other thread waits for
+//! *Control path.* It may block on the disk, a pipe or a syslog server. No other thread waits for
 //! it.
 //!
-//! - Lines that cannot be written are counted as dropped. The next line that can be written tells
-//!   how many.
-//! - Lines for a file or a pipe are gathered into blocks. Syslog gets one line at a time.
+//! - Lines that cannot be written are counted as dropped. The count is logged once writing succeeds
+//!   again.
+//! - Lines for a file or a pipe are batched into blocks. Syslog gets one line at a time.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -31,11 +31,11 @@ pub(super) struct Writer {
     shared: Arc<Shared>,
     output: Output,
     form: Form,
-    /// The lines of the next write.
+    /// The lines batched for the next write.
     block: String,
     /// Why lines were lost since the last report, if the reason was not a full queue.
     failure: Option<String>,
-    /// Whether standard error has been told that the log cannot be written.
+    /// Whether the current write failure has been reported on standard error.
     is_told: bool,
 }
 
@@ -148,8 +148,8 @@ impl Writer {
         }
     }
 
-    /// Notes why the file took no line. Tells it on standard error, once until the file takes lines
-    /// again.
+    /// Records why a write to the file failed. Reports it on standard error, once until writing
+    /// succeeds again.
     fn note_failure(&mut self) {
         let Output::File(file) = &self.output else {
             return;
@@ -203,14 +203,15 @@ impl Writer {
         }
     }
 
-    /// Logs that the next line will move the file aside, if the file is over its limit already.
+    /// If a newly opened file is already over its limit, logs that it is about to be rotated.
     fn greet_file(&mut self) {
         if matches!(&self.output, Output::File(file) if file.is_due()) {
             self.say(Level::Info, "Rotating logfile...");
         }
     }
 
-    /// Writes a line of the thread itself. Returns whether it could be written.
+    /// Writes a line from the log thread itself, bypassing the queue. Returns whether it was
+    /// written.
     fn say(&mut self, level: Level, text: impl Into<String>) -> bool {
         let entry = Entry {
             when: SystemTime::now(),

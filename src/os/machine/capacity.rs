@@ -1,4 +1,4 @@
-//! How much disk there is for the streams of the broker. *Start-up.*
+//! Measures the disk space available to the broker's streams. *Start-up.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -10,7 +10,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-/// The free space of the file system that has `directory`, which need not exist yet.
+/// The free space of the file system that contains `directory`, which need not exist yet.
 pub fn free_disk_bytes(directory: &Path) -> Option<u64> {
     // The last ancestor of a relative path is the empty one, which does not exist.
     let directory = std::path::absolute(directory).ok()?;
@@ -19,7 +19,7 @@ pub fn free_disk_bytes(directory: &Path) -> Option<u64> {
     Some(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// The space that the files below `directory` take.
+/// The disk space used by the files below `directory`.
 pub fn used_disk_bytes(directory: &Path) -> u64 {
     let mut left: Vec<PathBuf> = vec![directory.to_owned()];
     let mut bytes = 0;
@@ -35,5 +35,5 @@ pub fn used_disk_bytes(directory: &Path) -> u64 {
     bytes
 }
 
-/// The unit in which Linux counts the space of a file.
+/// The unit of `st_blocks` on Linux.
 const BLOCK_BYTES: u64 = 512;

@@ -1,7 +1,8 @@
-//! The limits that control groups put on the process, in both versions of cgroups. *Start-up.*
+//! Reads the process's resource limits from cgroups v1 and v2. *Start-up.*
 //!
-//! A limit holds for a cgroup and all below it, so the lowest one among the process's cgroup and
-//! its ancestors counts. A machine may have both versions at once, with each controller in one.
+//! A limit applies to a cgroup and all its descendants, so the effective limit is the lowest among
+//! the process's cgroup and its ancestors. A machine may use both versions at once, with each
+//! controller in one of them.
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -14,17 +15,17 @@ use std::path::{Component, Path, PathBuf};
 /// The cgroups of this process.
 #[derive(Debug)]
 pub struct Cgroups {
-    /// The directory that has `proc` and `sys`.
+    /// The directory that contains `proc` and `sys`.
     root: PathBuf,
-    /// The texts of `/proc/self/cgroup` and `/proc/self/mountinfo`.
+    /// The contents of `/proc/self/cgroup`. `mounts` has those of `/proc/self/mountinfo`.
     memberships: String,
     mounts: String,
 }
 
-/// A tree of cgroups.
+/// A cgroup hierarchy.
 #[derive(Clone, Copy)]
 enum Hierarchy {
-    /// The tree of the controller with this name.
+    /// The v1 hierarchy of the named controller.
     V1(&'static str),
     V2,
 }
@@ -42,12 +43,12 @@ impl Cgroups {
         }
     }
 
-    /// The lowest limit of memory. Version 1 writes "none" as a number near 2⁶³.
+    /// The lowest memory limit. Version 1 represents "unlimited" as a number near 2⁶³.
     pub fn memory_bytes(&self) -> Option<u64> {
         let mut limits = Vec::new();
         for group in self.lineage(Hierarchy::V2) {
             limits.extend(number(&read(&group, "memory.max")));
-            // Above this, the kernel slows the process down until it nearly stands still.
+            // Above this, the kernel throttles the process almost to a standstill.
             limits.extend(number(&read(&group, "memory.high")));
         }
         for group in self.lineage(Hierarchy::V1("memory")) {
@@ -61,7 +62,7 @@ impl Cgroups {
         limits.into_iter().min()
     }
 
-    /// The lowest quota of processor time, in whole cores. At least one.
+    /// The lowest CPU quota, rounded down to whole cores but at least one.
     pub fn cores(&self) -> Option<usize> {
         let of_v2 = self.lineage(Hierarchy::V2).into_iter().filter_map(|group| {
             let both = read(&group, "cpu.max");
@@ -76,15 +77,14 @@ impl Cgroups {
         usize::try_from(of_v2.chain(of_v1).min()?.max(1)).ok()
     }
 
-    /// A file of the process's own cgroup in version 2. Empty if there is none.
+    /// Reads a file of the process's own v2 cgroup. Returns an empty string if there is none.
     pub(super) fn setting(&self, name: &str) -> String {
         let groups = self.lineage(Hierarchy::V2);
         let own = groups.first();
         own.map(|group| read(group, name)).unwrap_or_default()
     }
 
-    /// The directories of the process's cgroup, and then of its ancestors as far as they are
-    /// mounted.
+    /// The directories of the process's cgroup and of its mounted ancestors, innermost first.
     fn lineage(&self, hierarchy: Hierarchy) -> Vec<PathBuf> {
         let mut memberships = self.memberships.lines();
         let Some(own) = memberships.find_map(|line| hierarchy.path_in(line)) else {
@@ -92,7 +92,7 @@ impl Cgroups {
         };
         let mut directories = Vec::new();
         for (top, mount_point) in self.mounts.lines().filter_map(|line| hierarchy.mount(line)) {
-            // A mount may show a part of the tree that the process is not in.
+            // A mount may expose a subtree that does not contain the process.
             let is_inside = |path: &&Path| !path.components().any(|c| c == Component::ParentDir);
             if let Some(path) = own.strip_prefix(top).ok().filter(is_inside) {
                 let mount_point = self.root.join(mount_point.trim_start_matches('/'));
@@ -104,7 +104,8 @@ impl Cgroups {
 }
 
 impl Hierarchy {
-    /// The cgroup in a line of `/proc/self/cgroup`, if the line is about this tree.
+    /// Parses the cgroup path from a line of `/proc/self/cgroup`, if the line is for this
+    /// hierarchy.
     fn path_in(self, line: &str) -> Option<&Path> {
         let (_, rest) = line.split_once(':')?;
         let (controllers, path) = rest.split_once(':')?;
@@ -115,7 +116,8 @@ impl Hierarchy {
         is_meant.then(|| Path::new(path))
     }
 
-    /// The topmost cgroup that a line of `mountinfo` shows of this tree, and its directory.
+    /// Parses the root cgroup and the mount point from a line of `mountinfo`, if it mounts this
+    /// hierarchy.
     fn mount(self, line: &str) -> Option<(String, String)> {
         let (places, file_system) = line.split_once(" - ")?;
         let mut file_system = file_system.split(' ');
@@ -130,7 +132,7 @@ impl Hierarchy {
     }
 }
 
-/// A path of `mountinfo`, which writes four characters in octal.
+/// Decodes a path from `mountinfo`, which escapes four characters in octal.
 fn unescape(path: &str) -> String {
     let escapes = [
         ("\\040", " "),
@@ -142,13 +144,13 @@ fn unescape(path: &str) -> String {
     escapes.iter().fold(path.to_owned(), replace)
 }
 
-/// Empty if the file cannot be read.
+/// Reads a file, or returns an empty string if it cannot be read.
 fn read(directory: &Path, name: &str) -> String {
     let bytes = fs::read(directory.join(name)).unwrap_or_default();
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
-/// `None` for `max` and -1, which mean no limit.
+/// Parses a limit. Returns `None` for `max` and -1, which mean unlimited.
 fn number(text: &str) -> Option<u64> {
     text.trim().parse().ok()
 }
@@ -162,7 +164,7 @@ mod tests {
                       32 24 0:28 / /v1/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct\n\
                       33 24 0:29 / /v1/memory rw - cgroup cgroup rw,memory\n";
 
-    /// The limits of memory and cores that these files give, in a scratch directory.
+    /// Writes these files to a scratch directory, and returns the resulting memory and core limits.
     fn limits(own: &str, mounts: &str, files: &[(&str, &str)]) -> (Option<u64>, Option<usize>) {
         let process = std::process::id();
         let thread = std::thread::current().id();

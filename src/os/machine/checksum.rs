@@ -1,10 +1,8 @@
-//! CRC-32C with the instruction of the processor, for short inputs. *Hot path.*
+//! CRC-32C using the CPU's instruction, optimized for short inputs. *Hot path.*
 //!
-//! It prepares nothing and needs no alignment, so the processor works on the sums of several
-//! records at once when they follow each other.
+//! It needs no setup or alignment, so the CPU can overlap the checksums of consecutive records.
 
-/// A function that continues a CRC-32C with further bytes, if the processor has an instruction for
-/// that.
+/// Returns a function that extends a CRC-32C with more bytes, if the CPU has an instruction for it.
 #[allow(unsafe_code, reason = "not each processor has the instruction")]
 pub fn crc32c() -> Option<fn(u32, &[u8]) -> u32> {
     #[cfg(target_arch = "x86_64")]

@@ -1,8 +1,8 @@
-//! The cores that this process may use: which shard gets which, and whether other programs may use
-//! them. *Start-up, and while shards are moved.*
+//! The cores available to this process: how they are assigned to shards, and whether other programs
+//! may use them. *Start-up, and while shards are moved.*
 //!
-//! A core here is what the kernel calls a CPU. With SMT, two of them are one physical core. Only
-//! the main thread and the thread of the monitor read the files that this module names.
+//! "Core" here means a logical CPU. With SMT, two of them share a physical core. Only the main
+//! thread and the monitor thread read the `/proc` and `/sys` files that this module uses.
 
 use super::cgroup::Cgroups;
 use super::{memory, scheduler};
@@ -17,24 +17,25 @@ use trunkline_base::limits::SHARDS_MAX;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::Pin;
 
-/// The buffers of a busy shard take some 4 MiB, which should be a small part of the memory limit.
+/// Memory required per shard. A busy shard's buffers take about 4 MiB, which should be a small
+/// fraction of the limit.
 const MIB_FOR_A_SHARD: u64 = 64;
 
-/// A core, by the number of the kernel.
+/// A core, identified by the kernel's CPU number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Core(usize);
 
-/// A thread of this process, by the number of the kernel.
+/// A thread of this process, identified by its kernel thread id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ThreadId(Pid);
 
-/// What the scheduler has counted for a thread since its start.
+/// A thread's cumulative scheduler statistics.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Scheduled {
     pub ran: Duration,
-    /// How long the thread was ready to run while another one had the core.
+    /// Time spent runnable but waiting for a core.
     pub waited: Duration,
-    /// How often the thread got a core.
+    /// Number of time slices that the thread has run.
     pub slices: u64,
 }
 
@@ -45,7 +46,8 @@ pub struct Unpinned {
     pub why: String,
 }
 
-/// The cores that the calling thread may use, in order. Empty where the kernel does not tell.
+/// The cores that the calling thread may use, in ascending order. Empty if the kernel does not
+/// report them.
 pub fn allowed() -> Vec<Core> {
     allowed_to(None)
 }
@@ -55,18 +57,18 @@ pub fn of_process() -> Vec<Core> {
     allowed_to(Some(getpid()))
 }
 
-/// How many cores the process may use at a time, within the quota of its cgroups. At least one.
+/// How many cores the process can use concurrently, within its cgroup quota. At least one.
 pub fn usable_at_once() -> usize {
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let quota = Cgroups::of_process().cores();
     quota.map_or(cores, |quota| quota.min(cores))
 }
 
-/// A core for each of so many shards that are about to start.
+/// Assigns a core to each of the `shards` shards that are about to start.
 ///
 /// # Errors
-/// Why not to pin them: the operator does not want it, the kernel does not allow it, there are too
-/// few cores, or another container may pin threads to the same ones.
+/// Why the shards should not be pinned: the operator disabled it, the kernel forbids it, there are
+/// too few cores, or another container may pin threads to the same cores.
 pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
     let unpinned = |level, why| Err(Unpinned { level, why });
     if pin == Pin::Never {
@@ -80,8 +82,8 @@ pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
     let Some(cores) = place(&vec![None; shards.into()]) else {
         return unpinned(Level::Warn, format!("{shards} shards on {have} cores"));
     };
-    // A quota limits the time, not the cores. Another container with a quota would begin with the
-    // same core.
+    // A quota limits CPU time, not the set of cores. Another container with a quota would pick the
+    // same cores.
     let quota = usable_at_once();
     if quota < have && pin == Pin::Auto {
         let why = format!("A quota of {quota} of {have} cores");
@@ -90,20 +92,20 @@ pub fn for_shards(shards: u8, pin: Pin) -> Result<Vec<Core>, Unpinned> {
     Ok(cores)
 }
 
-/// A core for each of these running threads. Where possible, it is the one where the scheduler has
-/// put the thread. `None` if there are too few.
+/// Assigns a core to each running thread, preferring the core that the scheduler has put it on.
+/// Returns `None` if there are too few cores.
 pub fn where_they_are(threads: &[ThreadId]) -> Option<Vec<Core>> {
     let current: Vec<_> = threads.iter().map(|thread| thread.last_core()).collect();
     place(&current)
 }
 
-/// Whether other programs are not expected on the cores of this process, or moving threads would
-/// not help:
+/// Whether this process's cores are reserved for it, or moving threads would not help. That is so
+/// if any of these holds:
 ///
-/// - The process may use fewer cores than its parent. So its service manager, or `taskset`, has
+/// - The process may use fewer cores than its parent, so its service manager or `taskset` has
 ///   chosen them.
-/// - Its cgroup is a partition: the kernel gives the cores to no other cgroup.
-/// - The cores are isolated. The scheduler moves no threads between them.
+/// - Its cgroup is a cpuset partition, so the kernel gives the cores to no other cgroup.
+/// - The cores are isolated, so the scheduler moves no threads between them.
 /// - There is only one core.
 pub fn are_reserved() -> bool {
     let own = allowed();
@@ -119,12 +121,12 @@ pub fn are_reserved() -> bool {
 /// Pins the calling thread to one core.
 ///
 /// # Errors
-/// When the kernel refuses: the core may have gone meanwhile.
+/// If the kernel rejects the call, for example because the core is no longer available.
 pub fn pin_this_thread(core: Core) -> io::Result<()> {
     if core_affinity::set_for_current(core_affinity::CoreId { id: core.0 }) {
         Ok(())
     } else {
-        // `core_affinity` gives no reason, but its last call is the one that has failed.
+        // `core_affinity` returns no error, but its last system call is the one that failed.
         Err(io::Error::last_os_error())
     }
 }
@@ -134,7 +136,7 @@ impl Core {
         Core(number)
     }
 
-    /// The one on which the calling thread runs.
+    /// The core that the calling thread is running on.
     pub fn current() -> Core {
         Core(rustix::thread::sched_getcpu())
     }
@@ -147,15 +149,15 @@ impl fmt::Display for Core {
 }
 
 impl ThreadId {
-    /// The calling thread's.
+    /// The calling thread's id.
     pub fn current() -> ThreadId {
         ThreadId(gettid())
     }
 
-    /// Pins the thread to one core from another thread, which `core_affinity` cannot do.
+    /// Pins the thread to one core. Unlike `core_affinity`, this works from another thread.
     ///
     /// # Errors
-    /// When the kernel refuses: the core may have gone meanwhile.
+    /// If the kernel rejects the call, for example because the core is no longer available.
     pub fn pin(self, core: Core) -> io::Result<()> {
         let mut only = CpuSet::new();
         only.set(core.0);
@@ -165,7 +167,7 @@ impl ThreadId {
     /// Lets the thread run on all cores that the calling thread may use.
     ///
     /// # Errors
-    /// When the kernel refuses.
+    /// If the kernel rejects the call.
     pub fn unpin(self) -> io::Result<()> {
         Ok(sched_setaffinity(Some(self.0), &sched_getaffinity(None)?)?)
     }
@@ -175,7 +177,7 @@ impl ThreadId {
         allowed_to(Some(self.0)).len() == 1
     }
 
-    /// `None` without `/proc`.
+    /// Reads the thread's scheduler statistics. Returns `None` without `/proc`.
     pub fn scheduled(self) -> Option<Scheduled> {
         let text = self.read("schedstat")?;
         let mut numbers = text.split_whitespace().map_while(|word| word.parse().ok());
@@ -189,7 +191,7 @@ impl ThreadId {
     /// The core on which the thread runs, or ran last.
     fn last_core(self) -> Option<Core> {
         let stat = self.read("stat")?;
-        // The name in brackets may contain anything. The core is the 37th word behind it.
+        // The name in parentheses may contain anything. The core is the 37th field after it.
         let (_, words) = stat.rsplit_once(')')?;
         words.split_whitespace().nth(36)?.parse().ok().map(Core)
     }
@@ -201,7 +203,7 @@ impl ThreadId {
 }
 
 impl Scheduled {
-    /// What was counted since `before`.
+    /// The difference between these statistics and `before`.
     #[must_use]
     pub fn since(self, before: Scheduled) -> Scheduled {
         Scheduled {
@@ -212,7 +214,7 @@ impl Scheduled {
     }
 }
 
-/// The cores that a thread may use. `None` is the calling thread.
+/// The cores that a thread may use. `None` means the calling thread.
 fn allowed_to(thread: Option<Pid>) -> Vec<Core> {
     let Ok(mask) = sched_getaffinity(thread) else {
         return Vec::new();
@@ -221,7 +223,7 @@ fn allowed_to(thread: Option<Pid>) -> Vec<Core> {
     all.filter(|core| mask.is_set(*core)).map(Core).collect()
 }
 
-/// A core for each thread. Some threads have one already.
+/// Assigns a core to each thread. `current` holds the core of each thread that already has one.
 fn place(current: &[Option<Core>]) -> Option<Vec<Core>> {
     let siblings = |core: Core| {
         read_list(&format!(
@@ -231,11 +233,11 @@ fn place(current: &[Option<Core>]) -> Option<Vec<Core>> {
     place_on(&allowed(), siblings, current)
 }
 
-/// The same, on these cores. `siblings` are the cores that are one physical core with another;
-/// without any it is alone.
+/// Like `place`, using the cores in `allowed`. `siblings` returns the SMT siblings of a core, or
+/// nothing if it has none.
 ///
-/// No two threads share a physical core while another is free. Within that a thread keeps its core,
-/// and the others get what is left, in order.
+/// No two threads share a physical core while another is free. Subject to that, a thread keeps its
+/// current core, and the other threads get the remaining cores in order.
 fn place_on(
     allowed: &[Core],
     siblings: impl Fn(Core) -> Vec<Core>,
@@ -247,7 +249,7 @@ fn place_on(
             order.push(*core);
         }
     }
-    // First one of each physical core, then the second ones.
+    // Rank the first logical CPU of each physical core before all second ones.
     let mut ranked: Vec<(usize, Core)> = Vec::new();
     for core in order {
         let siblings = siblings(core);
@@ -271,19 +273,19 @@ fn place_on(
         .collect()
 }
 
-/// Whether no other cgroup has the cores of this process (cgroup v2, `cpuset.cpus.partition`).
+/// Whether this process's cgroup owns its cores exclusively (cgroup v2, `cpuset.cpus.partition`).
 fn is_partition() -> bool {
     let kind = Cgroups::of_process().setting("cpuset.cpus.partition");
-    // A partition that is not in force is `root invalid`, with a reason.
+    // A partition that is not in effect reads `root invalid`, followed by a reason.
     matches!(kind.trim(), "root" | "isolated")
 }
 
-/// Reads a list of cores as the kernel writes it. Empty where there is no such file.
+/// Reads a file in the kernel's CPU list format. Returns an empty list if it does not exist.
 fn read_list(path: &str) -> Vec<Core> {
     parse_list(&fs::read_to_string(path).unwrap_or_default())
 }
 
-/// `0-3,8` and the like.
+/// Parses a CPU list such as `0-3,8`.
 fn parse_list(text: &str) -> Vec<Core> {
     let ranges = text.trim().split(',').filter_map(|part| {
         let (first, last) = part.split_once('-').unwrap_or((part, part));
@@ -292,8 +294,8 @@ fn parse_list(text: &str) -> Vec<Core> {
     ranges.flatten().map(Core).collect()
 }
 
-/// How many shards to start. Unless the operator says a number, that is one for each core that the
-/// process may use at a time. If its memory allows fewer, there is also a line for the log.
+/// Returns the number of shards to start: `asked` if it is set, and otherwise one per usable core.
+/// If the memory limit reduces that number, also returns a line for the log.
 pub fn shard_count(asked: Option<u8>, memory_limit: Option<u64>) -> (u8, Option<String>) {
     if let Some(count) = asked {
         return (count, None);

@@ -1,24 +1,24 @@
-//! For how long the cores of this process have had time to spare. *Some fifteen times a second on a
-//! shard without room.*
+//! Measures the idle time of this process's cores. *About fifteen times per second on a shard
+//! without spare capacity.*
 
 use super::cores::{self, Core};
 use std::fs;
 use std::time::Duration;
 
-/// For each core that the process may use: how long it has been idle, or has run programs with a
-/// `nice` value, which make way. The kernel counts in steps of 10 ms.
+/// For each core that the process may use: the time spent idle, or running niced programs, which
+/// give way. The kernel counts in steps of 10 ms.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct IdleTimes(Vec<(Core, Duration)>);
 
 impl IdleTimes {
-    /// Empty where the kernel does not tell.
+    /// Reads `/proc/stat`. The result is empty if that is unavailable.
     pub fn read() -> IdleTimes {
         let text = fs::read_to_string("/proc/stat").unwrap_or_default();
         let ticks = u32::try_from(rustix::param::clock_ticks_per_second()).unwrap_or(u32::MAX);
         IdleTimes::parse(&text, ticks, &cores::of_process())
     }
 
-    /// `text` is that of `/proc/stat`, which counts so many `ticks` in a second.
+    /// Parses the contents of `/proc/stat`. `ticks` is the number of clock ticks per second.
     pub fn parse(text: &str, ticks: u32, allowed: &[Core]) -> IdleTimes {
         let of_line = |line: &str| {
             let mut words = line.strip_prefix("cpu")?.split(' ');
@@ -36,7 +36,7 @@ impl IdleTimes {
         IdleTimes(times.filter(|(core, _)| allowed.contains(core)).collect())
     }
 
-    /// The most time that one core has had to spare since `earlier`. `None` if that is unknown.
+    /// The most idle time that any one core has had since `earlier`, or `None` if it is unknown.
     pub fn longest_since(&self, earlier: &IdleTimes) -> Option<Duration> {
         let pairs = self.0.iter().zip(&earlier.0);
         let same = pairs.filter(|((core, _), (other, _))| core == other);

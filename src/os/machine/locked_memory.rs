@@ -1,20 +1,19 @@
-//! Memory that io_uring locks for the shards: how much they need, and how to get it. *Start-up, and
-//! `trunkline doctor`.*
+//! The locked memory that the shards' io_uring instances need, and raising its limit. *Start-up,
+//! and `trunkline doctor`.*
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The least `RLIMIT_MEMLOCK` that glommio accepts, however little is locked.
+/// The lowest `RLIMIT_MEMLOCK` that glommio accepts, however little is actually locked.
 pub const MIN: u64 = 512 * 1024;
-/// What is enough for each shard beyond that. Some shards need less
+/// A sufficient additional amount per shard. Some shards need less
 /// (docs/internals/server-rules.md).
 const OF_SHARD: u64 = 768 * 1024;
 
-/// Raises the limit of locked memory: to the hard limit, and above it if the process may do that,
-/// as root may.
+/// Raises the locked memory limit to the hard limit, and beyond it if the process is privileged.
 pub fn prepare(shards: u8) {
     let limit = getrlimit(Resource::Memlock);
     let wanted = MIN + u64::from(shards) * OF_SHARD;
-    // If the kernel refuses, the shards and `probe` find out later.
+    // Errors are ignored: the shards and `probe` detect an insufficient limit later.
     let _ = raise_to(limit.maximum);
     if limit.maximum.is_some_and(|maximum| maximum < wanted) {
         let _ = raise_to(Some(wanted));
@@ -29,7 +28,7 @@ fn raise_to(bytes: Option<u64>) -> rustix::io::Result<()> {
     setrlimit(Resource::Memlock, raised)
 }
 
-/// How much may be locked; `None` for any amount.
+/// The locked memory limit, or `None` if it is unlimited.
 pub fn limit_bytes() -> Option<u64> {
     getrlimit(Resource::Memlock).current
 }

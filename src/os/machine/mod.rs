@@ -1,16 +1,16 @@
-//! The machine under the broker: its cores, its scheduler, its memory, and what the process uses of
+//! The machine that the broker runs on: its cores, scheduler and memory, and the process's usage of
 //! them. *Start-up, and for the monitor.*
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `cores` | the cores that the process may use, and which shard gets which |
-//! | `idle_times` | how much time these cores have had to spare |
+//! | `cores` | the cores that the process may use, and their assignment to shards |
+//! | `idle_times` | the idle time of these cores |
 //! | `scheduler` | pinned threads, short time slices, and low priority for helper threads |
-//! | `memory`, `locked_memory` | the memory that the process may have, and that io_uring locks |
-//! | `capacity` | how much disk there is for streams |
-//! | `cgroup` | the limits that control groups put on the process |
-//! | `checksum` | the processor's instruction for CRC-32C |
-//! | `usage` | the use of the machine by the process, as the kernel counts it |
+//! | `memory`, `locked_memory` | the memory limit, and the memory that io_uring locks |
+//! | `capacity` | the disk space available to streams |
+//! | `cgroup` | the process's cgroup limits |
+//! | `checksum` | the CPU's CRC-32C instruction |
+//! | `usage` | the process's resource usage, as the kernel counts it |
 
 pub mod capacity;
 pub mod cgroup;

@@ -1,60 +1,62 @@
-//! What the broker would like of the kernel's scheduler and can do without: pinned threads, short
-//! time slices, and low priority for helper threads. *Start-up, and `trunkline doctor`.*
+//! Optional scheduler features: pinned threads, short time slices, and low priority for helper
+//! threads. *Start-up, and `trunkline doctor`.*
 //!
-//! A seccomp filter may answer such a call with an error, or end the process for it. So a child
-//! process tries the calls first. If the filter ends the child, the broker does not make the call.
+//! A seccomp filter may fail these system calls, or kill the process that makes them. A child
+//! process therefore probes them first. If the filter kills the child, the broker does not make
+//! that call.
 //!
-//! **Short time slices.** A pinned thread cannot move to another core when a program that computes
-//! has its core. From Linux 6.12 on, a thread may say how long its turns on the core are. A thread
-//! with short turns interrupts one with long turns when it wakes. The turns of a shard are short,
-//! so it says so. It gets the core at once, but no more of it (docs/decisions/0006).
+//! **Short time slices.** A pinned thread cannot migrate when a CPU-bound program occupies its
+//! core. Since Linux 6.12, a thread can request the length of its time slices, and a waking thread
+//! with a short slice preempts one with a long slice. A shard runs in short bursts, so it requests
+//! short slices. It then gets the core immediately, but no larger share of it
+//! (docs/decisions/0006).
 //!
-//! Why `unsafe`: neither the standard library nor rustix makes a child process without running a
-//! program, nor sets the length of time slices.
+//! Why `unsafe`: neither the standard library nor rustix can fork without running a program, or set
+//! the length of time slices.
 #![allow(unsafe_code)]
 
 use std::io;
 use std::sync::OnceLock;
 
-/// The shortest slice the kernel knows (`kernel/sched/syscalls.c`).
+/// The shortest slice that the kernel supports (`kernel/sched/syscalls.c`).
 const SLICE_NS: u64 = 100_000;
 
-/// What the kernel grants to this process.
+/// The scheduler features that this process may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Granted {
-    /// The error number that pinning a thread gives.
+    /// The result of trying to pin a thread.
     pub(super) pinning: Result<(), Refusal>,
     pub(super) short_slices: bool,
     pub(super) niceness: bool,
 }
 
-/// Why something is not granted.
+/// Why a scheduler feature is unavailable.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Refusal {
     Error(i32),
-    /// The process would be ended.
+    /// The call would kill the process.
     Fatal,
 }
 
-/// What the kernel grants. Only the first call asks.
+/// Returns the available features. Only the first call probes.
 pub(super) fn granted() -> Granted {
     static GRANTED: OnceLock<Granted> = OnceLock::new();
     *GRANTED.get_or_init(ask)
 }
 
-/// Asks for short time slices for the calling thread. Has no effect before Linux 6.12, nor under
-/// another scheduling policy than the normal one.
+/// Requests short time slices for the calling thread. Has no effect before Linux 6.12, or under a
+/// policy other than `SCHED_OTHER`.
 pub fn ask_for_short_slices() {
     if granted().short_slices {
         set_slices();
     }
 }
 
-/// Lowers the priority of the calling thread, where the kernel grants that.
+/// Lowers the calling thread's priority, if the kernel allows it.
 pub fn be_polite(niceness: i32) {
     if granted().niceness {
-        // A thread's number is a process's for the scheduler. Where it may not be changed, it stays
-        // as it is.
+        // On Linux, a thread id can be used as a process id here. On failure, the priority stays
+        // unchanged.
         let _ = rustix::process::setpriority_process(Some(rustix::thread::gettid()), niceness);
     }
 }
@@ -91,17 +93,17 @@ fn ask() -> Granted {
     }
 }
 
-/// Makes an attempt in a child process. `attempt` returns an error number, 0 for success. Where no
-/// child can be made, the attempt counts as granted.
+/// Runs `attempt` in a forked child. It returns an errno, or 0 for success. If the fork fails, the
+/// attempt is assumed to succeed.
 fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
-    // SAFETY: the child makes system calls and ends; it allocates nothing, takes no lock and does
-    // not return.
+    // SAFETY: the child only makes system calls and exits. It does not allocate, take a lock or
+    // return.
     let child = unsafe { libc::fork() };
     if child == 0 {
-        // SAFETY: plain numbers; a child that is killed leaves no core file behind.
+        // SAFETY: the arguments are integers. This keeps a killed child from dumping core.
         unsafe { libc::prctl(libc::PR_SET_DUMPABLE, 0) };
         let number = attempt();
-        // SAFETY: ends the child without running anything that belongs to the parent.
+        // SAFETY: `_exit` ends the child without running any of the parent's exit handlers.
         unsafe { libc::_exit(number) };
     }
     if child < 0 {
@@ -109,7 +111,7 @@ fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
     }
     let mut status = 0;
     loop {
-        // SAFETY: `status` is ours, and the child is waited for nowhere else.
+        // SAFETY: `status` is a valid local, and nothing else waits for this child.
         let waited = unsafe { libc::waitpid(child, &raw mut status, 0) };
         if waited == child {
             break;
@@ -125,9 +127,9 @@ fn in_child(attempt: impl FnOnce() -> i32) -> Result<(), Refusal> {
     }
 }
 
-/// Pins the calling thread to the cores that it has already.
+/// Sets the calling thread's affinity to its current value, to probe the system call.
 fn try_pinning() -> i32 {
-    // SAFETY: the set is plain numbers, for which zeros are valid.
+    // SAFETY: the set consists of integers, for which all zeros are valid.
     let mut cores: libc::cpu_set_t = unsafe { std::mem::zeroed() };
     let size = size_of::<libc::cpu_set_t>();
     // SAFETY: the kernel writes at most `size` bytes, which is the set's size.
@@ -146,7 +148,7 @@ fn try_short_slices() -> i32 {
 
 fn set_slices() {
     let size = size_of::<libc::sched_attr>();
-    // SAFETY: the structure is plain numbers, for which zeros are valid.
+    // SAFETY: the structure consists of integers, for which all zeros are valid.
     let mut attributes: libc::sched_attr = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel writes at most `size` bytes, which is the structure's size.
     let got = unsafe { libc::syscall(libc::SYS_sched_getattr, 0, &raw mut attributes, size, 0) };
@@ -154,13 +156,13 @@ fn set_slices() {
         return;
     }
     attributes.sched_runtime = SLICE_NS;
-    // SAFETY: the structure tells its own size, and the kernel only reads it. That it may refuse
-    // harms nothing.
+    // SAFETY: the structure contains its own size, and the kernel only reads it. A failure is
+    // harmless.
     unsafe { libc::syscall(libc::SYS_sched_setattr, 0, &raw const attributes, 0) };
 }
 
 fn try_niceness() -> i32 {
-    // SAFETY: plain numbers; the child is the one that becomes polite.
+    // SAFETY: the arguments are integers. Only the child's priority is lowered.
     unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, 1) };
     0
 }
@@ -184,7 +186,7 @@ mod tests {
             "the number is the child's"
         );
         let fatal = in_child(|| {
-            // SAFETY: ends the child.
+            // SAFETY: this only kills the child.
             unsafe { libc::raise(libc::SIGKILL) };
             0
         });

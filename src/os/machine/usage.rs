@@ -1,4 +1,4 @@
-//! What the process uses of the machine, as the kernel counts it. *Control path: it reads files.*
+//! The process's resource usage, as the kernel counts it. *Control path: it reads files.*
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -12,12 +12,12 @@ use std::fs;
 use std::time::Duration;
 use trunkline_base::cold::SortCold;
 
-/// Resident memory of the process in bytes. Zero where the kernel does not tell.
+/// The process's resident memory in bytes, or zero if it is unavailable.
 pub fn resident_bytes() -> u64 {
     status_bytes("VmRSS:")
 }
 
-/// A size in `/proc/self/status`, in bytes.
+/// Reads a size field of `/proc/self/status`, in bytes.
 pub fn status_bytes(field: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let line = status.lines().find_map(|line| line.strip_prefix(field));
@@ -25,7 +25,7 @@ pub fn status_bytes(field: &str) -> u64 {
     kib.unwrap_or_default() * 1024
 }
 
-/// Processor time of all threads since the start of the process.
+/// CPU time used by all threads since the process started.
 pub fn processor_time() -> Duration {
     let time = clock_gettime(ClockId::ProcessCPUTime);
     let seconds = u64::try_from(time.tv_sec).unwrap_or_default();
@@ -33,10 +33,10 @@ pub fn processor_time() -> Duration {
     Duration::from_secs(seconds) + Duration::from_nanos(nanos)
 }
 
-/// Descriptors that the process has open. Zero where the kernel does not tell.
+/// Number of open file descriptors, or zero if it is unavailable.
 pub fn open_descriptors() -> usize {
     const FOLDER: &str = "/proc/self/fd";
-    // Since Linux 6.2 the size of the folder is their number, which saves reading it.
+    // Since Linux 6.2, the directory's size is the number of descriptors, which avoids listing it.
     let size = fs::metadata(FOLDER).map_or(0, |folder| folder.len());
     match usize::try_from(size) {
         Ok(count @ 1..) => count,
@@ -44,12 +44,12 @@ pub fn open_descriptors() -> usize {
     }
 }
 
-/// How many descriptors the process may have.
+/// The limit on open file descriptors.
 pub fn descriptors_max() -> u64 {
     getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX)
 }
 
-/// The name by which the program was called.
+/// The name under which the program was invoked.
 pub fn program() -> String {
     std::env::args_os()
         .next()
@@ -58,7 +58,7 @@ pub fn program() -> String {
         .into_owned()
 }
 
-/// One paragraph per thread: its name, its state, and what it has used so far.
+/// Describes each thread in a paragraph: its name, state and resource usage.
 pub fn threads() -> String {
     let mut text = String::new();
     let mut tasks: Vec<_> = fs::read_dir("/proc/self/task")

@@ -1,14 +1,13 @@
-//! Lines for syslog: that of the system, or that of another machine. They have the form in which
-//! Go's `log/syslog` sends them.
+//! Sends log lines to a local or remote syslog, in the format of Go's `log/syslog`.
 //!
-//! *Control path.* The log's thread uses it, and the main thread once at the start.
+//! *Control path.* Used by the log thread, and once by the main thread at startup.
 //!
-//! - A line is one datagram, or one line of a stream. Line ends inside it become spaces, so no
-//!   client can make up a line.
-//! - A line that cannot be sent is tried again on a new connection. If that fails too, it is lost,
-//!   and the writer counts it.
-//! - While there is no server, lines are lost at once, and one line a second tries to connect. No
-//!   call waits longer than [`WAIT_MAX`].
+//! - A log line is one datagram, or one line of a stream. Embedded newlines become spaces, so no
+//!   client can forge a line.
+//! - A failed send is retried on a new connection. If that fails too, the line is dropped, and the
+//!   writer counts it.
+//! - While the server is down, lines are dropped immediately, and reconnection is attempted once
+//!   per second. No call blocks for longer than [`WAIT_MAX`].
 #![allow(
     clippy::disallowed_methods,
     clippy::disallowed_types,
@@ -29,16 +28,16 @@ use trunkline_base::go_text::go_error;
 use trunkline_base::log::Level;
 use trunkline_configuration::config::RemoteSyslog;
 
-/// How long connecting or sending may take.
+/// Timeout for connecting and for sending.
 const WAIT_MAX: Duration = Duration::from_secs(2);
-/// How long to wait after a failed connection before the next try.
+/// Delay between reconnection attempts.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// The rest of a longer line is cut off: no datagram can carry it.
+/// Longer lines are truncated to fit into a datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_000;
-/// The paths where Go looks for the syslog of the system.
+/// The paths at which Go looks for the local syslog.
 const LOCAL_PATHS: [&str; 3] = ["/dev/log", "/var/run/syslog", "/var/run/log"];
-/// Facilities, shifted to their place in the priority. nats-server uses the first one for its own
-/// machine, and the second one, perhaps by mistake, for others.
+/// Facilities, shifted into their position in the priority. nats-server uses `DAEMON` for the local
+/// syslog and, perhaps by mistake, `KERNEL` for remote ones.
 const DAEMON: u8 = 3 << 3;
 const KERNEL: u8 = 0;
 
@@ -46,7 +45,7 @@ const KERNEL: u8 = 0;
 #[derive(Debug)]
 pub(super) struct Syslog {
     target: Target,
-    /// The name by which the process was called.
+    /// The name under which the process was invoked.
     tag: String,
     host: String,
     zone: TimeZone,
@@ -56,7 +55,7 @@ pub(super) struct Syslog {
 
 #[derive(Debug)]
 struct Target {
-    /// `None` for this machine.
+    /// `None` for the local syslog.
     server: Option<RemoteSyslog>,
     local_paths: Vec<PathBuf>,
 }
@@ -70,10 +69,10 @@ enum Connection {
 }
 
 impl Syslog {
-    /// Connects to `server`, or to the syslog of the system.
+    /// Connects to `server`, or to the local syslog.
     ///
     /// # Errors
-    /// When there is none, with the text of Go.
+    /// If the connection fails, worded as in Go.
     pub(super) fn connect(server: Option<&RemoteSyslog>) -> Result<Syslog, LogStartError> {
         let local_paths = LOCAL_PATHS.iter().map(PathBuf::from).collect();
         Syslog::connect_to(Target {
@@ -169,7 +168,7 @@ impl Syslog {
 }
 
 impl Target {
-    /// Makes a new connection. On an error, also returns what Go calls the failed step.
+    /// Opens a new connection. On failure, also returns Go's wording of the error.
     fn connect(&self) -> Result<Connection, (io::Error, String)> {
         match &self.server {
             None => {
@@ -215,7 +214,7 @@ impl Connection {
     }
 }
 
-/// The syslog of the system takes datagrams or a stream.
+/// Connects to a local syslog socket, which may be a datagram or a stream socket.
 fn connect_unix(path: &Path) -> io::Result<Connection> {
     let socket = UnixDatagram::unbound()?;
     if socket.connect(path).is_ok() {
@@ -247,7 +246,7 @@ fn connect_tcp(server: SocketAddr) -> io::Result<TcpStream> {
     Ok(stream)
 }
 
-/// Connects to the first address of a name that accepts.
+/// Resolves `address`, and connects to the first result that accepts.
 fn connect_any<T>(address: &str, connect: fn(SocketAddr) -> io::Result<T>) -> io::Result<T> {
     let mut last = io::Error::from(io::ErrorKind::NotFound);
     for server in address.to_socket_addrs()? {

@@ -1,4 +1,4 @@
-//! What arrives at a syslog server: sockets of this machine stand in for it.
+//! Tests what a syslog server receives, using local sockets in its place.
 
 use super::*;
 use std::io::{BufRead, BufReader};
