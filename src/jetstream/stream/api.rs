@@ -1,5 +1,5 @@
-//! Hands each request to the part of the stream that answers it. *Control path, but for direct
-//! gets.*
+//! Dispatches each API request to the part of the stream that handles it. *Control path, except for
+//! direct gets.*
 
 use super::consumer_api::ConsumerRequests;
 use super::jobs::Job;
@@ -19,7 +19,7 @@ use crate::errors::{self, ApiError};
 use crate::json;
 
 impl Stream {
-    /// Takes a request. Its answer may need further slices of [`Stream::run`].
+    /// Handles a request. Its response may need further slices of [`Stream::run`].
     pub fn request(&mut self, request: &Request<'_>, time: Moment, interest: &mut dyn Interest) {
         self.core.time = time;
         let rule = request.call.rule();
@@ -65,7 +65,7 @@ impl Stream {
                 Kind::Backup => self.transfers().begin_backup(request),
                 Kind::MessageDelete => Delete::new(&self.core, request)
                     .map(|job| self.begin(Job::Delete(Box::new(job)))),
-                // The catalog answers those that are not about consumers.
+                // The rest are consumer requests. The catalog handles all others.
                 _ => {
                     let mut requests = ConsumerRequests::new(&mut self.core, &mut self.watch);
                     requests.handle(request, interest).map(|job| {
@@ -81,8 +81,8 @@ impl Stream {
         }
     }
 
-    /// Answers the client whose request has created or updated the stream. `is_change`: the
-    /// answer says that the request has had an effect.
+    /// Responds to the request that created or updated the stream. `is_change` says whether the
+    /// request had an effect.
     pub fn announce(&mut self, call: &Call<'_>, reply: &[u8], is_change: bool, time: Moment) {
         self.core.time = time;
         let mut show = Show::new(reply, call.kind, call.answer, &InfoRequest::default());
@@ -95,7 +95,7 @@ impl Stream {
         let call = &request.call;
         let reply = request.reply;
         let show = Show::new(reply, call.kind, call.answer, &options);
-        // With `durability: written`, a client can so wait for the flush of its messages.
+        // With `durability: written`, this lets a client wait until its messages are fsynced.
         self.core.log.require_flush();
         self.begin_showing(show);
         Ok(())
@@ -114,7 +114,7 @@ impl Stream {
         }
     }
 
-    /// Whether a request may become a job.
+    /// Whether a request may have to be queued as a job.
     fn may_wait(&self, request: &Request<'_>) -> bool {
         match request.call.kind {
             Kind::StreamInfo => json::has_options(request.body),
@@ -129,32 +129,35 @@ impl Stream {
         }
     }
 
-    /// The stream as lists show it.
+    /// Returns the stream's info, as used in lists.
     pub fn info(&self, now: u64) -> StreamInfo {
         stream_info(&self.core, self.sourcing.as_deref(), now)
     }
 
-    /// The number of its consumers, also of those that another replica runs.
+    /// Returns the number of consumers, including those that another replica runs.
     pub fn consumer_count(&self) -> usize {
         self.core.consumer_count()
     }
 
-    /// How many of its consumers count in each tier below its own, from R1 on.
+    /// Returns how many consumers count towards each tier below the stream's own, starting with R1.
     pub(crate) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
         self.core.consumers_in_lower_tiers()
     }
 
-    /// A consumer as lists show it, at a time between the stream's own calls.
+    /// Returns a consumer's info, as used in lists. It takes `time` because it is called outside
+    /// the stream's own turns.
     pub fn consumer_info_at(&self, name: &str, time: Moment) -> Option<ConsumerInfo> {
         self.core.consumer_info_at(name, time)
     }
 
-    /// The names of its first `max` consumers after one, also of those that another replica runs.
+    /// Returns the names of up to `max` consumers after `after`, including those that another
+    /// replica runs.
     pub fn saved_consumers(&self, after: &str, max: usize) -> Vec<&str> {
         consumers_after(self.core.log.states(), after, max)
     }
 
-    /// The next consumers of a follower by name, as their states have them.
+    /// On a follower, returns the info of up to `max` consumers after `after`, built from their
+    /// saved states.
     pub fn saved_consumers_after(
         &self,
         after: &str,
@@ -177,7 +180,7 @@ impl Stream {
                 ),
                 None => Consumer::new(name, own.config, &parent, &self.core.log, time),
             };
-            // One slice of its count, which is all that most consumers need.
+            // Count for one slice, which is enough for most consumers.
             consumer.prepare(&self.core.log);
             let mut info = consumer.info(own.created, time);
             info.cluster = self.core.cluster.as_ref().map(|it| it.of_consumer(name));
@@ -188,7 +191,7 @@ impl Stream {
     }
 }
 
-/// Whether a request shows a stream or its consumers, and no message.
+/// Whether a request only inspects the stream or its consumers, without reading messages.
 fn is_survey(kind: Kind, stream: &str) -> bool {
     use Kind::{ConsumerInfo, ConsumerList, ConsumerNames, Fill, MessageGet, StreamInfo};
     match kind {
@@ -198,7 +201,7 @@ fn is_survey(kind: Kind, stream: &str) -> bool {
     }
 }
 
-/// Whether a request adds a whole state of a consumer to the log, which may be large.
+/// Whether a request writes a consumer's full state to the log, which may be large.
 fn saves_state(kind: Kind) -> bool {
     matches!(
         kind,

@@ -1,24 +1,24 @@
-//! A stream and its disk: the space there, and what waits to be written. *Hot path.*
+//! A stream's use of the disk: free space, and the data waiting to be written. *Hot path.*
 //!
-//! What would take more space is refused while the disk is full. Acks, purges, expiry and deletions
-//! go on: the disk has a reserve for their records, and then they free space.
+//! While the disk is full, anything that would use more space is rejected. Acks, purges, expiry and
+//! deletions continue: the disk has a reserve for their records, and they free space afterwards.
 
 use super::{Quota, Stream};
 use crate::config::{Compression, StreamConfig};
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES, STREAM_STORE_FAILED};
 use trunkline_log::{FileError, Storage};
 
-/// So many are written even if no client waits for them.
+/// Once this many bytes are waiting, they are written even if no client waits for them.
 const COMMIT_BATCH_DUE_BYTES: u64 = 1 << 20;
 
-/// So many are written when the memory for the unwritten changes of all streams gets short. That
-/// is less than the amount for which publishers are then held.
+/// The lower threshold that applies when memory for the unwritten changes of all streams runs
+/// short. It is below the amount at which publishers are then paused.
 const CROWDING_BYTES: u64 = 16 << 10;
 
 const UNWRITTEN: &str =
     "insufficient resources: the disk is full, and the request may still take effect";
 
-/// The error for a request whose change waits for the disk because of `obstacle`.
+/// Returns the error for a request whose change cannot be written because of `obstacle`.
 pub(crate) fn error_of_unwritten(obstacle: FileError) -> ApiError {
     match obstacle {
         FileError::Full => ApiError {
@@ -31,19 +31,19 @@ pub(crate) fn error_of_unwritten(obstacle: FileError) -> ApiError {
 }
 
 impl Stream {
-    /// Whether the stream has files, and these are on a full disk.
+    /// Whether the stream uses file storage and the disk is full.
     pub fn is_disk_full(&self) -> bool {
         self.core.is_disk_full()
     }
 
-    /// Bytes of the messages that wait for the disk: to be written, or for a read before they can
-    /// be stored.
+    /// Returns the size of the messages that wait for the disk, either to be written or for a read
+    /// that must precede storing them.
     pub fn waiting_bytes(&self) -> u64 {
         self.core.log.waiting_bytes() + self.admission.backlog.bytes() as u64
     }
 
-    /// Whether a commit batch is due: something that it wants to say waits until the log is
-    /// durable, or much waits to be written.
+    /// Whether a commit batch is due, because some output waits for the log to become durable, or
+    /// because much data is waiting.
     pub fn awaits_log(&self) -> bool {
         self.core.replies.bytes() > 0
             || self.core.consumers.await_log(&self.core.log)
@@ -53,13 +53,13 @@ impl Stream {
             || self.service().is_some_and(|own| own.awaits_log())
     }
 
-    /// Why the replies that wait may not leave for a long time, if that is so.
+    /// Returns the disk error that may hold back the waiting replies for a long time, if any.
     #[inline]
     pub fn obstacle_of_replies(&self) -> Option<FileError> {
         if self.core.replies.bytes() == 0 {
             return None;
         }
-        // The replies of a replica wait for Raft logs, whose faults it does not see.
+        // A replica's replies wait for Raft logs, whose errors it cannot see.
         let is_full = || self.core.log.is_replicated() && self.core.is_disk_full();
         self.core
             .log
@@ -67,27 +67,27 @@ impl Stream {
             .or_else(|| is_full().then_some(FileError::Full))
     }
 
-    /// Answers the requests that have waited too long because of `obstacle`. Their changes stay,
-    /// and are written when that is possible.
+    /// Fails the requests that have waited too long because of `obstacle`. Their changes are kept,
+    /// and are written when possible.
     #[cold]
     pub fn review_replies(&mut self, obstacle: FileError) {
         let error = error_of_unwritten(obstacle);
         self.core.replies.review(self.core.log.durable(), &error);
     }
 
-    /// Whether so much waits that it is written even if no client waits for it.
+    /// Whether enough data is waiting to be written even if no client waits for it.
     pub fn has_full_commit_batch(&self) -> bool {
         self.core.log.waiting_bytes() > COMMIT_BATCH_DUE_BYTES
     }
 
-    /// Whether its unwritten changes take memory that other streams need.
+    /// Whether the stream's unwritten changes use memory that other streams need.
     #[inline]
     pub fn crowds_memory(&self) -> bool {
         let disk = &self.core.server.capacity.disk;
         disk.waiting() > disk.waiting_max() / 8 && self.core.log.waiting_bytes() > CROWDING_BYTES
     }
 
-    /// Tells the log how large it can become.
+    /// Tells the log how large it can grow.
     pub fn fit_segments(&mut self, room: &Quota) {
         if self.core.log.storage() == Storage::Memory {
             return;

@@ -1,54 +1,54 @@
-//! The effects that a host carries out for the feeds, backups and service of a stream: their
-//! subscriptions, and messages with a reply subject. *Hot path* of such streams.
+//! The effects that a host executes for a stream's feeds, backups and service: managing their
+//! subscriptions, and sending messages with a reply subject. *Hot path* of such streams.
 
 use super::service::ServiceSubscription;
 use std::fmt::Debug;
 
-/// Names a subscription that a stream has asked its host for.
+/// Identifies a subscription that a stream has requested from its host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum StreamSubscription {
-    /// The deliveries of a feed, and the answers to its requests.
+    /// A feed's deliveries. `FeedAnswers` receives the responses to its requests.
     Feed(FeedId),
     FeedAnswers(FeedId),
-    /// A mirror that answers direct gets hears here of a new origin with consistent reads.
+    /// Notifies a mirror that serves direct gets of a new origin with consistent reads.
     ConsistentOrigin,
-    /// The acks of the snapshot with this number.
+    /// The acks for the backup with this number.
     Backup(u8),
     Restore,
     Service(ServiceSubscription),
-    /// The acknowledgements of dead letters.
+    /// The acks for dead letters.
     DeadLetters,
 }
 
-/// Something that the host must do. It keeps the order of the effects.
+/// An action for the host to execute. The host preserves the order of effects.
 #[derive(Debug)]
 pub enum StreamEffect {
-    /// Sets the one subject of a subscription, or ends the subscription.
+    /// Sets a subscription's single subject, or ends the subscription.
     Listen(StreamSubscription, Option<String>),
     Send(OutboundMessage),
-    /// A mirror answers the direct gets for this stream.
+    /// Makes a mirror serve the direct gets for the named stream.
     AnswerFor(Option<String>),
-    /// The rest of a sentence about the stream, for the log.
+    /// A warning for the server's log: a sentence without its subject, which is the stream.
     Warn(String),
-    /// The same for a line that tells of no trouble.
+    /// Like `Warn`, for an informational line.
     Inform(String),
-    /// The stream is restored, and takes messages.
+    /// The stream is restored, and accepts messages.
     Open,
-    /// Its restore has failed, so it must be deleted.
+    /// The stream's restore failed, so it must be deleted.
     GiveUp,
 }
 
-/// A message that may have a reply subject. Empty parts are left out.
+/// A message to send, optionally with a reply subject. Empty parts are omitted.
 #[derive(Debug, Default)]
 pub struct OutboundMessage {
     pub to: Vec<u8>,
     pub reply: String,
     pub headers: String,
     pub payload: Vec<u8>,
-    /// The server has composed the subject, so the message may reach JetStream.
+    /// Whether the server composed the subject, so that the message is allowed to reach JetStream.
     pub is_for_origin: bool,
 }
 
-/// Names a feed of a stream while it has that origin.
+/// Identifies a feed for as long as the stream has its origin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct FeedId(pub(super) u16);

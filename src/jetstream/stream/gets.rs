@@ -1,13 +1,13 @@
-//! The usual direct get: the last message of one subject, which the request has in its own
-//! subject. This is how clients read a key of a bucket. *Hot path.*
+//! The fast path for the most common direct get: the last message of a subject that is given in the
+//! request's own subject. This is how clients read a key from a bucket. *Hot path.*
 //!
-//! Such a get is *plain*. It needs no parsed request and no filter, and it becomes a job only if it
-//! must wait.
+//! Such a get is *plain*. It needs neither a parsed request nor a filter, and only becomes a job if
+//! it must wait.
 //!
-//! Gain: `kv-get --window 64` takes 2.5 times the processor time without it.
+//! Without this, `kv-get --window 64` uses 2.5 times the CPU time.
 //!
-//! Invariant: clients cannot tell a batch from its gets going through [`Stream::request`]
-//! one by one.
+//! Invariant: clients cannot distinguish a batch from the same gets going through
+//! [`Stream::request`] one by one.
 
 use super::jobs::Job;
 use super::readers::{DirectGet, Reader};
@@ -17,14 +17,14 @@ use crate::api::needs_higher_level;
 use crate::consumer::Moment;
 use trunkline_log::Messages;
 
-/// A direct get that waits counts so many times its own bytes, because a read follows from it.
+/// A waiting direct get is charged this multiple of its size, because it causes a read.
 pub(crate) const GET_WEIGHT: u64 = 128;
-/// About the bytes of a direct get.
+/// The approximate size of a direct get.
 const GET_BYTES: u64 = 64;
 
 impl Stream {
-    /// Answers `first` and as many of the direct gets behind it as are plain, for one slice.
-    /// Returns how many of these it has taken, or `None` if it has not even taken `first`.
+    /// Serves `first` and as many following direct gets as are plain, for one slice. Returns how
+    /// many it took from `rest`, or `None` if it did not even take `first`.
     #[inline]
     pub fn get_batch<'m>(
         &mut self,
@@ -63,20 +63,21 @@ impl Stream {
         }
     }
 
-    /// Whether a get may have left something for [`Stream::run`], or an answer that waits.
+    /// Whether a get may have left work for [`Stream::run`], or a queued response.
     #[inline]
     pub fn has_open_requests(&self) -> bool {
         self.jobs.len() > 0 || self.core.replies.bytes() > 0
     }
 
-    /// About what must be read for the requests that wait. The clients that send a burst of gets
-    /// are held for it, as publishers are for writes, long before their gets would be refused.
+    /// Estimates the bytes that must be read for the waiting requests. Clients that send a burst of
+    /// gets are paused on this basis, as publishers are for writes, long before their gets would be
+    /// rejected.
     #[inline]
     pub fn awaited_read_bytes(&self) -> u64 {
         read_bytes_of_gets(self.jobs.len())
     }
 
-    /// The part of a direct get's subject before its key.
+    /// Returns the part of a direct get's subject that precedes the key.
     #[inline]
     fn prefix_of<'m>(&self, subject: &'m [u8]) -> Option<&'m [u8]> {
         const CALL: &[u8] = b"API.DIRECT.GET.";
@@ -102,14 +103,14 @@ impl Stream {
     }
 }
 
-/// What so many waiting gets count for holding their clients.
+/// Returns the bytes that `count` waiting gets are charged for backpressure.
 #[inline]
 pub(crate) fn read_bytes_of_gets(count: usize) -> u64 {
     const FEW_REQUESTS: usize = 512;
     count.saturating_sub(FEW_REQUESTS) as u64 * GET_BYTES * GET_WEIGHT
 }
 
-/// The subject that a direct get asks for, if the get is plain.
+/// Returns the subject that a direct get requests, if the get is plain.
 #[inline]
 fn key_of<'m>(get: &Publication<'m>, prefix: &[u8]) -> Option<&'m [u8]> {
     let key = get.subject.as_bytes().strip_prefix(prefix)?;

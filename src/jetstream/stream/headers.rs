@@ -1,11 +1,11 @@
-//! The headers of a publish that a stream understands. *Hot path.*
+//! Parses and rewrites the publish headers that a stream interprets. *Hot path.*
 //!
-//! Names match by exact case, and of several headers of one name the first counts. An empty value
-//! is none.
+//! Names are case-sensitive, and the first of several headers with the same name wins. An empty
+//! value counts as absent.
 
 use std::borrow::Cow;
 
-/// A header that a stream understands.
+/// A header that a stream interprets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Name {
     Id,
@@ -24,7 +24,7 @@ pub(super) enum Name {
     BatchId,
 }
 
-/// In the order of [`Name`].
+/// Indexed by [`Name`].
 const NAMES: [&[u8]; 14] = [
     b"Nats-Msg-Id",
     b"Nats-Expected-Stream",
@@ -42,22 +42,22 @@ const NAMES: [&[u8]; 14] = [
     b"Nats-Batch-Id",
 ];
 
-/// What the server itself adds to the messages for a service.
+/// The header that the server itself adds to messages for a service.
 const OWN: &[u8] = b"Nats-Request-Info";
 
 const REQUIRED_LEVEL: &[u8] = b"Nats-Required-Api-Level";
 const VERSION: &[u8] = b"NATS/1.0";
 
-/// The values of the headers that a message has.
+/// The values of a message's known headers.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PublishHeaders<'a> {
     values: [Option<&'a [u8]>; NAMES.len()],
-    /// What the server has said of a publisher in another account. It is not stored.
+    /// The server's description of a publisher in another account. It is not stored.
     pub(super) requester: Option<&'a [u8]>,
 }
 
 impl<'a> PublishHeaders<'a> {
-    /// Those of a message without headers.
+    /// The value for a message without headers.
     pub(super) const NONE: PublishHeaders<'static> = PublishHeaders {
         values: [None; NAMES.len()],
         requester: None,
@@ -92,17 +92,17 @@ impl<'a> PublishHeaders<'a> {
         self.get(name).is_some()
     }
 
-    /// The subject of the schedule that the message removes.
+    /// Returns the subject of the schedule that the message cancels.
     #[inline]
     pub(super) fn ended_schedule(&self) -> Option<&'a [u8]> {
         let ends = self.get(Name::ScheduleNext) == Some(b"purge");
         self.get(Name::Scheduler).filter(|_| ends)
     }
 
-    /// A number. One that cannot be read matches no sequence.
+    /// Parses a numeric header. An invalid value becomes `u64::MAX`, which matches no sequence.
     pub(super) fn number(&self, name: Name) -> Option<u64> {
         let number = |value: &[u8]| std::str::from_utf8(value).ok()?.parse().ok();
-        // `parse` takes a sign, which nats-server does not.
+        // `parse` accepts a sign, which nats-server does not.
         let digits = |value: &&[u8]| value.iter().all(u8::is_ascii_digit);
         self.get(name).map(|value| {
             Some(value)
@@ -113,8 +113,8 @@ impl<'a> PublishHeaders<'a> {
     }
 }
 
-/// The id in a block that asks the stream of this name for nothing else, and is stored as it is.
-/// It is empty if the message has none.
+/// Returns the message ID if `block` requests nothing else from the named stream, and can be stored
+/// unchanged. The ID is empty if the message has none.
 #[inline]
 pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]> {
     let mut rest = block.strip_prefix(b"NATS/1.0\r\n")?;
@@ -136,14 +136,14 @@ pub(super) fn id_if_plain<'a>(block: &'a [u8], stream: &str) -> Option<&'a [u8]>
     Some(id.unwrap_or_default())
 }
 
-/// The value in a line, if that has this name.
+/// Returns the value of a header line, if it has this name.
 #[inline(always)]
 fn value_of<'a>(line: &'a [u8], name: &[u8]) -> Option<&'a [u8]> {
     Some(without_blanks(line.strip_prefix(name)?.strip_prefix(b":")?))
 }
 
-/// The headers as they are stored: without a status, and without what the server itself has added
-/// for services.
+/// Returns the headers as they are stored: without a status, and without the header that the server
+/// added for services.
 #[inline]
 pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) -> Cow<'a, [u8]> {
     let has_status = block.starts_with(VERSION) && block.get(VERSION.len()) != Some(&b'\r');
@@ -154,7 +154,7 @@ pub(super) fn stored<'a>(block: &'a [u8], publish_headers: &PublishHeaders<'_>) 
     }
 }
 
-/// The headers of a message of a batch, without the level of the API that the batch requires.
+/// Returns the headers of a batched message without the required API level.
 pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
     if lines(block).any(|line| is_named(line, REQUIRED_LEVEL)) {
         Cow::Owned(without(block, REQUIRED_LEVEL))
@@ -163,8 +163,9 @@ pub(super) fn without_level(block: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Writes the headers of a copied message over `out`. What its publisher has expected of the origin
-/// is left out, and so is its batch. `source` writes the value of `Nats-Stream-Source`.
+/// Replaces `out` with the headers for a mirrored or sourced message. The publisher's
+/// `Nats-Expected-` and `Nats-Batch-` headers are dropped. `source` writes the value of
+/// `Nats-Stream-Source`.
 #[inline]
 pub(super) fn copy_for_origin(
     block: &[u8],
@@ -207,7 +208,7 @@ pub(super) fn copy_for_origin(
     }
 }
 
-/// A block with further headers at its end. Those of the same names stay.
+/// Returns `block` with `headers` appended. Existing headers with the same names are kept.
 pub(super) fn extended(block: &[u8], headers: &[(&str, &[u8])]) -> Vec<u8> {
     let own = block.strip_suffix(b"\r\n").filter(|own| !own.is_empty());
     let mut whole = own.unwrap_or(VERSION).to_vec();
@@ -228,7 +229,8 @@ fn is_named(line: &[u8], name: &[u8]) -> bool {
         .is_some_and(|rest| rest.starts_with(b":"))
 }
 
-/// A block without a status, and without the headers of one name. Empty if no header is left.
+/// Returns `block` without its status and without the headers called `name`. The result is empty if
+/// no header remains.
 fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
     let mut kept = Vec::with_capacity(block.len());
     kept.extend_from_slice(VERSION);
@@ -244,7 +246,8 @@ fn without(block: &[u8], name: &[u8]) -> Vec<u8> {
     kept
 }
 
-/// The lines of a block, without their ends. After the last line end there is none.
+/// Iterates over the lines of a block, without line endings. Bytes after the last line ending are
+/// ignored.
 fn lines(block: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = block;
     std::iter::from_fn(move || next_line(&mut rest))

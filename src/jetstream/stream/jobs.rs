@@ -1,5 +1,5 @@
-//! Work that may take several slices, and may be spread over commit batches: requests, and changes
-//! of many messages. Each job gets only the parts of the stream that it needs.
+//! Jobs: work that may take several slices and span commit batches, such as requests and bulk
+//! changes. Each job gets only the parts of the stream that it needs.
 
 use super::consumer_api::ConsumerJob;
 use super::core::{Core, Purge};
@@ -24,7 +24,7 @@ pub(super) enum Job {
     /// Removes the oldest messages beyond the limits.
     Trim,
     TrimSubjects(TrimSubjects),
-    /// Frees the memory of messages that are gone.
+    /// Frees the memory of dropped messages.
     Free(Box<Dropped>),
     Get(Box<Get>),
     DirectGet(Box<DirectGet>),
@@ -34,29 +34,30 @@ pub(super) enum Job {
     Recover(Recovery),
 }
 
-/// The jobs of a stream that are not done, but for the atomic ones, which its core has.
+/// A stream's unfinished jobs, except for the atomic ones, which are in its core.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
-    /// Answers with long lists. Only the first one is worked on.
+    /// Responses with long lists. Only the first one runs.
     listings: VecDeque<Show>,
-    /// The rest. They take turns.
+    /// All other jobs, which run round-robin.
     others: VecDeque<Job>,
 }
 
-/// Each takes some 100 µs at most.
+/// Maximum number of long jobs run in one slice. Each takes at most about 100 µs.
 const JOBS_A_SLICE: usize = 2;
 
-/// Those that end or wait for a read take far less. So many reads can be on their way at once.
+/// Maximum number of jobs run in one slice, counting those that finish or wait for a read, which
+/// take far less time. This many reads can be in flight at once.
 const SHORT_JOBS_A_SLICE: usize = 64;
 
 impl Jobs {
-    /// Adds a job for later slices.
+    /// Queues a job for later slices.
     pub(super) fn push(&mut self, core: &mut Core, job: Job) {
         self.adopt_dropped(core);
         self.others.push_back(job);
     }
 
-    /// Adds the jobs for the messages that the core has dropped. They come before any later job.
+    /// Queues jobs to free the messages that the core has dropped, ahead of any later job.
     #[inline]
     fn adopt_dropped(&mut self, core: &mut Core) {
         for dropped in core.take_dropped() {
@@ -69,13 +70,15 @@ impl Jobs {
         self.listings.len() + self.others.len()
     }
 
-    /// Whether one may enforce a new configuration. Answers that show the stream wait for it.
+    /// Whether a job may still be enforcing a new configuration. Responses with the stream's info
+    /// wait for it.
     fn has_change(&self, core: &Core) -> bool {
         let is_change = |job: &Job| matches!(job, Job::Trim | Job::TrimSubjects(_));
         core.atomic.has_release() || self.others.iter().any(is_change)
     }
 
-    /// Ends all jobs, and tells their clients: the stream has ceased to lead, or is deleted.
+    /// Aborts all jobs and notifies their clients, because the stream has lost leadership or is
+    /// deleted.
     pub(super) fn give_up(&mut self, core: &mut Core) {
         let Jobs { listings, others } = std::mem::take(self);
         listings.iter().for_each(|show| show.give_up(core));
@@ -100,14 +103,15 @@ impl Jobs {
 }
 
 impl Stream {
-    /// Does the first slice of a job at once. Most need no other.
+    /// Runs the first slice of a job immediately. Most jobs need no more.
     pub(super) fn begin(&mut self, mut job: Job) {
         if self.run_job(&mut job) != Rest::Idle {
             self.jobs.push(&mut self.core, job);
         }
     }
 
-    /// Begins an answer that shows the stream. One with a list waits for those before it.
+    /// Starts a response with the stream's info. One that includes a list queues behind earlier
+    /// such responses.
     pub(super) fn begin_showing(&mut self, mut show: Show) {
         if !show.has_list() {
             self.begin(Job::Show(Box::new(show)));
@@ -116,20 +120,20 @@ impl Stream {
         }
     }
 
-    /// Whether a change has begun that a crash must not find half done. The log must begin no
-    /// commit batch meanwhile. A change whose reads fail holds up nothing: a crash then leaves
-    /// messages that should have gone, and loses none.
+    /// Whether a change is in progress that a crash must not leave half done. The log must not
+    /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because its
+    /// remainder is saved in the same batch.
     pub fn is_amid_change(&self) -> bool {
         self.core.is_amid_change()
     }
 
-    /// Whether such a change can go on without a result from the files.
+    /// Whether the change in progress can continue without waiting for a file read.
     pub fn can_go_on_with_change(&self) -> bool {
         self.core.can_go_on_with_change()
     }
 
-    /// The server stops: does the rest of such changes, and stores the messages that wait for them.
-    /// Where that needs a read, call again when it is done.
+    /// Finishes the changes in progress at shutdown, and stores the messages that wait for them. If
+    /// that needs a read, call again when it completes.
     pub fn finish_changes(&mut self) {
         let quota = self.admission.backlog.quota;
         let bytes = self.core.log.bytes();
@@ -143,7 +147,7 @@ impl Stream {
         }
     }
 
-    /// Does one slice of some of the jobs.
+    /// Runs one slice of some of the jobs.
     pub(super) fn run_jobs(&mut self) -> Rest {
         self.jobs.adopt_dropped(&mut self.core);
         if let Some(mut show) = self.jobs.listings.pop_front()
@@ -173,7 +177,8 @@ impl Stream {
             has_ended |= own == Rest::Idle;
             rest = rest.or(own);
         }
-        // If all that were run wait for reads, the others get their turn when one of these is done.
+        // If all the jobs that ran are waiting for reads, the others run when one of those reads
+        // completes.
         if has_ended && !self.jobs.others.is_empty() && (unseen > 0 || rest == Rest::Idle) {
             Rest::More
         } else {
@@ -208,7 +213,7 @@ impl Stream {
         show.run(&mut self.core, self.sourcing.as_deref(), has_change)
     }
 
-    /// Does one slice of removing the messages that are too many, too large or too old.
+    /// Does one slice of removing the messages that exceed the count, size or age limits.
     pub(super) fn trim(&mut self) -> Rest {
         let intake = &mut Intake::new(&mut self.core, &mut self.admission, self.jobs.len());
         self.ageing.trim(intake)

@@ -1,21 +1,21 @@
-//! The messages that a stream takes in and gives out. *Hot path.*
+//! The incoming and outgoing messages of a stream. *Hot path.*
 
 use crate::answers::Answer;
 use std::fmt::Debug;
 use trunkline_base::subject::Subject;
 
-/// A message for a stream. Without a reply subject nothing is ever answered.
+/// A message published to a stream. Without a reply subject, it never gets a response.
 #[derive(Clone, Copy, Debug)]
 pub struct Publication<'a> {
     pub subject: Subject<'a>,
-    /// Empty: none.
+    /// Empty if there is no reply subject.
     pub reply: &'a [u8],
     pub headers: &'a [u8],
     pub payload: &'a [u8],
 }
 
 impl<'a> Publication<'a> {
-    /// The message with the result of a transform, if there is one and it is a subject.
+    /// Returns the message with `subject`, the result of a transform, if that is present and valid.
     #[inline]
     pub(super) fn stored_as(&self, subject: Option<&'a [u8]>) -> Publication<'a> {
         Publication {
@@ -25,20 +25,21 @@ impl<'a> Publication<'a> {
     }
 }
 
-/// The messages that follow one for the same subscription. Each one that is read counts as taken.
+/// The messages that follow a first one for the same subscription. Each message that is yielded
+/// counts as consumed.
 pub trait MessageBatch<'a>: Iterator<Item = Publication<'a>> {
-    /// Some of the messages that are not read yet, for a prefetch. None is taken by this.
+    /// Peeks at some of the upcoming messages, for prefetching, without consuming them.
     #[inline]
     fn ahead(&self) -> impl Iterator<Item = Publication<'a>> {
         std::iter::empty()
     }
 
-    /// The message that was read last is not taken. It begins the next message batch, and this one
-    /// ends.
+    /// Un-consumes the last message yielded, which ends this batch. That message starts the next
+    /// one.
     fn put_back(&mut self);
 }
 
-/// The rest of a message batch of one.
+/// The remainder of a batch that has only one message.
 impl<'a> MessageBatch<'a> for std::iter::Empty<Publication<'a>> {
     fn put_back(&mut self) {
         unreachable!("no message was read");
@@ -48,16 +49,17 @@ impl<'a> MessageBatch<'a> for std::iter::Empty<Publication<'a>> {
 /// A message for the clients of an account.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Outgoing<'a> {
-    /// The subject whose subscribers get it.
+    /// The subject by which the message is routed.
     pub to: &'a [u8],
-    /// The subject that they see, if it is not `to`.
+    /// The subject that subscribers see, if it differs from `to`.
     pub shown: Option<&'a [u8]>,
-    /// Empty: none.
+    /// Empty if there is no reply subject.
     pub reply: &'a [u8],
-    /// Empty: none.
+    /// Empty if there are no headers.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
-    /// The service of the stream says it, so it may go to the private subjects of services.
+    /// Whether the stream's service sent the message, which may then go to the private subjects of
+    /// services.
     pub is_of_service: bool,
 }
 

@@ -1,39 +1,39 @@
-//! A stream: what happens to a publish, and to requests about messages. *Hot path.*
+//! A stream: handles publishes, and requests about messages. *Hot path.*
 //!
-//! It is pure: messages, requests and the time come in as values, and what it says to clients goes
-//! out as [`Answers`]. Rules, their order and all texts are nats-server's (`stream.go`).
+//! It is sans-IO: messages, requests and the time are passed in as values, and responses to clients
+//! are returned as [`Answers`]. The rules, their order and all texts match nats-server's
+//! (`stream.go`).
 //!
 //! How to use a [`Stream`]
 //! - [`Intake::publish`] checks a message and stores it.
-//! - [`Stream::request`] takes a request. Its answer may need several slices.
-//! - [`Stream::run`] does one slice of all work that is left. It is called after both, again while
-//!   it returns [`Rest::More`], and at [`Stream::next_time`].
-//! - [`Stream::drain`] gives what may leave to an [`Outlet`].
+//! - [`Stream::request`] handles a request. Its response may need several slices.
+//! - [`Stream::run`] does one slice of all remaining work. Call it after either of the above, again
+//!   while it returns [`Rest::More`], and at [`Stream::next_time`].
+//! - [`Stream::drain`] passes everything that may be sent to an [`Outlet`].
 //!
-//! Its parts, from the bottom. None of them knows [`Stream`].
+//! Its components, from the lowest layer up. None of them depends on [`Stream`].
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | `messages`, `request`, `effects`, `headers`, `outlet` | the values that come and go |
-//! | `scan`, `saved` | walks over the log in slices; the states beside its messages |
-//! | `replies`, `timers`, `consumers` | answers that wait; lifetimes and schedules; [`Consumers`] |
+//! | `messages`, `request`, `effects`, `headers`, `outlet` | input and output types |
+//! | `scan`, `saved` | sliced scans of the log; the states stored with its messages |
+//! | `replies`, `timers`, `consumers` | queued responses; TTLs and schedules; [`Consumers`] |
 //! | `core` | keeps the log, the consumers and the timers consistent |
-//! | `admission` | decides whether a message is taken: checks, ids, batches, counters |
-//! | `intake`, `follower` | stores publishes; applies the changes of a leader |
-//! | `recovery` | learns the ids and timers again after a restart |
-//! | `sourcing`, `readers` | copies other streams; answers gets and shows the stream |
-//! | `consumer_api`, `dispatcher` | creates, changes and shows consumers; runs them |
+//! | `admission` | decides whether to accept a message: checks, IDs, batches, counters |
+//! | `intake`, `follower` | stores publishes; applies a leader's changes |
+//! | `recovery` | rebuilds the IDs and timers after a restart |
+//! | `sourcing`, `readers` | copies other streams; serves gets and stream info |
+//! | `consumer_api`, `dispatcher` | creates, updates and reports consumers; runs them |
 //! | `retention`, `backup` | removes by age and by request; backups and live migrations |
-//! | [`service`], `offline` | the interface for other crates; a stream that does not run |
+//! | [`service`], `offline` | the interface for other crates; a stream that is not running |
 //!
-//! [`Stream`] owns the parts, and does the work that spans them in `api`, `gets`, `jobs`,
-//! `update`, `outgoing`, `history`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and
-//! `transfers`.
+//! [`Stream`] owns the components. The work that spans them is in `api`, `gets`, `jobs`, `update`,
+//! `outgoing`, `history`, `disk`, `replica`, `unanswered`, `restart`, `tapping` and `transfers`.
 //!
 //! Invariants
-//! - Nothing is said to a client before the log is durable up to what it states. Only while the
-//!   disk takes nothing, refusals and reports show what is in memory.
-//! - One call does a limited amount of work. Removing many messages goes on in the next slices.
+//! - No response is sent before the log is durable up to the state that it reports. Only while the
+//!   disk accepts no writes do rejections and reports reflect the state in memory.
+//! - Each call does a bounded amount of work. Bulk removals continue in later slices.
 
 mod admission;
 mod api;
@@ -125,7 +125,7 @@ pub use sourcing::Feeds;
 pub use trunkline_log::Rest;
 pub use unanswered::{Unanswered, answer_to_lost_publish};
 
-/// One stream, on the shard of its host.
+/// One stream, running on the shard of its host.
 #[derive(Debug)]
 pub struct Stream {
     core: Core,
@@ -135,19 +135,19 @@ pub struct Stream {
     activity: Activity,
     /// `None` unless the stream serves in a cluster.
     watch: Option<Box<Watch>>,
-    /// `None` if it has never had an origin.
+    /// `None` if the stream has never had an origin.
     sourcing: Option<Box<Sourcing>>,
-    /// `None` unless it tells its mirrors about consistent reads.
+    /// `None` unless the stream notifies its mirrors about consistent reads.
     notices: Option<Box<Notices>>,
     backups: Option<Box<Backups>>,
-    /// `None` before its first dead letter.
+    /// `None` until the first dead letter.
     letter_inbox: Option<Box<LetterInbox>>,
     /// `None` unless a registered service claims the stream.
     service: Option<Box<dyn Service>>,
 }
 
 impl Stream {
-    /// A new stream with its log. The configuration is checked. `seed` is a secret.
+    /// Creates a stream from a validated configuration and its log. `seed` must be secret.
     pub fn new(
         server: Arc<Server>,
         config: StreamConfig,
@@ -187,25 +187,25 @@ impl Stream {
         }
     }
 
-    /// Takes messages in.
+    /// Returns the interface for publishing messages.
     #[inline]
     pub fn intake(&mut self) -> Intake<'_> {
         Intake::new(&mut self.core, &mut self.admission, self.jobs.len())
     }
 
-    /// Runs its consumers, and takes their pulls and acks.
+    /// Returns the interface for running consumers and passing them pull requests and acks.
     #[inline]
     pub fn dispatcher(&mut self) -> Dispatcher<'_> {
         Dispatcher::new(&mut self.core, &mut self.watch, &mut self.letter_inbox)
     }
 
-    /// Keeps the definitions of its consumers.
+    /// Returns the interface for managing consumer definitions.
     #[inline]
     pub fn definitions(&mut self) -> Definitions<'_> {
         Definitions::new(&mut self.core, &mut self.watch)
     }
 
-    /// Copies the messages of its origins.
+    /// Returns the interface for copying messages from the stream's origins.
     #[inline]
     pub fn feeds(&mut self) -> Feeds<'_> {
         Feeds::new(
@@ -214,19 +214,19 @@ impl Stream {
         )
     }
 
-    /// Sends and takes snapshots.
+    /// Returns the interface for backups and restores.
     #[inline]
     pub fn transfers(&mut self) -> Transfers<'_> {
         Transfers::new(&mut self.core, &mut self.backups)
     }
 
-    /// Runs its service.
+    /// Returns the interface for running the stream's service.
     #[inline]
     pub fn service_runner(&mut self) -> ServiceRunner<'_> {
         ServiceRunner::new(&mut self.core, &mut self.service)
     }
 
-    /// Gives a stream that has just been opened its service, if one claims it.
+    /// Attaches a service to a newly opened stream, if one claims it.
     pub fn attach_service(&mut self, services: Services) {
         assert!(self.service.is_none(), "a stream has one service at most");
         let name = &self.core.config.name;
@@ -240,9 +240,9 @@ impl Stream {
         self.service.as_deref()
     }
 
-    /// Sets the limits of the stream's account, and of the server. Without this, the account has
-    /// none.
-    /// Returns whether it must run for them, as services, mirrors and their origins do.
+    /// Sets the limits of the stream's account and of the server. Until then, the account is
+    /// unlimited. Returns whether the stream must run to apply them, as services, mirrors and their
+    /// origins must.
     pub fn set_limits(&mut self, limits: AccountLimits, server: Arc<Server>) -> bool {
         let was_consistent = self.core.has_consistent_reads;
         self.core.account = limits;
@@ -253,20 +253,20 @@ impl Stream {
             || self.core.has_consistent_reads != was_consistent
     }
 
-    /// Whether a direct get must return every message that was acknowledged before it began.
+    /// Whether a direct get must reflect every message that was acknowledged before it started.
     #[inline]
     pub fn has_consistent_reads(&self) -> bool {
         self.core.has_consistent_reads
     }
 
-    /// The servers of a consumer, if nats-server would give it several.
+    /// Returns a consumer's cluster info, if nats-server would replicate that consumer.
     pub fn replicas_of_consumer(&self, name: &str) -> Option<Cluster> {
         let info = self.core.consumer_info(name)?;
         let is_replicated = info.config.is_durable() || info.config.num_replicas > 1;
         (info.cluster).filter(|it| is_replicated && !it.replicas.is_empty())
     }
 
-    /// Whether it applies its limits, and runs its timers and consumers.
+    /// Whether the stream enforces its limits, and runs its timers and consumers.
     #[inline]
     pub fn is_active(&self) -> bool {
         self.core.is_active()
@@ -280,7 +280,7 @@ impl Stream {
         self.core.created
     }
 
-    /// How many requests it has refused.
+    /// Returns the number of rejected requests.
     pub fn refusals(&self) -> u64 {
         self.core.replies.refusals
     }
@@ -289,8 +289,8 @@ impl Stream {
         &self.core.consumers
     }
 
-    /// Lets `tell` give something to a consumer: a request, an ack, news about its subscribers.
-    /// Returns whether it is there.
+    /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
+    /// whether the consumer exists.
     #[inline]
     pub fn tell_consumer(
         &mut self,
@@ -301,14 +301,14 @@ impl Stream {
         self.core.tell_consumer(name, time, tell)
     }
 
-    /// The limits that have made it refuse something. The host reports them.
+    /// Returns the limits that have caused rejections. The host reports them.
     #[inline]
     pub fn shortages(&self) -> &Shortages {
         &self.core.shortages
     }
 
-    /// The stream is deleted. Returns what is left of it, its answers that have not left yet, and
-    /// the reply subjects of the pull requests that wait.
+    /// Dismantles a deleted stream. Returns its log and consumers, its unsent responses, and the
+    /// reply subjects of the waiting pull requests.
     pub fn end(mut self) -> (Log, Consumers, [Answers; 2], Vec<ReplySubject>) {
         let waiting = self.core.consumers.end();
         self.core.log.views().close_chosen();
@@ -324,13 +324,13 @@ impl Stream {
         &self.core.log
     }
 
-    /// For file orders, their results, and the store's own work.
+    /// Gives access to the log for file requests, their results, and the store's background work.
     pub fn log_mut(&mut self) -> &mut Log {
         &mut self.core.log
     }
 
-    /// About the memory for what it knows of its messages. The limits of a stream do not bound
-    /// that: it may be many times their bytes, and ids outlive their messages.
+    /// Returns the approximate memory used for metadata about messages. The stream's limits do not
+    /// bound this: it may be many times the messages' size, and IDs outlive their messages.
     pub fn index_bytes(&self) -> u64 {
         let queued = self.sourcing.as_ref().map_or(0, |own| own.bytes());
         let of_service = self.service().map_or(0, Service::index_bytes);
@@ -339,10 +339,10 @@ impl Stream {
             + (self.admission.ids_bytes() + self.core.timers.bytes() + queued) as u64
     }
 
-    /// About the memory for the stream itself and its consumers. A follower counts those that it
-    /// would run as the leader, so a failover finds their room.
+    /// Returns the approximate memory used by the stream itself and its consumers. A follower
+    /// counts the consumers that it would run as leader, so that a failover has space for them.
     pub fn asset_bytes(&self) -> u64 {
-        /// The states of the stream itself, at most. A consumer has two.
+        /// Maximum number of states that belong to the stream itself. Each consumer has two.
         const OWN_STATES: usize = 6;
         let followed = if self.core.role == Role::Following && !self.core.has_service {
             self.core.log.states().len().saturating_sub(OWN_STATES) / 2
@@ -357,23 +357,23 @@ impl Stream {
             + self.backups.as_ref().map_or(0, |it| it.asset_bytes())
     }
 
-    /// Bytes of the messages that wait for the end of their batch.
+    /// Returns the total size of the messages in open atomic batches.
     pub fn batches_bytes(&self) -> usize {
         self.admission.atomic.bytes()
     }
 
-    /// Says how much more memory the stream and its consumers may take.
+    /// Sets how much more memory the stream and its consumers may use.
     pub fn allow_memory(&mut self, allowance: impl Into<Allowance>) {
         let Allowance { bytes, is_short } = allowance.into();
         self.core.allowance = bytes;
         self.core.is_short_of_memory = is_short;
     }
 
-    /// Does one slice of the work that is left. `quota` is for the messages that it stores.
+    /// Does one slice of the remaining work. `quota` applies to the messages that it stores.
     pub fn run(&mut self, quota: &Quota, time: Moment) -> Rest {
         self.core.time = time;
         if self.core.consumers.outputs.has_deliveries() {
-            // They leave first: this work may remove their messages.
+            // Deliveries must be sent first, because this work may remove their messages.
             return Rest::More;
         }
         let rest = self.run_slice(quota).or(self.core.count_removals());
@@ -385,7 +385,7 @@ impl Stream {
         rest
     }
 
-    /// The clock has stepped. [`Stream::run`] must follow.
+    /// Handles a step of the wall clock. The caller must then call [`Stream::run`].
     pub fn follow_clock(&mut self, time: Moment) {
         self.core.time = time;
         self.core.consumers.follow_clock(time);
@@ -395,11 +395,11 @@ impl Stream {
         self.admission.forget_old(&self.core.config, self.core.time);
         let changes = self.core.run_atomic_jobs();
         if !self.core.is_ready() {
-            // Which messages never end, and when others are due, is not known yet.
+            // It is not yet known which messages never expire, and when others are due.
             return changes.or(self.run_jobs());
         }
         if !self.core.is_active() {
-            // A takeover reads the schedules again.
+            // A new leader reads the schedules again.
             self.core.timers.schedules = Schedules::default();
             return changes.or(self.run_jobs());
         }
@@ -408,7 +408,7 @@ impl Stream {
             .timers
             .find_unknown(&mut self.core.log, self.core.time.wall);
         let trimmed = self.trim();
-        // Schedules may never be done, and each of their messages may add a job.
+        // Schedules may keep firing indefinitely, and each of their messages may add a job.
         let mut rest = changes
             .or(trimmed)
             .or(self.intake().publish_scheduled(quota));
@@ -426,7 +426,7 @@ impl Stream {
         }
     }
 
-    /// When a message or an id grows too old, since the Unix epoch. `None`: never.
+    /// Returns the wall-clock time at which a message or an ID next expires, if any does.
     pub fn next_time(&self) -> Option<u64> {
         if !self.core.is_ready() {
             return None;
@@ -442,7 +442,7 @@ impl Stream {
         times.into_iter().flatten().min()
     }
 
-    /// When [`Feeds::run_feeds`] has something to do, if no event comes first.
+    /// Returns when [`Feeds::run_feeds`] next has work to do, unless an event arrives first.
     #[inline]
     pub fn feeds_next_time(&self) -> Now {
         let own = self
@@ -452,14 +452,14 @@ impl Stream {
         own.map_or(Now::NEVER, |own| own.next_time())
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the stream's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             core,
             admission,
             sourcing,
             service,
-            // These have no rule here.
+            // No invariants are checked for these.
             ageing: _,
             jobs: _,
             activity: _,

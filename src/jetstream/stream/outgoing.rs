@@ -1,4 +1,4 @@
-//! The messages, events and effects that a stream has for its host. *Hot path.*
+//! The messages, events and effects that a stream outputs to its host. *Hot path.*
 
 use super::messages::Outgoing;
 use super::{Outlet, Stream, StreamEffect};
@@ -8,9 +8,9 @@ use trunkline_log::Filter;
 use trunkline_log::Losses;
 
 impl Stream {
-    /// Sends all messages that may leave: the answers, then those of the consumers. They come
-    /// before the next change of the stream. Returns whether the stream must run, because a
-    /// consumer has heard that one has reached no client.
+    /// Sends all messages that are ready: first the responses, then the consumers' outputs. Call
+    /// this before the stream changes again. Returns whether the stream must run, because a
+    /// consumer was notified that a delivery reached no client.
     #[inline]
     pub fn drain(&mut self, outlet: &mut impl Outlet) -> bool {
         self.core.drain_history(outlet);
@@ -41,7 +41,7 @@ impl Stream {
         }
     }
 
-    /// Returns whether a consumer has heard that a message has reached no client.
+    /// Returns whether a consumer was notified that a delivery reached no client.
     #[inline]
     fn drain_consumers(&mut self, outlet: &mut impl Outlet) -> bool {
         let mut must_run = false;
@@ -58,8 +58,8 @@ impl Stream {
         }
     }
 
-    /// Does what has waited for deliveries that have left now, and returns whether there was any
-    /// such work. To be called after [`Stream::drain`]. Then the stream must run.
+    /// Does the work that was waiting for deliveries to be sent. Call this after [`Stream::drain`].
+    /// Returns whether there was any, in which case the stream must run.
     pub fn catch_up(&mut self) -> bool {
         let Some((delivered, was_behind)) = self.core.consumers.outputs.catch_up() else {
             return false;
@@ -70,7 +70,7 @@ impl Stream {
         was_behind || delivered.ranges().len() > 0
     }
 
-    /// Gives back the memory of buffers that are empty. To be called after [`Stream::drain`].
+    /// Releases the memory of empty buffers. Call this after [`Stream::drain`].
     pub fn shrink(&mut self) {
         self.core.replies.shrink();
         self.core.consumers.shrink();
@@ -79,18 +79,18 @@ impl Stream {
         self.admission.shrink();
     }
 
-    /// The losses that it has just listed.
+    /// Takes the newly listed losses.
     #[inline]
     pub fn take_new_losses(&mut self) -> Option<Box<Losses>> {
         self.core.untold_losses.take()
     }
 
-    /// The next event of a consumer, with its name.
+    /// Takes the next consumer event, with the consumer's name.
     pub fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
         self.core.consumers.next_event()
     }
 
-    /// Whether it may have a [`StreamEffect`].
+    /// Whether the stream may have a [`StreamEffect`].
     #[inline]
     pub fn may_have_effects(&self) -> bool {
         self.sourcing.is_some()
@@ -112,12 +112,12 @@ impl Stream {
             .or_else(|| self.core.warnings.pop().map(StreamEffect::Warn))
     }
 
-    /// Whether it has subscribed for the acknowledgements of dead letters.
+    /// Whether the stream has subscribed to the acks for dead letters.
     pub fn has_letter_inbox(&self) -> bool {
         self.letter_inbox.is_some()
     }
 
-    /// Whether a letter of one of its consumers waits for its acknowledgement.
+    /// Whether any consumer has a dead letter that awaits its ack.
     pub fn has_dead_letters(&self) -> bool {
         self.has_letter_inbox() && self.consumers().iter().any(|it| it.has_dead_letters())
     }

@@ -1,18 +1,18 @@
-//! Where the messages of streams leave. *Hot path.*
+//! The interface through which streams send their messages. *Hot path.*
 
 use super::messages::Outgoing;
 use crate::history::Event;
 use trunkline_base::failures::Failure;
 
-/// Takes the messages of an account for its clients, in order.
+/// Receives an account's outgoing messages, in order.
 ///
-/// Consecutive messages are cheapest if they go to one subject, or to subjects that differ only in
-/// their last token.
+/// Consecutive messages are cheapest if they go to the same subject, or to subjects that differ
+/// only in their last token.
 pub trait Outlet {
-    /// Sends a message. Returns whether a subscription has got it.
+    /// Sends a message. Returns whether any subscription received it.
     fn send(&mut self, message: &Outgoing<'_>) -> bool;
 
-    /// Counts work that was refused, dropped or given up.
+    /// Counts work that was rejected, dropped or given up.
     fn count(&mut self, failure: Failure);
 
     /// Adds an event to the history.
@@ -25,7 +25,7 @@ impl<F: FnMut(&Outgoing<'_>) -> bool> Outlet for F {
         self(message)
     }
 
-    /// A closure takes messages only.
+    /// A closure only receives messages.
     fn count(&mut self, _failure: Failure) {}
 
     fn record(&mut self, _event: Event) {}

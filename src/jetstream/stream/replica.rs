@@ -1,7 +1,14 @@
-//! A stream as one of several replicas: how it follows, takes over and resigns. *Hot path* of
+//! A stream as one of several replicas: following, becoming leader and stepping down. *Hot path* of
 //! followers.
 //!
-//! A follower has no consumers, removes nothing by itself, and answers only direct gets.
+//! A follower has no consumers, removes nothing on its own, and only serves direct gets.
+//!
+//! ```text
+//!             take_over              wind_down
+//! Following ------------> Leading ------------> Leaving
+//!     ^                      |                     |
+//!     +------- resign -------+------- resign ------+
+//! ```
 
 use super::admission::MessageIds;
 use super::follower::{Activity, Follower, copy_ids};
@@ -20,10 +27,10 @@ use std::fmt::Debug;
 use trunkline_consensus::replica::StateMachine;
 use trunkline_log::{Applied, Change, Forgotten, LOSS_STATE, Log, Sequence};
 
-/// The knowledge that a replica takes along when it is opened again.
+/// The state that a replica carries over when it is reopened.
 ///
-/// A deposed leader with uncommitted changes is built anew from its log. That log lacks the ids of
-/// messages that are gone, and the times at which consumers were last active.
+/// A deposed leader with uncommitted changes is rebuilt from its log. That log lacks the IDs of
+/// removed messages, and the times at which consumers were last active.
 #[derive(Debug)]
 pub struct UnloggedState {
     ids: MessageIds,
@@ -62,21 +69,21 @@ impl Stream {
         self.core.role
     }
 
-    /// The revision of the cluster's catalog that its configuration has. 0: it has never been in a
-    /// cluster.
+    /// Returns the revision of the cluster's catalog that the configuration corresponds to, or 0 if
+    /// the stream has never been in a cluster.
     pub fn revision(&self) -> u64 {
         self.core.revision
     }
 
-    /// Sets what its answers show as `cluster`.
+    /// Sets the `cluster` field of the stream's responses.
     pub fn show_cluster(&mut self, cluster: Cluster) {
         self.core.cluster = Some(Box::new(cluster));
     }
 
-    /// Takes the configuration of a revision of the catalog.
+    /// Applies the configuration from a revision of the catalog.
     ///
     /// # Errors
-    /// As [`Stream::update`].
+    /// The same as [`Stream::update`].
     pub fn revise(
         &mut self,
         config: &StreamConfig,
@@ -97,7 +104,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Makes a new stream a follower that waits for its first copy.
+    /// Turns a new stream into a follower that waits for its first Raft snapshot.
     pub fn begin_to_follow(&mut self, group: u64) {
         self.core.log.replicate(
             Applied {
@@ -110,8 +117,8 @@ impl Stream {
         self.core.role = Role::Following;
     }
 
-    /// Makes a stream without replicas the leader of a new group. Returns `false` if this is not
-    /// the moment for it.
+    /// Makes an unreplicated stream the leader of a new Raft group. Returns `false` if that is not
+    /// possible right now.
     pub fn found_group(&mut self, group: u64, time: Moment) -> bool {
         if self.core.is_amid_change()
             || self.core.log.files().has_batch_out()
@@ -128,7 +135,8 @@ impl Stream {
             },
             None,
         );
-        // A log in memory has kept no state so far, and no log has those of consumers in memory.
+        // A memory log has stored no states so far, and no log has the states of in-memory
+        // consumers.
         self.admission.fast.mark_unsaved();
         self.note_positions();
         self.save(STREAM);
@@ -152,7 +160,7 @@ impl Stream {
         true
     }
 
-    /// Begins to lead. Its log has all entries. It serves when [`Stream::is_ready`].
+    /// Becomes leader. The log must have all entries. The stream serves once [`Stream::is_ready`].
     pub fn take_over(&mut self, time: Moment) {
         assert_eq!(self.core.role, Role::Following, "it leads once at a time");
         self.core.time = time;
@@ -163,7 +171,7 @@ impl Stream {
         self.core.open_ledger(states.get(LOST_WORK), time.wall);
         self.core
             .review_losses(states.get(LOSS_STATE).map(|it| &it.value[..]));
-        // Only the last replica that is left leads with such damage.
+        // Only the last remaining replica becomes leader with such corruption.
         let doubts = self.core.log.damage().map(|it| it.doubts.clone());
         self.definitions()
             .restore_consumers(&states, &doubts.unwrap_or_default());
@@ -174,21 +182,21 @@ impl Stream {
         self.resume_leading();
     }
 
-    /// Learns what a log that was filled as a follower's does not tell, and applies the limits.
+    /// Recovers the state that a log filled as a follower does not provide, and applies the limits.
     pub(super) fn resume_leading(&mut self) {
         self.ageing.restart(&mut self.core);
         let recovery = Recovery::of_takeover(&mut self.core, &mut self.admission);
         self.jobs.push(&mut self.core, Job::Recover(recovery));
         self.core.is_recovering = true;
-        // The last leader may have left this half done.
+        // The previous leader may have left this half done.
         if self.core.config.max_msgs_per_subject > 0 {
             self.jobs
                 .push(&mut self.core, Job::TrimSubjects(TrimSubjects::default()));
         }
     }
 
-    /// Prepares to hand the lead over, and notes the progress of consumers. Returns the pulls that
-    /// wait, as subject, reply subject and body.
+    /// Prepares to transfer leadership, and saves the consumers' progress. Returns the waiting pull
+    /// requests as (subject, reply subject, body).
     pub fn wind_down(&mut self, time: Moment) -> Vec<(String, ReplySubject, String)> {
         self.finish_changes();
         let mut pulls = Vec::new();
@@ -218,14 +226,14 @@ impl Stream {
         pulls
     }
 
-    /// Whether something that it wants to say has not left.
+    /// Whether the stream has unsent responses or deliveries.
     pub fn has_answers(&self) -> bool {
         self.core.replies.bytes() > 0 || !self.core.consumers.outputs.is_empty()
     }
 
-    /// Ceases to lead. [`Stream::take_unanswered`] has taken its answers. Returns its consumers,
-    /// and the reply subjects of the pull requests that wait. If the log has uncommitted changes,
-    /// the stream is of no further use.
+    /// Steps down, after [`Stream::take_unanswered`] has collected the responses. Returns the
+    /// consumers, and the reply subjects of the waiting pull requests. If the log has uncommitted
+    /// changes, the stream must be discarded.
     pub fn resign(&mut self) -> (Consumers, Vec<ReplySubject>) {
         self.activity.keep(&self.core);
         let waiting = self.core.consumers.end();
@@ -242,7 +250,7 @@ impl Stream {
         (std::mem::take(&mut self.core.consumers), waiting)
     }
 
-    /// Takes out what its log does not have. The stream is of no further use.
+    /// Takes the state that is not in the log. The stream must then be discarded.
     pub fn take_unlogged_state(&mut self) -> UnloggedState {
         UnloggedState {
             ids: std::mem::replace(&mut self.admission.ids, MessageIds::new(0)),
@@ -250,8 +258,9 @@ impl Stream {
         }
     }
 
-    /// Takes that in again. The stream is ready, and has applied nothing since it was opened: the
-    /// committed ones of the later messages will bring their ids again.
+    /// Restores the state from `take_unlogged_state`. The stream must be ready, and must have
+    /// applied nothing since it was opened. Later messages that turn out to be committed add their
+    /// IDs again.
     pub fn restore_unlogged_state(&mut self, unlogged_state: UnloggedState) {
         let UnloggedState { mut ids, activity } = unlogged_state;
         let next = self.core.log.next_sequence();
@@ -259,7 +268,8 @@ impl Stream {
         self.admission.ids = ids;
         self.activity = activity;
         if !self.core.log.contains(next.saturating_sub(1)) {
-            // It is that of the last message that is left.
+            // `last_id` belongs to the last remaining message, which is not the last one that was
+            // stored.
             self.admission.last_id.clear();
         }
     }

@@ -1,9 +1,9 @@
-//! What a stream says to the clients that publish to it or ask it something. *Hot path.*
+//! Queues a stream's replies to publishes and requests. *Hot path.*
 //!
-//! Invariant: a reply leaves when the log is durable up to what it states, and in order. Only those
-//! that state nothing which could be lost overtake the others. While the disk takes nothing, an
-//! error takes the place of an answer of the API after some seconds. Acks never get one: clients
-//! take any answer for a confirmation.
+//! Invariant: replies are sent in order, each once the log is durable up to the state that it
+//! reports. Only replies that report nothing that could be lost overtake the others. While the disk
+//! accepts no writes, an API response is replaced by an error after a few seconds. Acks are never
+//! replaced, because clients treat any response as a confirmation.
 
 use crate::answers::{AckWriter, Answer, Answers, Held, Topic};
 use crate::errors::{ApiError, STREAM_GENERAL};
@@ -12,36 +12,36 @@ use crate::json;
 use trunkline_base::failures::Outcome;
 use trunkline_log::{Log, Position, Sequence};
 
-/// The replies of one stream that have not left yet.
+/// A stream's unsent replies.
 #[derive(Debug, Default)]
 pub(super) struct Replies {
     ordered: Answers,
-    /// Those that overtake.
+    /// The replies that overtake `ordered`.
     early: Answers,
-    /// Bytes of the copies that gets have made of messages before these were durable.
+    /// The total size of the copies that gets have made of messages that were not durable yet.
     copied_bytes: usize,
-    /// What the first of these copies waits for.
+    /// The log position that the first of those copies waits for.
     copies_wait_for: Position,
-    /// How many requests were refused.
+    /// The number of rejected requests.
     pub(super) refusals: u64,
     pub(super) failures: Failures,
 }
 
-/// Further gets wait until the first of so many copied bytes have left.
+/// Once this many copied bytes are queued, further gets wait until the first copies are sent.
 const COPIED_BYTES_MAX: usize = 4 << 20;
 
-/// Whether a payload is an answer of the API, and no copy of a message.
+/// Whether a payload is an API response, other than one that returns a message.
 #[inline]
 pub(super) fn confirms_request(payload: &[u8]) -> bool {
     let kind = payload.strip_prefix(API_START);
     kind.is_some_and(|kind| !kind.starts_with(b"v1.stream_msg_get_"))
 }
 
-/// An answer of the API waits for so many calls of [`Replies::review`].
+/// The number of calls to [`Replies::review`] after which an API response times out.
 pub(crate) const REVIEWS_MAX: u8 = 3;
 
-/// The error for a change that is not committed, and may yet be. Its code is not 503, for which
-/// clients repeat a request without asking.
+/// The error for a change that is not committed, but still may be. Its code is not 503, because
+/// clients automatically retry on that.
 pub(crate) fn outcome_unknown() -> ApiError {
     STREAM_GENERAL.with(
         "outcome unknown: the stream has lost its leader or its majority, and the request may \
@@ -49,7 +49,7 @@ pub(crate) fn outcome_unknown() -> ApiError {
     )
 }
 
-/// An answer of the API with the type of `payload`, and with nothing but `error` in it.
+/// Builds an API response with the same type as `payload` that contains only `error`.
 pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
     let kind = payload.split(|byte| b",}".contains(byte)).next();
     let mut bytes = kind.unwrap_or_default().to_vec();
@@ -60,8 +60,8 @@ pub(crate) fn error_in_place_of(payload: &[u8], error: &ApiError) -> Vec<u8> {
 }
 
 impl Replies {
-    /// Says something to a client that rests on everything so far. A request that finds its change
-    /// made already rests on the earlier one, so it waits too.
+    /// Queues a response that depends on all changes so far. A request that finds its change
+    /// already made depends on the earlier request, so it waits too.
     pub(super) fn answer(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
         self.hold_back(
             log,
@@ -84,8 +84,8 @@ impl Replies {
         }
     }
 
-    /// The disk has taken nothing for a while. Of the answers of the API that have waited long
-    /// enough, reports leave, and `error` takes the place of the others.
+    /// Handles a disk that has accepted no writes for a while. Of the API responses that have timed
+    /// out, reports are sent, and the others are replaced by `error`.
     pub(super) fn review(&mut self, durable: Position, error: &ApiError) {
         let early = &mut self.early;
         let failed = &mut self.failures;
@@ -101,8 +101,8 @@ impl Replies {
         });
     }
 
-    /// The same for a refusal or a report, which promises nothing. It does not wait for a disk that
-    /// takes nothing: clients should learn of the fault, and see the stream.
+    /// Like `answer`, for a rejection or a report, which guarantees nothing. It does not wait for a
+    /// failed disk, so that clients learn of the error and can still inspect the stream.
     pub(super) fn inform(&mut self, log: &Log, to: &[u8], headers: &[u8], payload: &[u8]) {
         let answer = Answer {
             to,
@@ -119,14 +119,14 @@ impl Replies {
         self.early.push(Position::default(), answer);
     }
 
-    /// Holds back a republished message until all changes so far are durable.
+    /// Queues a republished message until all changes so far are durable.
     pub(super) fn push(&mut self, log: &Log, answer: Answer<'_>) {
         self.ordered.push(log.end(), answer);
         self.ordered.mark(Topic::Republished);
     }
 
-    /// Holds back a stored message, whose headers `write` appends. It overtakes if it waits for
-    /// nothing.
+    /// Queues a copy of a stored message, whose headers `write` appends. Without `waits_for`, it
+    /// overtakes other replies.
     #[inline]
     pub(super) fn copy(
         &mut self,
@@ -150,7 +150,7 @@ impl Replies {
         self.ordered.take_out(durable, is_over);
     }
 
-    /// Holds back a message of the service. It may have a reply subject.
+    /// Queues a message from the stream's service, optionally with a reply subject.
     pub(super) fn publish(&mut self, log: &Log, [to, reply, headers, payload]: [&[u8]; 4]) {
         self.answer(log, to, headers, payload);
         if !to.is_empty() {
@@ -164,7 +164,7 @@ impl Replies {
         self.ordered.acks(start)
     }
 
-    /// Holds back a reply whose payload `write` appends. `end` is the end of the log.
+    /// Queues a reply whose payload `write` appends. `end` is the end of the log.
     #[inline]
     pub(super) fn write(
         &mut self,
@@ -176,7 +176,7 @@ impl Replies {
         self.ordered.write(end, to, headers, write);
     }
 
-    /// [`Replies::write`] for a reply that overtakes.
+    /// Like [`Replies::write`], for a reply that overtakes the others.
     pub(super) fn write_early(
         &mut self,
         to: &[u8],
@@ -186,13 +186,13 @@ impl Replies {
         self.early.write(Position::default(), to, headers, write);
     }
 
-    /// Notes that a reply has a copy of a message that is not durable yet.
+    /// Records that a queued reply holds a copy of a message that is not durable yet.
     pub(super) fn note_copy(&mut self, bytes: usize) {
         self.copied_bytes += bytes;
     }
 
-    /// Whether a copy of a message would wait for the disk, behind too many other copies. With each
-    /// write there is room again.
+    /// Whether a copy of this message would have to wait for the disk behind too many other copies.
+    /// Each completed write resets the limit.
     pub(super) fn has_no_room_for(&mut self, log: &Log, sequence: Sequence) -> bool {
         let durable = log.durable();
         if self.copies_wait_for <= durable {
@@ -202,12 +202,12 @@ impl Replies {
         self.copied_bytes > COPIED_BYTES_MAX && log.position_of(sequence) > durable
     }
 
-    /// Bytes of the replies that leave in order.
+    /// Returns the size of the ordered replies.
     pub(super) fn bytes(&self) -> usize {
         self.ordered.bytes()
     }
 
-    /// The queue whose turn it is.
+    /// Returns the queue to send from next.
     #[inline]
     pub(super) fn next_queue(&mut self, durable: Position) -> &mut Answers {
         if self.early.is_ready(durable) {
@@ -222,7 +222,7 @@ impl Replies {
         self.early.shrink();
     }
 
-    /// Both queues, in the order in which they leave.
+    /// Returns both queues, in sending order.
     pub(super) fn into_queues(self) -> [Answers; 2] {
         [self.early, self.ordered]
     }

@@ -1,5 +1,5 @@
-//! A request to a stream: how its body is read, and how it is refused. *Control path, but for
-//! direct gets.*
+//! Parses the body of a request to a stream, and builds its error responses. *Control path, except
+//! for direct gets.*
 
 use crate::api::{
     self, Call, ConsumerRequest, DeletionRequest, InfoRequest, Kind, MessageRequest, NamesRequest,
@@ -14,7 +14,7 @@ use std::fmt::Debug;
 pub const NO_RESPONDERS: &[u8] = b"NATS/1.0 503\r\n\r\n";
 pub(super) const TOO_MANY_REQUESTS: &[u8] = b"NATS/1.0 429 Too Many Requests\r\n\r\n";
 
-/// A request to a stream, and the subject for its answer.
+/// A request to a stream, with its reply subject.
 #[derive(Clone, Copy, Debug)]
 pub struct Request<'a> {
     pub call: Call<'a>,
@@ -24,8 +24,8 @@ pub struct Request<'a> {
 }
 
 impl Request<'_> {
-    /// The error for a request to a stream that does not exist. nats-server refuses most bad
-    /// requests before it looks for their streams, and fewer of them in a cluster.
+    /// Returns the error for a request to a stream that does not exist. nats-server rejects most
+    /// invalid requests before it looks up the stream, though fewer in a cluster.
     pub fn without_stream(&self, server: &Server, is_in_cluster: bool) -> ApiError {
         let checked = match self.call.kind {
             Kind::ConsumerCreate | Kind::DurableCreate => {
@@ -64,7 +64,7 @@ impl Request<'_> {
         }
     }
 
-    /// Whether a request for a consumer's info asks for its status. That is its only option.
+    /// Whether a consumer info request asks for the Trunkline status, which is its only option.
     pub(super) fn wants_status(&self) -> Result<bool, ApiError> {
         let mut wanted = StatusRequest::default();
         if !json::is_empty(self.body) {
@@ -93,7 +93,7 @@ impl Request<'_> {
         }
     }
 
-    /// The body of `STREAM.MSG.GET`.
+    /// Parses the body of `STREAM.MSG.GET`.
     pub(super) fn wanted_message(&self, server: &Server) -> Result<MessageRequest, ApiError> {
         let wanted: MessageRequest = self.needed(server)?;
         let has_batch = wanted.batch > 0 || wanted.max_bytes > 0;
@@ -115,7 +115,7 @@ impl Request<'_> {
         }
     }
 
-    /// The body of a request that may have none.
+    /// Parses an optional request body.
     pub(super) fn options<T: DeserializeOwned + Default>(
         &self,
         server: &Server,
@@ -128,7 +128,7 @@ impl Request<'_> {
         }
     }
 
-    /// The body of a request that must have one.
+    /// Parses a required request body.
     pub(super) fn needed<T: DeserializeOwned>(&self, server: &Server) -> Result<T, ApiError> {
         check_level(self)?;
         if json::is_empty(self.body) {
@@ -142,7 +142,7 @@ impl Request<'_> {
     }
 }
 
-/// Takes the name from the subject, and compares the two.
+/// Sets the consumer's name from the request's subject, and checks that subject and body agree.
 fn set_name(request: &Request<'_>, wanted: &mut ConsumerRequest) -> Result<(), ApiError> {
     let call = &request.call;
     let rest = std::str::from_utf8(call.rest).unwrap_or_default();
@@ -189,7 +189,7 @@ pub(super) fn check_level(request: &Request<'_>) -> Result<(), ApiError> {
     }
 }
 
-/// The answer to a request that a stream or the catalog refuses.
+/// Builds the error response for a request that a stream or the catalog rejects.
 pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
     match call.kind {
         Kind::StreamInfo => api::answer(call.answer, Err::<api::Info, _>(error)),
@@ -212,7 +212,7 @@ pub fn refusal(call: &Call<'_>, error: ApiError) -> Vec<u8> {
     }
 }
 
-/// What a direct get wants, or the status that refuses it.
+/// Parses a direct get, or returns the status that rejects it.
 pub(super) fn direct_request(request: &Request<'_>) -> Result<MessageRequest, &'static str> {
     if needs_higher_level(request.headers) {
         return Err("412 Required Api Level");
@@ -224,7 +224,7 @@ pub(super) fn direct_request(request: &Request<'_>) -> Result<MessageRequest, &'
     let read = json::read(request.body, UnknownFields::Ignore);
     let mut wanted: MessageRequest = read.map_err(|_| "408 Malformed Request")?;
     if is_last {
-        // The subject says it all.
+        // The subject selects the message, so the body must not.
         let options = MessageRequest {
             no_headers: wanted.no_headers,
             max_bytes: wanted.max_bytes,

@@ -1,4 +1,4 @@
-//! How a stream comes back after a restart, and what it writes for that. *Control path.*
+//! Restores a stream after a restart, and writes the states needed for that. *Control path.*
 
 use super::jobs::Job;
 use super::recovery::{Recovery, write_memo};
@@ -19,8 +19,8 @@ use trunkline_log::{
 };
 
 impl Stream {
-    /// A stream that the log remembers, with its consumers. `None` if the log has no configuration
-    /// that can be read. Messages must wait until [`Stream::is_ready`].
+    /// Restores a stream and its consumers from the log. Returns `None` if the log has no readable
+    /// configuration. Publishes must wait until [`Stream::is_ready`].
     pub fn restored(
         server: Arc<Server>,
         mut log: Log,
@@ -63,8 +63,8 @@ impl Stream {
         let recovery = Recovery::new(&mut stream.core, &mut stream.admission);
         stream.jobs.push(&mut stream.core, Job::Recover(recovery));
         stream.core.is_recovering = true;
-        // The server may have ended while it applied this limit. But damage may have brought
-        // messages back, and that must not cost other messages.
+        // The server may have stopped while it was applying this limit. Skip it after corruption,
+        // which may have resurrected messages that must not displace others.
         if is_leading
             && stream.core.config.max_msgs_per_subject > 0
             && stream.core.log.damage().is_none()
@@ -76,12 +76,13 @@ impl Stream {
         Some(stream)
     }
 
-    /// Whether it knows its ids, lifetimes and schedules again.
+    /// Whether the stream has recovered its message IDs, TTLs and schedules.
     pub fn is_ready(&self) -> bool {
         self.core.is_ready()
     }
 
-    /// What keeps the stream from being healthy until a user acts, as the rest of a sentence.
+    /// Describes what keeps the stream unhealthy until a user acts, as a sentence without its
+    /// subject.
     pub fn open_damage(&self) -> Option<String> {
         if self.core.damage.is_unconfirmed {
             let text = "may have lost a change of its configuration or of its consumers to \
@@ -95,19 +96,19 @@ impl Stream {
         ))
     }
 
-    /// Lists the damaged messages that no replica can give back. Returns whether the log has
-    /// changed. Only for a leader.
+    /// Lists the corrupt messages that no replica can restore. Returns whether the log changed.
+    /// Leader only.
     pub fn list_damage(&mut self) -> bool {
         self.core.list_damage()
     }
 
-    /// Lists what the fork of a replica has cost, whose last message has this sequence and this
-    /// time. Returns whether nothing is left to do. Only for a leader.
+    /// Lists the loss from a forked replica, whose last message has the sequence `last` and the
+    /// timestamp `time`. Returns whether nothing is left to do. Leader only.
     pub fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         self.core.list_fork(last, time)
     }
 
-    /// Names the voters that can disprove the loss which begins at `first`, if there is one.
+    /// Sets the voters that can disprove the possible loss starting at `first`, if there is one.
     pub fn set_witnesses(&mut self, first: Sequence, witnesses: Witnesses) {
         self.core.set_witnesses(first, witnesses);
     }
@@ -116,25 +117,28 @@ impl Stream {
         self.core.log.states().contains_key(work::WITNESSES)
     }
 
-    /// Withdraws a possible loss when the last witness has testified. Only for a leader.
+    /// Handles a witness's testimony, and withdraws the possible loss after the last one. Leader
+    /// only.
     pub fn handle_testimony(&mut self, testimony: &Testimony) {
         self.core.handle_testimony(testimony);
     }
 
-    /// Lists the messages of entries that damage has taken from the Raft log of a founder.
+    /// Lists the messages of the entries that a founder's Raft log has lost to corruption.
     pub fn list_lost_entries(&mut self, ranges: &[(Sequence, Sequence)], time: Moment) {
         self.core.time = time;
         let ranges = ranges.iter().map(|(first, last)| *first..=*last);
         self.core.add_losses(LossCause::Damage, ranges.collect());
     }
 
-    /// The files of its only replica are gone, with any number of messages beyond `floor`.
+    /// Lists the loss of the only replica's files, which may have held any number of messages
+    /// beyond `floor`.
     pub fn list_lost_files(&mut self, floor: Sequence, time: Moment) {
         self.core.time = time;
         self.core.skip_lost_end(LossCause::LostMajority, floor);
     }
 
-    /// What an operator should know about its consumers after a start.
+    /// Iterates over the consumers affected by corruption at startup, each with a message for the
+    /// operator.
     pub fn damaged_consumers(&self) -> impl Iterator<Item = (&str, &'static str)> {
         let offline = "is damaged, and offline until it is created again or deleted";
         let set_back = "may have lost progress to damage, and delivers some messages again";
@@ -147,7 +151,7 @@ impl Stream {
         names.chain(others.iter().map(move |name| (&**name, set_back)))
     }
 
-    /// Goes on with a checkpoint, if one is due. To be called after [`Log::take_orders`].
+    /// Continues writing a checkpoint, if one is due. Call this after [`Log::take_orders`].
     #[inline]
     pub fn take_checkpoint(&mut self, orders: &mut Vec<FileOp>) {
         if !self.core.log.wants_checkpoint() {
@@ -167,8 +171,9 @@ impl Stream {
         self.log_mut().take_orders(orders);
     }
 
-    /// Writes a state anew if the log wants to forget its earlier records. One without an owner is
-    /// removed: it would keep all later files on the disk. Returns whether there was such a state.
+    /// Rewrites a state if the log wants to discard its earlier records. A state without an owner
+    /// is removed, because it would pin all later files on disk. Returns whether there was such a
+    /// state.
     pub fn renew_outdated_state(&mut self) -> bool {
         if let Some(name) = self.core.log.take_overgrown_state() {
             // A follower gets the new value from its leader.
@@ -189,7 +194,7 @@ impl Stream {
             return true;
         }
         if self.core.damage.needs_user() && *name != *STREAM {
-            // The file that tells of the damage may go next.
+            // The file that shows the corruption may be deleted next.
             self.save(STREAM);
         }
         if !self.save(&name) && !self.core.save_remains(&name) {
@@ -198,8 +203,8 @@ impl Stream {
         true
     }
 
-    /// Writes the positions, the lost work and the work in progress that have changed. To be called
-    /// before a commit batch begins or an entry ends.
+    /// Writes the source positions, lost work and work in progress that have changed. Call this
+    /// before a commit batch starts or a Raft entry ends.
     #[inline]
     pub fn note_positions(&mut self) {
         self.core.note_lost_work();
@@ -214,7 +219,8 @@ impl Stream {
         }
     }
 
-    /// Writes a state whole, whichever part of the stream has it. Returns whether it has a value.
+    /// Writes the full value of a state, whichever component owns it. Returns whether it has a
+    /// value.
     pub(super) fn save(&mut self, name: &[u8]) -> bool {
         let value = match self
             .service()

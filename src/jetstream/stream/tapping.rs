@@ -1,7 +1,7 @@
-//! A stream as the archive reads it, through the tap of its log. *Control path.*
+//! How the archive reads a stream, through the tap on its log. *Control path.*
 //!
-//! Invariant: at a cut, the log has the progress of all consumers and sources, and no change of
-//! many messages is half done.
+//! Invariant: at a cut, the log has the progress of all consumers and sources, and no bulk change
+//! is half done.
 
 use super::Stream;
 use super::saved::{STREAM, config_of};
@@ -20,10 +20,10 @@ impl Stream {
         }
     }
 
-    /// `time` is the time of day.
+    /// Handles a request from the archive. `time` is the wall-clock time.
     ///
     /// # Errors
-    /// If there is no answer now.
+    /// Fails if the request cannot be answered now.
     pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapRefusal> {
         if self.core.log.storage() == Storage::Memory {
             return self.answer_with_definitions(request, time);
@@ -46,7 +46,8 @@ impl Stream {
         self.core.log.answer_tap(request, time)
     }
 
-    /// The log of a stream in memory need not keep any state, so the stream makes their values.
+    /// Answers for a memory stream. Its log need not keep any states, so the stream serializes them
+    /// itself.
     fn answer_with_definitions(
         &mut self,
         request: TapRequest,

@@ -1,4 +1,4 @@
-//! Drives the snapshots, the restore and the filling of a stream. *Off the hot path.*
+//! Drives a stream's backups, its restore and its fill session. *Off the hot path.*
 
 use super::backup::{FillTarget, RestoreProgress};
 use super::follower::Follower;
@@ -8,14 +8,14 @@ use crate::errors::ApiError;
 use trunkline_base::clock::Now;
 
 impl Stream {
-    /// Whether a snapshot, its restore or its filling is under way.
+    /// Whether a backup, restore or fill session is in progress.
     #[inline]
     pub fn has_transfers(&self) -> bool {
         self.backups.is_some()
     }
 
-    /// Does one slice of these. `is_serving`: the stream is known to clients, or would be if it
-    /// were whole.
+    /// Does one slice of the transfers' work. `is_serving` means that the stream is visible to
+    /// clients, or would be if it were complete.
     pub fn run_transfers(
         &mut self,
         quota: &Quota,
@@ -46,7 +46,7 @@ impl Stream {
         rest.or(Rest::More)
     }
 
-    /// When [`Stream::run_transfers`] has something to do, if no event comes first.
+    /// Returns when [`Stream::run_transfers`] next has work to do, unless an event arrives first.
     #[inline]
     pub fn transfers_next_time(&self) -> Now {
         self.backups
@@ -54,25 +54,26 @@ impl Stream {
             .map_or(Now::NEVER, |own| own.next_time())
     }
 
-    /// Whether it is not whole yet.
+    /// Whether the stream is being restored, and is still incomplete.
     #[inline]
     pub fn is_restoring(&self) -> bool {
         self.core.is_restoring
     }
 
-    /// Lets a new stream wait for its snapshot, and tells the client where to send that.
+    /// Puts a new stream into the restoring state, and responds with the subject for the backup's
+    /// chunks.
     pub fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         self.sourcing = None;
         self.transfers().begin_restore(reply, time);
     }
 
-    /// Why its restore has failed.
+    /// Returns why the restore failed, if it did.
     pub fn restore_failure(&self) -> Option<&ApiError> {
         self.backups.as_ref()?.restore_failure()
     }
 
-    /// The reply subject of the client of a restore that has failed, and its answer. It gets that
-    /// when the name of the stream is free again.
+    /// Returns the reply subject and the response for the client of a failed restore. The response
+    /// is sent once the stream's name is free again.
     pub fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
         self.backups.as_ref()?.restore_failure_reply()
     }

@@ -1,12 +1,13 @@
-//! The answers that a replicated stream cannot give, because their changes are not committed: it
-//! has lost its lead, or its majority commits nothing. *Control path.*
+//! Handles the responses that a replicated stream cannot send because their changes are
+//! uncommitted: it has lost leadership, or its majority is committing nothing. *Control path.*
 //!
 //! Invariants
-//! - A change that may yet be committed is never said to have failed. Its outcome is unknown.
-//! - A consumer's ack gets its confirmation or "no responders". Clients take anything else for a
-//!   confirmation, and an ack that is repeated does no harm.
-//! - Messages of a service and republished ones are dropped with the lead. They would come after
-//!   those of the next leader.
+//! - A change that may still be committed is never reported as failed. Its outcome is reported as
+//!   unknown.
+//! - An ack to a consumer gets either its confirmation or "no responders". Clients treat anything
+//!   else as a confirmation, and repeating an ack is harmless.
+//! - Service messages and republished messages are dropped when leadership is lost, because they
+//!   would arrive after those of the next leader.
 
 use super::Stream;
 use super::admission::publish_refusal;
@@ -18,27 +19,28 @@ use crate::errors::CLUSTER_NOT_AVAILABLE;
 use crate::failures::API_START;
 use trunkline_log::Position;
 
-/// The answers that a stream has held when it ceased to lead.
+/// The responses that a stream was holding when it lost leadership.
 #[derive(Debug)]
 pub struct Unanswered {
     queues: [Answers; 3],
-    /// The answers up to here rest on committed changes only.
+    /// The responses up to this position depend only on committed changes.
     committed: Position,
-    /// The entries that were proposed and not committed, each with its end and its index.
+    /// The proposed but uncommitted Raft entries, each with its end position and its index.
     entries: Vec<(Position, u64)>,
     errors: Errors,
 }
 
-/// Makes the errors that take the place of answers.
+/// Builds the errors that replace responses.
 #[derive(Debug)]
 struct Errors {
     of_publish: Vec<u8>,
-    /// The last client that was refused a get. A batch of messages gets one error.
+    /// The reply subject of the last get that was failed, so that a batch of messages gets only one
+    /// error.
     last_reader: Vec<u8>,
 }
 
-/// The error of a server that has forwarded a publish to a leader which is lost. It does not know
-/// the name of the stream.
+/// Returns the error ack from a server that forwarded a publish to a leader which has since been
+/// lost. That server does not know the stream's name.
 pub fn answer_to_lost_publish() -> Vec<u8> {
     Errors::new("").of_publish
 }
@@ -86,12 +88,12 @@ impl Unanswered {
         self.queues.iter().all(|queue| queue.bytes() == 0)
     }
 
-    /// The index of the first entry whose fate is open.
+    /// Returns the index of the first entry whose outcome is unknown.
     pub fn open_entry(&self) -> Option<u64> {
         self.entries.first().map(|(_, index)| *index)
     }
 
-    /// Takes note of the fate of that entry. No entry outlives a lost one.
+    /// Records the outcome of the entry from `open_entry`. If it was lost, so were all later ones.
     pub fn settle_entry(&mut self, is_committed: bool) {
         if is_committed {
             self.committed = self.entries.remove(0).0;
@@ -100,8 +102,8 @@ impl Unanswered {
         }
     }
 
-    /// Gives `say` up to `max` answers that rest on committed changes. With `gives_up`, errors take
-    /// the place of the others. Returns whether more could leave now.
+    /// Passes up to `max` responses that depend only on committed changes to `say`. With
+    /// `gives_up`, the others are replaced by errors. Returns whether more could be sent now.
     pub fn release(&mut self, gives_up: bool, max: usize, mut say: impl FnMut(Answer<'_>)) -> bool {
         let mut left = max;
         for queue in &mut self.queues {
@@ -129,12 +131,12 @@ impl Unanswered {
 }
 
 impl Stream {
-    /// Takes out all that a leader owes its clients, before it resigns or is deleted. Also returns
-    /// the reply subjects of pulls whose last message or status has not left.
+    /// Takes all responses that a leader owes its clients, before it steps down or is deleted. Also
+    /// returns the reply subjects of the pull requests whose last message or status is unsent.
     pub fn take_unanswered(&mut self) -> (Unanswered, Vec<ReplySubject>) {
         let core = &mut self.core;
         let errors = Errors::new(&core.config.name);
-        // No entry reaches this position, so what waits for it gets an error.
+        // No entry will reach this position, so everything that waits for it gets an error.
         core.log.confirm_lead();
         self.jobs.give_up(core);
         while let Some(queued) = self.admission.backlog.pop() {
@@ -154,8 +156,9 @@ impl Stream {
         (unanswered, pulls)
     }
 
-    /// The stream is about to be deleted here, so no request goes on. The answers of a replica may
-    /// rest on changes that are never committed, and `say` gets errors in their place at once.
+    /// Aborts all requests, because the stream is about to be deleted on this server. A replica's
+    /// responses may depend on changes that are never committed, so `say` immediately gets errors
+    /// in their place.
     pub fn refuse_waiting(&mut self, mut say: impl FnMut(Answer<'_>)) {
         if !self.core.log.is_replicated() {
             return self.jobs.give_up(&mut self.core);
@@ -164,8 +167,8 @@ impl Stream {
         answers.release(true, usize::MAX, &mut say);
     }
 
-    /// Whether an answer for a client waits for a commit. A stream that is only read has answers
-    /// all the time, and commits nothing.
+    /// Whether a response to a client is waiting for a commit. A read-only workload has queued
+    /// responses all the time, but commits nothing.
     #[inline]
     pub fn holds_answers(&self) -> bool {
         let core = &self.core;
@@ -173,9 +176,9 @@ impl Stream {
             && (core.replies.bytes() > 0 || core.consumers.outputs.await_log())
     }
 
-    /// Nothing has been committed for a long time, and the stream still leads. Errors take the
-    /// place of the answers of the API and of consistent gets, and with `is_total` of all others.
-    /// The changes stay.
+    /// Fails responses after nothing has been committed for a long time while the stream is still
+    /// the leader. Errors replace API responses and consistent gets and, with `is_total`, all
+    /// others. The changes are kept.
     #[cold]
     pub fn give_up_answers(&mut self, is_total: bool, mut say: impl FnMut(Answer<'_>)) {
         let durable = self.core.log.durable();
@@ -213,7 +216,8 @@ mod tests {
     use super::*;
     use trunkline_log::Log;
 
-    /// Three publishes: one in each of two entries, and one in none. An ack rests on the second.
+    /// Three publishes: one in each of two entries, and one in no entry. An ack depends on the
+    /// second.
     fn unanswered() -> Unanswered {
         let mut log = Log::in_memory(1, 1);
         let mut queues = <[Answers; 3]>::default();

@@ -1,6 +1,7 @@
-//! What follows for a stream from a new configuration. *Control path.*
+//! Applies a new configuration to a stream. *Control path.*
 //!
-//! Most settings are read where they are used. This file renews what is derived from the others.
+//! Most settings are read where they are used. This module updates the state that is derived from
+//! the others.
 
 use super::Stream;
 use super::consumers::Release;
@@ -16,12 +17,12 @@ use trunkline_api::ledger::Cause;
 use trunkline_log::Filter;
 
 impl Stream {
-    /// Replaces the configuration. The new one is checked, and `config::update` allows it. It holds
-    /// for all messages as soon as [`Stream::announce`] has answered.
+    /// Replaces the configuration with one that is validated and has passed `config::update`. It
+    /// applies to all messages by the time [`Stream::announce`] has responded.
     ///
     /// # Errors
-    /// If existing consumers ask for more than it allows them, too much waits for the disk, or
-    /// there is no memory for it. Then nothing has changed.
+    /// Fails, without changing anything, if existing consumers exceed the new limits, if too much
+    /// is waiting for the disk, or if there is not enough memory.
     pub fn update(&mut self, config: StreamConfig) -> Result<(), ApiError> {
         if self.core.is_disk_behind(false) {
             return Err(STREAM_TOO_MANY_REQUESTS);
@@ -42,7 +43,7 @@ impl Stream {
         Ok(())
     }
 
-    /// A user has given the configuration, which is saved next.
+    /// Confirms the configuration, which a user has just supplied and which is saved next.
     fn confirm_config(&mut self) {
         if self.core.damage.confirm(self.core.log.damage()) {
             let trim = TrimSubjects::default();
@@ -52,7 +53,8 @@ impl Stream {
         }
     }
 
-    /// Applies the configuration that has replaced `old`. The answer waits for the jobs.
+    /// Applies the configuration that has replaced `old`. The response waits for the resulting
+    /// jobs.
     pub(super) fn follow_update(&mut self, old: &StreamConfig) {
         self.core.review_settings();
         self.core.pin_index();
@@ -79,8 +81,8 @@ impl Stream {
             self.jobs.push(&mut self.core, Job::Trim);
         }
         if has_new_retention {
-            // The stream removes the messages that its consumers are done with. It keeps those that
-            // match no consumer's filter, unless it has no consumer at all.
+            // Remove the messages that consumers have finished with. Messages that match no
+            // consumer's filter are kept, unless the stream has no consumers at all.
             let state = self.core.state();
             let all = Filter::all();
             let filters = self.core.consumers.iter().map(|consumer| consumer.filter());

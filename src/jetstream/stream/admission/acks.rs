@@ -1,4 +1,4 @@
-//! The acknowledgement of a publish, as its client reads it. *Hot path.*
+//! Formats publish acks. *Hot path.*
 
 use crate::errors::ApiError;
 use crate::json;
@@ -6,37 +6,37 @@ use serde::Serialize;
 use trunkline_base::bytes::write_decimal;
 use trunkline_log::Sequence;
 
-/// What has become of a message that was not refused.
+/// The outcome of a publish that was not rejected.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum Accepted {
     Stored(Sequence),
-    /// A message with the same id was stored before.
+    /// A message with the same ID was already stored.
     Duplicate(Sequence),
-    /// The new value of its counter.
+    /// Stored, with the new value of its counter.
     Counted(Sequence, String),
-    /// It waits for the rest of its batch.
+    /// The message is waiting for the rest of its batch.
     Waiting,
-    /// The client has had its answers, or gets none.
+    /// The client has already received its responses, or gets none.
     Told,
-    /// It was the last one of a batch, which is stored.
+    /// The message completed a batch, which is now stored.
     Batch {
         sequence: Sequence,
         id: String,
         count: u64,
-        /// Its only message was stored before.
+        /// Whether the batch's only message was a duplicate.
         is_duplicate: bool,
     },
 }
 
-/// Writes the acknowledgements of one stream.
+/// Formats the publish acks of one stream.
 #[derive(Debug)]
 pub(in crate::stream) struct PublishAcks {
     stream: Box<str>,
-    /// What they begin with, up to the sequence.
+    /// The common prefix of all acks, up to the sequence.
     start: Box<[u8]>,
 }
 
-/// The acknowledgement of a refused message.
+/// The ack for a rejected message.
 #[derive(Serialize)]
 struct Refusal<'a> {
     error: &'a ApiError,
@@ -60,13 +60,13 @@ impl PublishAcks {
         }
     }
 
-    /// The payload of an acknowledgement, up to its sequence.
+    /// Returns the payload of an ack up to its sequence.
     #[inline]
     pub(in crate::stream) fn start(&self) -> &[u8] {
         &self.start
     }
 
-    /// Appends the payload of an acknowledgement. It is empty while a batch is open.
+    /// Appends the payload of an ack, which is empty while a batch is open.
     #[inline]
     pub(in crate::stream) fn write(&self, accepted: &Accepted, bytes: &mut Vec<u8>) {
         let (Accepted::Stored(sequence)
@@ -102,13 +102,13 @@ impl PublishAcks {
         bytes.push(b'}');
     }
 
-    /// The payload that refuses a message.
+    /// Returns the payload of an error ack.
     pub(in crate::stream) fn refusal(&self, error: &ApiError) -> Vec<u8> {
         publish_refusal(&self.stream, error)
     }
 }
 
-/// The payload with which a stream of this name refuses a message.
+/// Returns the payload of an error ack from the named stream.
 pub(crate) fn publish_refusal(stream: &str, error: &ApiError) -> Vec<u8> {
     json::write(&Refusal {
         error,

@@ -1,5 +1,5 @@
-//! Messages that wait, in order, until something is read from a file: the value of a counter, or
-//! the index entry of a message that an earlier one displaces. *Off the hot path.*
+//! A queue of publishes that wait for a file read: either a counter's value, or the index entry of
+//! a message that an earlier publish displaces. *Off the hot path.*
 
 use super::Quota;
 use crate::stream::Publication;
@@ -11,7 +11,8 @@ use trunkline_log::buffers::shrink;
 pub(in crate::stream) struct Backlog {
     messages: VecDeque<QueuedMessage>,
     bytes: usize,
-    /// The last one that its messages were given. It holds for those that are left at a stop.
+    /// The latest quota given to the queued messages. It applies to those that remain when the
+    /// stream stops.
     pub(in crate::stream) quota: Quota,
 }
 
@@ -25,7 +26,7 @@ impl Default for Backlog {
     }
 }
 
-/// A copy of a message that is not stored yet.
+/// An owned copy of a message that is not stored yet.
 #[derive(Debug)]
 pub(in crate::stream) struct QueuedMessage {
     subject: Box<[u8]>,
@@ -34,10 +35,10 @@ pub(in crate::stream) struct QueuedMessage {
     payload: Box<[u8]>,
 }
 
-/// Bytes that wait at most.
+/// Maximum total size of the queued messages.
 const BYTES_MAX: usize = 64 << 20;
 
-/// What a message costs beside its content.
+/// The overhead of a queued message.
 const MESSAGE_BYTES: usize = 100;
 
 impl Backlog {
@@ -66,7 +67,7 @@ impl Backlog {
         Some(message)
     }
 
-    /// The message from [`Backlog::pop`] must wait longer.
+    /// Returns a message from [`Backlog::pop`] to the front, because it must keep waiting.
     pub(in crate::stream) fn put_back(&mut self, message: QueuedMessage) {
         self.bytes += message.bytes();
         self.messages.push_front(message);
@@ -96,7 +97,7 @@ impl QueuedMessage {
         }
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         let content = self.subject.len() + self.reply.len() + self.headers.len();
         MESSAGE_BYTES + content + self.payload.len()

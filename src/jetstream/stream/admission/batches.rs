@@ -1,8 +1,8 @@
-//! Atomic batches: their messages wait until the last one comes, and are stored together or not at
-//! all.
+//! Atomic batches, whose messages are buffered until the last one arrives, and are then stored
+//! together or not at all.
 //!
-//! They wait in memory, so a restart ends the batches that are open. A client may end a batch in
-//! silence: after some time without a message it is given up, and an advisory says so.
+//! They are buffered in memory, so a restart ends all open batches. A client may also silently stop
+//! sending: after a timeout the batch is abandoned, and an advisory is published.
 
 use super::backlog::QueuedMessage;
 use super::{Declined, Target};
@@ -15,33 +15,33 @@ use crate::stream::headers::{Name, PublishHeaders, without_level};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_protocols::protocol::headers;
 
-/// The batches of a stream that are open, by their ids.
+/// A stream's open atomic batches, by ID.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct AtomicBatches {
     open: BTreeMap<Box<[u8]>, Batch>,
-    /// Bytes of all messages that wait.
+    /// The total size of the buffered messages.
     bytes: usize,
-    /// No batch is given up before.
+    /// No batch times out before this time.
     next_end: u64,
-    /// Batches that are given up, until their advisories are sent.
+    /// Abandoned batches whose advisories have not been sent yet.
     abandoned: VecDeque<(String, Abandonment)>,
 }
 
-/// The messages of one batch so far.
+/// The messages received so far for one batch.
 #[derive(Debug)]
 pub(in crate::stream) struct Batch {
     _permit: BatchPermit,
     messages: Vec<QueuedMessage>,
     bytes: usize,
-    /// When it is forgotten, if no message comes before.
+    /// When the batch times out, unless another message arrives.
     ends: u64,
 }
 
-/// The limits are nats-server's. The configuration may have another one for open batches.
+/// These limits are nats-server's. The configuration may override the one on open batches.
 const OPEN_MAX: u64 = 50;
 const ID_BYTES_MAX: usize = 64;
 
-/// Advisories that wait. The host takes them each time that it runs the stream.
+/// Maximum number of queued advisories. The host drains them every time it runs the stream.
 const ABANDONED_MAX: usize = 1024;
 
 impl AtomicBatches {
@@ -51,7 +51,7 @@ impl AtomicBatches {
         Some(batch)
     }
 
-    /// Keeps a batch open for its next message.
+    /// Puts a batch back to wait for its next message, and restarts its timeout.
     pub(in crate::stream) fn put(
         &mut self,
         id: &[u8],
@@ -65,7 +65,7 @@ impl AtomicBatches {
         self.open.insert(id.into(), batch);
     }
 
-    /// Notes a batch for an advisory.
+    /// Queues an advisory for an abandoned batch.
     fn abandon(&mut self, id: &[u8], reason: Abandonment) {
         if self.abandoned.len() < ABANDONED_MAX {
             let id = String::from_utf8_lossy(id).into_owned();
@@ -73,7 +73,7 @@ impl AtomicBatches {
         }
     }
 
-    /// Gives up batches without new messages.
+    /// Abandons the batches that have timed out.
     pub(super) fn forget_old(&mut self, now: u64) {
         if self.next_time().is_none_or(|next| next > now) {
             return;
@@ -87,7 +87,7 @@ impl AtomicBatches {
         self.next_end = ends.min().unwrap_or(0);
     }
 
-    /// When a batch may have to be given up.
+    /// Returns the earliest time at which a batch may time out.
     pub(super) fn next_time(&self) -> Option<u64> {
         (!self.open.is_empty()).then_some(self.next_end)
     }
@@ -104,7 +104,7 @@ impl Batch {
         self.messages.push(message);
     }
 
-    /// Adds the message that ends the batch.
+    /// Adds the message that commits the batch.
     pub(in crate::stream) fn close(&mut self, message: &Publication<'_>, end: End) {
         if end == End::Stored {
             self.add(message);
@@ -113,7 +113,7 @@ impl Batch {
         }
     }
 
-    /// The message that ends the batch must wait, and will come again.
+    /// Undoes `close`, because the committing message must wait and will be retried.
     pub(in crate::stream) fn reopen(&mut self, end: End) {
         if end == End::Stored {
             let last = self.messages.pop().expect("the batch was closed");
@@ -125,7 +125,7 @@ impl Batch {
         self.messages.iter().map(QueuedMessage::publication)
     }
 
-    /// The headers of each message.
+    /// Returns the parsed headers of each message.
     pub(in crate::stream) fn headers(&self) -> Vec<PublishHeaders<'_>> {
         let blocks = self.messages.iter().map(|message| &message.headers);
         blocks.map(|block| PublishHeaders::of(block)).collect()
@@ -136,19 +136,19 @@ impl Batch {
     }
 }
 
-/// What a message says of its batch.
+/// A message's position in its batch, from its headers.
 pub(in crate::stream) struct BatchPosition {
-    /// From 1.
+    /// Starts at 1.
     sequence: u64,
     pub(in crate::stream) end: End,
 }
 
-/// Whether a message ends its batch.
+/// Whether a message commits its batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum End {
     No,
     Stored,
-    /// It only ends the batch, and is not stored.
+    /// The message only commits the batch, and is not stored.
     Empty,
     Invalid,
 }
@@ -174,12 +174,12 @@ impl BatchPosition {
 }
 
 impl AtomicBatches {
-    /// Bytes of the messages that wait for the end of their batch.
+    /// Returns the total size of the buffered messages.
     pub(in crate::stream) fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// The next batch that was given up: its id, and why.
+    /// Takes the next abandoned batch's ID and reason.
     pub(in crate::stream) fn next_abandoned(&mut self) -> Option<(String, Abandonment)> {
         let next = self.abandoned.pop_front();
         if next.is_none() {
@@ -188,7 +188,7 @@ impl AtomicBatches {
         next
     }
 
-    /// Takes out the batch that a message goes on with, or begins one. An error ends the batch.
+    /// Takes out the batch that a message continues, or starts a new one. An error ends the batch.
     pub(in crate::stream) fn batch_for(
         &mut self,
         server: &Server,
@@ -221,7 +221,7 @@ impl AtomicBatches {
         Err(error)
     }
 
-    /// `None` if too many are open.
+    /// Starts a batch. Returns `None` if too many are open.
     fn begin(&self, server: &Server) -> Option<Batch> {
         let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
         if self.open.len() as u64 >= per_stream {
@@ -237,7 +237,7 @@ impl AtomicBatches {
 }
 
 impl Target<'_> {
-    /// What is checked of a message before its batch is looked at.
+    /// Runs the checks that do not depend on the batch's state, and returns the message's position.
     pub(in crate::stream) fn position_in_batch(
         &self,
         message: &Publication<'_>,

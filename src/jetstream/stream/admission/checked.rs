@@ -1,4 +1,4 @@
-//! Messages that have passed all checks, as they are stored. *Hot path.*
+//! Messages that have passed all checks, in the form in which they are stored. *Hot path.*
 
 use super::Target;
 use super::checks::Rollup;
@@ -13,7 +13,7 @@ use trunkline_base::subject::Subject;
 use trunkline_log::{NewMessage, Storage};
 use trunkline_protocols::protocol::headers as block;
 
-/// A message that the stream takes.
+/// A message that the stream has accepted.
 #[derive(Debug)]
 pub(in crate::stream) struct Checked<'a> {
     subject: Subject<'a>,
@@ -21,11 +21,11 @@ pub(in crate::stream) struct Checked<'a> {
     payload: Cow<'a, [u8]>,
     pub(in crate::stream) time: u64,
     pub(in crate::stream) publish_headers: &'a PublishHeaders<'a>,
-    /// `None`: its header cannot be read.
+    /// `None` if the TTL header is invalid.
     pub(in crate::stream) lifetime: Option<Lifetime>,
     pub(in crate::stream) rollup: Option<Rollup>,
     pub(in crate::stream) has_schedule: bool,
-    /// The subject of the schedule that it removes.
+    /// The subject of the schedule that this message cancels.
     pub(in crate::stream) ends: Option<&'a [u8]>,
     /// Messages without interest are not stored.
     pub(in crate::stream) is_wanted: bool,
@@ -44,7 +44,8 @@ impl<'a> Checked<'a> {
     ) -> Checked<'a> {
         let mut headers = headers::stored(message.headers, publish_headers);
         let mut lifetime = match publish_headers.get(Name::Ttl) {
-            // A copied message keeps the header, whatever the stream allows.
+            // A mirrored or sourced message keeps its TTL header, even if the stream does not allow
+            // TTLs.
             Some(value) if !target.config.allow_msg_ttl => {
                 Lifetime::read(value).map(|_| Lifetime::Unlimited)
             }
@@ -56,7 +57,7 @@ impl<'a> Checked<'a> {
             && *seconds < least
             && target.config.max_msgs_per_subject != 1
         {
-            // While an earlier marker is there, the message would end without one.
+            // If the message expired while an earlier marker still existed, it would get no marker.
             *seconds = least;
             let value = least.to_string();
             headers = Cow::Owned(block::with(&headers, "Nats-TTL", value.as_bytes()));
@@ -70,7 +71,7 @@ impl<'a> Checked<'a> {
             headers,
             payload: Cow::Borrowed(message.payload),
             time: match target.config.mirror {
-                // It keeps the times of its origin, where they may be equal.
+                // A mirror keeps its origin's timestamps, which may be equal.
                 Some(_) => target.now.max(target.log.last_time()),
                 None => target.log.time_for(target.now),
             },
@@ -84,14 +85,14 @@ impl<'a> Checked<'a> {
         }
     }
 
-    /// Makes the value of a counter its payload.
+    /// Replaces the payload with the counter's new value.
     pub(super) fn set_value(&mut self, value: String, meter: &Meter) {
         meter.count(value.len() * price::JSON_BYTE);
         self.payload = Cow::Owned(format!("{{\"val\":\"{value}\"}}").into_bytes());
         self.value = Some(value);
     }
 
-    /// Carries on what the sources of a counter have added to it.
+    /// Carries over the header that records each source's contribution to the counter.
     pub(super) fn keep_counter_sources(&mut self, sources: &[u8]) {
         if !sources.is_empty() {
             self.headers = Cow::Owned(block::with(&self.headers, SOURCES, sources));
@@ -108,7 +109,7 @@ impl<'a> Checked<'a> {
         }
     }
 
-    /// What it adds to the stream. `None` if it is not stored.
+    /// Returns what the message adds to the stream, or `None` if it is not stored.
     #[inline]
     pub(super) fn arrival(&self, storage: Storage) -> Option<Arrival<'_>> {
         self.is_wanted.then(|| Arrival {

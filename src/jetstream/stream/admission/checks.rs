@@ -1,5 +1,5 @@
-//! The checks of a publish that look at its headers and at what is stored, in nats-server's order.
-//! *Hot path.*
+//! The publish checks that depend on the message's headers and on the stored messages. They run in
+//! nats-server's order. *Hot path.*
 
 use super::counters::Number;
 use crate::config::StreamConfig;
@@ -13,7 +13,7 @@ use trunkline_base::go_text::go_quote;
 use trunkline_base::subject::{Pattern, is_pedantic_publish};
 use trunkline_log::{Filter, Listing, Log, Sequence};
 
-/// A message that is being checked, and what it is compared with.
+/// A message being checked, and the stream state that it is checked against.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct PublishChecks<'a> {
     pub(super) message: &'a Publication<'a>,
@@ -21,7 +21,7 @@ pub(super) struct PublishChecks<'a> {
     pub(super) config: &'a StreamConfig,
     pub(super) log: &'a Log,
     pub(super) schedules: &'a Schedules,
-    /// Where [`SEARCH_STEPS`] are used up.
+    /// The meter reading at which [`SEARCH_STEPS`] are used up.
     pub(super) search_end: Mark,
 }
 
@@ -29,13 +29,13 @@ pub(super) struct PublishChecks<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum Origin {
     Client,
-    /// A client that only traces its message: it is checked, and not stored.
+    /// A client that is only tracing the message, which is checked but not stored.
     Trace,
     /// A scheduled message that is due.
     Schedule,
-    /// A delete marker. Its subject is that of a stored message, so it is transformed already.
+    /// A delete marker. Its subject comes from a stored message, so it is already transformed.
     Marker,
-    /// The stream that this one mirrors, or one of its sources, which has checked the headers.
+    /// The mirrored stream or, for `Source`, a source. The origin has already checked the headers.
     Mirror,
     Source,
 }
@@ -47,14 +47,14 @@ impl Origin {
     }
 }
 
-/// Which older messages a message replaces.
+/// Which older messages a rollup replaces.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum Rollup {
     Subject,
     All,
 }
 
-/// What a message for a counter cannot ask for.
+/// The headers that a counter message must not have.
 const NOT_FOR_COUNTERS: [Name; 6] = [
     Name::Rollup,
     Name::ExpectedStream,
@@ -64,12 +64,12 @@ const NOT_FOR_COUNTERS: [Name; 6] = [
     Name::ExpectedLastSubjectSequenceSubject,
 ];
 
-/// Steps that a publish, or a whole atomic batch, may search for the last messages of patterns. It
-/// cannot be interrupted, and this takes some 10 ms.
+/// Maximum steps that a publish, or a whole atomic batch, may spend searching for the last message
+/// of a pattern. The search cannot be interrupted, and this many steps take about 10 ms.
 pub(super) const SEARCH_STEPS: usize = 96 * price::SLICE;
 
 impl PublishChecks<'_> {
-    /// What is checked before duplicates are looked for. Returns whether the message has a
+    /// Runs the checks that precede duplicate detection. Returns whether the message has a
     /// schedule.
     pub(super) fn check(&self) -> Result<bool, ApiError> {
         self.features()?;
@@ -79,7 +79,7 @@ impl PublishChecks<'_> {
         Ok(has_schedule)
     }
 
-    /// Refuses messages for features that the stream does not have, and for other streams.
+    /// Rejects messages that use a disabled feature, or that expect another stream.
     pub(super) fn features(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
         if let Some(increment) = publish_headers.get(Name::Increment) {
@@ -103,7 +103,7 @@ impl PublishChecks<'_> {
         if expected.is_some_and(|name| name != self.config.name.as_bytes()) {
             return Err(errors::STREAM_NOT_MATCH);
         }
-        // Invalid ones are noticed later.
+        // An invalid TTL is detected later.
         let lifetime = publish_headers.get(Name::Ttl).and_then(Lifetime::read);
         if lifetime.is_some() && !self.config.allow_msg_ttl {
             return Err(errors::MESSAGE_TTL_DISABLED);
@@ -111,7 +111,7 @@ impl PublishChecks<'_> {
         Ok(())
     }
 
-    /// Compares the sequences that the client expects. These are compare-and-set.
+    /// Checks the sequences that the client expects, which implements compare-and-set.
     fn sequences(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
         let wrong = |last: Sequence| Err(errors::STREAM_WRONG_LAST_SEQUENCE.with(last));
@@ -134,7 +134,7 @@ impl PublishChecks<'_> {
         }
     }
 
-    /// The last message whose subject matches; 0: none.
+    /// Returns the sequence of the last message that matches `pattern`, or 0 if there is none.
     pub(super) fn last_matching(&self, pattern: &[u8]) -> Result<Sequence, ApiError> {
         if let Some((_, state)) = self.log.subject(pattern) {
             return Ok(state.last);
@@ -160,7 +160,8 @@ impl PublishChecks<'_> {
         Err(errors::STREAM_EXPECTED_LAST_SEQ_PER_SUBJECT_NOT_READY)
     }
 
-    /// The same, if the newest messages tell it. They often do when many subjects match.
+    /// Like `last_matching`, but only scans the newest messages. That often suffices when many
+    /// subjects match.
     fn last_among_recent(&self, filter: &Filter) -> Option<Sequence> {
         let mut last = self.log.state().last + 1;
         let is_found = self.log.go_back(&mut last, &mut 1, filter);
@@ -174,7 +175,7 @@ impl PublishChecks<'_> {
         })
     }
 
-    /// Which older messages it replaces.
+    /// Parses and checks the rollup header.
     pub(super) fn rollup(&self, origin: Origin) -> Result<Option<Rollup>, ApiError> {
         let Some(value) = self.publish_headers.get(Name::Rollup) else {
             return Ok(None);
@@ -183,7 +184,7 @@ impl PublishChecks<'_> {
         let is_copy = matches!(origin, Origin::Mirror | Origin::Source);
         match self.config.rollup_is_allowed() {
             false if origin.is_client() => return refuse("rollup not permitted"),
-            // The header stays, and removes nothing.
+            // The header is kept, but removes nothing.
             false if is_copy => return Ok(None),
             _ => {}
         }
@@ -196,7 +197,7 @@ impl PublishChecks<'_> {
         }
     }
 
-    /// Whether the message has a schedule.
+    /// Validates the schedule headers, and returns whether the message has a schedule.
     pub(super) fn schedule(&self) -> Result<bool, ApiError> {
         if self.publish_headers.has(Name::Schedule) {
             self.log.meter.count(price::SCHEDULE);
@@ -204,8 +205,8 @@ impl PublishChecks<'_> {
         check_schedule(self.message, self.publish_headers, self.config)
     }
 
-    /// Refuses messages that only the scheduler and streams with sources may store. A client may
-    /// end a schedule.
+    /// Rejects headers that only the scheduler and sources may set. A client may only cancel a
+    /// schedule.
     pub(super) fn scheduler(&self) -> Result<(), ApiError> {
         let publish_headers = self.publish_headers;
         let scheduler = publish_headers.get(Name::Scheduler);

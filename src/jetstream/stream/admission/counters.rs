@@ -1,7 +1,7 @@
-//! Message counters: each message adds to the last value of its subject. *Hot path.*
+//! Message counters: each message adds to the previous value of its subject. *Hot path.*
 //!
-//! The value is the payload of the subject's last message. If that has to be read from a file, the
-//! messages for the stream wait, in order.
+//! The value is the payload of the subject's last message. If that has to be read from a file, all
+//! publishes to the stream are queued in order until the read completes.
 
 use super::batches::Batch;
 use super::{Declined, Target};
@@ -17,20 +17,20 @@ use trunkline_base::budget::price;
 use trunkline_log::{Log, Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
-/// The values that were read for the present message, or for its batch. They are kept here,
-/// because the cache may free one while the next is read.
+/// The counter values loaded for the current message or batch. They are copied here because the
+/// cache may evict one while the next is being read.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Counters {
-    /// `None`: the counter is broken.
+    /// `None` means that the counter is corrupt.
     values: BTreeMap<Sequence, Option<Number>>,
-    /// The header [`SOURCES`] of those that have one.
+    /// The [`SOURCES`] header of each loaded message that has one.
     sources: BTreeMap<Sequence, Vec<u8>>,
-    /// The bytes of the payloads of these.
+    /// The total size of the loaded payloads and source headers.
     bytes: usize,
 }
 
-/// The header of a counter that adds up those of other streams: the last value of each, by stream
-/// and subject.
+/// The header of a counter that aggregates the counters of other streams. It holds the last value
+/// of each, by stream and subject.
 pub(super) const SOURCES: &str = "Nats-Counter-Sources";
 
 /// The payload of a counter.
@@ -40,16 +40,16 @@ struct Counter {
     val: String,
 }
 
-/// A whole number of any length.
+/// An arbitrary-precision integer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Number {
     is_negative: bool,
-    /// Decimal, the last digit first, without zeros at the end. Zero has none.
+    /// Decimal digits, least significant first, without leading zeros. Empty for zero.
     digits: Vec<u8>,
 }
 
-/// The counters of one atomic batch may have so many bytes, before it and in it. A batch cannot be
-/// interrupted, and this takes some 10 ms.
+/// Maximum size of the counters of one atomic batch, both before and within it. A batch cannot be
+/// interrupted, and this many bytes take about 10 ms.
 pub(super) const BATCH_BYTES_MAX: usize = 2 << 20;
 
 impl Number {
@@ -103,7 +103,7 @@ fn value_in(payload: &[u8]) -> Option<Number> {
     Number::read(counter.val.as_bytes())
 }
 
-/// Reads the header [`SOURCES`]. As in Go, a `null` at any level is an empty value.
+/// Parses the [`SOURCES`] header. As in Go, `null` at any level is an empty value.
 fn sources_in(text: &[u8]) -> Option<BTreeMap<String, BTreeMap<String, String>>> {
     type Nullable<T> = Option<BTreeMap<String, T>>;
     if text.is_empty() {
@@ -134,7 +134,7 @@ fn sum(left: &[u8], right: &[u8]) -> Vec<u8> {
     digits.collect()
 }
 
-/// `left` is not smaller.
+/// Computes `left - right`, which must not be negative.
 fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
     let mut borrowed = 0;
     let digits = left.iter().enumerate().map(|(index, digit)| {
@@ -146,7 +146,7 @@ fn difference(left: &[u8], right: &[u8]) -> Vec<u8> {
 }
 
 impl Counters {
-    /// The present message is done.
+    /// Drops the loaded values once the current message is done.
     #[inline]
     pub(in crate::stream) fn forget_values(&mut self) {
         if !self.values.is_empty() {
@@ -154,7 +154,7 @@ impl Counters {
         }
     }
 
-    /// Reads the value of a counter for [`Counters::next`].
+    /// Loads a counter's value for [`Counters::next`].
     pub(in crate::stream) fn load(&mut self, log: &mut Log, subject: &[u8]) -> Result<(), Unread> {
         let last = log.subject(subject).map(|(_, state)| state.last);
         let Some(last) = last.filter(|last| !self.values.contains_key(last)) else {
@@ -180,7 +180,7 @@ impl Counters {
         Ok(())
     }
 
-    /// The header [`SOURCES`] of a counter that is loaded. Empty: it has none.
+    /// Returns the [`SOURCES`] header of a loaded counter, or an empty slice if it has none.
     pub(super) fn sources(&self, log: &Log, subject: &[u8]) -> &[u8] {
         let last = log
             .subject(subject)
@@ -188,8 +188,9 @@ impl Counters {
         last.map_or(&[], Vec::as_slice)
     }
 
-    /// Rewrites the headers of a message of a source, so that it adds what the counter in that
-    /// stream and subject has gained. So messages that the origin has lost meanwhile count too.
+    /// Rewrites the headers of a sourced message, so that its increment is the change in the
+    /// origin's counter since the last message. Messages that the origin has lost in the meantime
+    /// are thus counted too.
     pub(in crate::stream) fn add_source(
         &mut self,
         log: &mut Log,
@@ -224,7 +225,7 @@ impl Counters {
         Ok(())
     }
 
-    /// The same for all subjects of a batch. Their reads go side by side.
+    /// Loads the counters of all subjects in a batch. The reads run concurrently.
     pub(in crate::stream) fn load_all(
         &mut self,
         log: &mut Log,
@@ -242,8 +243,8 @@ impl Counters {
         Ok(result?)
     }
 
-    /// The new value of a counter. `None` if the stream has no counters. `in_batch` is the value
-    /// after the earlier messages of a batch, if one of them has this subject.
+    /// Returns a counter's new value, or `None` if the stream has no counters. `in_batch` is the
+    /// value after the batch's earlier messages, if any of them has this subject.
     #[inline]
     pub(super) fn next(
         &self,

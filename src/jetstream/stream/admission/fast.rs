@@ -1,13 +1,15 @@
-//! Fast batches: the client does not wait for an answer to each message. It hears from time to time
-//! how far the stream is, and how many messages it may send until it hears again.
+//! Fast batches, in which the client does not wait for an ack for each message. Instead it gets
+//! periodic acks that report the stream's progress, and how many messages it may send until the
+//! next one.
 //!
-//! Each message is stored at once, and the reply subject says what it is:
-//! `<prefix>.<batch>.<messages between answers>.<ok or fail>.<number>.<operation>.$FI`. If messages
-//! are missing, a batch goes on with `ok`, and ends with `fail`.
+//! Each message is stored immediately. Its reply subject describes it: `<prefix>.<batch>.<messages
+//! between answers>.<ok or fail>.<number>.<operation>.$FI`. After a gap, a batch continues with
+//! `ok`, and ends with `fail`.
 //!
-//! A service import replaces the reply subject. Then `Nats-Request-Info` has the original one.
+//! A service import replaces the reply subject, and puts the original one in `Nats-Request-Info`.
 //!
-//! A stream with replicas saves each open batch with its messages, so the next leader continues it.
+//! A replicated stream saves each open batch together with its messages, so that the next leader
+//! can continue it.
 
 use super::{Declined, Target};
 use crate::api::{Server, needs_higher_level};
@@ -28,39 +30,39 @@ use trunkline_base::subject::is_imported_reply;
 use trunkline_log::{Log, Sequence};
 use trunkline_protocols::events::client_info::{ClientInfo, FAST_BATCH_SUFFIX as SUFFIX};
 
-/// The batches of a stream that are open, by their ids.
+/// A stream's open fast batches, by ID.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct FastBatches {
     open: BTreeMap<Box<[u8]>, FastBatch>,
-    /// No batch is forgotten before.
+    /// No batch times out before this time.
     next_end: u64,
-    /// The ids of the batches that have changed or ended since they were saved.
+    /// The IDs of the batches that have changed or ended since they were last saved.
     unsaved: Vec<Box<[u8]>>,
 }
 
-/// How far one batch has come.
+/// The progress of one batch.
 #[derive(Debug)]
 pub(in crate::stream) struct FastBatch {
     _permit: BatchPermit,
-    /// The number of the last message that came.
+    /// The batch number of the last message received.
     pub(in crate::stream) last: u64,
-    /// The sequence of the last one that was stored.
+    /// The stream sequence of the last message stored.
     pub(in crate::stream) stored: Sequence,
-    /// The number that the client has heard last.
+    /// The last batch number acked to the client.
     told: u64,
-    /// Messages between two answers.
+    /// The number of messages between two acks.
     every: u64,
     every_max: u64,
     gaps_are_fine: bool,
-    /// When it is forgotten, if no message comes before.
+    /// When the batch times out, unless another message arrives.
     ends: u64,
     is_saved: bool,
 }
 
-/// A batch in the log: `last`, `stored`, `told`, `every`, `every_max` and `gaps_are_fine`.
+/// A batch as saved in the log: `last`, `stored`, `told`, `every`, `every_max` and `gaps_are_fine`.
 type SavedBatch = (u64, Sequence, u64, u64, u64, bool);
 
-/// What the reply subject of a message says.
+/// The parsed reply subject of a fast batch message.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::stream) struct Tag<'a> {
     pub(in crate::stream) batch: &'a [u8],
@@ -74,13 +76,13 @@ pub(in crate::stream) struct Tag<'a> {
 enum Operation {
     Add,
     Commit,
-    /// Commits what came before. The message itself is not stored.
+    /// Commits the preceding messages. This message is not stored.
     End,
-    /// Asks for an answer.
+    /// Requests an ack.
     Ping,
 }
 
-/// What the client hears while its batch is open.
+/// A notification to the client of an open batch.
 #[derive(Serialize)]
 #[serde(tag = "type", rename_all = "lowercase")]
 enum Notice<'a> {
@@ -88,7 +90,7 @@ enum Notice<'a> {
         seq: u64,
         msgs: u64,
     },
-    /// The number `seq` has come, and `last_seq` was expected.
+    /// Message `seq` arrived when `last_seq` was expected.
     Gap {
         last_seq: u64,
         seq: u64,
@@ -99,11 +101,11 @@ enum Notice<'a> {
     },
 }
 
-/// Whether a batch goes on.
+/// Whether a batch continues.
 pub(in crate::stream) enum Next {
     Open,
     Over,
-    /// Its only message was stored before, with this sequence.
+    /// The batch's only message was a duplicate of the message with this sequence.
     Duplicate(Sequence),
 }
 
@@ -111,19 +113,19 @@ pub(in crate::stream) enum Next {
 pub(in crate::stream) struct Notifier<'a> {
     pub(in crate::stream) replies: &'a mut Replies,
     pub(in crate::stream) log: &'a Log,
-    /// Empty: the stream sends no acknowledgements.
+    /// The reply subject, or empty if the stream sends no acks.
     pub(in crate::stream) to: &'a [u8],
 }
 
-/// nats-server's limits. The configuration may have another one for open batches.
+/// These limits are nats-server's. The configuration may override the one on open batches.
 const OPEN_MAX: u64 = 1000;
 const ID_BYTES_MAX: usize = 64;
 const EVERY_MAX: u64 = 500;
 
-/// What a client gets that asks for no number.
+/// The default number of messages between acks.
 const EVERY: u64 = 10;
 
-/// The reply subject that says what a message of a fast batch is. `None` for other messages.
+/// Returns the reply subject that describes a fast batch message, or `None` for any other message.
 #[inline]
 pub(in crate::stream) fn reply_of<'a>(
     message: &Publication<'a>,
@@ -135,7 +137,7 @@ pub(in crate::stream) fn reply_of<'a>(
     original_reply(publish_headers.requester?, message.reply).map(Cow::Owned)
 }
 
-/// The same for a message that has come through a service import.
+/// Recovers that reply subject for a message that came through a service import.
 fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
     if !is_imported_reply(reply) || memchr::memmem::find(requester, SUFFIX).is_none() {
         return None;
@@ -145,7 +147,7 @@ fn original_reply(requester: &[u8], reply: &[u8]) -> Option<Vec<u8>> {
 }
 
 impl FastBatches {
-    /// Takes out the batch that a message goes on with, or begins one. An error ends the batch.
+    /// Takes out the batch that a message continues, or starts a new one. An error ends the batch.
     pub(in crate::stream) fn batch_for(
         &mut self,
         server: &Server,
@@ -171,7 +173,7 @@ impl FastBatches {
         }
     }
 
-    /// `None` if too many are open.
+    /// Starts a batch. Returns `None` if too many are open.
     fn begin(&self, server: &Server, tag: &Tag<'_>) -> Option<FastBatch> {
         let (per_stream, total) = server.limits.open_batches(OPEN_MAX);
         if self.open.len() as u64 >= per_stream {
@@ -182,7 +184,7 @@ impl FastBatches {
             last: 0,
             stored: 0,
             told: 0,
-            // Beside others, a new batch begins slowly.
+            // If other batches are open, a new one starts slowly.
             every: if self.open.is_empty() {
                 tag.every.min(EVERY_MAX)
             } else {
@@ -195,7 +197,7 @@ impl FastBatches {
         })
     }
 
-    /// Writes the batches that have changed to a replicated log.
+    /// Writes the changed batches to the log, if it is replicated.
     #[inline]
     pub(in crate::stream) fn save_changes(&mut self, log: &mut Log) {
         while let Some(id) = self.unsaved.pop() {
@@ -203,7 +205,7 @@ impl FastBatches {
         }
     }
 
-    /// Lets the next [`FastBatches::save_changes`] write all open batches.
+    /// Makes the next [`FastBatches::save_changes`] write all open batches.
     pub(in crate::stream) fn mark_unsaved(&mut self) {
         self.unsaved.extend(self.open.keys().cloned());
     }
@@ -227,7 +229,7 @@ impl FastBatches {
         }
     }
 
-    /// Reopens the batches of the last leader.
+    /// Reopens the batches of the previous leader.
     pub(in crate::stream) fn restore(&mut self, log: &Log, server: &Server, now: u64) {
         let from = (Bound::Included(work::BATCH_PREFIX), Bound::Unbounded);
         let (_, total) = server.limits.open_batches(OPEN_MAX);
@@ -262,7 +264,7 @@ impl FastBatches {
             .extend(std::mem::take(&mut self.open).into_keys());
     }
 
-    /// Keeps a batch open for its next message.
+    /// Puts a batch back to wait for its next message, and restarts its timeout.
     pub(in crate::stream) fn put(
         &mut self,
         id: &[u8],
@@ -275,7 +277,7 @@ impl FastBatches {
         self.open.insert(id.into(), batch);
     }
 
-    /// Forgets batches without new messages.
+    /// Drops the batches that have timed out.
     pub(super) fn forget_old(&mut self, now: u64) {
         if self.next_time().is_some_and(|next| next <= now) {
             let old = self.open.extract_if(.., |_, batch| batch.ends <= now);
@@ -285,7 +287,7 @@ impl FastBatches {
         }
     }
 
-    /// When a batch may have to be forgotten.
+    /// Returns the earliest time at which a batch may time out.
     pub(super) fn next_time(&self) -> Option<u64> {
         (!self.open.is_empty()).then_some(self.next_end)
     }
@@ -325,7 +327,8 @@ impl<'a> Tag<'a> {
 }
 
 impl Target<'_> {
-    /// What is checked of a message before its batch is looked at. `reply` is from [`reply_of`].
+    /// Runs the checks that do not depend on the batch's state, and parses `reply`, which comes
+    /// from [`reply_of`].
     pub(in crate::stream) fn tag_of<'a>(
         &self,
         message: &Publication<'_>,
@@ -348,8 +351,8 @@ impl Target<'_> {
 }
 
 impl FastBatches {
-    /// Moves a batch on to a message. `None`: the message is to be stored, and
-    /// [`FastBatches::settle`] follows.
+    /// Advances a batch to a new message. Returns `None` if the message should be stored, after
+    /// which the caller must call [`FastBatches::settle`].
     pub(in crate::stream) fn advance(
         &self,
         batch: &mut FastBatch,
@@ -392,7 +395,8 @@ impl FastBatches {
         None
     }
 
-    /// Takes in what has become of a message. `original` is a stored one with the same id.
+    /// Handles the result of storing a message. `original` is the sequence of a stored message with
+    /// the same ID.
     pub(in crate::stream) fn settle(
         &self,
         batch: &mut FastBatch,
@@ -429,14 +433,14 @@ impl FastBatches {
         Ok(Next::Open)
     }
 
-    /// Tells the client how far the stream is, if it is time for that. Says whether it was.
+    /// Sends a progress ack if one is due. Returns whether it did.
     fn tell_progress(&self, batch: &mut FastBatch, client: &mut Notifier<'_>) -> bool {
         let steps = (batch.last - batch.told) / batch.every;
         if steps == 0 {
             return false;
         }
         batch.told += steps * batch.every;
-        // All batches share the messages that may be on their way.
+        // All open batches share one budget of messages in flight.
         let open = self.open.len() as u64 + 1;
         let max = (EVERY_MAX / open).max(1).min(batch.every_max);
         batch.every = if batch.every < max {

@@ -1,12 +1,12 @@
-//! Admission for a message batch: how many plain messages a stream surely takes, so that each needs
-//! only a few comparisons. *Hot path.*
+//! Fast admission for a message batch: computes how many plain messages a stream is certain to
+//! accept, so that each needs only a few comparisons. *Hot path.*
 //!
-//! A message is *plain* if its headers ask the stream for nothing but a look at its id and at the
-//! stream's name, and if it belongs to no batch.
+//! A message is *plain* if it belongs to no atomic or fast batch, and its headers request nothing
+//! but checks of its ID and of the stream's name.
 //!
-//! Invariant: [`Admission::check`](super::Admission::check) would refuse no message that a
-//! [`Headroom`] admits, and would change none. So nothing is refused here: a message that is not
-//! admitted goes through those checks.
+//! Invariant: [`Admission::check`](super::Admission::check) would neither reject nor modify any
+//! message that a [`Headroom`] admits. Nothing is rejected here: a message that is not admitted
+//! goes through the full checks.
 
 use super::{HEADERS_BYTES_MAX, STORED_TOKENS_MAX, Target, reply_of};
 use crate::config::{Discard, StreamConfig};
@@ -14,14 +14,14 @@ use crate::stream::Publication;
 use crate::stream::headers::{self, PublishHeaders};
 use trunkline_log::{NewMessage, Storage};
 
-/// The room that a stream surely has for plain messages. It does not count on those that they
-/// displace.
+/// The capacity that a stream is certain to have for plain messages. It does not include space
+/// freed by the messages that they displace.
 #[derive(Debug)]
 pub(in crate::stream) struct Headroom {
     messages: u64,
-    /// As limits count them.
+    /// In bytes as the limits count them.
     bytes: u64,
-    /// Of the headers and the payload of one message.
+    /// Maximum size of one message's headers and payload.
     size_max: usize,
     storage: Storage,
 }
@@ -29,18 +29,19 @@ pub(in crate::stream) struct Headroom {
 /// A plain message that is admitted, unless it is a duplicate.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct Plain<'a> {
-    /// It gets its time when it is stored.
+    /// The timestamp is assigned when the message is stored.
     pub(in crate::stream) new: NewMessage<'a>,
     pub(in crate::stream) reply: &'a [u8],
-    /// Empty: none.
+    /// Empty if the message has no ID.
     pub(in crate::stream) id: &'a [u8],
 }
 
 impl Target<'_> {
-    /// `None` if each message needs all checks.
+    /// Returns `None` if every message needs the full checks.
     #[inline]
     pub(in crate::stream) fn headroom(&self) -> Option<Headroom> {
-        // The pattern names each option, so a new one does not compile until it is placed here.
+        // The pattern lists every option, so a new one does not compile until it is classified
+        // here.
         let &StreamConfig {
             sealed,
             allow_msg_counter,
@@ -49,17 +50,17 @@ impl Target<'_> {
             max_msgs,
             max_bytes,
             max_msg_size,
-            // These concern only messages that are not plain.
+            // These only affect messages that are not plain.
             allow_rollup: _,
             allow_msg_ttl: _,
             allow_atomic: _,
             allow_batched: _,
             allow_msg_schedules: _,
-            // `Intake::headroom` looks at the state that follows from these.
+            // `Intake::headroom` checks the state that is derived from these.
             subject_transform: _,
             republish: _,
             metadata: _,
-            // These refuse no plain message, and change none.
+            // These neither reject nor modify a plain message.
             name: _,
             description: _,
             subjects: _,
@@ -120,13 +121,13 @@ impl Target<'_> {
 }
 
 impl Headroom {
-    /// Admits no more than so many further bytes.
+    /// Caps the remaining byte capacity at `bytes`.
     #[inline]
     pub(in crate::stream) fn limit(&mut self, bytes: u64) {
         self.bytes = self.bytes.min(bytes);
     }
 
-    /// Takes the room for a message to the stream of this name, if it is plain and fits.
+    /// Reserves capacity for a message to the stream named `stream`, if it is plain and fits.
     #[inline(always)]
     pub(in crate::stream) fn admit<'a>(
         &mut self,

@@ -1,8 +1,9 @@
-//! The ids of the messages in the window for duplicates. *Hot path.*
+//! The message IDs within the duplicate window. *Hot path.*
 //!
-//! Ids can be long, so 12 bytes of two hashes with secret keys stand for each. A client cannot make
-//! two ids collide, and by chance it does not happen. The ids are kept in the order of their
-//! messages, in *runs*, where sequence and time are short distances.
+//! IDs can be long, so each is represented by a 12-byte fingerprint from two hashes with secret
+//! keys. A client cannot craft a collision, and accidental ones do not happen in practice.
+//! Fingerprints are kept in message order, grouped into *runs*, within which sequence and time are
+//! stored as small offsets.
 
 use crate::json::Nanos;
 use std::collections::VecDeque;
@@ -15,16 +16,18 @@ pub(in crate::stream) struct MessageIds {
     seed: u64,
     keys: [Lasting; 2],
     runs: VecDeque<IdRange>,
-    /// The key of the oldest id. A key is the number of a run and a place in it, and wraps around.
+    /// The key of the oldest ID. A key combines a run's number with an index in that run, and wraps
+    /// around.
     first_key: u32,
     count: usize,
-    /// The latest entry of each id. Unlike a `HashMap`, it does not stop the shard to grow.
+    /// Maps each ID to its latest entry. Unlike a `HashMap`, this table grows without stalling the
+    /// shard.
     latest: KeyTable,
 }
 
 #[derive(Debug)]
 struct IdRange {
-    /// Of its first message.
+    /// The sequence and time of the run's first message.
     sequence: Sequence,
     time: u64,
     ids: Vec<Known>,
@@ -34,25 +37,27 @@ struct IdRange {
 #[repr(C, packed(4))]
 struct Known {
     short: Short,
-    /// From the first message of the run: of the sequence, and below that of the time.
+    /// The offsets from the run's first message: the sequence in the high bits, the time in the low
+    /// `TIME_BITS`.
     distances: u64,
 }
 
-/// What stands for an id.
+/// The fingerprint of an ID.
 type Short = [u32; 3];
 
 const RUN_IDS: u32 = 1024;
 
-/// A run spans 73 minutes at most, so the keys are enough for any window.
+/// The width of a time offset. A run spans at most 73 minutes, so there are enough keys for any
+/// window.
 const TIME_BITS: u32 = 42;
 
 const FORGOTTEN_AT_ONCE: usize = 1024;
 
-/// An id with its place in the table, which is between half full and full.
+/// The memory used by an ID, including its share of the table, which is between half full and full.
 const ID_BYTES: usize = size_of::<Known>() + 16;
 
-/// Saved ids begin with the seed and with what the keys make of this text. Another version may
-/// have another hash function.
+/// Saved IDs start with the seed and with hashes of this text, which detect that another version
+/// uses a different hash function.
 const PROBE: &[u8] =
     b"Each length has its own way through the hash function, so this text is long \
                        enough for all of them, and each of its beginnings counts. It takes more \
@@ -68,7 +73,7 @@ impl IdRange {
         self.time.saturating_add(known.distances % (1 << TIME_BITS))
     }
 
-    /// `None` if the message needs another run.
+    /// Packs the offsets of a message. Returns `None` if it needs a new run.
     fn distances(&self, sequence: Sequence, time: u64) -> Option<u64> {
         let of_sequence = sequence.checked_sub(self.sequence)?;
         let of_time = time.saturating_sub(self.time);
@@ -78,7 +83,7 @@ impl IdRange {
 }
 
 impl MessageIds {
-    /// `seed` is a secret.
+    /// `seed` must be secret.
     pub(in crate::stream) fn new(seed: u64) -> MessageIds {
         MessageIds {
             seed,
@@ -90,17 +95,18 @@ impl MessageIds {
         }
     }
 
-    /// The message with this id, if it is not older than the window.
+    /// Returns the sequence of the message with this ID, if it is within the window.
     pub(in crate::stream) fn find(&self, id: &[u8], window: Nanos, now: u64) -> Option<Sequence> {
         self.within(self.key_of(self.short(id))?, window, now)
     }
 
-    /// Messages come in order.
+    /// Adds an ID. Messages must be added in order.
     pub(in crate::stream) fn insert(&mut self, id: &[u8], sequence: Sequence, time: u64) {
         self.insert_short(self.short(id), sequence, time);
     }
 
-    /// [`MessageIds::find`], and [`MessageIds::insert`] if it finds nothing, with one search.
+    /// Combines [`MessageIds::find`] and, if that finds nothing, [`MessageIds::insert`] in one
+    /// lookup.
     #[inline]
     pub(in crate::stream) fn claim(
         &mut self,
@@ -122,7 +128,7 @@ impl MessageIds {
         original
     }
 
-    /// The message of a key, if it is not older than the window.
+    /// Returns the sequence of the entry at `key`, if it is within the window.
     fn within(&self, key: u32, window: Nanos, now: u64) -> Option<Sequence> {
         let (run, known) = self.at(key);
         (!is_old(run.time_of(known), window, now)).then_some(run.sequence_of(known))
@@ -132,7 +138,7 @@ impl MessageIds {
         self.replace(self.key_of(short), short, sequence, time);
     }
 
-    /// Adds an id, whose latest entry so far is `earlier`.
+    /// Adds an ID, superseding its previous entry `earlier`.
     #[inline]
     fn replace(&mut self, earlier: Option<u32>, short: Short, sequence: Sequence, time: u64) {
         if let Some(earlier) = earlier {
@@ -141,7 +147,7 @@ impl MessageIds {
         let last = self.runs.back();
         let distances = last.and_then(|run| run.distances(sequence, time));
         if distances.is_none() {
-            // After a full run, the next one will be full too.
+            // After a full run, the next one will probably fill up too.
             let is_full = last.is_some_and(|run| run.ids.len() == RUN_IDS as usize);
             let ids = Vec::with_capacity(usize::from(is_full) * RUN_IDS as usize);
             self.runs.push_back(IdRange {
@@ -161,7 +167,7 @@ impl MessageIds {
         self.count += 1;
     }
 
-    /// Forgets ids that are older than the window, [`FORGOTTEN_AT_ONCE`] at most.
+    /// Drops up to [`FORGOTTEN_AT_ONCE`] IDs that are older than the window.
     pub(in crate::stream) fn forget_old(&mut self, window: Nanos, now: u64) {
         for _ in 0..self.count.min(FORGOTTEN_AT_ONCE) {
             let (run, known) = self.at(self.first_key);
@@ -183,7 +189,7 @@ impl MessageIds {
         }
     }
 
-    /// Forgets the ids of the messages from `first` on.
+    /// Drops the IDs of the messages from `first` on.
     pub(in crate::stream) fn forget_from(&mut self, first: Sequence) {
         while self.count > 0 {
             let index = self.runs.len() - 1;
@@ -205,12 +211,12 @@ impl MessageIds {
         self.first_key = 0;
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub(in crate::stream) fn bytes(&self) -> usize {
         self.count * ID_BYTES
     }
 
-    /// When the oldest id can be forgotten.
+    /// Returns when the oldest ID expires.
     pub(in crate::stream) fn next_time(&self, window: Nanos) -> Option<u64> {
         let (run, known) = (self.count > 0).then(|| self.at(self.first_key))?;
         Some(run.time_of(known).saturating_add(length(window)))
@@ -241,7 +247,7 @@ impl MessageIds {
             runs,
             count,
             latest,
-            // These only name the entries.
+            // These only determine how entries are identified.
             seed: _,
             keys: _,
             first_key: _,
@@ -254,27 +260,28 @@ impl MessageIds {
     }
 }
 
-/// For checkpoints and copies.
+/// Serialization, for checkpoints and Raft snapshots.
 impl MessageIds {
-    /// What saved ids need to be of use again.
+    /// Returns the seed and the probe hash, which are needed to use saved IDs again.
     pub(in crate::stream) fn saved_keys(&self) -> [u64; 2] {
         let ends = (0..=PROBE.len()).step_by(3);
         let hashes = ends.map(|end| self.keys[0].hash_bytes(&PROBE[..end]));
         [self.seed, hashes.fold(0, u64::wrapping_add)]
     }
 
-    /// No ids yet, with the keys of [`MessageIds::saved_keys`]. `None` if they give other hashes.
+    /// Creates an empty set with the keys from [`MessageIds::saved_keys`]. Returns `None` if they
+    /// now produce different hashes.
     pub(in crate::stream) fn with_saved_keys(saved: [u64; 2]) -> Option<MessageIds> {
         Some(MessageIds::new(saved[0])).filter(|ids| ids.saved_keys() == saved)
     }
 
-    /// The sequence at which the last run begins.
+    /// Returns the first sequence of the last run.
     pub(in crate::stream) fn last_run(&self) -> Option<Sequence> {
         self.runs.back().map(|run| run.sequence)
     }
 
-    /// Appends the first run that begins in this range, as far as the range goes. Returns the
-    /// sequence behind its beginning.
+    /// Serializes the first run that starts in `from..end`, omitting messages from `end` on.
+    /// Returns the value of `from` for the next call.
     pub(in crate::stream) fn save_run(
         &self,
         from: Sequence,
@@ -302,7 +309,7 @@ impl MessageIds {
         Some(run.sequence + 1)
     }
 
-    /// Takes in what [`MessageIds::save_run`] has written, as far as it is in the window.
+    /// Loads the output of [`MessageIds::save_run`], omitting IDs outside the window.
     pub(in crate::stream) fn restore_run(
         &mut self,
         mut saved: &[u8],
@@ -331,7 +338,7 @@ fn take<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
     rest.split_off(..BYTES)?.try_into().ok()
 }
 
-/// The table looks at the upper half.
+/// The table uses the upper 32 bits of the hash.
 fn hash_of(short: Short) -> u64 {
     u64::from(short[0]) << 32
 }
@@ -385,7 +392,7 @@ mod tests {
         assert!(knows(&ids, 2000));
     }
 
-    /// With gaps that are too long for a run, keys that wrap around, and restarts.
+    /// Covers gaps that are too long for a run, keys that wrap around, and restarts.
     #[test]
     fn ids_agree_with_a_plain_table() {
         let mut rng = Rng::from_seed(1);

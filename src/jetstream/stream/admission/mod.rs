@@ -1,26 +1,26 @@
-//! Admission: whether a stream takes a message, and what it remembers in order to decide. *Hot
-//! path.*
+//! Admission control: decides whether a stream accepts a message, and keeps the state needed for
+//! that. *Hot path.*
 //!
-//! The checks are in nats-server's order. A client learns of the first mistake only, so the order
-//! is a part of the protocol. They read the stream through a [`Target`], and change nothing.
+//! The checks run in nats-server's order. A client only sees the first error, so the order is part
+//! of the protocol. The checks read the stream through a [`Target`], and change nothing.
 //!
 //! | one message | |
 //! |---|---|
-//! | `checks` | the checks that look at its headers and at the stored messages |
-//! | `ids` | the message ids in the window for duplicates |
-//! | `quota` | whether the account and the server have room for it |
-//! | `counters` | message counters, which add to the last value of a subject |
-//! | `rewrites` | the changed subjects under which it is stored and published again |
-//! | `checked` | a message that has passed all checks, as it is stored |
-//! | `acks` | the acknowledgement of a publish, as its client reads it |
+//! | `checks` | the checks on its headers and against the stored messages |
+//! | `ids` | the message IDs in the duplicate window |
+//! | `quota` | whether the account and the server have capacity for it |
+//! | `counters` | message counters, which add to a subject's previous value |
+//! | `rewrites` | the subject transforms for storing and republishing |
+//! | `checked` | a message that has passed all checks, ready to be stored |
+//! | `acks` | formats publish acks |
 //!
 //! | several messages | |
 //! |---|---|
-//! | `headroom` | how many plain messages surely fit, so that a run needs no other checks |
+//! | `headroom` | how many plain messages certainly fit, so that they can skip the other checks |
 //! | `batches` | atomic batches, which are stored together or not at all |
-//! | `view` | the stream as a message of a batch sees it, with the messages before it |
-//! | `fast` | fast batches, whose client does not wait for each answer |
-//! | `backlog` | messages that wait in order for a read from a file |
+//! | `view` | the stream as a message of a batch sees it, including the batch's earlier messages |
+//! | `fast` | fast batches, whose client does not wait for each ack |
+//! | `backlog` | messages queued behind a file read |
 
 mod acks;
 mod backlog;
@@ -73,13 +73,13 @@ pub(super) use ids::MessageIds;
 pub use quota::{BATCHES_BYTES_MAX, Quota};
 pub(super) use rewrites::below;
 
-/// What a stream keeps to check the messages that come.
+/// The state that a stream needs to check incoming messages.
 #[derive(Debug)]
 pub(super) struct Admission {
     pub(super) ids: MessageIds,
-    /// Those of the leader, while a copy brings them.
+    /// The leader's IDs, while they are being received in a Raft snapshot.
     pub(super) copied_ids: Option<Box<MessageIds>>,
-    /// The id of the last message; empty if it had none.
+    /// The ID of the last message, or empty if it had none.
     pub(super) last_id: Vec<u8>,
     pub(super) rewrites: Rewrites,
     pub(super) atomic: AtomicBatches,
@@ -87,13 +87,13 @@ pub(super) struct Admission {
     pub(super) counters: Counters,
     pub(super) backlog: Backlog,
     pub(super) acks: PublishAcks,
-    /// Messages refused as too busy, of which the host has not heard.
+    /// The number of messages rejected as too busy that were not yet reported to the host.
     pub(super) busy_refusals: u64,
-    /// While a delete marker is being stored: why the message ends that it replaces.
+    /// While a delete marker is being stored: why the message that it replaces is removed.
     pub(super) marker_cause: Option<Cause>,
 }
 
-/// The stream that a message is for, as the checks see it.
+/// A read-only view of the stream, for the checks.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target<'a> {
     pub(super) server: &'a Server,
@@ -108,29 +108,30 @@ pub(super) struct Target<'a> {
     pub(super) now: u64,
 }
 
-/// What the checks say to a message that they do not refuse.
+/// The result for a message that the checks do not reject.
 #[derive(Debug)]
 pub(super) enum Verdict<'a> {
     Store(Checked<'a>),
-    /// A message with the same id was stored before.
+    /// A message with the same ID was already stored.
     Duplicate(Sequence),
 }
 
-/// Why a message is not taken.
+/// Why a message was not accepted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Declined {
     Refused(ApiError),
-    /// Nothing has happened yet: what the checks need is on its way into memory.
+    /// The checks need data that is still being read. Nothing has changed yet.
     Unread,
 }
 
-/// Tokens of a stored subject. Each may take a node of 64 bytes. nats-server has no limit.
+/// Maximum number of tokens in a stored subject. Each may take a node of 64 bytes. nats-server has
+/// no limit.
 pub(super) const STORED_TOKENS_MAX: usize = 256;
 
-/// Bytes of a message in a file: nats-server's limit.
+/// Maximum size of a message in file storage, as in nats-server.
 const FILE_RECORD_BYTES_MAX: usize = 32 << 20;
 
-/// nats-server's limit of headers.
+/// Maximum size of a message's headers, as in nats-server.
 const HEADERS_BYTES_MAX: usize = u16::MAX as usize;
 
 impl From<ApiError> for Declined {
@@ -146,7 +147,7 @@ impl From<Unread> for Declined {
 }
 
 impl Declined {
-    /// The refusal for a message that cannot wait.
+    /// Converts to an error, for a message that cannot wait for a read.
     pub(super) fn into_error(self) -> ApiError {
         match self {
             Declined::Refused(error) => error,
@@ -156,7 +157,7 @@ impl Declined {
 }
 
 impl Admission {
-    /// `seed` is a secret.
+    /// `seed` must be secret.
     pub(super) fn new(config: &StreamConfig, server: &Server, seed: u64) -> Admission {
         Admission {
             ids: MessageIds::new(seed),
@@ -173,12 +174,12 @@ impl Admission {
         }
     }
 
-    /// Drops the batches and the messages that wait.
+    /// Drops all open batches and queued messages.
     pub(super) fn forget_clients(&mut self) {
         (self.atomic, self.fast, self.backlog) = Default::default();
     }
 
-    /// Follows a configuration that has replaced `old`.
+    /// Applies a configuration update.
     pub(super) fn update(&mut self, old: &StreamConfig, new: &StreamConfig) {
         self.rewrites = Rewrites::new(new);
         if old.allow_atomic && !new.allow_atomic {
@@ -189,15 +190,15 @@ impl Admission {
         }
     }
 
-    /// Forgets ids that have left the window, and batches without new messages.
+    /// Drops the IDs that have left the window, and the batches that have timed out.
     pub(super) fn forget_old(&mut self, config: &StreamConfig, time: Moment) {
         self.ids.forget_old(config.duplicate_window, time.wall);
         self.atomic.forget_old(time.now.nanos());
         self.fast.forget_old(time.now.nanos());
     }
 
-    /// The date at which [`Admission::forget_old`] has work. Batches time out on the monotonic
-    /// clock.
+    /// Returns the wall-clock time at which [`Admission::forget_old`] next has work. Batches time
+    /// out on the monotonic clock.
     pub(super) fn next_time(&self, config: &StreamConfig, time: Moment) -> Option<u64> {
         let date = |end: u64| {
             time.wall
@@ -212,7 +213,7 @@ impl Admission {
         times.into_iter().flatten().min()
     }
 
-    /// About the memory for ids.
+    /// Returns the approximate memory used by IDs.
     pub(super) fn ids_bytes(&self) -> usize {
         let copied = self.copied_ids.as_deref().map_or(0, MessageIds::bytes);
         self.ids.bytes() + copied + self.last_id.len()
@@ -223,7 +224,7 @@ impl Admission {
         self.last_id.shrink_to(KEPT_BYTES);
     }
 
-    /// Notes the id of a message that has got a sequence.
+    /// Records the ID of a message that was assigned a sequence.
     #[inline]
     pub(super) fn note_stored(&mut self, checked: &Checked<'_>, sequence: Sequence, window: Nanos) {
         self.last_id.clear();
@@ -235,7 +236,7 @@ impl Admission {
         }
     }
 
-    /// The message in the window for duplicates that has the same id.
+    /// Returns the sequence of the message in the duplicate window that has the same ID.
     #[inline]
     pub(super) fn original(
         &self,
@@ -247,7 +248,7 @@ impl Admission {
             .find(id, target.config.duplicate_window, target.now)
     }
 
-    /// Checks a message that is in no batch.
+    /// Checks a message that is not part of a batch.
     #[inline]
     pub(super) fn check<'a>(
         &self,
@@ -262,15 +263,16 @@ impl Admission {
         if target.config.sealed {
             return Err(errors::STREAM_SEALED.into());
         }
-        // What the server has added to a message through an import does not count.
+        // Headers that the server added for an import do not count towards the size.
         let own = publish_headers
             .requester
             .map(|_| headers::stored(message.headers, publish_headers).len());
         target.check_size(own.unwrap_or(message.headers.len()) + message.payload.len())?;
         let mut has_schedule = false;
         let mut rollup = None;
-        // With replicas, nats-server checks in another order. A publish that is repeated after a
-        // failover then learns that it was stored, although the sequence that it expects is past.
+        // For replicated streams, nats-server checks in a different order. A publish that is
+        // retried after a failover then learns that it was stored, even though its expected
+        // sequence is stale.
         let has_replicas = origin.is_client() && target.config.num_replicas > 1;
         if !message.headers.is_empty() {
             let checks = target.checks(message, publish_headers);
@@ -301,7 +303,7 @@ impl Admission {
             }
         }
         let new = checked.message();
-        // With replicas, the header that a schedule is given does not count.
+        // For replicated streams, the header added to a scheduled message does not count.
         if !has_replicas || target.config.allow_msg_counter {
             target.check_stored_size(&new)?;
         }
@@ -327,7 +329,7 @@ impl Admission {
         Ok(Verdict::Store(checked))
     }
 
-    /// Checks a message of a fast batch, whose turn it is.
+    /// Checks the next message of a fast batch.
     pub(super) fn check_fast<'a>(
         &self,
         target: &Target<'_>,
@@ -340,7 +342,7 @@ impl Admission {
         Ok(checked)
     }
 
-    /// Checks all messages of an atomic batch. `publish_headers` are from [`Batch::headers`].
+    /// Checks all messages of an atomic batch. `publish_headers` comes from [`Batch::headers`].
     pub(super) fn check_atomic<'a>(
         &self,
         target: &Target<'_>,
@@ -366,7 +368,7 @@ impl Admission {
         Ok(all)
     }
 
-    /// Checks a message beside those of `view`, and adds it to them.
+    /// Checks a message as if those in `view` were already stored, and adds it to `view`.
     fn check_beside<'a>(
         &self,
         target: &Target<'_>,
@@ -400,7 +402,8 @@ impl Admission {
         publish_headers: &PublishHeaders<'_>,
     ) -> Result<(), ApiError> {
         let expected = publish_headers.get(Name::ExpectedLastId);
-        // After a rollback, only the window knows the id of a last message that is gone.
+        // After a rollback, only the duplicate window knows the ID of a last message that was
+        // removed.
         let is_last_in_window = |id: &[u8]| {
             let found = self
                 .ids
@@ -424,7 +427,7 @@ impl Admission {
             fast: _,
             counters: _,
             backlog: _,
-            // Any value of these is right.
+            // Any value is valid for these.
             last_id: _,
             acks: _,
             busy_refusals: _,
@@ -441,8 +444,8 @@ impl Admission {
 }
 
 impl<'a> Target<'a> {
-    /// Whether a consumer wants messages of this subject. Streams with interest retention keep no
-    /// others.
+    /// Whether the stream should keep a message on this subject. With interest retention, it only
+    /// does so if a consumer wants it.
     #[inline]
     pub(super) fn has_interest(&self, subject: &[u8]) -> bool {
         self.config.retention != Retention::Interest
@@ -450,16 +453,16 @@ impl<'a> Target<'a> {
             || self.damage.needs_user()
     }
 
-    /// The subject of the schedule that a message removes. For a mirror or a source that is a
-    /// rollup, which it may not allow.
+    /// Returns the subject of the schedule that a message cancels. For a mirror or source that
+    /// amounts to a rollup, which it may not allow.
     #[inline]
     fn schedule_removed_by<'b>(&self, publish_headers: &PublishHeaders<'b>) -> Option<&'b [u8]> {
         let ended = publish_headers.ended_schedule();
         ended.filter(|_| self.config.allow_msg_schedules || self.config.rollup_is_allowed())
     }
 
-    /// What is checked of a message before its place in a batch. One that only steers its batch is
-    /// not stored.
+    /// Runs the checks that precede the batch-specific ones. `is_stored` is `false` for a message
+    /// that only controls its batch.
     fn check_batched(
         &self,
         message: &Publication<'_>,
@@ -472,7 +475,7 @@ impl<'a> Target<'a> {
         if message.headers.len() > HEADERS_BYTES_MAX {
             return Err(errors::STREAM_HEADER_EXCEEDS_MAXIMUM.into());
         }
-        // The later checks refuse a rollup that is not valid.
+        // The later checks reject an invalid rollup.
         let rollup = match publish_headers.get(Name::Rollup) {
             Some(value) if value.eq_ignore_ascii_case(b"all") => Some(Rollup::All),
             Some(_) => Some(Rollup::Subject),
@@ -509,7 +512,7 @@ impl<'a> Target<'a> {
         Storage::from(self.config.storage)
     }
 
-    /// The bytes of headers and payload that the storage takes in one message.
+    /// Returns the maximum size of headers and payload that the storage accepts in one message.
     #[inline]
     fn content_bytes_max(&self) -> usize {
         match self.config.storage {
@@ -518,7 +521,7 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// Refuses a message with too many bytes of headers and payload.
+    /// Rejects a message whose headers and payload exceed `max_msg_size`.
     #[inline]
     fn check_size(&self, bytes: usize) -> Result<(), ApiError> {
         match usize::try_from(self.config.max_msg_size) {
@@ -527,8 +530,8 @@ impl<'a> Target<'a> {
         }
     }
 
-    /// The same for a message as it is stored. The value of a counter may outgrow what clients
-    /// take.
+    /// Checks the size of a message as it is stored. A counter's value may outgrow what clients can
+    /// receive.
     #[inline]
     fn check_stored_size(&self, new: &NewMessage<'_>) -> Result<(), ApiError> {
         let bytes = new.headers.len() + new.payload.len();

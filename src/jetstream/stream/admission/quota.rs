@@ -1,10 +1,10 @@
-//! Whether the account and the server have room for new messages. *Hot path.*
+//! Checks whether the account and the server have capacity for new messages. *Hot path.*
 //!
-//! Only the growth of the stream counts. A message that displaces older ones, by a limit of the
-//! stream or by a rollup, may use their bytes. Otherwise a full store would never take one again.
+//! Only the stream's net growth counts. A message that displaces older ones, through a stream limit
+//! or a rollup, may reuse their bytes. Otherwise a full store could never accept a message again.
 //!
 //! The sizes of stored messages come from the index. If that must be read first, the message waits,
-//! so the answer never depends on the cache.
+//! so the result never depends on the state of the cache.
 
 use super::checks::Rollup;
 use super::{Declined, Target};
@@ -15,22 +15,23 @@ use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 use trunkline_log::{FileError, Log, Sequence, Storage, SubjectId, SubjectState};
 
-/// Bytes of the open atomic batches of one account. nats-server has them on the disk.
+/// Maximum total size of an account's open atomic batches. nats-server keeps them on disk.
 pub const BATCHES_BYTES_MAX: usize = 64 << 20;
 
-/// What the account and the server have left for messages of this stream's storage.
+/// The remaining capacity of the account and the server for this stream's type of storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Quota {
     pub account: u64,
-    /// In a cluster, it is at most what a majority of the replicas has left.
+    /// In a cluster, this is capped by what a majority of the replicas has left.
     pub server: u64,
-    /// The room on the disks of the followers in that majority.
+    /// The free disk space of the followers in that majority.
     pub disks: u64,
-    /// Whether the index may grow. Displaced messages give no room there: their ids stay.
+    /// Whether the index may grow. Displacing messages frees no index space, because their IDs are
+    /// kept.
     pub has_index: bool,
-    /// For the messages of this stream's open batches.
+    /// The capacity for the messages of this stream's open batches.
     pub batches: usize,
-    /// Whether the publisher is paused when the disk is behind. Then more may wait.
+    /// Whether the publisher is paused when the disk falls behind. If so, more data may be queued.
     pub is_paced: bool,
 }
 
@@ -44,7 +45,7 @@ impl Quota {
         is_paced: false,
     };
 
-    /// What is left when a stream has grown from `before` bytes to `now`.
+    /// Returns the quota that remains after the stream has grown from `before` to `now` bytes.
     pub(in crate::stream) fn after(&self, before: u64, now: u64) -> Quota {
         let grown = now.saturating_sub(before);
         Quota {
@@ -60,35 +61,35 @@ impl Quota {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Arrival<'a> {
     pub(super) subject: &'a [u8],
-    /// As limits count them.
+    /// The size as the limits count it.
     pub(super) bytes: u64,
     pub(super) rollup: Option<Rollup>,
-    /// The subject of a schedule that it removes.
+    /// The subject of a schedule that the message cancels.
     pub(super) ends: Option<&'a [u8]>,
 }
 
-/// The stored messages that arrivals displace, as far as they are found.
+/// A search for the stored messages that new ones would displace.
 struct Displaced<'a> {
     log: &'a Log,
     messages: u64,
     bytes: u64,
-    /// The search ends when it has found so many bytes.
+    /// The search stops once it has found this many bytes.
     enough: u64,
     /// The last displaced message of some subjects. Their earlier messages are displaced too.
     up_to: BTreeMap<SubjectId, Sequence>,
     visits: usize,
-    /// Whether a search has ended early, where the index is not in memory.
+    /// Whether a search stopped early because part of the index is not in memory.
     is_unread: bool,
 }
 
-/// Messages that one search looks at: some 200 µs.
+/// Maximum number of messages that one search visits, which takes about 200 µs.
 const VISITS_MAX: usize = 1 << 16;
 
-/// Messages that a search passes in one step of a budget.
+/// The number of visited messages that cost one step of a budget.
 const VISITS_A_STEP: usize = 4;
 
 impl Target<'_> {
-    /// Refuses messages that the server or the account has no room for. They are stored together.
+    /// Rejects messages, to be stored together, that the server or the account has no capacity for.
     #[inline]
     pub(super) fn admit(&self, arrivals: &[Arrival<'_>]) -> Result<(), Declined> {
         let bytes = arrivals.iter().map(|arrival| arrival.bytes).sum();
@@ -100,7 +101,7 @@ impl Target<'_> {
         }
     }
 
-    /// Refuses messages that the disk or the index cannot take, whatever they displace.
+    /// Rejects messages that the disk or the index cannot take, regardless of what they displace.
     #[inline]
     fn check_server(&self, bytes: u64) -> Result<(), ApiError> {
         let has_disk = || {
@@ -136,8 +137,8 @@ impl Target<'_> {
         Ok(())
     }
 
-    /// By how much arrivals of `bytes` make the stream grow at most. A result up to `allowed` may
-    /// be far too high.
+    /// Returns an upper bound on how much the stream grows from `arrivals`, which total `bytes`. A
+    /// result that is at most `allowed` may be a large overestimate.
     fn growth(&self, arrivals: &[Arrival<'_>], bytes: u64, allowed: u64) -> Result<u64, Declined> {
         let state = self.log.state();
         let limit = |value| match self.config.discard {
@@ -180,7 +181,7 @@ impl Target<'_> {
         }
     }
 
-    /// How many of its stored messages each subject may keep beside the arrivals.
+    /// Returns how many stored messages each subject may keep alongside `arrivals`.
     fn kept_by_subject<'a>(&self, arrivals: &[Arrival<'a>]) -> BTreeMap<&'a [u8], u64> {
         let max = StreamConfig::limit(self.config.max_msgs_per_subject).unwrap_or(u64::MAX);
         let mut all = BTreeMap::new();
@@ -201,7 +202,7 @@ impl Displaced<'_> {
         self.bytes >= self.enough || self.visits >= VISITS_MAX
     }
 
-    /// Adds all messages of a subject but its last `kept`.
+    /// Adds all of a subject's messages except for the last `kept`.
     fn add_of_subject(&mut self, subject: SubjectId, state: SubjectState, kept: u64) {
         let Some(mut from) = self.log.first_of(subject) else {
             self.is_unread = true;
@@ -211,7 +212,7 @@ impl Displaced<'_> {
             if self.is_over() {
                 return;
             }
-            // The last message may be far from the one before it.
+            // Jump to the last message, which may be far from the previous one.
             let from_here = self.log.sizes(if left == 0 { state.last } else { from });
             let mut within_reach = from_here.take(VISITS_MAX - self.visits);
             let Some((sequence, _, bytes)) = within_reach.find(|(_, own, _)| {
@@ -229,7 +230,7 @@ impl Displaced<'_> {
         }
     }
 
-    /// Adds the oldest messages, until so many messages and bytes are displaced in all.
+    /// Adds the oldest messages, until a total of `messages` and `bytes` is displaced.
     fn add_oldest(&mut self, messages: u64, bytes: u64) {
         let mut oldest = self.log.sizes(0);
         while !self.is_over() && (self.messages < messages || self.bytes < bytes) {

@@ -1,5 +1,4 @@
-//! Changed subjects: those that messages are stored under, and those that they are published again
-//! with. *Hot path.*
+//! Applies a stream's subject transforms, for storing and for republishing. *Hot path.*
 
 use crate::answers::Answer;
 use crate::config::StreamConfig;
@@ -11,7 +10,7 @@ use trunkline_base::secrets::Secrets;
 use trunkline_base::subject::{Subject, Transform, is_publishable};
 use trunkline_log::{Log, NewMessage, Sequence};
 
-/// The transforms of a stream.
+/// A stream's compiled subject transforms.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Rewrites {
     stored: Option<Transform>,
@@ -19,17 +18,17 @@ pub(in crate::stream) struct Rewrites {
     headers_only: bool,
 }
 
-/// Where a message is published again.
+/// The destination and metadata for republishing one message.
 #[derive(Debug)]
 pub(in crate::stream) struct Republished {
     to: Vec<u8>,
-    /// The message of the same subject before it; 0: none.
+    /// The sequence of the previous message on the same subject, or 0.
     previous: Sequence,
     headers_only: bool,
 }
 
 impl Rewrites {
-    /// The configuration is checked.
+    /// Compiles the transforms of a validated configuration.
     pub(super) fn new(config: &StreamConfig) -> Rewrites {
         let compile = |source: &str, destination: &str| {
             let is_some = !destination.is_empty();
@@ -44,14 +43,14 @@ impl Rewrites {
         }
     }
 
-    /// Whether no subject is changed, and no message published again.
+    /// Whether the stream neither transforms subjects nor republishes.
     #[inline]
     pub(in crate::stream) fn is_empty(&self) -> bool {
         self.stored.is_none() && self.published.is_none()
     }
 
-    /// The subject that a message is stored under, if it is another one. Counts the most steps
-    /// that both transforms take.
+    /// Returns the transformed subject under which to store a message, if a transform applies.
+    /// Charges the worst-case cost of both transforms to `meter`.
     #[inline]
     pub(in crate::stream) fn stored(
         &self,
@@ -68,7 +67,7 @@ impl Rewrites {
         transform.apply(subject, &mut below(random))
     }
 
-    /// Where a message will be published again. The log does not have it yet.
+    /// Determines where a message will be republished. Call this before appending it to the log.
     #[inline]
     pub(in crate::stream) fn republished(
         &self,
@@ -79,7 +78,7 @@ impl Rewrites {
         let transform = self.published.as_ref()?;
         let to = transform.apply(subject.as_bytes(), &mut below(random))?;
         let previous = log.subject(subject.as_bytes());
-        // nats-server suppresses messages with other subjects too.
+        // nats-server also suppresses messages whose subject is not publishable.
         is_publishable(&to).then(|| Republished {
             to,
             previous: previous.map_or(0, |(_, state)| state.last),
@@ -88,14 +87,14 @@ impl Rewrites {
     }
 }
 
-/// Picks numbers below a bound.
+/// Returns a function that generates random numbers below a bound.
 pub(in crate::stream) fn below(random: &mut Secrets) -> impl FnMut(u32) -> u32 {
     |bound| u32::try_from(random.next_u64() % u64::from(bound)).unwrap_or(0)
 }
 
 impl Republished {
-    /// Publishes a stored message again, as soon as it is durable. The headers of an earlier
-    /// republish stay, so a message tells all the streams that it has passed.
+    /// Republishes a stored message once it is durable. Headers from an earlier republish are kept,
+    /// so a message lists all the streams that it has passed through.
     pub(in crate::stream) fn send(
         &self,
         replies: &mut Replies,

@@ -1,5 +1,5 @@
-//! A stream as the next message of a batch sees it: with the messages before it, which are not
-//! stored yet.
+//! The stream as the next message of a batch sees it: including the batch's earlier messages, which
+//! are not stored yet.
 
 use super::checks::{PublishChecks, Rollup};
 use super::counters::Number;
@@ -17,23 +17,22 @@ pub(super) struct View {
     ids: BTreeSet<Box<[u8]>>,
     messages: u64,
     pub(super) bytes: u64,
-    /// For all its messages together, from the first one on.
+    /// The search limit shared by all messages of the batch. It is set by the first one.
     pub(super) search_end: Option<Mark>,
 }
 
-/// What the batch has for a subject.
+/// The batch's messages on one subject.
 #[derive(Debug, Default)]
 struct Written {
     messages: u64,
-    /// Whether the last one has a schedule.
+    /// Whether the last message has a schedule.
     has_schedule: bool,
-    /// The value of its counter after the last one.
+    /// The counter's value after the last message.
     value: Option<Number>,
 }
 
 impl View {
-    /// Checks a message in nats-server's order. Returns what it replaces, and whether it has a
-    /// schedule.
+    /// Checks a message, in nats-server's order. Returns its rollup, and whether it has a schedule.
     pub(super) fn check(
         &mut self,
         checks: &PublishChecks<'_>,
@@ -93,7 +92,7 @@ impl View {
         }
     }
 
-    /// The batch itself may have the schedule that a message ends.
+    /// Checks the cancellation of a schedule, which may itself be part of the batch.
     fn check_scheduler(&self, checks: &PublishChecks<'_>) -> Result<(), ApiError> {
         let scheduler = checks
             .publish_headers
@@ -107,8 +106,8 @@ impl View {
         }
     }
 
-    /// A message can replace what is stored, but nothing of its batch. A schedule replaces the
-    /// messages of its subject.
+    /// Checks a rollup, which may replace stored messages but none of its own batch. A schedule
+    /// implies a rollup of its subject.
     fn check_rollup(
         &self,
         checks: &PublishChecks<'_>,
@@ -127,12 +126,12 @@ impl View {
         }
     }
 
-    /// The value of a counter that the batch has changed.
+    /// Returns the value of a counter that the batch has changed.
     pub(super) fn value(&self, subject: &[u8]) -> Option<&Number> {
         self.subjects.get(subject)?.value.as_ref()
     }
 
-    /// Adds a message that is checked.
+    /// Adds a message that has passed its checks.
     pub(super) fn add(
         &mut self,
         message: &NewMessage<'_>,
@@ -149,7 +148,7 @@ impl View {
         self.bytes += storage.message_bytes(message);
     }
 
-    /// Refuses the batch if a stream that discards new messages has no room for it.
+    /// Rejects the batch if it would exceed the limits of a stream that discards new messages.
     pub(super) fn check_room(
         &self,
         checks: &PublishChecks<'_>,

@@ -1,13 +1,15 @@
-//! A session of `STREAM.FILL`: takes the records of a live migration. *Hot path* of a migration.
+//! A `STREAM.FILL` session, which applies the records of a live migration. *Hot path* of a
+//! migration.
 //!
-//! Unlike a restore, it works on a stream that has its replicas, so each change goes the way of a
-//! leader's. A session keeps nothing that matters: after any failure, its client begins another one
-//! and goes on behind the stream's last sequence.
+//! Unlike a restore, it works on a stream that already has its replicas, so each change takes the
+//! leader's usual write path. A session holds no essential state: after any failure, the client
+//! starts a new one and resumes after the stream's last sequence.
 //!
 //! Invariants
-//! - Records take effect in their order. A chunk that is missing or refused ends the session.
-//! - The stream has no consumer while it takes messages. Otherwise consumers stay until they are
-//!   replaced, because the update that opens the stream may come from an earlier session's client.
+//! - Records are applied in order. A missing or rejected chunk ends the session.
+//! - The stream has no consumers while messages are appended. Otherwise consumers stay until they
+//!   are replaced, because the update that opens the stream may come from the client of an earlier
+//!   session.
 
 use super::restore::{check_consumer, check_subject, failure, lack_of_room, room_in};
 use super::{Backups, Transfers, lack_of_memory};
@@ -34,14 +36,14 @@ use trunkline_log::{CHOSEN_SEQUENCE_MAX, Change, Filter, Found, NewMessage, Sequ
 pub(super) struct Fill {
     subject: String,
     next_chunk: u64,
-    /// The bytes of records. Those before `done` have taken effect.
+    /// The received record bytes. Those before `done` have been applied.
     records: Vec<u8>,
     done: usize,
-    /// The reply subject of each chunk that is not answered, and where it ends in `records`.
+    /// The reply subject of each unanswered chunk, and its end offset in `records`.
     owed: VecDeque<(Vec<u8>, usize)>,
-    /// All consumers but these must go before the next record.
+    /// If set, all other consumers must be removed before the next record.
     kept: Option<BTreeSet<String>>,
-    /// Of the record at `done`, if that takes several slices.
+    /// The progress of the record at `done`, if it is a removal that takes several slices.
     removal: Option<Purge>,
     found: Option<FoundMessages>,
     ends_at: Now,
@@ -55,21 +57,21 @@ pub(in crate::stream) struct FillTarget<'a> {
     pub(in crate::stream) sourcing: &'a mut Option<Box<Sourcing>>,
 }
 
-/// The largest message, and a client's window behind it.
+/// Maximum size of the unapplied records: the largest message, plus a client's window.
 const RECORDS_BYTES_MAX: usize = 96 << 20;
-/// A larger record must fit into the account's storage, so that a small account cannot hold much
-/// memory. Removals and consumers still work in a full one.
+/// A record larger than this must fit in the account's storage, so that a small account cannot hold
+/// much memory. Removals and consumer records still work in a full account.
 const RECORD_BYTES_WITHOUT_ROOM: u64 = 1 << 20;
 const OWED_MAX: usize = 4096;
 /// An idle session ends after this time.
 const IDLE_MAX: Duration = Duration::from_secs(60);
-/// The client of a consumer has so long to switch, whatever its `inactive_threshold` is.
+/// How long a consumer's client has to switch over, regardless of `inactive_threshold`.
 const SWITCH_MAX: Duration = Duration::from_secs(3600);
-/// Ranges in one answer.
+/// Maximum number of ranges in one response.
 const FOUND_MAX: usize = 4096;
 
 impl Transfers<'_> {
-    /// Begins a session, and tells its client where to send the chunks.
+    /// Starts a session, and responds with the subject for its chunks.
     pub(in crate::stream) fn begin_fill(&mut self, request: &Request<'_>) -> Result<(), ApiError> {
         if !self.core.config.is_filling() {
             return Err(errors::STREAM_NAME_IN_USE_FOR_RESTORE);
@@ -113,7 +115,7 @@ impl Backups {
         }
     }
 
-    /// Does one slice of the records that have come.
+    /// Applies one slice of the received records.
     pub(in crate::stream) fn run_fill(
         &mut self,
         target: &mut FillTarget<'_>,
@@ -142,7 +144,7 @@ impl Backups {
         })
     }
 
-    /// Ends the session, if there is one. The chunks that are not answered get `error`.
+    /// Ends the session, if there is one. Unanswered chunks get `error`.
     pub(super) fn end_fill(&mut self, stream: &mut Core, error: &ApiError) {
         if let Some(own) = self.fill.take() {
             self.held_bytes = 0;
@@ -168,7 +170,7 @@ impl Fill {
         (self.owed.iter_mut()).for_each(|(_, end)| *end = end.saturating_sub(done));
     }
 
-    /// Frees all but the unfinished record, and returns the bytes of that which have come.
+    /// Frees everything but the incomplete record, and returns how many of its bytes have arrived.
     fn compact(&mut self) -> usize {
         if self.done > 0 {
             self.drop_done();
@@ -280,7 +282,8 @@ impl Fill {
         Ok(Rest::More)
     }
 
-    /// Answers the chunks that have no part of a record left but of the one that ends at `end`.
+    /// Responds to the chunks whose records are all applied, except possibly the one that ends at
+    /// `end`.
     fn answer_chunks_before(&mut self, end: usize, room: u64, stream: &mut Core) {
         while self.owed.front().is_some_and(|(_, own)| *own < end) {
             let (to, _) = self.owed.pop_front().expect("it was there");
@@ -295,7 +298,7 @@ impl Fill {
 }
 
 impl FillTarget<'_> {
-    /// Returns whether there was one that is not kept.
+    /// Removes one consumer that is not in `kept`. Returns whether there was one.
     fn remove_a_consumer(&mut self, kept: &BTreeSet<String>) -> bool {
         let stream = &mut *self.follower.core;
         stream.log.meter.count(price::STREAM_REQUEST);
@@ -346,7 +349,7 @@ impl FillTarget<'_> {
         Ok(())
     }
 
-    /// `bytes` is the length of its record.
+    /// Adds or replaces a consumer. `bytes` is the length of its record.
     fn add_consumer(
         &mut self,
         mut config: ConsumerConfig,
@@ -363,7 +366,8 @@ impl FillTarget<'_> {
         stream.check_key_order(&config)?;
         let seconds = stream.time.wall / 1_000_000_000;
         let state = progress.within(stream.state().last, &config, seconds);
-        // Such a consumer was created on an empty stream. A new start would skip messages.
+        // A consumer without a state was created on an empty stream. Resolving its start again
+        // would skip messages.
         let is_at_start = !matches!(
             config.deliver_policy,
             DeliverPolicy::ByStartSequence | DeliverPolicy::ByStartTime
@@ -383,7 +387,7 @@ impl FillTarget<'_> {
     }
 }
 
-/// Later times do not fit the API's numbers.
+/// Later timestamps do not fit in the API's signed integers.
 const TIME_MAX: u64 = i64::MAX.cast_unsigned();
 
 fn refuse(stream: &mut Core, to: &[u8], error: &ApiError) {
@@ -395,7 +399,7 @@ fn out_of_order(sequence: Sequence) -> ApiError {
     failure(format_args!("message sequence {sequence} out of order"))
 }
 
-/// The original has removed its last messages before they were copied.
+/// Skips the sequences of messages that the original removed from its end before they were copied.
 fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError> {
     if !(stream.log.next_sequence() + 1..=CHOSEN_SEQUENCE_MAX).contains(&next) {
         return Err(out_of_order(next));
@@ -405,7 +409,7 @@ fn skip_to(stream: &mut Core, next: Sequence, time: u64) -> Result<(), ApiError>
     Ok(())
 }
 
-/// Does one slice of removing the oldest messages of a subject, until one more fits its limit.
+/// Does one slice of removing a subject's oldest messages, until one more fits within its limit.
 fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
     let mut slice = stream.slice_of_removals();
     let limit = u64::try_from(stream.config.max_msgs_per_subject).unwrap_or(0);
@@ -419,7 +423,7 @@ fn remove_subject(stream: &mut Core, subject: &[u8]) -> Result<Rest, Unread> {
     Ok(Rest::Idle)
 }
 
-/// Searches for one slice.
+/// Executes one slice of a `Find` command.
 fn find(
     stream: &Core,
     first: Sequence,

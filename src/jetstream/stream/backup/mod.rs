@@ -1,19 +1,20 @@
-//! Backups through the API: a stream sends its backup to a client, or is made from one. *Off the
-//! hot path.*
+//! Backup and restore through the API: a stream sends a backup to a client, or is created from one.
+//! *Off the hot path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `sending` | sends the backup of a stream in chunks |
+//! | `sending` | sends a stream's backup in chunks |
 //! | `restore` | fills a new stream from the chunks of a backup |
-//! | `fill` | takes the records of a live migration |
-//! | `older` | restores the backups of nats-server 2.10 to 2.14 |
-//! | `patience` | decides how long a transfer waits for its client |
+//! | `fill` | applies the records of a live migration |
+//! | `older` | restores backups from nats-server 2.10 to 2.14 |
+//! | `patience` | computes how long a transfer waits for its client |
 //!
 //! Invariants
-//! - A backup has the messages and the consumers of the moment of its request, and leaves when
-//!   that is durable.
-//! - A stream that is restored takes and shows nothing until it is whole. Its saved configuration
-//!   says so meanwhile, and a start that finds it deletes the stream.
+//! - A backup contains the messages and consumers as of its request, and is sent once that state is
+//!   durable.
+//! - A stream that is being restored accepts and reveals nothing until it is complete. Its saved
+//!   configuration marks it as incomplete, and a server that finds the mark at startup deletes the
+//!   stream.
 
 mod fill;
 mod older;
@@ -49,11 +50,11 @@ pub(super) struct Backups {
     events: VecDeque<Transfer>,
 }
 
-/// The bytes of a chunk, unless a client chooses others.
+/// The chunk size, unless the client chooses another.
 const CHUNK_BYTES_DEFAULT: usize = 128 << 10;
 
 impl Backups {
-    /// What counts towards `max_asset_memory`.
+    /// Returns the bytes that count towards `max_asset_memory`.
     pub(super) fn asset_bytes(&self) -> u64 {
         self.held_bytes
     }
@@ -70,7 +71,7 @@ impl Backups {
         Ok(())
     }
 
-    /// When a transfer has something to do, if no event comes first.
+    /// Returns when a transfer next has work to do, unless an event arrives first.
     pub(super) fn next_time(&self) -> Now {
         let restore = self.restore.as_ref().map(|it| it.next_time());
         let all = self.backups.values().map(|it| it.wake).chain(restore);
@@ -83,7 +84,7 @@ fn lack_of_memory() -> ApiError {
     restore::failure("an unfinished record does not fit into max_asset_memory")
 }
 
-/// Begins, feeds and ends the backups and the restore of a stream.
+/// Starts, feeds and ends a stream's backups and its restore.
 #[derive(Debug)]
 pub struct Transfers<'a> {
     core: &'a mut Core,
@@ -96,7 +97,7 @@ impl<'a> Transfers<'a> {
         Transfers { core, backups }
     }
 
-    /// Takes what the subscription of a transfer has got.
+    /// Handles a message received on a transfer's subscription.
     pub fn take_for_transfer(
         &mut self,
         subscription: StreamSubscription,
@@ -114,7 +115,8 @@ impl<'a> Transfers<'a> {
         }
     }
 
-    /// The stream is deleted, or ceases to lead, or the server stops.
+    /// Aborts all transfers, because the stream was deleted or lost leadership, or the server is
+    /// stopping.
     pub fn stop_transfers(&mut self) {
         if let Some(own) = self.backups {
             own.stop_snapshots(self.core);
@@ -123,7 +125,7 @@ impl<'a> Transfers<'a> {
         }
     }
 
-    /// The next beginning or end of a transfer, for an advisory.
+    /// Returns the next start or end of a transfer, for an advisory.
     pub fn next_transfer(&mut self) -> Option<Transfer> {
         let event = self.backups.as_mut()?.events.pop_front();
         self.backups.take_if(|own| {

@@ -1,11 +1,12 @@
-//! Restores a backup of nats-server 2.10 to 2.14, which has the files of a stream's directory:
-//! its configuration, its blocks in order, its index, and then its consumers. Early versions of
-//! 2.10 have the index before the blocks.
+//! Restores a backup from nats-server 2.10 to 2.14, which contains the files of a stream's
+//! directory: its configuration, its blocks in order, its index, and then its consumers. Early 2.10
+//! versions put the index before the blocks.
 //!
-//! Tombstones remove messages as they come. The index then removes those that have left no trace.
-//! One that is newer than the blocks does not: the backup lacks what has replaced its messages.
+//! Tombstones are applied as they are read. The index then removes the messages whose removal left
+//! no trace in the blocks. An index that is newer than the blocks is ignored, because the backup
+//! lacks the messages that replaced the removed ones.
 //!
-//! Invariant: a name in the backup is compared, and never used as a path.
+//! Invariant: file names in the backup are only compared, and never used as paths.
 
 use super::BackupConsumer;
 use super::restore::{Content, failure, refusal};
@@ -27,22 +28,22 @@ use trunkline_log::{Change, Forgotten, Sequence};
 
 #[derive(Debug, Default)]
 pub(super) struct Older {
-    /// The name that the stream had. Checksums depend on it.
+    /// The stream's original name, on which the checksums depend.
     name: Option<String>,
     index: Option<Index>,
-    /// The next sequence to look up in the index, and the first block that may have it.
+    /// The next sequence to look up in the index, and the first block that may contain it.
     sweep: Option<(Sequence, u32)>,
-    /// The block that is being read, its number, and where its next record is.
+    /// The current block. `number` is its number, and `read` the offset of its next record.
     block: Vec<u8>,
     number: u32,
     read: usize,
-    /// The last sequence that was used, and its time.
+    /// The last assigned sequence, and its timestamp.
     last: (Sequence, u64),
     /// The consumer whose progress may follow.
     consumer: Option<(String, ConsumerConfig)>,
 }
 
-/// Of a configuration.
+/// Maximum size of a `meta.inf`.
 const META_BYTES_MAX: usize = 1 << 20;
 
 impl Older {
@@ -130,13 +131,13 @@ impl Older {
         self.read < self.block.len() || self.due_sweep().is_some()
     }
 
-    /// The sweep waits until the blocks have reached the last sequence of the index.
+    /// Returns the sweep's position, once the blocks have reached the index's last sequence.
     fn due_sweep(&self) -> Option<(Sequence, u32)> {
         let index = self.index.as_ref()?;
         self.sweep.filter(|_| index.last <= self.last.0)
     }
 
-    /// Removes the next message if the index does not have it.
+    /// Removes the next message if the index does not list it as live.
     fn sweep_on(&mut self, follower: &mut Follower<'_>, (from, number): (Sequence, u32)) -> Rest {
         follower.core.log.meter.count(price::RECORD);
         let index = self.index.as_ref().filter(|index| from <= index.last);
@@ -157,7 +158,7 @@ impl Older {
         Rest::More
     }
 
-    /// Does one slice of the present block, or one step of the index.
+    /// Applies one slice of the current block, or one step of the index sweep.
     pub(super) fn take_records(
         &mut self,
         content: &mut Content,
@@ -214,7 +215,7 @@ impl Older {
         Ok(Rest::More)
     }
 
-    /// The backup has ended.
+    /// Finalizes the restored content at the end of the backup.
     pub(super) fn finish(mut self, content: &mut Content, stream: &Core) -> Result<(), ApiError> {
         self.add_consumer(content, stream, &[])?;
         let indexed = self.index.map(|index| (index.last, index.last_time));

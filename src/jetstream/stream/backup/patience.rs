@@ -1,20 +1,20 @@
-//! How long a transfer waits for its client. A stream sees only whole chunks, so a client behind a
-//! narrow link seems silent while one is on its way.
+//! Computes how long a transfer waits for its client. A stream only sees complete chunks, so a
+//! client on a slow link appears silent while a chunk is in transit.
 
 use std::time::Duration;
 
-/// A client that answers at once may be silent for so long.
+/// The bounds of the timeout. Even a fast client gets the minimum.
 const SILENCE_MIN: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(120);
-/// The link that a client is taken to have until it has shown its pace.
+/// The link speed assumed until the client has shown its actual pace.
 const NARROW_BYTES_A_SECOND: u32 = 16 << 10;
-/// A client may be silent for this multiple of its longest pause so far.
+/// The timeout is this multiple of the client's longest pause so far.
 const PAUSE_FACTOR: u32 = 3;
 
-/// How long the client of one transfer may be silent.
+/// The adaptive timeout for the client of one transfer.
 #[derive(Debug)]
 pub(super) struct Patience {
-    /// For the first chunk.
+    /// The timeout for the first chunk.
     first: Duration,
     longest_pause: Option<Duration>,
 }
@@ -28,7 +28,7 @@ impl Patience {
         }
     }
 
-    /// The client has made progress after so long.
+    /// Records that the client made progress after `pause`.
     pub(super) fn note_pause(&mut self, pause: Duration) {
         self.longest_pause = self.longest_pause.max(Some(pause));
     }

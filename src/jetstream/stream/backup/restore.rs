@@ -1,7 +1,8 @@
-//! Fills a new stream from the chunks of a backup.
+//! Restores a new stream from the chunks of a backup.
 //!
-//! Messages go into the log as on a follower: no limit removes any before the end. A chunk is
-//! answered when it is read and the disk keeps up. The last answer waits until all is durable.
+//! Messages are applied to the log as on a follower, so no limit removes any before the end. A
+//! chunk is acknowledged once it has been parsed, provided that the disk keeps up. The final
+//! response waits until everything is durable.
 
 use super::older::Older;
 use super::patience::Patience;
@@ -34,12 +35,14 @@ pub(super) struct Restore {
     step: Step,
     reader: Reader,
     content: Content,
-    /// If the backup is one of nats-server 2.14 or older.
+    /// Set if the backup comes from nats-server 2.14 or older.
     older: Option<Box<Older>>,
-    /// The reply subjects of the chunks that are not answered. After the empty chunk, its own.
+    /// The reply subjects of the unacknowledged chunks. Once the final, empty chunk has arrived,
+    /// its reply subject is the last.
     owed: Vec<Vec<u8>>,
     has_last_chunk: bool,
-    /// When the client has last had its turn. Never while it waits for the server.
+    /// Since when the server has been waiting for the client. `Now::NEVER` while the client waits
+    /// for the server.
     idle_since: Now,
     patience: Patience,
     start: Time,
@@ -49,24 +52,24 @@ pub(super) struct Restore {
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Entries,
-    /// The backup has ended, and its consumers are added.
+    /// All entries have been read, and the consumers are being added.
     Consumers,
-    /// The stream is whole, and waits until it may serve.
+    /// The stream is complete, and waits until it may serve.
     Whole,
     Failed(ApiError),
 }
 
-/// How far a slice has brought a restore, and what its stream must do then.
+/// The result of one slice of a restore, which says what the stream must do next.
 #[derive(Debug)]
 pub(in crate::stream) enum RestoreProgress {
     Slice(Rest),
-    /// The stream is whole. It must make its feeds with these positions, and begin to lead.
+    /// The stream is complete. It must create its feeds at these positions, and start leading.
     Whole(Learned),
-    /// The stream serves. It must give this answer to the client.
+    /// The stream is serving. It must send this response to the client.
     Concluded(Box<Show>),
 }
 
-/// What the entries have told so far, beside the messages.
+/// Everything read from the backup so far, other than messages.
 #[derive(Debug, Default)]
 pub(super) struct Content {
     pub(super) state: Option<BackupState>,
@@ -75,14 +78,15 @@ pub(super) struct Content {
     positions: Learned,
 }
 
-/// Of an entry that is no message.
+/// Maximum size of an entry that is not a message.
 const FILE_BYTES_MAX: u64 = 64 << 20;
-/// A stream adds headers to a message, so it may be larger than a client's.
+/// An allowance for the headers that a stream adds, which can make a stored message exceed
+/// `max_payload`.
 const ADDED_BYTES_MAX: usize = 64 << 10;
-/// For clients that send chunks without waiting for the answers.
+/// Limits for clients that send chunks without waiting for the responses.
 const UNREAD_BYTES_MAX: usize = 192 << 20;
 const OWED_MAX: usize = 4096;
-/// While so much waits for the disk, nothing is read.
+/// Parsing pauses while more than this many bytes wait for the disk.
 const UNWRITTEN_BYTES_MAX: u64 = 8 << 20;
 
 pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
@@ -90,7 +94,8 @@ pub(super) fn failure(why: impl std::fmt::Display) -> ApiError {
 }
 
 impl Transfers<'_> {
-    /// Lets a new stream wait for its backup, and tells the client where to send that.
+    /// Puts a new stream into the restoring state, and responds with the subject for the backup's
+    /// chunks.
     pub(in crate::stream) fn begin_restore(&mut self, reply: &[u8], time: Moment) {
         let subject = format!(
             "$JS.SNAPSHOT.RESTORE.{}.{}",
@@ -112,7 +117,7 @@ impl Transfers<'_> {
             .answer(reply, b"", &api::answer(api::RESTORE_ANSWER, Ok(shown)));
     }
 
-    /// A start has found the stream half restored. It never becomes ready.
+    /// Handles a stream that was found half restored at startup. It never becomes ready.
     pub(in crate::stream) fn give_up_restore(&mut self) {
         let error = failure("the server has stopped");
         self.await_archive(Step::Failed(error), self.core.time);
@@ -143,7 +148,7 @@ impl Transfers<'_> {
 }
 
 impl Backups {
-    /// Why its restore has failed.
+    /// Returns why the restore failed, if it did.
     pub(in crate::stream) fn restore_failure(&self) -> Option<&ApiError> {
         match &self.restore.as_ref()?.step {
             Step::Failed(error) => Some(error),
@@ -151,8 +156,8 @@ impl Backups {
         }
     }
 
-    /// The reply subject of the client of a restore that has failed, and its answer. It gets that
-    /// when the name of the stream is free again.
+    /// Returns the reply subject and the response for the client of a failed restore. The response
+    /// is sent once the stream's name is free again.
     pub(in crate::stream) fn restore_failure_reply(&self) -> Option<(&[u8], Vec<u8>)> {
         let to = self.restore.as_ref()?.owed.last()?;
         let error = self.restore_failure()?.clone();
@@ -266,7 +271,7 @@ impl Backups {
         }
     }
 
-    /// Returns whether one was under way.
+    /// Fails the restore with `error`. Returns whether one was in progress.
     fn end_restore(&mut self, stream: &Core, error: ApiError) -> bool {
         let Some(own) = self
             .restore
@@ -305,7 +310,7 @@ impl Restore {
         }
     }
 
-    /// Does one slice of the entries that have come.
+    /// Applies one slice of the received entries.
     fn read(&mut self, follower: &mut Follower<'_>, quota: &Quota) -> Result<Rest, ApiError> {
         let slice = follower.core.log.slice();
         let before = follower.core.log.bytes();
@@ -375,7 +380,7 @@ impl Restore {
         }
     }
 
-    /// Adds some of the consumers. After the last one, the stream is whole.
+    /// Adds one slice of the consumers. After the last one, the stream is complete.
     fn add_consumers(&mut self, stream: &mut Core) -> Result<Rest, ApiError> {
         let slice = stream.log.slice();
         let time = stream.time;
@@ -410,8 +415,8 @@ pub(super) fn refusal(consumer: &str, why: &dyn std::fmt::Display) -> ApiError {
     failure(format_args!("failed to add consumer {consumer:?}: {why}"))
 }
 
-/// Names a consumer of another server, and fills in its defaults. `other_bytes` is memory that it
-/// needs beside its own.
+/// Names and validates a consumer from another server, and fills in its defaults. `other_bytes` is
+/// additional memory to account for.
 pub(super) fn check_consumer(
     stream: &Core,
     name: &str,
@@ -442,7 +447,7 @@ pub(super) fn check_subject(name: &[u8], sequence: u64) -> Result<Subject<'_>, A
     })
 }
 
-/// The bytes that the stream may grow by.
+/// Returns how many bytes the stream may grow by.
 pub(super) fn room_in(stream: &Core, quota: &Quota) -> u64 {
     let room = quota.account.min(quota.server);
     match stream.config.storage {
@@ -505,7 +510,7 @@ impl Content {
         self.add_consumer(stream, name, own, entry.payload.len())
     }
 
-    /// `bytes` is its length in the backup.
+    /// Adds a consumer. `bytes` is its size in the backup.
     pub(super) fn add_consumer(
         &mut self,
         stream: &Core,
@@ -513,7 +518,7 @@ impl Content {
         mut own: BackupConsumer,
         bytes: usize,
     ) -> Result<(), ApiError> {
-        // The stream may have fewer replicas than it had.
+        // The stream may now have fewer replicas than before.
         if own.config.num_replicas != stream.config.num_replicas {
             own.config.num_replicas = 0;
         }
@@ -567,7 +572,7 @@ impl Content {
         Ok(())
     }
 
-    /// The last messages may have been deleted.
+    /// Skips to the backup's last sequence, because its last messages may have been deleted.
     fn end_messages(&self, follower: &mut Follower<'_>) {
         let state = self.state.expect("it comes first");
         let time = u64::try_from(state.last_ts.nanos()).unwrap_or(0);

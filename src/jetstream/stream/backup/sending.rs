@@ -1,5 +1,5 @@
-//! Sends the backup of a stream in chunks. It reads only as far as the client's acks allow, from
-//! a view of the log: so the backup has the messages of one moment.
+//! Sends a stream's backup in chunks. It reads only as far ahead as the client's acks allow, from a
+//! view of the log, so the backup is a point-in-time copy.
 
 use super::patience::Patience;
 use super::{BackupConsumer, Backups, CHUNK_BYTES_DEFAULT, CONSUMER_ENTRY, STATE_ENTRY, Transfers};
@@ -22,39 +22,40 @@ use trunkline_log::{InView, Lookup, Position, Sequence, ViewId};
 #[derive(Debug)]
 pub(super) struct OutgoingBackup {
     to: Vec<u8>,
-    /// What the reply subjects of its chunks begin with.
+    /// The prefix of the chunks' reply subjects.
     acks: String,
     start: Time,
-    /// What must be durable before a chunk leaves.
+    /// The log position that must be durable before a chunk is sent.
     waits_for: Position,
-    /// Until when it waits for a subscriber. `None`: it sends.
+    /// The deadline for a subscriber to appear. `None` once sending has started.
     waits_until: Option<Now>,
     writer: Writer,
-    /// Those that are not written yet, each with its progress.
+    /// The consumers not yet written, each with its progress record.
     consumers: Vec<(ConsumerConfig, Vec<u8>)>,
-    /// The messages that are not written yet. `None`: all is written.
+    /// The view of the messages not yet written. `None` once all are written.
     view: Option<ViewId>,
-    /// The last message that it had to wait for.
+    /// The last message that had to be read from disk.
     awaited: Option<Sequence>,
     chunk_bytes: usize,
-    /// Chunks that may leave without an ack, now and at most.
+    /// The number of chunks that may be sent without an ack: currently, and at most.
     window: (usize, usize),
     sent: u64,
-    /// When it has last got further.
+    /// The time of the latest progress.
     moved_at: Now,
     patience: Patience,
     pub(super) wake: Now,
 }
 
 const SNAPSHOTS_MAX: u8 = 8;
-/// Bytes of a chunk and of the window: the least, the default and the most.
+/// The minimum, default and maximum sizes of a chunk and of the window.
 const CHUNK_BYTES: [usize; 3] = [1 << 10, CHUNK_BYTES_DEFAULT, 1 << 20];
 const WINDOW_BYTES: [usize; 3] = [1 << 10, 8 << 20, 32 << 20];
 const SUBSCRIBER_WAIT: Duration = Duration::from_secs(2);
 const LOOK_EVERY: Duration = Duration::from_millis(1);
-/// How long the disk may hold it up.
+/// How long the disk may stall a backup.
 const DISK_WAIT_MAX: Duration = Duration::from_secs(60);
-/// So much may be kept of removed messages even when the server has no memory for indexes left.
+/// A view may retain this many bytes of removed messages even when the server is out of index
+/// memory.
 const KEPT_BYTES_MIN: usize = 1 << 20;
 const OVERTAKEN: &str = "500 too many messages were removed during the backup";
 
@@ -170,7 +171,7 @@ impl Transfers<'_> {
                 .log
                 .meter
                 .count(price::LOOK_UP + progress.len() / price::COPIED);
-            // Its next changes follow this value.
+            // Later deltas must be based on this state.
             if !config.mem_storage || self.core.log.is_replicated() {
                 self.core.log.put_state(config.name.as_bytes(), &progress);
             }
@@ -207,7 +208,7 @@ impl Backups {
         for (number, backup) in &mut self.backups {
             let takes_memory = |view: ViewId| stream.log.views().kept_bytes(view) > KEPT_BYTES_MIN;
             if !quota.has_index && backup.view.is_some_and(takes_memory) {
-                // Otherwise publishes would be refused for it.
+                // Otherwise the backup's memory would cause publishes to be rejected.
                 ended.push((*number, Some(OVERTAKEN.to_owned())));
                 continue;
             }
@@ -231,7 +232,7 @@ impl Backups {
         }
     }
 
-    /// `failure` is the status for the client.
+    /// Ends a backup. `failure` is the error status for the client.
     fn end_snapshot(&mut self, stream: &mut Core, number: u8, failure: Option<&str>) {
         let backup = self.backups.remove(&number).expect("it ends once");
         if let Some(view) = backup.view {
@@ -267,7 +268,7 @@ impl Backups {
 }
 
 impl OutgoingBackup {
-    /// Does one slice. `None`: all has left.
+    /// Does one slice of work. Returns `None` once everything is sent.
     fn run(
         &mut self,
         stream: &mut Core,
@@ -280,7 +281,7 @@ impl OutgoingBackup {
             if stream.log.durable() < self.waits_for {
                 return self.await_disk(now, LOOK_EVERY);
             }
-            // The answer leaves first.
+            // The response to the request must be sent first.
             if self.wake > now || until > now && !clients.has_receiver(&self.to, b"") {
                 self.wake = if self.wake > now {
                     self.wake
@@ -346,7 +347,7 @@ impl OutgoingBackup {
         }
     }
 
-    /// Writes one entry. Returns `false` if it must be read first.
+    /// Writes one entry. Returns `false` if it must be read from disk first.
     #[inline]
     fn write_next(&mut self, stream: &mut Core) -> Result<bool, String> {
         if let Some((config, progress)) = self.consumers.pop() {

@@ -1,10 +1,11 @@
-//! The definitions of consumers, of which the catalog of a cluster keeps a copy. *Control path.*
+//! Consumer definitions, of which a cluster's catalog keeps a copy. *Control path.*
 //!
-//! A stream in memory loses its consumers with a restart. So it answers a request that changes one
-//! when the catalog has that change, unless the catalog is away. Any stream does so for a deletion.
+//! A memory stream loses its consumers in a restart. It therefore responds to a request that
+//! changes a consumer only once the catalog has the change, unless the catalog is unavailable. For
+//! deletions, every stream does so.
 //!
-//! Invariant: a consumer that is added, updated or removed has that change in the log and in the
-//! [`Watch`] when the call returns.
+//! Invariant: when a call that adds, updates or removes a consumer returns, the change is in the
+//! log and in the [`Watch`].
 
 use super::feeding::without_start;
 use crate::config::{Retention, Storage};
@@ -25,16 +26,16 @@ use trunkline_api::ledger::Cause;
 use trunkline_api::ledger::LostWork;
 use trunkline_log::{Doubt, Filter, SavedState};
 
-/// The lasting consumers that have changed, while the host watches them.
+/// Tracks changes to lasting consumers, while the host is watching for them.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Watch {
-    /// The host has not heard of these.
+    /// The changed consumers that were not yet reported to the host.
     redefined: BTreeSet<String>,
-    /// Answers about these wait.
+    /// The consumers whose responses are waiting for the catalog.
     unconfirmed: BTreeSet<String>,
 }
 
-/// An answer that waits until the catalog has the definition of a consumer, or its removal.
+/// A response that waits until the catalog has a consumer's definition or its removal.
 #[derive(Debug)]
 pub(in crate::stream) struct Confirmation {
     consumer: String,
@@ -43,7 +44,7 @@ pub(in crate::stream) struct Confirmation {
 }
 
 impl Confirmation {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         core.answer(
             &self.to,
@@ -69,7 +70,7 @@ impl Confirmation {
     }
 }
 
-/// Adds, changes and removes the consumers of a stream.
+/// Adds, updates and removes the consumers of a stream.
 #[derive(Debug)]
 pub struct Definitions<'a> {
     core: &'a mut Core,
@@ -85,7 +86,7 @@ impl Definitions<'_> {
         Definitions { core, watch }
     }
 
-    /// Adds a consumer. The configuration is checked and complete. It delivers nothing before
+    /// Adds a consumer with a validated, filled-in configuration. It delivers nothing before
     /// `Consumers::start`.
     pub(in crate::stream) fn add_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.core.time;
@@ -110,8 +111,8 @@ impl Definitions<'_> {
         }
     }
 
-    /// Adds a consumer of another server, which goes on from `state`. Its configuration is checked
-    /// and complete. It delivers nothing before `Consumers::start`.
+    /// Adds a consumer from another server, which resumes from `state`. Its configuration is
+    /// validated and filled in. It delivers nothing before `Consumers::start`.
     pub(in crate::stream) fn add_restored(
         &mut self,
         config: ConsumerConfig,
@@ -132,7 +133,8 @@ impl Definitions<'_> {
         self.note_redefined(&name);
     }
 
-    /// Replaces the configuration of a consumer. The new one is complete and allowed.
+    /// Replaces a consumer's configuration with one that is filled in and has passed the update
+    /// checks.
     pub(super) fn update_consumer(&mut self, name: &str, config: ConsumerConfig) {
         let time = self.core.time;
         let mut filters = None;
@@ -144,7 +146,8 @@ impl Definitions<'_> {
             }
         }
         let removal = event.map(|event| self.core.begin_removal(event, Cause::Abandoned));
-        // It may cease to be a lasting one, or become one.
+        // Mark it both before and after, because the update may change whether the consumer is
+        // lasting.
         self.note_redefined(name);
         self.core.tell_consumer(name, time, |consumer, _, outputs| {
             let before = consumer.filter().clone();
@@ -165,13 +168,14 @@ impl Definitions<'_> {
         }
     }
 
-    /// Removes a consumer. Returns whether it was there. If messages were kept only for it, they
-    /// go, but for those of a work queue.
+    /// Removes a consumer, and returns whether it existed. Messages that were kept only for it are
+    /// removed, except in a work queue.
     pub(in crate::stream) fn remove_consumer(&mut self, name: &str) -> bool {
         self.remove_consumer_for(name, Cause::Abandoned)
     }
 
-    /// Removes a consumer at its `inactive_threshold`, which is the usual end of an ephemeral one.
+    /// Removes a consumer that reached its `inactive_threshold`, which is the normal end of an
+    /// ephemeral one.
     pub(in crate::stream) fn remove_inactive_consumer(&mut self, name: &str) {
         let cause = match self.core.consumers.get(name) {
             Some(consumer) if consumer.config().is_durable() => Cause::InactiveThreshold,
@@ -213,8 +217,8 @@ impl Definitions<'_> {
         true
     }
 
-    /// Makes the consumers that name a number of replicas follow that of the stream: each has at
-    /// most as many, and exactly as many if the stream keeps messages for its consumers.
+    /// Adjusts the consumers with an explicit replica count to the stream's. Each may have at most
+    /// as many replicas, and must have exactly as many in a work queue or interest stream.
     pub(in crate::stream) fn fit_replicas_of_consumers(&mut self) {
         let given = self.core.config.num_replicas;
         let must_agree = self.core.config.retention != Retention::Limits;
@@ -231,7 +235,8 @@ impl Definitions<'_> {
         }
     }
 
-    /// A user has created or deleted a consumer. Returns whether an offline one has given way.
+    /// Discards the offline consumer of this name, after a user created or deleted one. Returns
+    /// whether there was one.
     fn forget_offline_consumer(&mut self, name: &str) -> bool {
         if !self.core.damage.offline_consumers.remove(name) {
             return false;
@@ -246,7 +251,8 @@ impl Definitions<'_> {
         true
     }
 
-    /// Notes from now on which consumers change. Returns all that the host must look at first.
+    /// Starts tracking consumer changes. Returns all the consumers that the host must check
+    /// initially.
     pub fn watch_definitions(&mut self) -> Vec<String> {
         let unconfirmed = self.watch.get_or_insert_default().unconfirmed.clone();
         let lasting = self
@@ -258,21 +264,22 @@ impl Definitions<'_> {
         names.chain(unconfirmed).collect()
     }
 
-    /// The consumers that were created, changed or removed since the last call.
+    /// Takes the consumers that were created, updated or removed since the last call.
     #[inline]
     pub fn take_redefined(&mut self) -> BTreeSet<String> {
         let watch = self.watch.as_mut();
         watch.map_or_else(BTreeSet::new, |it| std::mem::take(&mut it.redefined))
     }
 
-    /// What the catalog should have of a consumer. `None` if there is no such lasting one.
+    /// Returns the definition that the catalog should hold, or `None` if there is no lasting
+    /// consumer of this name.
     pub fn definition(&self, name: &str) -> Option<Vec<u8>> {
         let is_lasting = self.core.consumers.get(name)?.config().is_lasting();
         self.core.saved_config(name).filter(|_| is_lasting)
     }
 
-    /// Removes a consumer that was deleted while its stream was offline, unless a later one has its
-    /// name. `definition` is what the catalog had of it.
+    /// Removes a consumer that was deleted while its stream was offline, unless a newer one has the
+    /// same name. `definition` is the catalog's copy of the deleted one.
     pub fn remove_deleted(&mut self, name: &str, definition: &[u8]) {
         let deleted = json::read::<Created<ConsumerConfig>>(definition, UnknownFields::Ignore);
         let created = self.core.consumers.created(name);
@@ -281,24 +288,26 @@ impl Definitions<'_> {
         }
     }
 
-    /// Whether damage has taken the records of a consumer.
+    /// Whether a consumer is offline because its records are corrupt.
     pub fn is_offline_consumer(&self, name: &str) -> bool {
         self.core.damage.offline_consumers.contains(name)
     }
 
-    /// The catalog has what the stream has of a consumer. Returns whether answers have waited.
+    /// Records that the catalog is up to date for a consumer. Returns whether responses were
+    /// waiting.
     pub fn confirm_definition(&mut self, name: &str) -> bool {
         let watch = self.watch.as_mut();
         watch.is_some_and(|it| it.unconfirmed.remove(name))
     }
 
-    /// No answer waits for the catalog any longer. Returns whether one has.
+    /// Releases all responses that wait for the catalog. Returns whether there were any.
     pub fn confirm_all_definitions(&mut self) -> bool {
         let watch = self.watch.as_mut();
         watch.is_some_and(|it| !std::mem::take(&mut it.unconfirmed).is_empty())
     }
 
-    /// Gives a stream without data these consumers, by name and definition. They begin anew.
+    /// Creates consumers, given by name and definition, in a stream without data. They start from
+    /// scratch.
     pub fn define_consumers<'a>(
         &mut self,
         all: impl Iterator<Item = (&'a str, &'a [u8])>,
@@ -312,7 +321,7 @@ impl Definitions<'_> {
             let changes = Vec::new();
             states.insert(state.into_boxed_slice(), SavedState { value, changes });
         }
-        // A follower reads them when it takes over.
+        // A follower reads them when it becomes leader.
         if self.core.role == Role::Leading {
             self.core.time = time;
             self.restore_consumers(&states, &BTreeMap::new());
@@ -338,7 +347,7 @@ impl Definitions<'_> {
         }
     }
 
-    /// A consumer is created, changes, or is about to be removed.
+    /// Marks a consumer that is created, updated or about to be removed.
     fn note_redefined(&mut self, name: &str) {
         let consumer = self.core.consumers.get(name);
         let is_lasting = consumer.is_none_or(|it| it.config().is_lasting());
@@ -355,7 +364,7 @@ pub(super) fn awaits_catalog(stream: &Core, watch: Option<&Watch>, name: &str) -
     stream.role == Role::Leading && watch.is_some_and(|it| it.unconfirmed.contains(name))
 }
 
-/// `None` if damage has taken a record that the consumer cannot do without.
+/// Restores a consumer from its saved states. Returns `None` if an essential record is corrupt.
 fn restore_consumer(
     stream: &mut Core,
     name: &str,
@@ -378,7 +387,7 @@ fn restore_consumer(
             let consumer = Consumer::restored(name, own.config, &parent, &progress, log, time);
             (consumer, is_set_back)
         }
-        // Where it has begun may be lost.
+        // The record of its start position may be lost.
         None if of_config.or(of_progress).is_some() => return None,
         None => (Consumer::new(name, own.config, &parent, log, time), false),
     };
@@ -390,14 +399,15 @@ fn restore_consumer(
         stream.damage.offline_consumers.remove(name);
         stream.save(STREAM);
     }
-    // A release without a ledger leaves the state of a deleted consumer behind. Its namesake then
-    // shows these losses: their dates prove nothing, because the clock may have been set back.
+    // A release without ledgers leaves this state behind when it deletes a consumer. A new consumer
+    // of the same name then shows these losses. Their timestamps cannot rule that out, because the
+    // clock may have been set back.
     let lost = states.get(&lost_work_of(name)[..]);
     let lost = lost.and_then(|saved| LostWork::read(&saved.value));
     if let Some(lost) = lost {
         consumer.restore_lost_work(lost);
     }
-    // The limits may remove messages before its first turn.
+    // The limits may remove messages before the consumer's first turn.
     consumer.terms = stream.consumer_context();
 
     stream.consumers.insert(consumer, own.created);
@@ -406,7 +416,7 @@ fn restore_consumer(
         stream.damage.set_back.push(name.to_owned());
     }
     if of_progress.is_some() {
-        // Its further changes must not follow a gap.
+        // Write a full state, so that later deltas do not follow a gap.
         stream.save(name.as_bytes());
     }
     Some(())

@@ -1,4 +1,5 @@
-//! Consumers that feed a mirror or a source, of any brand of server. *Control path.*
+//! Consumers that feed a mirror or source, whether that runs on Trunkline or on nats-server.
+//! *Control path.*
 
 use super::ConsumerRequests;
 use crate::config::Retention;
@@ -10,15 +11,15 @@ use crate::stream::saved::Created;
 use crate::stream::sourcing::{IDENTITY, Mark, SOURCE_PREFIX, identity_of};
 use trunkline_protocols::protocol::headers;
 
-/// The identity that a request expects of the stream. Empty: it only wants to learn it.
+/// Returns the stream identity that a request expects. An empty value only asks for the identity.
 pub(super) fn expected_identity<'a>(request: &Request<'a>) -> Option<&'a [u8]> {
     let mut all = headers::iter(request.headers);
     all.find_map(|(name, value)| (name == IDENTITY.as_bytes()).then_some(value))
 }
 
-/// The definition of a source's consumer without its first sequence, for a stream that starts again
-/// empty. `None` if the definition stays as it is. That of a mirror does: a mirror cannot store
-/// earlier sequences, and must not acknowledge them.
+/// Removes the start sequence from the definition of a source's consumer, for a stream that
+/// restarts empty. Returns `None` if the definition is unchanged. A mirror's always is, because a
+/// mirror cannot store earlier sequences, and must not acknowledge them.
 pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     if !name.starts_with(SOURCE_PREFIX) {
         return None;
@@ -32,14 +33,14 @@ pub(super) fn without_start(name: &str, definition: &[u8]) -> Option<Vec<u8>> {
     Some(json::write(&own))
 }
 
-/// The headers of an answer that tells the identity of the stream.
+/// Builds the response headers that report the stream's identity.
 pub(super) fn identity_headers(created: Time) -> Vec<u8> {
     headers::with(b"", IDENTITY, identity_of(created).as_bytes())
 }
 
 impl ConsumerRequests<'_> {
-    /// Turns what a feed asks for into what suits the stream. One that removes delivered messages
-    /// needs acks, and a consumer that lasts.
+    /// Adapts the consumer that a feed requests to this stream. A stream that removes consumed
+    /// messages needs acks and a durable consumer.
     pub(super) fn fit_feeding(
         &mut self,
         request: &Request<'_>,
@@ -63,12 +64,12 @@ impl ConsumerRequests<'_> {
         }
         let threshold_max = self.core.config.consumer_limits.inactive_threshold;
         if threshold_max > Nanos::ZERO {
-            // No user could make the feed ask for less.
+            // Clamp the value, because a user has no way to make the feed ask for less.
             config.inactive_threshold = config.inactive_threshold.min(threshold_max);
         }
         let existing = self.core.consumers.get(&config.name).map(|it| it.config());
         if let Some(old) = existing.filter(|_| config.sourcing && config.is_durable()) {
-            // It goes on behind its last ack.
+            // The existing consumer resumes after its last ack.
             config.deliver_policy = old.deliver_policy;
             config.opt_start_seq = old.opt_start_seq;
             config.opt_start_time = old.opt_start_time;
@@ -76,9 +77,9 @@ impl ConsumerRequests<'_> {
         Ok(())
     }
 
-    /// Whether the stream has started again empty since the feed has last copied from it.
+    /// Whether the stream has restarted empty since the feed last copied from it.
     fn has_started_again(&self, request: &Request<'_>) -> bool {
-        // As in nats-server, a mirror goes on at its next sequence in a stream that was made anew.
+        // As in nats-server, a mirror resumes at its next sequence if the stream was recreated.
         let is_of_source = expected_identity(request).is_some();
         let mark = Mark::among(request.headers);
         let mark = mark.filter(|it| is_of_source || !it.is_before(self.core.created));
@@ -87,7 +88,8 @@ impl ConsumerRequests<'_> {
         })
     }
 
-    /// A feed asks again for its consumer, so it lacks all that it has not acknowledged.
+    /// Rewinds a feed's consumer to its ack floor. A feed that requests its consumer again is
+    /// missing everything that it has not acknowledged.
     pub(super) fn rewind_feeding(&mut self, name: &str) {
         let time = self.core.time;
         self.core

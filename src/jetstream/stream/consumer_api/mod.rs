@@ -1,11 +1,11 @@
-//! The API for the consumers of a stream. *Control path.*
+//! Handles the consumer API of a stream. *Control path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `requests` | checks requests, and carries them out |
-//! | `definitions` | adds, changes, removes and restores consumers |
-//! | `feeding` | fits the consumers of mirrors and sources to the stream |
-//! | `showing` | the answers that show consumers |
+//! | `requests` | validates and executes requests |
+//! | `definitions` | adds, updates, removes and restores consumers |
+//! | `feeding` | adapts the consumers of mirrors and sources to the stream |
+//! | `showing` | responses that contain consumer info |
 
 mod definitions;
 mod feeding;
@@ -22,7 +22,7 @@ pub use definitions::Definitions;
 pub(super) use definitions::Watch;
 pub(super) use requests::ConsumerRequests;
 
-/// The answer to a request about consumers, which may have to wait.
+/// The response to a consumer request, which may have to wait.
 #[derive(Debug)]
 pub(super) enum ConsumerJob {
     Show(Box<ShowConsumer>),
@@ -32,7 +32,7 @@ pub(super) enum ConsumerJob {
 }
 
 impl ConsumerJob {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         match self {
             ConsumerJob::Show(job) => job.give_up(core),

@@ -1,4 +1,4 @@
-//! Requests about the consumers of a stream: their checks in nats-server's order. *Control path.*
+//! Validates and executes consumer requests. The checks run in nats-server's order. *Control path.*
 
 use super::definitions::Confirmation;
 use super::showing::{Change, ListConsumers, ResetConsumer, ShowConsumer, shown_consumer};
@@ -18,16 +18,16 @@ use crate::stream::Request;
 use crate::stream::core::Core;
 use std::fmt::Debug;
 
-/// Names in one answer.
+/// Maximum number of names in one response.
 const NAMES_SHOWN: usize = 1024;
-/// Consumers in one answer.
+/// Maximum number of consumers in one response.
 const CONSUMERS_SHOWN: usize = 256;
-/// Waiting pull requests whose clients one list looks for. It shows the others as they were.
+/// Maximum number of waiting pull requests whose interest one list request checks. The rest are
+/// reported unchecked.
 const REQUESTS_LOOKED_AT: usize = 4096;
-/// Bytes of a name.
 const NAME_BYTES_MAX: usize = 255;
 
-/// Checks and carries out the requests about the consumers of a stream.
+/// Validates and executes the consumer requests of a stream.
 #[derive(Debug)]
 pub(in crate::stream) struct ConsumerRequests<'a> {
     pub(super) core: &'a mut Core,
@@ -40,7 +40,8 @@ impl<'a> ConsumerRequests<'a> {
         ConsumerRequests { core, watch }
     }
 
-    /// Carries out a request. Returns the job that answers it, unless it is answered already.
+    /// Executes a request. Returns the job that will respond, or `None` if the response was already
+    /// sent.
     pub(in crate::stream) fn handle(
         &mut self,
         request: &Request<'_>,
@@ -120,13 +121,14 @@ impl<'a> ConsumerRequests<'a> {
         Ok(Some(ConsumerJob::List(Box::new(list))))
     }
 
-    /// Clients may have come or gone just now. Returns how many pull requests were looked at.
+    /// Refreshes a consumer's view of its clients, which may have just come or gone. Returns the
+    /// number of pull requests checked.
     fn look_for_clients(&mut self, name: &str, interest: &mut dyn Interest) -> usize {
         let time = self.core.time;
         let mut requests = 0;
         self.core
             .tell_consumer(name, time, |consumer, log, outputs| {
-                // What an answer shows holds after a failover.
+                // The state in a response must survive a failover.
                 if log.is_replicated() && consumer.note_due().is_some() {
                     consumer.note(log, outputs);
                 }
@@ -136,7 +138,7 @@ impl<'a> ConsumerRequests<'a> {
         requests
     }
 
-    /// The names on the page that a request asks for.
+    /// Returns the requested page of consumer names.
     fn list(&self, request: &Request<'_>, limit: usize) -> Result<ConsumerList<String>, ApiError> {
         let options: NamesRequest = request.options(&self.core.server)?;
         let total = self.core.consumers.listed_count();
@@ -174,7 +176,7 @@ impl<'a> ConsumerRequests<'a> {
             .get(&config.name)
             .map(|old| old.config().clone());
         if let Some(existing) = &existing {
-            // Only a request of its own changes a pause.
+            // Only a pause request changes the pause.
             config.pause_until = existing.pause_until;
             if wanted.action == Action::Create {
                 OF_CONSUMERS.inherit(&existing.metadata, &mut config.metadata);
@@ -193,7 +195,7 @@ impl<'a> ConsumerRequests<'a> {
             && !has_threshold
             && self.core.cluster.is_none()
         {
-            // A single nats-server compares before it fills in this default.
+            // A standalone nats-server compares the configurations before it fills in this default.
             return Err(errors::CONSUMER_ALREADY_EXISTS);
         }
         let warning = match &existing {
@@ -257,7 +259,8 @@ impl<'a> ConsumerRequests<'a> {
             .consumers
             .get(&old.name)
             .map(|own| own.counts(self.core.time));
-        // A feed has ended its subscription before it asks again, but that may not be known here.
+        // A feed unsubscribes before it repeats its request, but that may not have propagated here
+        // yet.
         let is_heard = counts.is_some_and(|counts| counts.is_bound) && !old.sourcing;
         config::update(old, &new, is_heard)?;
         if self.core.config.retention == Retention::WorkQueue {
@@ -265,7 +268,8 @@ impl<'a> ConsumerRequests<'a> {
             let others = all.filter(|other| other.name != new.name);
             config::check_work_queue(&new, others, &self.core.log.meter)?;
         }
-        // With other filters, it may list the last messages of subjects anew, like a new consumer.
+        // With new filters, the consumer may rebuild its last-per-subject list, like a new
+        // consumer.
         let before = if old.filters().eq(new.filters()) {
             old.memory()
         } else {
@@ -279,7 +283,8 @@ impl<'a> ConsumerRequests<'a> {
     fn check_new_consumer(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         let all = self.core.consumers.iter().map(|consumer| consumer.config());
         let counted = all.filter(|other| other.is_worker());
-        // The consumer of a mirror or a source does not count, so it needs no place either.
+        // The consumer of a mirror or source does not count towards the limit, so it is not subject
+        // to it either.
         if new.is_worker() && self.lacks_place_for(new) {
             return Err(errors::MAXIMUM_CONSUMERS_LIMIT);
         }
@@ -292,7 +297,8 @@ impl<'a> ConsumerRequests<'a> {
         }
     }
 
-    /// The limit of a tier is for the consumers with its number of replicas.
+    /// Whether a consumer limit is reached. A tier's limit applies to the consumers with that
+    /// tier's replica count.
     fn lacks_place_for(&self, new: &ConsumerConfig) -> bool {
         let stream = &self.core.config;
         let account = &self.core.account;
@@ -302,7 +308,7 @@ impl<'a> ConsumerRequests<'a> {
             .filter(|it| it.is_tier);
         let of_account = tier.as_ref().unwrap_or(account).max_consumers;
         let of_stream = match stream.max_consumers {
-            // A channel has the limit `max_subs` instead.
+            // A channel is limited by `max_subs` instead.
             ..=0 if of_account <= 0 && channel_of(stream).is_none() => {
                 self.core.server.limits.default_max_consumers
             }

@@ -1,5 +1,5 @@
-//! Answers that show consumers. They wait until the messages that are left are counted, which may
-//! need reads. *Control path.*
+//! Responses that contain consumer info. They wait until the remaining messages are counted, which
+//! may need reads. *Control path.*
 
 use super::Watch;
 use super::definitions::awaits_catalog;
@@ -18,33 +18,34 @@ use std::fmt::Debug;
 use trunkline_api::ledger::{Attempt, Cause};
 use trunkline_log::Sequence;
 
-/// The answer to a request that has created, changed or asked for a consumer.
+/// The response to a request that created, updated or queried a consumer.
 #[derive(Debug)]
 pub(in crate::stream) struct ShowConsumer {
     name: String,
     change: Change,
     to: Box<[u8]>,
-    /// The type of the answer.
+    /// The response type.
     answer: &'static str,
-    /// A source asks, and wants to know which stream of this name answers.
+    /// Whether the requester is a source, which needs to know which incarnation of the stream
+    /// responds.
     tells_identity: bool,
-    /// The last message that the mirror or the source that asks has copied.
+    /// The last message that the requesting mirror or source has copied.
     copied: Option<Mark>,
     pub(super) wants_status: bool,
 }
 
-/// What the request has done.
+/// What the request changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Change {
     Nothing,
     Created,
     Updated,
-    /// With the next message.
+    /// Holds the sequence at which delivery resumes.
     Reset(Sequence),
 }
 
 impl ShowConsumer {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         core.give_up(&self.to, self.answer, self.change != Change::Nothing);
     }
@@ -64,7 +65,7 @@ impl ShowConsumer {
     pub(super) fn run(&self, stream: &mut Core, watch: Option<&Watch>) -> Rest {
         let is_queue = stream.config.retention == Retention::WorkQueue;
         if self.change == Change::Created && is_queue && stream.is_amid_change() {
-            // It must not deliver what an earlier consumer has acknowledged.
+            // The new consumer must not deliver messages that a previous one acknowledged.
             return if stream.can_go_on_with_change() {
                 Rest::More
             } else {
@@ -76,7 +77,7 @@ impl ShowConsumer {
             return Rest::Reading;
         }
         let info = match stream.consumers.prepare(&self.name, &stream.log) {
-            // The numbers of a new one are those before its first delivery.
+            // A new consumer reports its counts from before its first delivery.
             Rest::Idle => shown_consumer(stream, &self.name, self.wants_status).map(Some),
             Rest::Reading
                 if self.change == Change::Nothing && stream.log.files().index_has_failed() =>
@@ -112,7 +113,7 @@ impl ShowConsumer {
     }
 }
 
-/// A request that resets a consumer. Whether it may can depend on the time of a message.
+/// A request to reset a consumer. Validating it may require reading a message's timestamp.
 #[derive(Debug)]
 pub(in crate::stream) struct ResetConsumer {
     from: Option<Sequence>,
@@ -121,7 +122,7 @@ pub(in crate::stream) struct ResetConsumer {
 }
 
 impl ResetConsumer {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         self.show.give_up(core);
     }
@@ -155,7 +156,7 @@ impl ResetConsumer {
         self.show.run(stream, watch)
     }
 
-    /// Returns the next sequence of the consumer.
+    /// Resets the consumer, and returns the sequence at which it resumes.
     fn reset(&self, stream: &mut Core) -> Result<Sequence, Declined> {
         let name = &self.show.name;
         let time = stream.time;
@@ -178,7 +179,7 @@ impl ResetConsumer {
         });
         stream.tell_consumer(name, time, |consumer, log, outputs| {
             consumer.reset(next, time);
-            // The answer rests on it.
+            // The response must wait for this record.
             consumer.note(log, outputs);
         });
         stream.interest_ended(filter, Cause::Abandoned);
@@ -189,20 +190,20 @@ impl ResetConsumer {
     }
 }
 
-/// The answer to a request for a page of the consumers.
+/// The response to a request for a page of consumers.
 #[derive(Debug)]
 pub(in crate::stream) struct ListConsumers {
     page: Page,
     names: Vec<String>,
-    /// How many of these are counted.
+    /// The number of consumers in `names` that have finished counting.
     prepared: usize,
     to: Box<[u8]>,
-    /// The type of the answer.
+    /// The response type.
     answer: &'static str,
 }
 
 impl ListConsumers {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(super) fn give_up(&self, core: &mut Core) {
         core.give_up(&self.to, self.answer, false);
     }
@@ -252,7 +253,7 @@ impl ListConsumers {
     }
 }
 
-/// Roughly what a configuration takes in a list.
+/// Returns the approximate size of a configuration in a list.
 fn shown_bytes(config: &ConsumerConfig) -> usize {
     let texts = config.filter_subjects.iter().chain(&config.priority_groups);
     let others = [

@@ -1,17 +1,17 @@
-//! Tells consumers of a batch of new messages. *Hot path.*
+//! Notifies consumers of a batch of new messages. *Hot path.*
 //!
-//! Those without a filter hear of the whole batch at once. The others are looked up when
-//! the subject changes, and hear of its repetitions at once.
+//! Unfiltered consumers are notified once for the whole batch. Filtered ones are looked up whenever
+//! the subject changes, and notified once for each run of repetitions.
 //!
-//! Gain: two filtered consumers of a busy stream take 13 % more processor time if each repetition
-//! is looked up.
+//! With a lookup for each repetition, two filtered consumers of a busy stream use 13 % more CPU
+//! time.
 
 use super::Consumers;
 use trunkline_base::budget::Meter;
 use trunkline_base::bytes::same;
 use trunkline_log::Sequence;
 
-/// Messages with consecutive sequences, of which the consumers have not heard in full before
+/// A batch of messages with consecutive sequences. Consumers are not fully notified until
 /// [`Arrivals::finish`].
 #[derive(Debug)]
 #[must_use]
@@ -20,14 +20,14 @@ pub(in crate::stream) struct Arrivals<'a, 'm> {
     first: Sequence,
     has_filters: bool,
     has_unfiltered: bool,
-    /// The last subject, whether a filter lets it through, and how often it has come again.
+    /// The latest subject, whether any filter matches it, and how many times it has been repeated.
     subject: &'m [u8],
     is_matched: bool,
     repeats: u64,
 }
 
 impl Consumers {
-    /// Begins a batch, whose first message gets the sequence `first`.
+    /// Starts a batch whose first message gets the sequence `first`.
     #[inline]
     pub(in crate::stream) fn arrivals<'m>(&mut self, first: Sequence) -> Arrivals<'_, 'm> {
         Arrivals {
@@ -41,8 +41,8 @@ impl Consumers {
         }
     }
 
-    /// Tells those whose filters let a subject through of `count` messages from `first` on. Returns
-    /// whether there are any.
+    /// Notifies the consumers whose filters match `subject` of `count` messages starting at
+    /// `first`. Returns whether there are any.
     fn tell_filtered(
         &mut self,
         subject: &[u8],
@@ -62,8 +62,8 @@ impl Consumers {
 }
 
 impl<'m> Arrivals<'_, 'm> {
-    /// Notes the message that gets the next sequence. Returns whether a consumer wants it: then it
-    /// must be stored.
+    /// Adds the message that gets the next sequence. Returns whether a consumer wants it, in which
+    /// case it must be stored.
     #[inline]
     pub(in crate::stream) fn note(
         &mut self,
@@ -84,7 +84,7 @@ impl<'m> Arrivals<'_, 'm> {
         self.is_matched || self.has_unfiltered
     }
 
-    /// `end` is the sequence behind the repetitions.
+    /// Notifies consumers of the pending repetitions, which end just before `end`.
     #[inline]
     fn tell_repeats(&mut self, end: Sequence, meter: &Meter) {
         let count = std::mem::take(&mut self.repeats);
@@ -94,7 +94,7 @@ impl<'m> Arrivals<'_, 'm> {
         }
     }
 
-    /// Ends the batch. `end` is the sequence behind its last message.
+    /// Ends the batch. `end` is the sequence after its last message.
     #[inline]
     pub(in crate::stream) fn finish(mut self, end: Sequence, meter: &Meter) {
         self.tell_repeats(end, meter);

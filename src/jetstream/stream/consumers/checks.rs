@@ -1,4 +1,4 @@
-//! The names and limits that requests check against all consumers of a stream. *Control path.*
+//! Checks of names and limits that involve all consumers of a stream. *Control path.*
 
 use super::Consumers;
 use crate::config::ConsumerLimits;
@@ -7,11 +7,11 @@ use crate::errors::{self, ApiError};
 use crate::json::Nanos;
 use trunkline_base::secrets::Secrets;
 
-/// Letters of a name that the server makes.
+/// The length of a generated consumer name.
 const NAME_LENGTH: usize = 8;
 
 impl Consumers {
-    /// Whether all consumers are within the limits of a new configuration.
+    /// Checks that all consumers are within the stream's new consumer limits.
     pub(in crate::stream) fn check_limits(
         &self,
         old: &ConsumerLimits,
@@ -28,7 +28,7 @@ impl Consumers {
             let config = consumer.config();
             let exceeds = (threshold > Nanos::ZERO && config.inactive_threshold > threshold)
                 || (pending > 0 && config.max_ack_pending > pending);
-            // A user has not made the consumer of a mirror or a source, and cannot change it.
+            // The user did not create the consumer of a mirror or source, and cannot change it.
             exceeds && config.is_worker()
         };
         let beyond: Vec<&str> = self.iter().filter(is_beyond).map(Consumer::name).collect();
@@ -40,7 +40,7 @@ impl Consumers {
         Err(errors::STREAM_UPDATE.with(text))
     }
 
-    /// A name for a consumer without one.
+    /// Generates an unused consumer name.
     pub(in crate::stream) fn new_name(&self, names: &mut Secrets) -> String {
         loop {
             let mut name = names.name();

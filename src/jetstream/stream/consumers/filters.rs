@@ -1,6 +1,7 @@
-//! Which consumers want a subject. *Hot path.*
+//! An index from subjects to the consumers that want them. *Hot path.*
 //!
-//! Most consumers want all subjects or a single one. Only patterns with wildcards need a trie.
+//! Most consumers want either all subjects or a single one. Only patterns with wildcards need a
+//! trie.
 
 use crate::patterns::{Patterns, Search};
 use hashbrown::HashMap;
@@ -11,12 +12,12 @@ use trunkline_base::subject::Pattern;
 use trunkline_log::Filter;
 use trunkline_log::buffers::is_oversized;
 
-/// Numbers of consumers, by what they want.
+/// Consumer keys, indexed by their filters.
 #[derive(Debug, Default)]
 pub(super) struct Filters {
     of_all: Vec<u32>,
     of_one: HashMap<Box<[u8]>, Vec<u32>, Keyed>,
-    /// `None` without such patterns.
+    /// `None` if no filter has wildcards.
     wildcards: Option<Box<Wildcards>>,
 }
 
@@ -27,7 +28,7 @@ struct Wildcards {
 }
 
 impl Filters {
-    /// Adds a consumer. None of its patterns covers another one.
+    /// Adds a consumer. None of its patterns may cover another.
     pub(super) fn insert(&mut self, reader: u32, filter: &Filter) {
         if filter.is_all() {
             self.of_all.push(reader);
@@ -42,7 +43,7 @@ impl Filters {
         }
     }
 
-    /// Removes a consumer, which was added with this filter.
+    /// Removes a consumer that was added with this filter.
     pub(super) fn remove(&mut self, reader: u32, filter: &Filter) {
         if filter.is_all() {
             self.of_all.retain(|other| *other != reader);
@@ -51,7 +52,7 @@ impl Filters {
             let Some(readers) = self.of_one.get_mut(pattern) else {
                 if let Some(own) = &mut self.wildcards {
                     own.patterns.remove(pattern, reader);
-                    // Its buffers follow the number of patterns.
+                    // Free the search buffers, which grow with the number of patterns.
                     own.search.take();
                 }
                 continue;
@@ -67,39 +68,40 @@ impl Filters {
         }
     }
 
-    /// Memory that was needed for filters that are gone, and is kept by others.
+    /// Returns the memory left over from removed filters, which stays allocated while others
+    /// remain.
     pub(super) fn unused_bytes(&self) -> usize {
         self.wildcards
             .as_ref()
             .map_or(0, |own| own.patterns.unused_bytes())
     }
 
-    /// Whether the subject of a message decides which consumers want it.
+    /// Whether any consumer filters by subject.
     #[inline]
     pub(super) fn need_subjects(&self) -> bool {
         !self.of_one.is_empty() || self.wildcards.is_some()
     }
 
-    /// Whether a consumer wants all subjects.
+    /// Whether any consumer wants all subjects.
     #[inline]
     pub(super) fn has_unfiltered(&self) -> bool {
         !self.of_all.is_empty()
     }
 
-    /// Calls `visit` for each of these.
+    /// Calls `visit` for each unfiltered consumer.
     #[inline]
     pub(super) fn visit_unfiltered(&self, meter: &Meter, visit: impl FnMut(u32)) {
         visit_all(&self.of_all, meter, visit);
     }
 
-    /// Calls `visit` for each consumer that wants `subject`, once. Counts the work in `meter`.
+    /// Calls `visit` once for each consumer that wants `subject`, and charges the work to `meter`.
     #[inline]
     pub(super) fn visit(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
         self.visit_unfiltered(meter, &mut visit);
         self.visit_filtered(subject, meter, visit);
     }
 
-    /// The same without the consumers that want all subjects.
+    /// Like `visit`, but skips the unfiltered consumers.
     #[inline]
     pub(super) fn visit_filtered(&self, subject: &[u8], meter: &Meter, mut visit: impl FnMut(u32)) {
         if let Some(readers) = self.of_one.get(subject) {
@@ -122,7 +124,7 @@ fn visit_all(readers: &[u32], meter: &Meter, visit: impl FnMut(u32)) {
     readers.iter().copied().for_each(visit);
 }
 
-/// What it costs to tell a consumer of a message.
+/// The cost of notifying one consumer of a message.
 const VISIT_STEPS: usize = 2;
 
 #[cfg(test)]

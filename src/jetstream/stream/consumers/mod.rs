@@ -1,12 +1,13 @@
-//! The consumers of a stream: who hears of its messages, and who still needs them. *Hot path.*
+//! The consumers of a stream: which are notified of its messages, and which still need them. *Hot
+//! path.*
 //!
-//! [`Consumers`] owns them, their turns and what they have said. It reads the log and notes their
-//! progress there, but removes no message: the core of the stream does that.
+//! [`Consumers`] owns them, schedules their turns and queues their outputs. It reads the log and
+//! writes their progress to it, but never removes a message. The stream's core does that.
 //!
 //! Invariants
-//! - Only consumers with something to do are run.
-//! - The wait for an ack does not end while its delivery waits for the log.
-//! - A message that only consumers keep is removed when the last of them has released it.
+//! - Only consumers with work to do are run.
+//! - An ack wait does not expire while its delivery is waiting for the log.
+//! - A message that is only kept for consumers is removed once the last of them has released it.
 
 mod arrivals;
 mod checks;
@@ -40,43 +41,46 @@ pub(super) use release::Release;
 /// The consumers of one stream.
 #[derive(Debug, Default)]
 pub struct Consumers {
-    /// Boxed, because one that is left keeps the memory of a whole chunk.
+    /// Boxed, because a single remaining entry keeps a whole chunk of the slab allocated.
     entries: Slab<Box<Entry>>,
     names: BTreeMap<Arc<str>, u32>,
     filters: Filters,
-    /// Those with something to do.
+    /// The run queue of consumers with work to do.
     ready: VecDeque<u32>,
-    /// When the others have.
+    /// The next timer of each of the other consumers.
     wakes: BTreeSet<(Now, u32)>,
     /// Push consumers without a subscriber.
     unheard: Unheard,
-    /// The subjects of those that have come or gone, until the host takes them.
+    /// The deliver subjects that were added to or removed from `unheard`, until the host collects
+    /// them.
     untold: Vec<u64>,
-    /// Those that may have delivered messages which their filters no longer let through.
+    /// The consumers that may have delivered messages which no longer match their filters.
     refiltered: BTreeSet<u32>,
-    /// Those that no client has used for too long.
+    /// The consumers that have reached their inactive threshold.
     pub(super) inactive: Vec<Arc<str>>,
-    /// Whether one of them wants to deliver a message that is not durable yet.
+    /// Whether any consumer is waiting to deliver a message that is not durable yet.
     wants_durable: bool,
-    /// The server is stopping. Subscriptions of closed clients may still be in the index.
+    /// Whether the server is stopping. The subscriptions of closed clients may still be in the
+    /// index.
     pub(super) is_stopped: bool,
-    /// Where a replicated log has the last deliveries that have left without waiting for it.
+    /// In a replicated log, the position of the record of the latest deliveries that were sent
+    /// without waiting for it.
     deliveries_noted_at: Position,
-    /// What they have for their clients.
+    /// The queued outputs for clients.
     pub(super) outputs: Outputs,
-    /// What has happened to them, with their names.
+    /// Consumer events, each with the consumer's name.
     pub(super) events: VecDeque<(Arc<str>, Event)>,
     /// Lost work for the stream's history: the consumer, the cause and the number of messages.
     pub(super) losses: Vec<(Arc<str>, crate::ledger::Cause, u64)>,
-    /// The dead letters that they have written in the present call.
+    /// The dead letters produced during the current call.
     pub(super) dead_letters: Vec<FromConsumer>,
-    /// What they have released in the present call.
+    /// The messages released during the current call.
     pub(super) releases: VecDeque<Release>,
-    /// A buffer for what one of them says in one call.
+    /// Scratch buffer for the outputs of one call into a consumer.
     said: Vec<Output>,
-    /// A buffer for the subject of a message.
+    /// Scratch buffer for a message's subject.
     subject: Vec<u8>,
-    /// How many are direct: they feed other streams, and no list has them.
+    /// The number of direct consumers, which feed other streams and are never listed.
     direct: usize,
     /// The sum of [`Entry::counted`].
     bytes: usize,
@@ -87,19 +91,20 @@ struct Entry {
     name: Arc<str>,
     consumer: Consumer,
     created: Time,
-    /// Whether it is in `ready`. So is a new one until its creation is answered: before that it
-    /// must not deliver.
+    /// Whether the consumer is in `ready`. It is also set for a new consumer until its creation has
+    /// been answered, because it must not deliver before then.
     is_ready: bool,
     wake: Now,
-    /// Its outputs wait behind its deliveries until the log is durable up to here.
+    /// The consumer's outputs are held behind its deliveries until the log is durable up to this
+    /// position.
     held_until: Position,
-    /// The next renewal of the ack waits of its held deliveries. Never, if it has none.
+    /// When to next renew the ack waits of held deliveries, or never if there are none.
     renew_at: Now,
-    /// Its memory, when it was last counted.
+    /// The consumer's memory usage when last counted.
     counted: usize,
 }
 
-/// Consumers that are freed in one slice.
+/// The number of consumers freed in one slice.
 const FREED_AT_ONCE: usize = 64;
 
 impl Consumers {
@@ -125,25 +130,25 @@ impl Consumers {
         Some(&mut entry.consumer)
     }
 
-    /// All consumers, by name.
+    /// Iterates over all consumers, sorted by name.
     pub fn iter(&self) -> impl Iterator<Item = &Consumer> + Clone {
         let entries = self.names.values().filter_map(|key| self.entries.get(*key));
         entries.map(|entry| &entry.consumer)
     }
 
-    /// The names of consumers in their order, after `after`.
+    /// Iterates over the consumer names that sort after `after`.
     pub fn names_after(&self, after: &str) -> impl Iterator<Item = &str> {
         let next = (Bound::Excluded(after), Bound::Unbounded);
         self.names.range::<str, _>(next).map(|(name, _)| &**name)
     }
 
-    /// When one of them was created.
+    /// Returns a consumer's creation time.
     pub(super) fn created(&self, name: &str) -> Option<Time> {
         let entry = self.entries.get(*self.names.get(name)?)?;
         Some(entry.created)
     }
 
-    /// When a consumer has something to do, if no event comes first.
+    /// Returns when any consumer next has work to do, unless an event arrives first.
     pub fn next_time(&self) -> Now {
         self.wakes.first().map_or(Now::NEVER, |(wake, _)| *wake)
     }
@@ -170,7 +175,7 @@ impl Consumers {
         self.recount(key);
     }
 
-    /// Takes a consumer out, and tells the clients that wait for it. Returns its filter.
+    /// Removes a consumer, and notifies its waiting clients. Returns its filter.
     pub(super) fn remove(&mut self, name: &str, log: &Log) -> Option<Filter> {
         let key = self.names.remove(name)?;
         let entry = &mut self.entries[key];
@@ -193,7 +198,7 @@ impl Consumers {
         Some(filter)
     }
 
-    /// The stream is deleted. Returns the reply subjects of the pull requests that wait.
+    /// Ends all pull requests because the stream is deleted, and returns their reply subjects.
     pub(super) fn end(&mut self) -> Vec<ReplySubject> {
         let mut outputs = Vec::new();
         for key in self.names.values() {
@@ -207,7 +212,7 @@ impl Consumers {
         outputs.into_iter().filter_map(receiver).collect()
     }
 
-    /// About the memory that they take.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.bytes + self.filters.unused_bytes()
     }
@@ -218,7 +223,7 @@ impl Consumers {
         self.bytes = self.bytes - before + entry.counted;
     }
 
-    /// Does one slice of [`Consumer::prepare`], if there is such a consumer.
+    /// Does one slice of [`Consumer::prepare`], if the consumer exists.
     pub(super) fn prepare(&mut self, name: &str, log: &Log) -> Rest {
         let Some(key) = self.names.get(name).copied() else {
             return Rest::Idle;
@@ -228,7 +233,7 @@ impl Consumers {
         rest.into()
     }
 
-    /// Lets a new consumer deliver.
+    /// Allows a new consumer to deliver.
     pub(super) fn start(&mut self, name: &str) {
         if let Some(key) = self.names.get(name).copied() {
             self.entries[key].is_ready = false;
@@ -236,7 +241,8 @@ impl Consumers {
         }
     }
 
-    /// The grants of users may have changed. Returns whether a stopped consumer needs a turn.
+    /// Invalidates the cached grant checks, because users' grants may have changed. Returns whether
+    /// a stopped consumer needs a turn.
     pub(super) fn forget_owner_verdicts(&mut self) -> bool {
         let mut has_stopped = false;
         for key in self.names.values() {
@@ -262,7 +268,7 @@ impl Consumers {
         self.entries[key].make_ready(key, &mut self.ready);
     }
 
-    /// A message was appended.
+    /// Notifies the matching consumers of an appended message.
     #[inline]
     pub(super) fn appended(&mut self, subject: &[u8], sequence: Sequence, meter: &Meter) {
         if self.is_empty() {
@@ -275,14 +281,15 @@ impl Consumers {
         });
     }
 
-    /// Whether a consumer wants messages of this subject.
+    /// Whether any consumer wants messages on this subject.
     pub(super) fn want(&self, subject: &[u8], meter: &Meter) -> bool {
         let mut is_wanted = false;
         self.filters.visit(subject, meter, |_| is_wanted = true);
         is_wanted
     }
 
-    /// Frees some consumers of a stream that has ended. Returns whether these were the last ones.
+    /// Frees a bounded number of consumers of a stream that has ended. Returns `true` once all are
+    /// freed.
     pub fn free_some(&mut self) -> bool {
         for _ in 0..FREED_AT_ONCE {
             let Some((_, key)) = self.names.pop_first() else {
@@ -293,14 +300,15 @@ impl Consumers {
         false
     }
 
-    /// Whether something waits until the log is durable.
+    /// Whether anything is waiting for the log to become durable.
     pub(super) fn await_log(&self, log: &Log) -> bool {
         self.wants_durable
             || self.outputs.await_log()
             || log.is_leading() && log.durable() < self.deliveries_noted_at
     }
 
-    /// Follows a change of the filter of a consumer. Returns whether there is such a consumer.
+    /// Updates the index after a consumer's filter has changed. Returns whether the consumer
+    /// exists.
     pub(super) fn refilter(&mut self, name: &str, before: &Filter, after: &Filter) -> bool {
         let Some(key) = self.names.get(name).copied() else {
             return false;
@@ -311,13 +319,13 @@ impl Consumers {
         true
     }
 
-    /// Whether one of them has something to do.
+    /// Whether any consumer has work to do.
     #[inline]
     pub(super) fn has_ready(&self) -> bool {
         !self.ready.is_empty()
     }
 
-    /// The next event of a consumer, with its name.
+    /// Takes the next consumer event, with the consumer's name.
     pub(super) fn next_event(&mut self) -> Option<(Arc<str>, Event)> {
         self.events.pop_front()
     }
@@ -342,7 +350,7 @@ impl Consumers {
             untold: _,
             refiltered,
             direct,
-            // These have no rule here.
+            // No invariants are checked for these.
             filters: _,
             inactive: _,
             wants_durable: _,

@@ -1,6 +1,6 @@
-//! What consumers have for their clients, until it leaves as messages. *Hot path.*
+//! Queues the outputs of consumers until they are sent as messages. *Hot path.*
 //!
-//! A delivery names its messages, and reads them when they leave.
+//! A delivery holds only the sequences of its messages, which are read when they are sent.
 
 use super::sending::{Buffers, Halt, send_other};
 use crate::consumer::{Action, MessageCopy, Output, ReplySubject, SequenceSet};
@@ -11,14 +11,14 @@ use std::sync::Arc;
 use trunkline_log::buffers::shrink;
 use trunkline_log::{Log, Lookup, Position, Sequence};
 
-/// Something that a consumer wants to have done.
+/// An output, together with the name of the consumer that produced it.
 #[derive(Debug)]
 pub(in crate::stream) struct FromConsumer {
     pub(in crate::stream) consumer: Arc<str>,
     pub(in crate::stream) output: Output,
 }
 
-/// A message of a consumer that has reached no client.
+/// A delivery that reached no client.
 #[derive(Debug)]
 pub(in crate::stream) struct Undelivered {
     pub(in crate::stream) consumer: Arc<str>,
@@ -28,29 +28,30 @@ pub(in crate::stream) struct Undelivered {
 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Outputs {
-    /// What may leave.
+    /// The outputs that may be sent now.
     ready: VecDeque<FromConsumer>,
-    /// How many messages of the first of these have left.
+    /// How many messages of the first entry in `ready` were already sent.
     left: u64,
-    /// What waits until the log is durable, in order.
+    /// The outputs that wait for the log to become durable, in order.
     held: VecDeque<FromConsumer>,
-    /// Whether `held` has had deliveries since it was empty.
+    /// Whether `held` has contained a delivery since it was last empty.
     holds_deliveries: bool,
-    /// The log was durable up to here when `held` was last looked at.
+    /// The log's durable position when `held` was last checked.
     released_to: Position,
-    /// Whether `ready` has had deliveries since it was empty.
+    /// Whether `ready` has contained a delivery since it was last empty.
     has_deliveries: bool,
-    /// A delivery has had to be read again, because the cache has freed it. The consumers wait
-    /// until all deliveries have left. Otherwise they would count further ones that only wait here.
+    /// Whether a delivery had to be read again because the cache evicted it. Consumers then pause
+    /// until all deliveries are sent. Otherwise they would count further deliveries that merely
+    /// queue up here.
     is_behind: bool,
-    /// Messages that are released when their deliveries have left.
+    /// The messages that are released once their deliveries are sent.
     pub(super) leaving: SequenceSet,
     buffers: Buffers,
 }
 
 impl Outputs {
-    /// `held_until` belongs to the consumer. Its deliveries have left `held` when the log is
-    /// durable up to there.
+    /// Queues an output. `held_until` belongs to the consumer: its deliveries have left `held` once
+    /// the log is durable up to that position.
     #[inline]
     pub(super) fn push(&mut self, new: FromConsumer, held_until: &mut Position, log: &Log) {
         if let Action::Deliver(delivery) = &new.output.action {
@@ -61,7 +62,8 @@ impl Outputs {
                 }
             }
         }
-        // A consumer does not overtake its own delivery that waits for its commit. Others may.
+        // A consumer must not overtake its own delivery that waits for a commit. Other consumers
+        // may.
         let is_early = new.output.waits_for > log.durable();
         if is_early && matches!(new.output.action, Action::Deliver(_)) || self.holds(*held_until) {
             self.holds_deliveries = true;
@@ -72,7 +74,7 @@ impl Outputs {
         }
     }
 
-    /// Adds an output that waits only for what it rests on.
+    /// Queues an output that waits only for its own `waits_for`.
     #[inline]
     pub(in crate::stream) fn push_unordered(&mut self, new: FromConsumer, log: &Log) {
         if new.output.waits_for > log.durable() {
@@ -82,7 +84,8 @@ impl Outputs {
         }
     }
 
-    /// A message is about to be removed: the deliveries that name it get a copy.
+    /// Gives a copy of a message that is about to be removed to the queued deliveries that include
+    /// it.
     pub(super) fn keep_copy(&mut self, sequence: Sequence, log: &mut Log) {
         log.meter.count(self.ready.len() + self.held.len());
         let position = log.position_of(sequence);
@@ -97,13 +100,13 @@ impl Outputs {
         }
     }
 
-    /// Takes out all that has not left, in order.
+    /// Takes all unsent outputs, in order.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = FromConsumer> + use<> {
         let Outputs { ready, held, .. } = std::mem::take(self);
         ready.into_iter().chain(held)
     }
 
-    /// Removes the confirmations of acks that are not durable, and gives `take` their subjects.
+    /// Removes the ack confirmations that are not durable yet, and passes their subjects to `take`.
     pub(in crate::stream) fn take_out_confirmations(
         &mut self,
         durable: Position,
@@ -132,7 +135,7 @@ impl Outputs {
         self.holds_deliveries && held_until > self.released_to
     }
 
-    /// The messages of a consumer whose deliveries wait for the log.
+    /// Iterates over a consumer's messages whose deliveries wait for the log.
     pub(super) fn held_of(&self, consumer: &Arc<str>, log: &Log) -> impl Iterator<Item = Sequence> {
         log.meter.count(self.held.len());
         let own = (self.held.iter()).filter(|held| Arc::ptr_eq(&held.consumer, consumer));
@@ -147,13 +150,13 @@ impl Outputs {
         self.is_behind
     }
 
-    /// Whether there are deliveries that can leave now.
+    /// Whether any deliveries can be sent now.
     pub(in crate::stream) fn has_deliveries(&self) -> bool {
         self.has_deliveries && !self.is_behind
     }
 
-    /// Sends what may leave. It stops at a delivery that reaches no client: tell its consumer, and
-    /// call again.
+    /// Sends the outputs that are ready. It stops at a delivery that reaches no client, and the
+    /// caller must then notify the consumer and call again.
     #[inline]
     pub(in crate::stream) fn drain(
         &mut self,
@@ -204,8 +207,8 @@ impl Outputs {
         None
     }
 
-    /// If all deliveries have left: the messages that no ack will release, and whether the
-    /// consumers have waited for this.
+    /// Once all deliveries are sent, returns the messages that no ack will release, and whether the
+    /// consumers were paused for this.
     pub(in crate::stream) fn catch_up(&mut self) -> Option<(SequenceSet, bool)> {
         (self.ready.is_empty() && !self.holds_deliveries).then(|| {
             let leaving = std::mem::take(&mut self.leaving);

@@ -1,18 +1,18 @@
-//! Messages that consumers are done with. *Hot path.*
+//! The job that removes messages which consumers have finished with. *Hot path.*
 
 use crate::consumer::config::ConsumerConfig;
 use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, Sequence};
 
-/// Removes the matching messages of a range that no consumer needs.
+/// Removes the matching messages in a range that no consumer needs.
 #[derive(Debug)]
 pub(in crate::stream) struct Release {
     pub(in crate::stream) filter: Filter,
     pub(in crate::stream) next: Sequence,
     pub(in crate::stream) last: Sequence,
-    /// A [worker](ConsumerConfig::is_worker) has released them. In a work queue that is final, also
-    /// if another worker takes over their subject before they are removed.
+    /// Whether a [worker](ConsumerConfig::is_worker) released the messages. In a work queue that is
+    /// final, even if another worker takes over their subject before they are removed.
     pub(in crate::stream) is_of_worker: bool,
     pub(in crate::stream) cause: Cause,
 }
@@ -28,7 +28,7 @@ impl Release {
         }
     }
 
-    /// Marks the release as that of a consumer, which is done with the messages.
+    /// Attributes the release to a consumer that has finished with the messages.
     pub(in crate::stream) fn by(self, consumer: &ConsumerConfig) -> Release {
         Release {
             is_of_worker: consumer.is_worker(),

@@ -1,11 +1,11 @@
-//! Consumers and the removal of messages: who must hear of one, and which messages a stream keeps
-//! no longer for its consumers. *Hot path.*
+//! How message removal interacts with consumers: which must be notified, and which messages they no
+//! longer need. *Hot path.*
 //!
 //! Invariants
-//! - A delivery names its message, and reads it when it leaves. Until then, neither a release nor
-//!   the stream's own work removes the message.
-//! - A consumer hears of the removal of each message that it has delivered, whatever its filter
-//!   has become.
+//! - A delivery reads its message only when it is sent. Until then, neither a release nor the
+//!   stream's own work removes the message.
+//! - A consumer is notified of the removal of every message that it has delivered, even if its
+//!   filter has changed since.
 
 use super::{Consumers, Entry};
 use crate::consumer::{Action, Claims, Event, MessageCopy, Moment, Output, Removal as Why};
@@ -15,20 +15,21 @@ use trunkline_base::budget::{Meter, price};
 use trunkline_base::subject::covers;
 use trunkline_log::{Filter, Found, Leading, Log, Lookup, Sequence};
 
-/// A message that is displaced at a greater age has waited for its consumers, not for the disk.
+/// A message that is older than this when it is displaced was waiting for its consumers, not for
+/// the disk.
 const RECENT_NANOS: u64 = 5_000_000_000;
 
-/// Consumers that are asked for their claims, for each message of a range.
+/// Maximum number of consumers to query for claims, per message in the range.
 const ASKED_FOR_A_MESSAGE: usize = 2;
 
-/// Whether consumers that keep up get a copy of a message from `stored` that is removed.
+/// Whether consumers that keep up get a copy of a removed message with the timestamp `stored`.
 fn is_copied(why: Why, stored: u64, time: Moment) -> bool {
     why.is_displacement() && stored >= time.wall.saturating_sub(RECENT_NANOS)
 }
 
 impl Consumers {
-    /// Puts the subject of a message into the buffer, if a filter needs it. Returns whether there
-    /// is such a message. It must be indexed.
+    /// Loads a message's subject into the buffer, if any filter needs it. Returns whether the
+    /// message exists. It must be indexed.
     #[inline]
     fn find_subject(&mut self, log: &Log, sequence: Sequence) -> bool {
         let subject = log.subject_of(sequence);
@@ -38,8 +39,8 @@ impl Consumers {
         subject.is_some()
     }
 
-    /// A message is about to be removed, if it is there. It must be indexed. If a newer one
-    /// displaces it, the consumers that keep up get a copy.
+    /// Notifies consumers that a message, if it exists, is about to be removed. It must be indexed.
+    /// If a newer message displaces it, the consumers that keep up get a copy.
     pub(in crate::stream) fn before_removal(
         &mut self,
         log: &mut Log,
@@ -72,7 +73,7 @@ impl Consumers {
             self.copy_for(&keeping_up, log, sequence);
         }
         if is_in_flight {
-            // Its key waits for an answer, so a client must get it.
+            // Its key stays busy until a client responds, so the delivery must still be sent.
             self.outputs.keep_copy(sequence, log);
         }
         if self.refiltered.is_empty() {
@@ -90,7 +91,8 @@ impl Consumers {
 
     fn copy_for(&mut self, keys: &[u32], log: &mut Log, sequence: Sequence) {
         let position = log.position_of(sequence);
-        // One that has left the cache was durable long enough for these consumers.
+        // A message that was evicted from the cache has been durable long enough for these
+        // consumers.
         if let Lookup::Ready(message) = log.get_again(sequence) {
             let copy = Arc::new(MessageCopy::of(&message, position));
             for key in keys {
@@ -99,9 +101,9 @@ impl Consumers {
         }
     }
 
-    /// Whether the oldest messages may go at once. They must go one by one if more than
-    /// `pending_max` of them are pending, if a consumer would get copies, or if it needs their
-    /// keys.
+    /// Whether the oldest messages may be dropped in bulk. They must be removed one by one if more
+    /// than `pending_max` of them are pending, if a consumer would get copies, or if a consumer
+    /// needs their keys.
     pub(in crate::stream) fn allow_drop(
         &self,
         oldest: &Leading,
@@ -125,8 +127,8 @@ impl Consumers {
         is_allowed
     }
 
-    /// Removes the leading segment of the log, and tells all consumers. Returns `false`, and does
-    /// nothing, if the log cannot remove it at once.
+    /// Drops the log's leading segment, and notifies all consumers. Returns `false` and does
+    /// nothing if the log cannot drop it immediately.
     pub(in crate::stream) fn drop_segment(
         &mut self,
         log: &mut Log,
@@ -153,12 +155,13 @@ impl Consumers {
         is_dropped
     }
 
-    /// The log has lost all its messages, which were these.
+    /// Notifies consumers that the log has dropped all its messages, which `all` describes.
     pub(in crate::stream) fn dropped_all(&mut self, all: &Leading, why: Why, time: Moment) {
         self.dropped(all, why, time, |_, _| u64::MAX);
     }
 
-    /// `matching` says how many of the messages a filter lets through, or more if none is left.
+    /// `matching` returns how many of the messages match a filter. It may overestimate if no
+    /// message is left.
     fn dropped(
         &mut self,
         oldest: &Leading,
@@ -176,8 +179,8 @@ impl Consumers {
         }
     }
 
-    /// Whether a consumer must still deliver a message, or wait for its ack. It must be indexed.
-    /// Workers do not count if its work `is_done`.
+    /// Whether any consumer has yet to deliver a message, or awaits its ack. The message must be
+    /// indexed. If `is_done`, its work is finished, and workers do not count.
     pub(in crate::stream) fn need(&mut self, log: &Log, sequence: Sequence, is_done: bool) -> bool {
         self.find_subject(log, sequence);
         let mut is_needed = self.outputs.leaving.contains(sequence);
@@ -189,8 +192,9 @@ impl Consumers {
         is_needed
     }
 
-    /// Their claims on the first messages of a range. If there are more consumers than these
-    /// messages are worth, their filters find the right ones sooner.
+    /// Collects the consumers' claims on the first messages of a range. With many consumers per
+    /// message, it marks all as unsure instead, because the filter index finds the relevant
+    /// consumers faster.
     pub(in crate::stream) fn claims(
         &self,
         log: &Log,
@@ -217,15 +221,15 @@ impl Consumers {
         claims
     }
 
-    /// Whether all of them are past the messages up to `last`, whatever their subjects.
+    /// Whether all consumers are past the messages up to `last`, on any subject.
     pub(in crate::stream) fn are_past(&self, log: &Log, last: Sequence) -> bool {
         log.meter.count(self.len() * price::NODE);
         let is_leaving = self.outputs.leaving.first().is_some_and(|at| at <= last);
         !is_leaving && self.iter().all(|consumer| consumer.is_past(last))
     }
 
-    /// A purge or a rollup has removed the messages of these subjects before `end`: the consumers
-    /// that it concerns go on behind them.
+    /// Advances the affected consumers after a purge or rollup removed the messages matching
+    /// `purged` before `end`.
     pub(in crate::stream) fn purged(
         &mut self,
         log: &Log,
@@ -265,7 +269,8 @@ impl Consumers {
     }
 }
 
-/// Of what a consumer says to a removal, only events matter: a removed message needs no release.
+/// Keeps only the events among a consumer's outputs for a removal. A removed message needs no
+/// release.
 fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Arc<str>, Event)>) {
     for output in said.drain(..) {
         if let Action::Event(event) = output.action {
@@ -274,7 +279,7 @@ fn keep_events(entry: &Entry, said: &mut Vec<Output>, events: &mut VecDeque<(Arc
     }
 }
 
-/// Whether `wide` lets through all that `narrow` does.
+/// Whether `wide` matches everything that `narrow` does.
 fn is_within(narrow: &Filter, wide: &Filter) -> bool {
     if wide.is_all() || narrow.is_all() {
         return wide.is_all();

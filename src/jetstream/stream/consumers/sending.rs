@@ -1,5 +1,5 @@
-//! Turns the outputs of consumers into messages. A delivery reads its range of the log as it
-//! leaves. *Hot path.*
+//! Turns the outputs of consumers into messages. A delivery reads its range of the log as it is
+//! sent. *Hot path.*
 
 use crate::consumer::{AckTemplate, Action, Delivery, ReplySubject};
 use crate::stream::{Outgoing, Outlet};
@@ -9,16 +9,16 @@ use trunkline_log::{Log, Lookup, Sequence, Stored};
 use trunkline_protocols::protocol::headers;
 use trunkline_protocols::protocol::route::delivery::tracked;
 
-/// Why a delivery has stopped.
+/// Why sending a delivery stopped.
 #[derive(Debug)]
 pub(super) enum Halt {
-    /// Its next message is being read from a file.
+    /// The next message is being read from a file.
     Reading,
-    /// This message has reached no subscriber of this subject. The delivery goes on behind it.
+    /// This message reached no subscriber on this subject. The delivery resumes after it.
     Unheard(ReplySubject, Sequence),
 }
 
-/// Buffers for the message that leaves.
+/// Scratch buffers for the outgoing message.
 #[derive(Debug, Default)]
 pub(super) struct Buffers {
     reply: Vec<u8>,
@@ -31,17 +31,17 @@ struct HeaderBuffers {
     size: Vec<u8>,
 }
 
-/// One delivery while its messages leave.
+/// Sends the messages of one delivery.
 pub(super) struct Sender<'a> {
     delivery: &'a Delivery,
     subjects: AckTemplate<'a>,
     headers: &'a mut HeaderBuffers,
-    /// How many of its messages have left or are gone.
+    /// How many of the delivery's messages were sent or no longer exist.
     pub(super) done: u64,
 }
 
 impl Buffers {
-    /// Prepares to send a delivery, of whose messages the first `done` have left.
+    /// Prepares to send a delivery whose first `done` messages were already sent.
     #[inline]
     pub(super) fn sender<'a>(
         &'a mut self,
@@ -64,7 +64,7 @@ impl Buffers {
 }
 
 impl Sender<'_> {
-    /// Sends the rest of the messages.
+    /// Sends the remaining messages.
     #[inline]
     pub(super) fn send_all(&mut self, log: &mut Log, outlet: &mut impl Outlet) -> Result<(), Halt> {
         let delivery = self.delivery;
@@ -105,7 +105,7 @@ impl Sender<'_> {
         Ok(())
     }
 
-    /// Sends a message that the cursor of the log has not given, or orders its read.
+    /// Sends a message that the log cursor did not yield, or starts reading it.
     #[cold]
     fn send_missed(
         &mut self,
@@ -120,7 +120,7 @@ impl Sender<'_> {
         match log.get_again(sequence) {
             Lookup::Ready(message) => return self.send_stored(&message, outlet),
             Lookup::Reading => return Err(Halt::Reading),
-            // The consumer has heard of its removal.
+            // The consumer was already notified of the removal.
             Lookup::Gone | Lookup::Damaged => self.done += 1,
         }
         Ok(())
@@ -168,7 +168,7 @@ impl Sender<'_> {
 }
 
 impl HeaderBuffers {
-    /// The headers of a delivery that tell the client something of its own.
+    /// Returns the stored headers plus those that the delivery adds.
     fn changed(&mut self, delivery: &Delivery, stored: &[u8], payload_bytes: usize) -> &[u8] {
         const PIN: &str = "Nats-Pin-Id";
         if delivery.headers_only {
@@ -191,7 +191,7 @@ impl HeaderBuffers {
     }
 }
 
-/// Sends an output that is no delivery. It makes no difference whether it reaches a client.
+/// Sends an output other than a delivery. Whether it reaches a client does not matter.
 pub(super) fn send_other(action: &Action, outlet: &mut impl Outlet) {
     let text;
     let [to, reply, headers, payload]: [&[u8]; 4] = match action {

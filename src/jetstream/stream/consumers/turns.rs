@@ -1,5 +1,5 @@
-//! The turns of consumers: each runs when it has something to do, and what it says is sorted by
-//! who must act on it. *Hot path.*
+//! Schedules consumers: each runs when it has work to do, and its outputs are routed to whatever
+//! must act on them. *Hot path.*
 
 use super::outputs::FromConsumer;
 use super::{Consumers, Release};
@@ -18,11 +18,11 @@ use trunkline_base::clock::Now;
 use trunkline_base::fnv::fnv_1a_64;
 use trunkline_log::{Filter, Log};
 
-/// Consumers that are run in one slice.
+/// Maximum number of consumers run in one slice.
 const CONSUMERS_A_SLICE: usize = 8;
 
-/// How often a push consumer looks whether it still has a subscriber. If it ends soon without one,
-/// it looks more often.
+/// How often a push consumer checks that it still has a subscriber. One with a shorter inactive
+/// threshold checks more often.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 fn look_every(config: &ConsumerConfig) -> Duration {
@@ -43,8 +43,7 @@ impl From<consumer::Rest> for Rest {
 }
 
 impl Consumers {
-    /// Lets `tell` give something to a consumer, which then gets a turn. Returns whether it is
-    /// there.
+    /// Calls `tell` with a consumer, and then schedules that consumer. Returns whether it exists.
     #[inline]
     pub(in crate::stream) fn tell(
         &mut self,
@@ -65,7 +64,7 @@ impl Consumers {
         true
     }
 
-    /// Does one slice of their work.
+    /// Does one slice of the consumers' work.
     pub(in crate::stream) fn run(
         &mut self,
         log: &mut Log,
@@ -96,7 +95,7 @@ impl Consumers {
             }
             let own = self.run_one(key, log, time, interest);
             if own != consumer::Rest::Idle {
-                // One that waits is asked again when the log has done something.
+                // A waiting consumer is polled again once the log has made progress.
                 self.wake(key);
             }
             self.wants_durable |= own == consumer::Rest::Undurable;
@@ -134,13 +133,14 @@ impl Consumers {
         let entry = &mut *self.entries[key];
         let consumer = &mut entry.consumer;
         let rest = consumer.run(time, log, interest, &mut self.said);
-        // Deliveries are paid for when they leave. A price here would let publishers outrun them.
+        // Deliveries are charged when they are sent. Charging them here would let publishers outrun
+        // them.
         let is_delivery = |output: &Output| matches!(output.action, Action::Deliver(_));
         let has_delivered = self.said.iter().any(is_delivery);
         if rest == consumer::Rest::More && !has_delivered {
             log.meter.count(price::SLICE / 2);
         }
-        // A new leader must know a delivery, or it would make it again at once.
+        // A new leader must know of a delivery, or it would repeat it immediately.
         let must_note = has_delivered && consumer.notes_deliveries(log.is_replicated());
         if consumer
             .note_due()
@@ -153,7 +153,8 @@ impl Consumers {
                 .iter_mut()
                 .for_each(|output| output.waits_for = log.end());
         } else if must_note {
-            // It leaves beside its note. If it waited, a failover or a limit could lose it.
+            // The delivery is sent concurrently with its record. If it waited, a failover or a
+            // limit could lose it.
             self.deliveries_noted_at = log.end();
         }
         let may_be_held = must_note || has_delivered && self.outputs.holds(entry.held_until);
@@ -172,8 +173,9 @@ impl Consumers {
         rest
     }
 
-    /// No client can acknowledge a delivery that waits for a slow disk or for other replicas. So
-    /// that time counts neither towards `ack_wait` nor, through timeouts, towards `max_deliver`.
+    /// Restarts the ack waits of held deliveries. No client can ack a delivery that waits for a
+    /// slow disk or for other replicas, so that time must count neither towards `ack_wait` nor,
+    /// through timeouts, towards `max_deliver`.
     #[cold]
     fn renew_waits(&mut self, key: u32, log: &Log, now: Now) {
         let entry = &mut *self.entries[key];
@@ -189,7 +191,7 @@ impl Consumers {
         };
     }
 
-    /// Sorts what a consumer has said: for its clients, for the advisories, and for the stream.
+    /// Routes a consumer's outputs to its clients, to the advisories and to the stream.
     #[inline]
     pub(super) fn take_said(&mut self, key: u32, log: &Log) {
         if self.said.is_empty() {
@@ -209,7 +211,7 @@ impl Consumers {
                 }
                 Action::ReleaseIfMatching(_) => {}
                 Action::Event(event) => {
-                    // It may become an advisory, in the same slice.
+                    // The event may become an advisory within the same slice.
                     log.meter.count(price::ERROR);
                     self.events.push_back((Arc::clone(&entry.name), event));
                 }
@@ -230,7 +232,8 @@ impl Consumers {
         }
     }
 
-    /// The push consumers that lack a subscriber of these subjects look again.
+    /// Wakes the push consumers that are waiting for a subscriber to a subject in this range of
+    /// hashes.
     pub(in crate::stream) fn look_for_receivers(&mut self, subjects: RangeInclusive<u64>) {
         for key in self.unheard.waiting_among(subjects).collect::<Vec<_>>() {
             self.set_unheard(key, None);
@@ -238,7 +241,7 @@ impl Consumers {
         }
     }
 
-    /// Notes the subject for whose subscriber a consumer waits, if any.
+    /// Records the hash of the subject on which a consumer is waiting for a subscriber, if any.
     pub(super) fn set_unheard(&mut self, key: u32, subject: Option<u64>) {
         let before = self.unheard.subject_of(key);
         if before != subject {
@@ -256,7 +259,7 @@ impl Consumers {
         Some((subject, self.unheard.waiting_for(subject).next().is_some()))
     }
 
-    /// Tells the clients of waiting pull requests to ask elsewhere.
+    /// Ends all waiting pull requests with a status, so that their clients retry elsewhere.
     pub(in crate::stream) fn shut_down(&mut self, why: fn(Unfilled) -> Status, log: &Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             let consumer = &mut self.entries[key].consumer;
@@ -265,7 +268,7 @@ impl Consumers {
         }
     }
 
-    /// Writes the progress of all of them to the log.
+    /// Writes the progress of all consumers to the log.
     pub(in crate::stream) fn note_all(&mut self, log: &mut Log) {
         for key in self.names.values().copied().collect::<Vec<_>>() {
             self.entries[key].consumer.note(log, &mut self.said);

@@ -1,4 +1,4 @@
-//! The clients that wait for the consumers of a leader, for the time when it leads no more.
+//! Collects the clients that are waiting for a leader's consumers, for when it loses leadership.
 //! *Control path.*
 
 use super::Consumers;
@@ -7,15 +7,15 @@ use crate::consumer::{Action, ReplySubject, Status};
 use trunkline_log::Log;
 
 impl Consumers {
-    /// Gives `visit` the reply subject of each pull that waits.
+    /// Calls `visit` with the reply subject of each waiting pull request.
     pub fn visit_pulls(&self, mut visit: impl FnMut(&[u8])) {
         for consumer in self.iter() {
             consumer.visit_pulls(&mut visit);
         }
     }
 
-    /// Takes out all that has not left. Returns the confirmations of acks, and the reply subjects
-    /// of the pulls that would have got a message or their last status.
+    /// Takes all unsent outputs. Returns the ack confirmations, and the reply subjects of the pull
+    /// requests that would have received a message or their final status.
     pub(in crate::stream) fn take_unanswered(&mut self, log: &Log) -> (Answers, Vec<ReplySubject>) {
         let mut confirmations = Answers::default();
         let mut pulls = Vec::new();

@@ -1,8 +1,8 @@
-//! Removals that are a part of another change: a publish, an ack, or the deletion of a consumer.
-//! *Hot path.*
+//! Removals that are part of another change: a publish, an ack, or the deletion of a consumer. *Hot
+//! path.*
 //!
-//! A removal is in the same commit batch as its change. The exception is one that waits for an
-//! index that cannot be read: it is saved instead, and the next leader or start resumes it.
+//! Such a removal is in the same commit batch as its change. The exception is a removal that needs
+//! an unreadable index. It is saved instead, and resumed by the next leader or after a restart.
 
 use super::{Core, Purge};
 use crate::config::Retention;
@@ -22,24 +22,24 @@ use trunkline_log::{Filter, Sequence};
 #[derive(Debug)]
 pub(in crate::stream) enum AtomicJob {
     Rollup(Box<Purge>),
-    /// Removes what a message of this subject has displaced.
+    /// Removes the messages that a new message on this subject has displaced.
     Displace(Box<[u8]>),
     Release(Release),
 }
 
-/// The atomic jobs that are not done. Only the first one is worked on.
+/// The queue of unfinished atomic jobs. Only the first one runs.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct AtomicJobs {
     queue: VecDeque<AtomicJob>,
-    /// Whether one of these has had to wait for a read since there was none.
+    /// Whether any job has had to wait for a read since the queue was last empty.
     awaits_read: bool,
-    /// Whether the log has [`work::REMOVALS`], and whether that lacks a job.
+    /// Whether the log has [`work::REMOVALS`]. `has_unsaved` says whether a job is missing from it.
     is_saved: bool,
     has_unsaved: bool,
 }
 
-/// A job in [`work::REMOVALS`]. A leader applies the limit per subject anyway when it takes over,
-/// so displacements are not saved.
+/// A job as saved in [`work::REMOVALS`]. Displacements are not saved, because a new leader applies
+/// the per-subject limit anyway.
 #[derive(Serialize, Deserialize)]
 struct SavedJob {
     is_rollup: bool,
@@ -51,11 +51,11 @@ struct SavedJob {
     cause: Cause,
 }
 
-/// Most atomic jobs remove a single message.
+/// Maximum number of atomic jobs per slice. Most remove a single message.
 const ATOMIC_JOBS_A_SLICE: usize = 256;
 
-/// A request is refused if as many of its size as there are jobs would take so many bytes. That
-/// leaves room for 8,192 small ones. Each counts [`JOB_BYTES`] beside its own.
+/// A request is rejected if its size, multiplied by the number of waiting jobs, reaches this limit.
+/// Each is charged [`JOB_BYTES`] on top of its own size, which allows 8,192 small ones.
 const JOBS_BYTES_MAX: usize = crate::admission::STREAM_QUEUE_BYTES;
 const JOB_BYTES: usize = 1024;
 
@@ -113,19 +113,19 @@ impl AtomicJob {
 }
 
 impl AtomicJobs {
-    /// Adds a job for later slices.
+    /// Queues a job for later slices.
     pub(in crate::stream) fn push(&mut self, job: AtomicJob) {
         self.queue.push_back(job);
         self.has_unsaved = true;
     }
 
-    /// Adds a job that waits for a read.
+    /// Queues a job that is waiting for a read.
     pub(super) fn push_unread(&mut self, job: AtomicJob) {
         self.awaits_read = true;
         self.push(job);
     }
 
-    /// Whether they have had to wait for a read.
+    /// Whether the jobs have had to wait for a read.
     #[inline]
     pub(in crate::stream) fn awaits_read(&self) -> bool {
         self.awaits_read
@@ -136,7 +136,7 @@ impl AtomicJobs {
         self.queue.is_empty()
     }
 
-    /// Whether a message has yet to displace older ones of its subject.
+    /// Whether a message has yet to displace older ones on its subject.
     #[inline]
     pub(super) fn has_displacement(&self) -> bool {
         let is_it = |job: &AtomicJob| matches!(job, AtomicJob::Displace(_));
@@ -155,7 +155,7 @@ impl AtomicJobs {
 }
 
 impl Core {
-    /// Does the first slice of a job at once. Most need no other.
+    /// Runs the first slice of a job immediately. Most jobs need no more.
     pub(in crate::stream) fn begin(&mut self, mut job: AtomicJob) {
         match job.run(self) {
             Rest::Idle => {}
@@ -164,8 +164,8 @@ impl Core {
         }
     }
 
-    /// Whether so many jobs wait that a request of this size is refused. `other_jobs` counts those
-    /// that wait outside the core.
+    /// Whether so many jobs are waiting that a request of this size must be rejected. `other_jobs`
+    /// counts the jobs outside the core.
     pub(in crate::stream) fn is_too_busy_for(
         &self,
         other_jobs: usize,
@@ -194,15 +194,16 @@ impl Core {
         Rest::Idle
     }
 
-    /// Whether a change has begun that a crash must not find half done. The log must begin no
-    /// commit batch meanwhile. A change whose reads fail holds up nothing, because
-    /// [`Core::save_stuck_removals`] puts the rest of it into the same batch.
+    /// Whether a change is in progress that a crash must not leave half done. The log must not
+    /// start a commit batch in the meantime. A change whose reads fail blocks nothing, because
+    /// [`Core::save_stuck_removals`] saves its remainder in the same batch.
     pub(in crate::stream) fn is_amid_change(&self) -> bool {
         let is_stuck = || self.atomic.awaits_read && self.log.files().index_has_failed();
         !self.atomic.is_empty() && !is_stuck()
     }
 
-    /// Saves the jobs that a commit batch is about to overtake, until they are done.
+    /// Saves the jobs that a commit batch is about to overtake, and deletes the saved state once
+    /// they are done.
     #[inline]
     pub(in crate::stream) fn save_stuck_removals(&mut self) {
         if self.atomic.is_saved || !self.atomic.is_empty() {
@@ -223,7 +224,7 @@ impl Core {
         }
     }
 
-    /// Queues the jobs that the last leader or start has saved.
+    /// Queues the jobs that were saved by the previous leader or before a restart.
     pub(in crate::stream) fn resume_removals(&mut self) {
         if let Some(saved) = work::get::<Vec<SavedJob>>(&self.log, work::REMOVALS) {
             let jobs = saved.iter().filter_map(AtomicJob::from_saved);
@@ -232,19 +233,19 @@ impl Core {
         }
     }
 
-    /// Whether such a change can go on without a result from the files.
+    /// Whether the change in progress can continue without waiting for a file read.
     pub(in crate::stream) fn can_go_on_with_change(&self) -> bool {
         !self.atomic.is_empty() && !self.atomic.awaits_read
     }
 
-    /// Whether a change waits for a read. The checks of a message must not see it half done.
+    /// Whether a change is waiting for a read. Publish checks must not observe it half done.
     #[inline]
     pub(in crate::stream) fn awaits_removals(&self) -> bool {
         self.atomic.awaits_read() && self.is_amid_change()
     }
 
-    /// A consumer may want fewer messages of this filter than before. A stream with interest
-    /// retention removes those that no other one needs. A work queue keeps them.
+    /// Handles a consumer that may have lost interest in messages matching `filter`. An interest
+    /// stream removes those that no other consumer needs. A work queue keeps them.
     pub(in crate::stream) fn interest_ended(&mut self, filter: Filter, cause: Cause) {
         if self.config.retention == Retention::Interest {
             let state = self.state();
@@ -253,7 +254,7 @@ impl Core {
         }
     }
 
-    /// Removes the matching messages of a range that no consumer needs.
+    /// Removes the matching messages in a range that no consumer needs.
     pub(in crate::stream) fn release(&mut self, filter: Filter, first: Sequence, last: Sequence) {
         self.begin(AtomicJob::Release(Release::new(filter, first, last)));
     }

@@ -1,10 +1,10 @@
-//! How far a batch of messages may go beyond the limits of a stream, and how room is made
-//! for it then. *Hot path.*
+//! Lets a batch of messages temporarily exceed a stream's limits, and then removes the excess in
+//! bulk. *Hot path.*
 //!
-//! Gain: a stream that is at its `max_msgs` takes 40 % more processor time without it.
+//! Without this, a stream at its `max_msgs` uses 40 % more CPU time.
 //!
-//! Invariant: room is made within the call that stores the batch, and the messages that go
-//! are those that would go if it were made after each one. So no client sees the excess.
+//! Invariant: the excess is removed within the call that stores the batch, and the same messages
+//! are removed as if the limits were applied after each one. No client can observe the excess.
 
 use super::Core;
 use super::removals::exceeded_limit;
@@ -12,28 +12,28 @@ use crate::consumer::{Claim, Claims, KEEPING_UP_LEFT_MAX};
 use trunkline_api::ledger::Cause;
 use trunkline_log::Sequence;
 
-/// [`Core::make_room`] is due when one of these is passed.
+/// [`Core::make_room`] must be called when either value is exceeded.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct Ceiling {
-    /// The messages that are added.
+    /// The number of messages added.
     pub(in crate::stream) added: u64,
-    /// The bytes of the whole stream.
+    /// The total size of the stream.
     pub(in crate::stream) bytes: u64,
 }
 
 /// A batch changes the number of messages by less than this.
 const BATCH_MARGIN: u64 = 1024;
 
-/// Ranges that are removed after a batch. Together they are half a slice.
+/// Maximum number of ranges removed after a batch. Together they cost half a slice.
 const RANGES_MAX: usize = 8;
 
 impl Core {
-    /// The ceiling for the messages that are stored from now on.
+    /// Computes the ceiling for the messages stored from now on.
     #[inline]
     pub(in crate::stream) fn ceiling(&self) -> Ceiling {
         let limits = self.limits();
         if limits.per_subject().is_some() {
-            // Each message displaces those of its own subject.
+            // Each message displaces older ones on its own subject.
             return Ceiling { added: 0, bytes: 0 };
         }
         let Some((messages_max, bytes_max)) = limits.totals() else {
@@ -43,7 +43,8 @@ impl Core {
             };
         };
         let messages = self.state().messages;
-        // An excess must not make a consumer seem too far behind to get displaced messages.
+        // The excess must not make a consumer appear too far behind to get copies of displaced
+        // messages.
         let is_critical =
             !self.consumers.is_empty() && messages.abs_diff(KEEPING_UP_LEFT_MAX) < BATCH_MARGIN;
         let removals = if is_critical {
@@ -51,15 +52,16 @@ impl Core {
         } else {
             self.removed_at_once() as u64
         };
-        // A message counts more than 16 bytes, so the excess takes half a slice at most.
+        // A message counts as more than 16 bytes, so removing the excess takes at most half a
+        // slice.
         Ceiling {
             added: (messages_max.saturating_add(removals / 8)).saturating_sub(messages),
             bytes: bytes_max.saturating_add(removals * 8),
         }
     }
 
-    /// Removes in ranges what a batch up to `newest` has displaced, as long as no consumer
-    /// has a claim on it. The stream has no limit for each subject.
+    /// Removes the messages displaced by a batch that ends at `newest` in ranges, as long as no
+    /// consumer has a claim on them. The stream must have no per-subject limit.
     #[inline]
     pub(super) fn displace_ranges(&mut self, newest: Sequence) {
         for _ in 0..RANGES_MAX {
@@ -74,8 +76,9 @@ impl Core {
         }
     }
 
-    /// The first range of the messages before `newest` that `max_msgs` and `max_bytes` displace.
-    /// `None` also if these are about as few as one message displaces, or must go one by one.
+    /// Returns the first range of messages before `newest` that `max_msgs` and `max_bytes`
+    /// displace. Also returns `None` if these are about as few as a single message displaces, or
+    /// must be removed one by one.
     #[inline]
     fn oldest_excess(&self, newest: Sequence) -> Option<(Sequence, Sequence, Cause)> {
         let (messages_max, bytes_max) = self.limits().totals()?;

@@ -1,4 +1,5 @@
-//! Calls into the consumers of a stream, and the facts about it that they need. *Hot path.*
+//! Calls into a stream's consumers, and provides the information about the stream that they need.
+//! *Hot path.*
 
 use super::{Core, Role};
 use crate::api::ConsumerInfo;
@@ -10,8 +11,8 @@ use crate::stream::saved::listed_consumers;
 use trunkline_log::Log;
 
 impl Core {
-    /// Lets `tell` give something to a consumer: a request, an ack, news about its subscribers.
-    /// Returns whether it is there.
+    /// Calls `tell` with a consumer, to pass it a request, an ack or a change of interest. Returns
+    /// whether the consumer exists.
     #[inline]
     pub(in crate::stream) fn tell_consumer(
         &mut self,
@@ -55,7 +56,8 @@ impl Core {
         }
     }
 
-    /// Refuses a new consumer with order by key while a server of the cluster could not run it.
+    /// Rejects a new consumer with per-key ordering while any server in the cluster could not run
+    /// it.
     pub(in crate::stream) fn check_key_order(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         let cluster = self.cluster.as_ref().filter(|_| KeyRule::of(new).is_some());
         match cluster.and_then(|it| it.earlier_release.as_ref()) {
@@ -66,8 +68,8 @@ impl Core {
         }
     }
 
-    /// The replicas by which a consumer counts in a tier of its account. If the account lacks the
-    /// consumer's own tier, those are the stream's.
+    /// Returns the replica count that determines a consumer's tier. If the account has no tier for
+    /// the consumer's own count, the stream's applies.
     pub(in crate::stream) fn tier_of(&self, consumer: &ConsumerConfig) -> i64 {
         let own = match consumer.num_replicas {
             0 if !consumer.is_durable() && self.config.retention == Retention::Limits => 1,
@@ -80,7 +82,7 @@ impl Core {
         }
     }
 
-    /// How many of its consumers count in each tier below its own, from R1 on.
+    /// Returns how many consumers count towards each tier below the stream's own, starting with R1.
     pub(in crate::stream) fn consumers_in_lower_tiers(&self) -> [u32; 4] {
         let mut counts = [0; 4];
         if self.account.is_tier && self.config.num_replicas > 1 {
@@ -96,7 +98,7 @@ impl Core {
         counts
     }
 
-    /// The number of its consumers, also of those that another replica runs.
+    /// Returns the number of consumers, including those that another replica runs.
     pub(in crate::stream) fn consumer_count(&self) -> usize {
         match self.role {
             Role::Following => *self
@@ -106,12 +108,12 @@ impl Core {
         }
     }
 
-    /// A consumer as lists show it.
+    /// Returns a consumer's info, as used in lists.
     pub(in crate::stream) fn consumer_info(&self, name: &str) -> Option<ConsumerInfo> {
         self.consumer_info_at(name, self.time)
     }
 
-    /// [`Core::consumer_info`] for times between the stream's own calls.
+    /// Like [`Core::consumer_info`], for use outside the stream's own turns.
     pub(in crate::stream) fn consumer_info_at(
         &self,
         name: &str,
@@ -124,7 +126,8 @@ impl Core {
         if self.config.max_age.0 > 0 && !self.keeps_last {
             info.backlog_age = consumer.age_of_backlog(&self.log, time);
         }
-        // All replicas of the stream have it. Clients look for the number that they have asked for.
+        // All of the stream's replicas hold the consumer, but clients expect to see the count that
+        // they requested.
         let asked = usize::try_from(consumer.config().num_replicas).unwrap_or(0);
         if let Some(cluster) = info.cluster.as_mut().filter(|_| asked > 0) {
             cluster.replicas.truncate(asked - 1);

@@ -1,22 +1,23 @@
-//! Whether the disk takes more from a stream. *Hot path.*
+//! Disk backpressure: whether a stream may queue more writes. *Hot path.*
 
 use super::Core;
 use crate::consumer::config::ConsumerConfig;
 use crate::errors::{ApiError, INSUFFICIENT_RESOURCES};
 use trunkline_log::Storage;
 
-/// Bytes of messages that wait for the disk.
+/// Maximum size of a stream's messages that wait for the disk.
 const WAITING_BYTES_MAX: u64 = 64 << 20;
 
-/// The same for publishers that are paused long before. A crowd gets so far, because none of its
-/// clients can be paused before its first message has come.
+/// The same limit for paced publishers, which are paused long before they reach it. A large crowd
+/// can still get this far, because no client can be paused before its first message has arrived.
 const PACED_WAITING_BYTES_MAX: u64 = 256 << 20;
 
-/// So many may wait whatever waits in other streams: a flood does not stop a quiet stream.
+/// A stream may always queue this much, so that a flood in other streams cannot block a quiet one.
 const WAITING_BYTES_MIN: u64 = 64 << 10;
 
-/// The paced publishers of replicated streams may fill the memory for waiting messages so many
-/// times. The crowds of all servers meet here, and those of other servers are held a moment later.
+/// The factor by which paced publishers of replicated streams may exceed the server-wide limit on
+/// queued bytes. The publishers of all servers converge here, and those on other servers are paused
+/// slightly later.
 const REPLICATED_EXCESS: u64 = 3;
 
 #[inline]
@@ -29,12 +30,12 @@ fn waiting_max(is_paced: bool) -> u64 {
 }
 
 impl Core {
-    /// Whether the stream has files, and these are on a full disk.
+    /// Whether the stream uses file storage and the disk is full.
     pub(in crate::stream) fn is_disk_full(&self) -> bool {
         self.log.storage() == Storage::File && self.server.capacity.disk.is_full()
     }
 
-    /// Whether so much waits to be written that nothing more is taken.
+    /// Whether so much is waiting to be written that nothing more is accepted.
     #[inline]
     pub(in crate::stream) fn is_disk_behind(&self, is_paced: bool) -> bool {
         let waiting = self.log.waiting_bytes();
@@ -43,7 +44,7 @@ impl Core {
         waiting > WAITING_BYTES_MIN && (waiting > waiting_max(is_paced) || are_all_behind())
     }
 
-    /// So many further bytes may wait without [`Core::is_disk_behind`].
+    /// Returns how many more bytes may be queued before [`Core::is_disk_behind`] becomes true.
     #[inline]
     pub(in crate::stream) fn room_for_waiting(&self, is_paced: bool) -> u64 {
         let waiting = self.log.waiting_bytes();
@@ -54,7 +55,8 @@ impl Core {
             .max(WAITING_BYTES_MIN.saturating_sub(waiting))
     }
 
-    /// The bytes that may wait in all streams together, for a publisher of this one.
+    /// Returns the limit on the queued bytes of all streams, as it applies to a publisher to this
+    /// one.
     #[inline]
     fn waiting_max_of_all(&self, is_paced: bool) -> u64 {
         let max = self.server.capacity.disk.waiting_max();
@@ -65,7 +67,8 @@ impl Core {
         }
     }
 
-    /// Refuses a new consumer that could not be written. Its client would wait without an answer.
+    /// Rejects a new consumer that could not be written, because its client would never get a
+    /// response.
     pub(in crate::stream) fn check_disk(&self, new: &ConsumerConfig) -> Result<(), ApiError> {
         if self.log.fault().is_some() || self.is_disk_full() && !new.mem_storage {
             Err(INSUFFICIENT_RESOURCES)

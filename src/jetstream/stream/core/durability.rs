@@ -1,4 +1,4 @@
-//! Which durability is in force for a stream. *Control path.*
+//! Determines a stream's effective durability. *Control path.*
 
 use super::Core;
 use crate::config::extensions::{DURABILITY_IN_FORCE_KEY, DURABILITY_KEY, Metadata};
@@ -6,7 +6,7 @@ use trunkline_configuration::model::Durability;
 use trunkline_log::Storage;
 
 impl Core {
-    /// The durability that the stream, its account or the server asks for.
+    /// Returns the durability configured by the stream, its account or the server.
     fn wanted_durability(&self) -> Durability {
         let own = self.config.metadata.get(DURABILITY_KEY);
         own.and_then(|name| Durability::named(name))
@@ -16,8 +16,9 @@ impl Core {
     }
 
     pub(super) fn review_durability(&mut self) {
-        // An origin may remove what a stream has confirmed, and a mirror cannot skip sequences. The
-        // protocols of services make their own promises.
+        // Some streams cannot afford to lose acknowledged messages: an origin may remove what a
+        // stream has confirmed, a mirror cannot skip sequences, and the protocols of services make
+        // their own guarantees.
         let can_lose = !self.config.has_origins() && !self.has_service;
         let is_early = self.wanted_durability() == Durability::Written
             && can_lose
@@ -25,8 +26,8 @@ impl Core {
         self.log.set_early(is_early);
     }
 
-    /// Makes the metadata of an answer say what is in force, if anything has asked for a
-    /// durability.
+    /// Adds the effective durability to a response's metadata, if a durability was requested
+    /// anywhere.
     pub(in crate::stream) fn show_durability(&self, metadata: &mut Metadata) {
         metadata.remove(DURABILITY_IN_FORCE_KEY);
         let is_asked = metadata.contains_key(DURABILITY_KEY)
@@ -36,7 +37,7 @@ impl Core {
         }
     }
 
-    /// `None` for a stream in memory.
+    /// Returns the name of the effective durability, or `None` for a memory stream.
     pub(in crate::stream) fn durability_in_force(&self) -> Option<&'static str> {
         Some(match self.log.is_early() {
             _ if self.log.storage() == Storage::Memory => return None,

@@ -39,13 +39,13 @@ pub(in crate::stream) struct Removal {
 }
 
 impl Removal {
-    /// Whether the event counts the unfinished messages itself, as that of a consumer does.
+    /// Whether the event already has its count of unfinished messages, as a consumer's event does.
     fn is_of_consumer(&self) -> bool {
         !matches!(self.event.action, Action::Purged | Action::MessageDeleted)
     }
 }
 
-/// The messages that a consumer has yet to deliver, or to get an ack for.
+/// Returns the number of messages that a consumer has yet to deliver or get an ack for.
 pub(in crate::stream) fn backlog(consumer: &Consumer) -> u64 {
     let ledger = consumer.ledger();
     ledger.pending + ledger.waiting
@@ -104,7 +104,7 @@ impl Core {
         }
     }
 
-    /// Records those messages. Call this when the stream has no work left.
+    /// Records the messages counted since `begin_trim`. Call this when the stream has no work left.
     #[inline]
     pub(in crate::stream) fn end_trim(&mut self) {
         if let Some((has_new_retention, before)) = self.history.trim.take() {

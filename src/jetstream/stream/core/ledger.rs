@@ -1,9 +1,10 @@
-//! Counts what becomes of the messages of a stream. *Hot path* of removals.
+//! Counts what happens to a stream's messages. *Hot path* of removals.
 //!
 //! Invariants
-//! - What the stream held at the start, and what it has accepted since, is held or was removed for
-//!   a cause. The log counts the first three by itself, so a removal without a cause shows.
-//! - Lost work is stored in the commit batch of its cause.
+//! - Every message that the stream held at the start or has accepted since is either still held or
+//!   was removed for a recorded cause. The log counts the first three independently, so a removal
+//!   without a cause is detected.
+//! - Lost work is stored in the same commit batch as its cause.
 
 use super::{Core, Role};
 use crate::config::Storage;
@@ -13,33 +14,33 @@ use trunkline_api::ledger::{
 };
 use trunkline_log::{Log, SavedState};
 
-/// The state with the work that the stream itself has lost.
+/// The name of the state that stores the stream's own lost work.
 pub(in crate::stream) const LOST_WORK: &[u8] = b".ledger";
 
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Ledger {
-    /// In nanoseconds since the Unix epoch.
+    /// When counting started, in nanoseconds since the Unix epoch.
     since: u64,
     held_at_start: u64,
-    /// [`Log::appended`] at the start.
+    /// The value of [`Log::appended`] at the start.
     appended_before: u64,
-    /// Accepted messages that the log has not seen.
+    /// Accepted messages that were never appended to the log.
     passed_over: u64,
     removed: ByCause,
     duplicates: u64,
     skipped: u64,
-    /// Without the accepted publishes, which the log counts.
+    /// Excludes the accepted publishes, which the log counts.
     pub(in crate::stream) attempts: Attempts,
-    /// Each message of a work queue is a job, whether or not it has a consumer yet.
+    /// Every message in a work queue is a job, whether or not it has a consumer yet.
     pub(super) is_work_queue: bool,
     lost: LostWork,
-    /// A mirror has met its origin before the first message, so it is to get all of them.
-    /// [`LOST_WORK`] stores that as an empty list.
+    /// Whether a mirror contacted its origin before the origin's first message, and should
+    /// therefore get all of them. [`LOST_WORK`] stores this as an empty list.
     expects_first: bool,
-    /// The stream is in memory, and had nothing from before `since`.
+    /// Whether this is a memory stream that had no data from before `since`.
     has_begun_again: bool,
     is_unsaved: bool,
-    /// Lost work that the stream's history does not have yet.
+    /// Lost work that is not yet in the stream's history.
     unrecorded: Vec<(Cause, u64)>,
 }
 
@@ -50,12 +51,13 @@ impl Ledger {
         if self.is_work_queue && cause.loses_work(true) || cause == Cause::InactiveThreshold {
             self.lose(cause, count, wall);
         } else if self.is_work_queue && cause == Cause::Rollup {
-            // A publisher asked for it, so it is no lost work. The history still shows it.
+            // A publisher requested the rollup, so it is not lost work. The history still shows it.
             self.add_unrecorded(cause, count);
         }
     }
 
-    /// No consumer wants a message. `was_appended`: the log has had it for a moment.
+    /// Counts a message that no consumer wants. `was_appended` says whether it was briefly in the
+    /// log.
     #[inline]
     pub(in crate::stream) fn unwanted(&mut self, was_appended: bool) {
         self.passed_over += u64::from(!was_appended);
@@ -67,7 +69,7 @@ impl Ledger {
         self.duplicates += 1;
     }
 
-    /// A mirror or a source will not get so many sequences of its origin.
+    /// Counts origin sequences that a mirror or source will never receive.
     pub(in crate::stream) fn skipped(&mut self, count: u64, is_loss: bool, wall: u64) {
         self.skipped = self.skipped.saturating_add(count);
         if is_loss {
@@ -84,8 +86,9 @@ impl Ledger {
         self.expects_first
     }
 
-    /// A mirror passes over the first messages of an origin that was made anew at `created`.
-    /// Returns whether that is news: each restart and each election hears of it again.
+    /// Counts the first messages of an origin that was recreated at `created`, which a mirror
+    /// skips. Returns whether they were not counted before: every restart and election rediscovers
+    /// them.
     pub(in crate::stream) fn skip_reused(&mut self, count: u64, created: Time, wall: u64) -> bool {
         if count == 0 || self.lost.has_reuse(created) {
             return false;
@@ -95,14 +98,14 @@ impl Ledger {
         true
     }
 
-    /// A schedule has reached `max_age` before its time.
+    /// Counts a schedule that reached `max_age` before it fired.
     pub(in crate::stream) fn lose_schedule(&mut self, wall: u64) {
-        // A work queue counts it like each of its messages.
+        // A work queue already counts it like any other message.
         self.lose(Cause::MaxAge, u64::from(!self.is_work_queue), wall);
     }
 
-    /// Takes over the recent losses of a consumer that is deleted. A work queue has counted its
-    /// removed jobs itself, and keeps the given-up ones for the next consumer.
+    /// Takes over the recent losses of a deleted consumer. A work queue has already counted its
+    /// removed jobs, and keeps the given-up ones for the next consumer.
     pub(in crate::stream) fn inherit(&mut self, work: &LostWork, wall: u64) {
         for lost in work.all() {
             if !self.is_work_queue && lost.age(wall) < LOSS_RECENT_FOR {
@@ -167,10 +170,10 @@ impl Ledger {
             lost,
             expects_first,
             is_unsaved,
-            // These are in `accepted`.
+            // Checked through `accepted`.
             appended_before: _,
             passed_over: _,
-            // Any value of these is right.
+            // Any value is valid for these.
             since: _,
             has_begun_again: _,
             duplicates: _,
@@ -189,7 +192,7 @@ impl Ledger {
 }
 
 impl Core {
-    /// Begins the counts at this time of day. `saved` is the state [`LOST_WORK`].
+    /// Starts counting at wall-clock time `wall`. `saved` is the state [`LOST_WORK`].
     pub(in crate::stream) fn open_ledger(&mut self, saved: Option<&SavedState>, wall: u64) {
         let lost = saved.and_then(|saved| LostWork::read(&saved.value));
         let has_history = saved.is_some() || self.state().last_time > 0;
@@ -205,7 +208,7 @@ impl Core {
         };
     }
 
-    /// Since when the stream copies its origins.
+    /// Returns the time since which the stream has been copying its origins.
     pub(in crate::stream) fn copying_since(&self) -> Time {
         if self.ledger.has_begun_again {
             Time::since_epoch(self.ledger.since)
@@ -214,7 +217,8 @@ impl Core {
         }
     }
 
-    /// A follower, and a stream that is being restored, take removals without their causes.
+    /// Whether the ledger is maintained. Followers and streams being restored apply removals
+    /// without knowing their causes.
     pub(in crate::stream) fn keeps_ledger(&self) -> bool {
         self.role != Role::Following && !self.is_restoring
     }
@@ -238,7 +242,7 @@ impl Core {
         })
     }
 
-    /// Writes the lost work, if it has changed.
+    /// Saves the lost work if it has changed.
     #[inline]
     pub(in crate::stream) fn note_lost_work(&mut self) {
         if self.ledger.is_unsaved && self.role != Role::Following {

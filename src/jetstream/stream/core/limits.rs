@@ -1,7 +1,7 @@
-//! What the limits of a stream allow. *Hot path.*
+//! Interprets a stream's limits. *Hot path.*
 //!
-//! While damage leaves its configuration unconfirmed, they refuse messages but remove none. Nor do
-//! they remove any while a migration fills the stream.
+//! While corruption leaves the configuration unconfirmed, the limits reject messages but remove
+//! none. Nor do they remove any while a migration fills the stream.
 
 use crate::config::{Discard, StreamConfig};
 use crate::stream::saved::Damage;
@@ -9,15 +9,15 @@ use crate::stream::scan::{Unread, need_entry};
 use std::fmt::Debug;
 use trunkline_log::{Log, Pinned};
 
-/// The limits of a configuration, as they hold at the moment.
+/// The limits of a configuration, as currently enforced.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) struct Limits<'a> {
     config: &'a StreamConfig,
     may_remove: bool,
 }
 
-/// Up to this limit for each subject, a stream has a few messages of each, anywhere in its log.
-/// It is the longest history of a key.
+/// The longest history of a key in a bucket. With a per-subject limit up to this value, a stream
+/// has a few messages of each subject, anywhere in its log.
 const HISTORY_MAX: u64 = 64;
 
 impl<'a> Limits<'a> {
@@ -29,21 +29,21 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// Turns removals off if `is_suspended`.
+    /// Disables removals if `is_suspended`.
     #[inline]
     pub(super) fn suspended(mut self, is_suspended: bool) -> Limits<'a> {
         self.may_remove &= !is_suspended;
         self
     }
 
-    /// The messages of one subject that stay.
+    /// Returns how many messages to keep per subject.
     #[inline]
     pub(in crate::stream) fn per_subject(self) -> Option<u64> {
         StreamConfig::limit(self.config.max_msgs_per_subject).filter(|_| self.may_remove)
     }
 
-    /// The messages and the bytes that stay; `None`: all. A stream that discards new messages loses
-    /// none to these limits, also when an update lowers them or seals the stream.
+    /// Returns how many messages and bytes to keep, or `None` to keep all. A stream that discards
+    /// new messages loses none to these limits, even if an update lowers them or seals the stream.
     #[inline]
     pub(super) fn totals(self) -> Option<(u64, u64)> {
         let messages = StreamConfig::limit(self.config.max_msgs);
@@ -53,13 +53,13 @@ impl<'a> Limits<'a> {
             .then(|| (messages.unwrap_or(u64::MAX), bytes.unwrap_or(u64::MAX)))
     }
 
-    /// How long messages stay, in nanoseconds.
+    /// Returns how long to keep messages, in nanoseconds.
     pub(in crate::stream) fn age(self) -> Option<u64> {
         let age = u64::try_from(self.config.max_age.0).ok();
         age.filter(|age| *age > 0 && self.may_remove)
     }
 
-    /// The entries of the index that a publish may need.
+    /// Returns which index entries a publish may need, and which must therefore stay in memory.
     pub(super) fn pinned(self) -> Pinned {
         match self.per_subject() {
             Some(..=2) => Pinned::Changed,
@@ -70,7 +70,8 @@ impl<'a> Limits<'a> {
         }
     }
 
-    /// Why a full stream that discards new messages refuses this one. `size` is what it counts.
+    /// Returns why a full stream that discards new messages rejects this one, if it does. `size` is
+    /// the message's size as the limits count it.
     #[inline]
     pub(in crate::stream) fn refusal(
         self,
@@ -84,7 +85,7 @@ impl<'a> Limits<'a> {
             return Ok(None);
         }
         let state = log.state();
-        // At this limit, the message replaces the subject's first one.
+        // At the per-subject limit, the message replaces the subject's oldest one.
         let replaced = StreamConfig::limit(config.max_msgs_per_subject).and_then(|max| {
             let (id, subject) = log.subject(subject)?;
             (subject.count >= max).then_some(id)

@@ -1,6 +1,7 @@
-//! Writes each loss of a stream into its list. Only a leader does. *Control path.*
+//! Records a stream's message losses in its list of losses. Only a leader does this. *Control
+//! path.*
 //!
-//! Invariant: no sequence that may have been acknowledged ever names another message.
+//! Invariant: a sequence that may have been acknowledged is never reused for another message.
 
 use super::Core;
 use crate::api::Lost;
@@ -17,10 +18,10 @@ use trunkline_log::{
     EARLY_SEQUENCES_MAX, LOSS_STATE, LOSSES_STATE, Loss, LossCause, Losses, Removal, Sequence,
 };
 
-/// Where nothing else bounds a loss, a stream is taken to have used so many sequences in each
-/// second since its last message. No group of replicas keeps up that rate.
+/// If nothing else bounds a loss, the stream is assumed to have used this many sequences per second
+/// since its last message. No replica group can sustain this rate.
 const SEQUENCES_A_SECOND_MAX: u64 = 1_000_000;
-/// That time is rounded up by this, for bursts and for clocks that differ.
+/// Added to that time span, to allow for bursts and clock skew.
 const SLACK_SECONDS: u64 = 60;
 
 /// The value of [`work::WITNESSES`].
@@ -38,7 +39,8 @@ struct LostCopies {
 }
 
 impl Core {
-    /// The list of its losses, with the one that release 0.5 has kept in the configuration.
+    /// Returns the list of losses, including the one that release 0.5 stored with the
+    /// configuration.
     pub(in crate::stream) fn losses(&self) -> Losses {
         let mut losses = self.log.losses();
         if let Some(old) = self.damage.loss.as_deref().and_then(|it| it.to_listed())
@@ -49,19 +51,19 @@ impl Core {
         losses
     }
 
-    /// What the stream's state shows of a list. `wall` is the time of day.
+    /// Summarizes `losses` for the stream's state. `wall` is the wall-clock time.
     pub(in crate::stream) fn lost(&self, losses: &Losses, wall: u64) -> Option<Lost> {
-        // The damage of a replica is no loss while another one can repair it.
+        // Corruption in one replica is not a loss as long as another can repair it.
         let damage = self.log.damage().filter(|_| !self.log.is_replicated());
         Lost::new(losses, damage, self.state().first, wall)
     }
 
-    /// Brings the list up to date when the stream begins to lead, before it stores anything.
-    /// `lost_end` is the value of [`LOSS_STATE`], if the log or its opening has that state.
+    /// Updates the list when the stream becomes leader, before it stores anything. `lost_end` is
+    /// the value of [`LOSS_STATE`], if the log has that state or produced it while opening.
     pub(in crate::stream) fn review_losses(&mut self, lost_end: Option<&[u8]>) {
         let before = self.log.losses();
         let mut losses = self.losses();
-        // An operator may have put sound files back.
+        // An operator may have put intact files back.
         losses.retain(|loss| {
             let (first, last) = loss.sequences.clone().into_inner();
             let is_back = self
@@ -82,9 +84,9 @@ impl Core {
         }
     }
 
-    /// Lists the damaged messages that no replica can give back. A replica also removes them, so
-    /// that its consumers and its copies go on. A single server keeps them for its operator.
-    /// Returns whether the log has changed.
+    /// Lists the corrupt messages that no replica can restore. A replicated stream also removes
+    /// them, so that its consumers and Raft snapshots can proceed. A standalone server keeps them
+    /// for the operator. Returns whether the log changed.
     pub(in crate::stream) fn list_damage(&mut self) -> bool {
         let before = self.log.end();
         let mut ranges = self.log.take_unlisted_losses();
@@ -108,19 +110,19 @@ impl Core {
         }
         self.add_losses(LossCause::Damage, ranges);
         for sequence in self.log.unrepairable_messages() {
-            // An index that must be read first lets the stream run again.
+            // If an index must be read first, that read makes the stream run again.
             let _ = self.remove(sequence, Removal::Plain, Why::Single(Cause::Damaged));
         }
         self.log.end() != before
     }
 
-    /// Skips the sequences that messages behind the end of the log may have had. The stream is
-    /// known to have reached `floor` before.
+    /// Skips the sequences that lost messages beyond the end of the log may have had. The stream is
+    /// known to have reached `floor` earlier.
     pub(in crate::stream) fn skip_lost_end(&mut self, cause: LossCause, floor: Sequence) {
         if self.log.states().contains_key(LOSS_STATE) {
             self.log.remove_state(LOSS_STATE);
         }
-        // A mirror has the sequences of its origin, and copies the messages again.
+        // A mirror uses its origin's sequences, and copies the messages again.
         if self.config.mirror.is_some() {
             let lost = LostCopies {
                 first: self.log.next_sequence(),
@@ -163,22 +165,22 @@ impl Core {
         self.log.skip_to(next);
     }
 
-    /// Moves a mirror on to `next`, because its origin has nothing before that. If the mirror has
-    /// lost its last messages, they may have been in this gap.
+    /// Advances a mirror to `next`, because its origin has nothing before that. If the mirror lost
+    /// its last messages, they may have been in this gap.
     #[cold]
     pub(in crate::stream) fn skip_in_mirror(&mut self, next: Sequence) {
         let from = self.log.next_sequence();
         let start = self.config.mirror.as_ref().map_or(0, |it| it.opt_start_seq);
         let first = from.max(start);
         let lost = work::get::<LostCopies>(&self.log, work::MIRROR);
-        // The origin of a bucket has overwritten those values.
+        // For a bucket, the origin has merely overwritten those values.
         if let Some(lost) = lost.filter(|_| first < next && self.config.max_msgs_per_subject <= 0) {
             self.list_lost_copies(&lost, first..=next - 1);
         }
         self.log.skip_to(next);
     }
 
-    /// Lists a gap of the origin. Later gaps of the same catch-up widen that one entry.
+    /// Lists a gap in the origin as a loss. Later gaps in the same catch-up widen that entry.
     fn list_lost_copies(&mut self, lost: &LostCopies, gap: RangeInclusive<Sequence>) {
         let mut losses = self.log.losses();
         let is_of_catch_up =
@@ -203,7 +205,7 @@ impl Core {
         self.add_losses(cause, vec![gap]);
     }
 
-    /// A mirror has copied again all that it can.
+    /// Records that a mirror has recopied everything that it can.
     pub(in crate::stream) fn note_mirror_complete(&mut self) {
         work::remove(&mut self.log, work::MIRROR);
     }
@@ -246,8 +248,8 @@ impl Core {
         ));
     }
 
-    /// The most sequences that other replicas may have used since this log has ended. The bound
-    /// also covers the sequences that they have skipped by the same rule.
+    /// Returns an upper bound on the sequences that other replicas may have used since this log
+    /// ended. It also covers the sequences that they skipped under the same rule.
     fn sequences_since_last_message(&self) -> u64 {
         let losses = self.log.losses();
         let skips = losses
@@ -263,8 +265,8 @@ impl Core {
         (seconds + SLACK_SECONDS) * SEQUENCES_A_SECOND_MAX
     }
 
-    /// A replica has had another history, whose last message has this sequence and this time.
-    /// Returns whether the list has all that this has cost.
+    /// Lists the loss from a replica with a divergent history, whose last message has the sequence
+    /// `last` and the timestamp `time`. Returns whether the list already covers that loss.
     pub(in crate::stream) fn list_fork(&mut self, last: Sequence, time: u64) -> bool {
         let losses = self.log.losses();
         let is_copy = self.config.mirror.is_some();
@@ -279,7 +281,7 @@ impl Core {
         if is_own_end || self.log.time_of(last) == Some(time) {
             return true;
         }
-        // The other history has ended before this one went on.
+        // The other history ended before this one continued.
         let Some(first) = self.log.find_time(time.saturating_add(1)) else {
             return false;
         };

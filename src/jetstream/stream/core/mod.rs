@@ -1,29 +1,31 @@
-//! The core of a stream: its log, its consumers and its timers, with the configuration that rules
-//! them and the replies that wait for the log. The other parts of a stream work on it from outside.
-//! *Hot path.*
+//! The core of a stream: its log, consumers and timers, the configuration that governs them, and
+//! the replies that wait for the log. The stream's other parts operate on it from outside. *Hot
+//! path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `observed` | adds or removes one message, for the stream and for its service |
-//! | `removals` | removes messages, and makes room for a new one |
-//! | `ledger` | counts the messages that come and go, by cause |
+//! | `observed` | appends or removes one message, for the stream and for its service |
+//! | `removals` | removes messages, and makes space for new ones |
+//! | `ledger` | counts added and removed messages, by cause |
 //! | `history` | produces the events of the stream's history |
-//! | `limits` | what the limits of the configuration allow |
-//! | `ceiling` | how far a run may go beyond them before room is made |
+//! | `limits` | interprets the configured limits |
+//! | `ceiling` | how far a batch may exceed them before the excess is removed |
 //! | `purge` | removes many messages in slices |
-//! | `atomic` | the removals that must be in the commit batch of their cause |
+//! | `atomic` | removals that must be in the same commit batch as their cause |
 //! | `consuming` | calls into consumers |
 //! | `saving` | writes configurations and progress to the log |
-//! | `disk` | whether the disk takes more |
-//! | `durability` | whether answers wait for the flush, and what follows if they did not |
+//! | `disk` | disk backpressure |
+//! | `durability` | whether responses wait for the fsync, and the consequences if not |
 //!
 //! Invariants
-//! - Timers and consumers hear of each message that comes or goes in the same call. So a leader
-//!   adds messages with [`Core::append`], and removes them with [`Core::remove`],
-//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service has a `ServiceLog` for that, and a
-//!   run of publishes has `Arrivals`. Only a message that no consumer wants may come and go within
-//!   one call, unheard. A released one on which no consumer has a claim goes unheard by them.
-//! - The messages that a consumer releases are removed, or have their job, when its call returns.
+//! - Timers and consumers are notified of each append and removal within the same call. A leader
+//!   therefore appends with [`Core::append`], and removes with [`Core::remove`],
+//!   [`Core::drop_segments`] and [`Core::drop_all`]. A service uses a `ServiceLog` for this, and a
+//!   batch of publishes uses `Arrivals`. Only a message that no consumer wants may be appended and
+//!   removed within one call without notification. Consumers are also not notified of the removal
+//!   of a released message on which none has a claim.
+//! - When a call into a consumer returns, the messages that it released are removed, or have a job
+//!   queued.
 
 mod atomic;
 mod ceiling;
@@ -68,55 +70,55 @@ pub(super) use limits::Limits;
 pub(super) use observed::ObservedLog;
 pub(super) use purge::Purge;
 
-/// What a stream does among its replicas. Without any it leads.
+/// A stream's role among its replicas. An unreplicated stream always leads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Role {
     Leading,
-    /// It begins nothing new, and waits for the commit of what it has done.
+    /// Stepping down: the stream starts nothing new, and waits for its changes to commit.
     Leaving,
     Following,
 }
 
-/// The state of a stream that all its parts share.
+/// The state that all parts of a stream share.
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) server: Arc<Server>,
-    /// The limits of its account.
+    /// The limits of the stream's account.
     pub(super) account: AccountLimits,
-    /// For transforms, and for consumers without a name.
+    /// Randomness for subject transforms and for generated consumer names.
     pub(super) random: Secrets,
     pub(super) config: StreamConfig,
-    /// What the configuration, the account and the server say together about direct gets.
+    /// The effective setting for direct gets, from the configuration, the account and the server.
     pub(super) has_consistent_reads: bool,
-    /// `persist_mode: async` selects `written`. It does not for a stream of a release that ignored
-    /// it.
+    /// Whether `persist_mode: async` selects `written`. It does not for a stream created by a
+    /// release that ignored the option.
     pub(super) is_async: bool,
     pub(super) has_service: bool,
-    /// The losses of which no advisory has told yet.
+    /// The losses not yet reported in an advisory.
     pub(super) untold_losses: Option<Box<trunkline_log::Losses>>,
     /// Whether `max_age` spares the last message of each subject.
     pub(super) keeps_last: bool,
-    /// Messages before this one are older than `max_age`. 0 unless it has spared one.
+    /// The messages before this sequence are older than `max_age`. Zero unless one was spared.
     pub(super) spared_before: Sequence,
-    /// Whether a message without a TTL gets that of its predecessor.
+    /// Whether a message without a TTL inherits that of its predecessor.
     pub(super) renews_ttl: bool,
-    /// The rests of sentences about the stream, for the log.
+    /// Warnings for the server's log. Each is a sentence without its subject, which is the stream.
     pub(super) warnings: Vec<String>,
-    /// What stands for it in the subjects of acks.
+    /// The tokens that identify the stream in ack subjects.
     pub(super) ack_tokens: Box<str>,
-    /// The memory that it takes.
+    /// The memory used by `config`.
     pub(super) config_bytes: usize,
-    /// What it and its consumers may take in addition.
+    /// The additional memory that the stream and its consumers may use.
     pub(super) allowance: u64,
     /// See [`Allowance::is_short`](crate::capacity::Allowance::is_short).
     pub(super) is_short_of_memory: bool,
     pub(super) created: Time,
     pub(super) role: Role,
-    /// While it follows: the number of its consumers, if they were counted since the last change.
+    /// On a follower, the cached number of consumers. Any change clears it.
     pub(super) followed: std::cell::OnceCell<usize>,
-    /// The revision of the cluster's catalog that its configuration has.
+    /// The revision of the cluster's catalog that the configuration corresponds to.
     pub(super) revision: u64,
-    /// In a cluster: what answers show of its servers.
+    /// In a cluster, the server information to include in responses.
     pub(super) cluster: Option<Box<Cluster>>,
     pub(super) damage: Damage,
     pub(super) log: Log,
@@ -124,19 +126,19 @@ pub(super) struct Core {
     pub(super) history: PendingEvents,
     pub(super) timers: Timers,
     pub(super) consumers: Consumers,
-    /// It is filled from a snapshot, and not whole yet.
+    /// Whether the stream is being restored from a backup, and is still incomplete.
     pub(super) is_restoring: bool,
-    /// The configuration says that a live migration fills it.
+    /// Whether the configuration says that a live migration is filling the stream.
     pub(super) is_filling: bool,
     pub(super) replies: Replies,
-    /// Whether a job still reads what was there before a restart.
+    /// Whether a job is still reading the state from before a restart.
     pub(super) is_recovering: bool,
-    /// Of the present call.
+    /// The time of the current call.
     pub(super) time: Moment,
-    /// The limits that have made it refuse something. The host reports them.
+    /// The limits that have caused rejections. The host reports them.
     pub(super) shortages: Shortages,
     pub(super) atomic: AtomicJobs,
-    /// Messages that are gone, until a job takes them over to free their memory.
+    /// Dropped messages, kept until a job takes them over to free their memory.
     dropped: Vec<Dropped>,
 }
 
@@ -195,7 +197,8 @@ impl Core {
         core
     }
 
-    /// Follows a change of the configuration, or of the defaults of the account and the server.
+    /// Recomputes the derived settings after a change to the configuration, or to the account's or
+    /// server's defaults.
     pub(super) fn review_settings(&mut self) {
         let chosen = consistent_reads(&self.config).or(self.account.consistent_reads);
         self.has_consistent_reads = chosen.unwrap_or(self.server.limits.consistent_reads);
@@ -206,7 +209,8 @@ impl Core {
         self.renews_ttl = is_on(&self.config.metadata, RENEW_TTL_KEY) && self.config.allow_msg_ttl;
     }
 
-    /// Stores a message, and tells timers and consumers. [`Core::make_room`] must follow.
+    /// Stores a message, and notifies timers and consumers. The caller must then call
+    /// [`Core::make_room`].
     #[inline]
     pub(super) fn append(&mut self, new: &NewMessage<'_>, lifetime: Option<Lifetime>) -> Sequence {
         let sequence = self.observed_log().append(new);
@@ -226,13 +230,13 @@ impl Core {
         }
     }
 
-    /// Takes out the messages that are gone and still have their memory.
+    /// Takes the dropped messages whose memory is not yet freed.
     #[inline]
     pub(super) fn take_dropped(&mut self) -> Vec<Dropped> {
         std::mem::take(&mut self.dropped)
     }
 
-    /// Drops the removals that are not done, and the replies that have not left.
+    /// Discards the unfinished removals and the unsent replies.
     pub(super) fn abandon_work(&mut self) {
         (self.atomic, self.dropped, self.replies) = Default::default();
         self.abandon_events();
@@ -243,18 +247,18 @@ impl Core {
         self.log.state()
     }
 
-    /// Whether it acts by itself: it applies its limits, and runs its timers and consumers.
+    /// Whether the stream acts on its own: enforces its limits, and runs its timers and consumers.
     #[inline]
     pub(super) fn is_active(&self) -> bool {
         self.role == Role::Leading && !self.is_restoring && !self.is_filling
     }
 
-    /// Whether it knows its ids, lifetimes and schedules again.
+    /// Whether the stream has recovered its message IDs, TTLs and schedules.
     pub(super) fn is_ready(&self) -> bool {
         !self.is_recovering
     }
 
-    /// Refuses to go from `before` to `after` bytes, if there is no memory for it.
+    /// Fails if there is not enough memory to grow from `before` to `after` bytes.
     pub(super) fn check_growth(&self, before: usize, after: usize) -> Result<(), ApiError> {
         if after.saturating_sub(before) as u64 > self.allowance {
             self.shortages.note(Shortage::Assets);
@@ -277,8 +281,8 @@ impl Core {
         self.replies.inform(&self.log, to, headers, payload);
     }
 
-    /// Ends a request whose work is not done when the stream ceases to lead. `kind` is the type of
-    /// its answer.
+    /// Fails a request that is unfinished when the stream loses leadership. `kind` is the response
+    /// type.
     pub(super) fn give_up(&mut self, to: &[u8], kind: &'static str, is_change: bool) {
         let error = |error| api::answer(kind, Err::<api::Success, _>(error));
         if is_change {
@@ -290,14 +294,14 @@ impl Core {
         }
     }
 
-    /// Refuses a request with the payload that `write` makes.
+    /// Rejects a request with the payload that `write` builds.
     pub(super) fn refuse(
         &mut self,
         to: &[u8],
         error: ApiError,
         write: impl FnOnce(ApiError) -> Vec<u8>,
     ) {
-        // nats-server does not count this one.
+        // nats-server does not count this error.
         self.replies.refusals += u64::from(error.err_code != errors::SEQUENCE_NOT_FOUND.err_code);
         self.inform(to, b"", &write(error));
     }

@@ -1,4 +1,4 @@
-//! Adds or removes one message so that consumers and timers hear of it. *Hot path.*
+//! Appends or removes one message, and notifies consumers and timers. *Hot path.*
 
 use super::Ledger;
 use crate::consumer::{Moment, Removal as Why};
@@ -6,7 +6,7 @@ use crate::stream::consumers::Consumers;
 use crate::stream::timers::Timers;
 use trunkline_log::{Log, NewMessage, Removal, Sequence};
 
-/// The log of a stream, with the parts that must hear of its changes.
+/// A stream's log, together with the components that must be notified of its changes.
 #[derive(Debug)]
 pub(in crate::stream) struct ObservedLog<'a> {
     pub(in crate::stream) log: &'a mut Log,
@@ -25,7 +25,7 @@ impl ObservedLog<'_> {
         sequence
     }
 
-    /// Removes a message, which must be indexed. Returns whether it was there.
+    /// Removes a message, which must be indexed. Returns whether it existed.
     #[inline(always)]
     pub(in crate::stream) fn remove(
         self,

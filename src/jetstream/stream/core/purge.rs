@@ -1,4 +1,4 @@
-//! Removals of many messages that may take several slices: purges, rollups and releases.
+//! Bulk removals that may take several slices: purges, rollups and releases.
 
 use super::{Core, RemovalEvent};
 use crate::api::{self, Purged};
@@ -12,33 +12,35 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{CHOSEN_SEQUENCE_MAX, Filter, Found, Log, LogState, Removal, Sequence};
 
-/// Removes the matching messages of a range. Messages that are stored meanwhile stay.
+/// Removes the matching messages in a range. Messages stored in the meantime are kept.
 #[derive(Debug)]
 pub(in crate::stream) struct Purge {
     filter: Filter,
     next: Sequence,
     /// Exclusive.
     end: Sequence,
-    /// So many more before the end stay. First the end moves back past them.
+    /// The number of matching messages before `end` that must still be kept. `end` first moves back
+    /// past them.
     keep: u64,
     purged: u64,
     cause: Cause,
-    /// The client that waits for the answer, and its type.
+    /// The reply subject of the waiting client, and the response type.
     to: Option<(Box<[u8]>, &'static str)>,
-    /// For a purge by request: its history event, before and after the job has started.
+    /// For a requested purge, its history event: in `event` before the job starts, and in `removal`
+    /// afterwards.
     event: Option<Box<Event>>,
     removal: Option<Box<RemovalEvent>>,
 }
 
 impl Purge {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
         if let Some((to, answer)) = &self.to {
             core.give_up(to, answer, true);
         }
     }
 
-    /// A purge by request. `sequence` and `keep` are zero if they are not given.
+    /// Creates a requested purge. `sequence` and `keep` are zero if not given.
     pub(in crate::stream) fn new(
         log: &mut Log,
         filter: Filter,
@@ -50,7 +52,7 @@ impl Purge {
         let LogState { first, last, .. } = log.state();
         let next = sequence.min(CHOSEN_SEQUENCE_MAX);
         if filter.is_all() && next > last + 1 {
-            // At once, so that messages that are stored meanwhile come after the skip.
+            // Skip immediately, so that messages stored in the meantime come after the skip.
             log.skip_to(next);
         }
         Purge {
@@ -70,7 +72,7 @@ impl Purge {
         }
     }
 
-    /// Removes what a rollup replaces: all matching messages before it.
+    /// Creates the purge for a rollup, which removes all matching messages before `sequence`.
     pub(in crate::stream) fn before(sequence: Sequence, filter: Filter, cause: Cause) -> Purge {
         Purge {
             filter,
@@ -85,12 +87,12 @@ impl Purge {
         }
     }
 
-    /// Removes all messages from the first to the last one, as the original of a copy has.
+    /// Creates a purge of `first..=last`, which the original of a migrated stream has removed.
     pub(in crate::stream) fn between(first: Sequence, last: Sequence) -> Purge {
         Purge::within(first, last, Filter::all(), Cause::Deleted)
     }
 
-    /// Removes the matching messages from the first to the last one.
+    /// Creates a purge of the matching messages in `first..=last`.
     pub(super) fn within(first: Sequence, last: Sequence, filter: Filter, cause: Cause) -> Purge {
         Purge {
             next: first,
@@ -98,7 +100,7 @@ impl Purge {
         }
     }
 
-    /// The messages that a rollup has yet to remove.
+    /// Returns the messages that a rollup has yet to remove.
     pub(super) fn remainder(&self) -> Release {
         Release {
             cause: self.cause,
@@ -198,7 +200,7 @@ impl Release {
             match stream.log.next(self.next, &self.filter) {
                 Found::Message(sequence) if sequence <= self.last => {
                     self.next = sequence;
-                    // The messages between two that a filter finds are not released.
+                    // The messages between two matches of a filter are not being released.
                     let last = if self.filter.is_all() {
                         self.last
                     } else {
@@ -221,8 +223,8 @@ impl Release {
     }
 }
 
-/// Removes a message unless a consumer needs it, and does the same with some of those behind it
-/// that have the same claim. Returns the last sequence that is dealt with.
+/// Removes a message unless a consumer needs it, and does the same for some following messages with
+/// the same claim. Returns the last sequence handled.
 fn release_alike(
     stream: &mut Core,
     sequence: Sequence,

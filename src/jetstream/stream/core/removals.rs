@@ -1,7 +1,7 @@
-//! The removal of messages, and the limits that make room for a new one. *Hot path.*
+//! Removes messages, and enforces the limits after a new one is stored. *Hot path.*
 //!
-//! The removal of one message needs its entry of the index. If that must be read first, nothing is
-//! removed, and the caller tries again.
+//! Removing a message needs its index entry. If that must be read first, nothing is removed, and
+//! the caller retries.
 
 use super::{AtomicJob, Core, Limits};
 use crate::config::Retention;
@@ -12,14 +12,15 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::budget::price;
 use trunkline_log::{Leading, Removal, Sequence, SubjectId};
 
-/// Messages that one slice removes one by one: some 100 µs.
+/// Maximum number of individual removals in one slice, which take about 100 µs.
 const REMOVED_AT_ONCE: usize = 1024;
 
-/// A segment goes at once only if at most so many of its messages have a timer or are pending.
-/// Each of these takes work of its own.
+/// A segment is only dropped whole if at most this many of its messages have a timer or are
+/// pending. Each of those needs individual work.
 const NOTED_IN_SEGMENT_MAX: usize = 8 * REMOVED_AT_ONCE;
 
-/// Which of its two limits a stream with so many messages exceeds, if it exceeds one.
+/// Returns which limit a stream with this many messages exceeds, given that it exceeds `max_msgs`
+/// or `max_bytes`.
 #[inline]
 pub(super) fn exceeded_limit(messages: u64, messages_max: u64) -> Cause {
     if messages > messages_max {
@@ -30,7 +31,7 @@ pub(super) fn exceeded_limit(messages: u64, messages_max: u64) -> Cause {
 }
 
 impl Core {
-    /// Removes a message, and tells timers and consumers. Returns whether it was there.
+    /// Removes a message, and notifies timers and consumers. Returns whether it existed.
     pub(in crate::stream) fn remove(
         &mut self,
         sequence: Sequence,
@@ -42,7 +43,7 @@ impl Core {
         Ok(self.observed_log().remove(sequence, how, why, time))
     }
 
-    /// Removes the oldest message of a subject that has some.
+    /// Removes the oldest message of a non-empty subject.
     #[inline]
     pub(in crate::stream) fn remove_first_of(
         &mut self,
@@ -53,8 +54,8 @@ impl Core {
         self.remove(first, Removal::Plain, why).map(drop)
     }
 
-    /// Removes the message `first`, and any number of those behind it up to `last`. No consumer
-    /// has a claim on them, so only timers hear of it. Returns the last sequence that is gone.
+    /// Removes the message `first`, and any number of the following ones up to `last`. No consumer
+    /// may have a claim on them, so only timers are notified. Returns the last sequence removed.
     pub(super) fn remove_unclaimed(
         &mut self,
         first: Sequence,
@@ -73,9 +74,9 @@ impl Core {
         Ok(end)
     }
 
-    /// Removes whole segments from the start of the log, for one slice and as long as `is_over`
-    /// says that all messages of the next one go. Returns the number of these messages. Where a
-    /// segment cannot go at once, the caller removes its messages one by one.
+    /// Drops whole segments from the start of the log, for one slice and while `is_over` confirms
+    /// that all messages of the next one should go. Returns the number of messages dropped. If a
+    /// segment cannot be dropped whole, the caller removes its messages one by one.
     pub(in crate::stream) fn drop_segments(
         &mut self,
         why: Why,
@@ -85,7 +86,7 @@ impl Core {
         let mut messages = 0;
         while !self.log.meter.has_reached(slice)
             && let Some(segment) = self.log.leading_segment()
-            // Each consumer is looked at.
+            // Dropping a segment visits every consumer, which must be worth it.
             && segment.messages > 1 + self.consumers.len() as u64
             && is_over(self, &segment)
         {
@@ -106,7 +107,7 @@ impl Core {
         messages
     }
 
-    /// Removes all messages at once, if that is possible. Returns their number.
+    /// Drops all messages at once, if possible. Returns how many were dropped.
     pub(super) fn drop_all(&mut self, why: Why) -> u64 {
         let state = self.state();
         let all = Leading {
@@ -134,7 +135,8 @@ impl Core {
         all.messages
     }
 
-    /// If the oldest messages may go at once: those of them that have timers.
+    /// Checks whether the oldest messages may be dropped in bulk. If so, returns those that have
+    /// timers.
     fn check_drop(&self, oldest: &Leading, why: Why) -> Option<Vec<Sequence>> {
         let max = NOTED_IN_SEGMENT_MAX;
         let meter = &self.log.meter;
@@ -148,12 +150,14 @@ impl Core {
         is_allowed.then_some(timed)
     }
 
-    /// The messages that one slice may remove. Each consumer may have to hear of each of them.
+    /// Returns how many messages one slice may remove. Every consumer may have to be notified of
+    /// each.
     pub(super) fn removed_at_once(&self) -> usize {
         REMOVED_AT_ONCE / (1 + self.consumers.len() / 8).min(REMOVED_AT_ONCE)
     }
 
-    /// The same number, but fewer if their subjects make them expensive.
+    /// Returns a slice limited to `removed_at_once` removals, or fewer if their subjects make them
+    /// expensive.
     #[inline]
     pub(in crate::stream) fn slice_of_removals(&self) -> Slice {
         Slice::new(&self.log, self.removed_at_once())
@@ -164,13 +168,13 @@ impl Core {
         Limits::of(&self.config, &self.damage).suspended(self.is_filling)
     }
 
-    /// Tells the log which part of its index the limits need with each publish.
+    /// Tells the log which part of its index the limits need on every publish.
     pub(in crate::stream) fn pin_index(&mut self) {
         let pinned = self.limits().pinned();
         self.log.cache().pin_index(pinned);
     }
 
-    /// Removes what the limits do not allow any more after a message that was just stored.
+    /// Removes the messages that exceed the limits now that `sequence` has been stored.
     #[inline]
     pub(in crate::stream) fn make_room(&mut self, sequence: Sequence) {
         let limits = self.limits();
@@ -182,14 +186,14 @@ impl Core {
         }
         let subject = self.log.subject_of(sequence).expect("it was just stored");
         if self.displace(Some(subject)).is_err() {
-            // Its number may go to another subject meanwhile.
+            // Keep the name, because the subject's ID may be reused in the meantime.
             let mut name = Vec::new();
             self.log.subject_name(subject, &mut name);
             self.atomic.push_unread(AtomicJob::Displace(name.into()));
         }
     }
 
-    /// One slice of [`Core::make_room`]. The rest follows in [`Core::trim_totals`].
+    /// Does one slice of [`Core::make_room`]. [`Core::trim_totals`] does the rest.
     #[inline]
     pub(super) fn displace(&mut self, subject: Option<SubjectId>) -> Result<(), Unread> {
         if let Some((max, subject)) = self.limits().per_subject().zip(subject) {
@@ -204,7 +208,8 @@ impl Core {
         self.remove_beyond_limits().map(|_| ())
     }
 
-    /// The limits for all messages together. They wait for those of subjects, which may make room.
+    /// Returns the stream-wide limits. They are suspended while a per-subject displacement is
+    /// pending, which may free enough space.
     #[inline]
     fn totals(&self) -> Option<(u64, u64)> {
         let totals = self.limits().totals();
@@ -229,7 +234,7 @@ impl Core {
         Ok(Rest::More)
     }
 
-    /// Does one slice of removing the messages that are too many or too large.
+    /// Does one slice of removing the messages beyond `max_msgs` and `max_bytes`.
     pub(in crate::stream) fn trim_totals(&mut self) -> Result<Rest, Unread> {
         if let Some((messages_max, bytes_max)) = self.totals() {
             let is_beyond = |stream: &Core, segment: &Leading| {
@@ -245,7 +250,7 @@ impl Core {
         self.remove_beyond_limits()
     }
 
-    /// Whether it is not known which messages consumers want.
+    /// Whether it is unknown which messages consumers want.
     #[inline]
     pub(super) fn has_unknown_interest(&self) -> bool {
         self.config.retention == Retention::Interest && self.damage.needs_user() || self.is_filling

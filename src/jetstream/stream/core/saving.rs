@@ -1,4 +1,4 @@
-//! Writes the configuration of a stream and the states of its consumers to the log. *Control path.*
+//! Writes a stream's configuration and its consumers' states to the log. *Control path.*
 
 use super::Core;
 use super::LOST_WORK;
@@ -8,7 +8,7 @@ use crate::stream::saved::{Created, Damage, STREAM};
 use trunkline_base::budget::price;
 
 impl Core {
-    /// Writes a state of the stream or of a consumer whole. Returns whether it has a value.
+    /// Writes the full value of a stream or consumer state. Returns whether it has a value.
     pub(in crate::stream) fn save(&mut self, name: &[u8]) -> bool {
         let Some(value) = self.saved(name) else {
             return false;
@@ -17,14 +17,14 @@ impl Core {
         true
     }
 
-    /// Writes a whole value, and counts the work of making it.
+    /// Writes a full value, and charges the cost of serializing it.
     pub(in crate::stream) fn put_state(&mut self, name: &[u8], value: &[u8]) {
         self.log.meter.count(value.len() * price::JSON_BYTE);
         self.log.put_state(name, value);
     }
 
-    /// The value of a state. `None` if there is no such consumer any more, or if it is kept in
-    /// memory only.
+    /// Serializes a state. Returns `None` if its consumer no longer exists, or is kept only in
+    /// memory.
     pub(in crate::stream) fn saved(&mut self, name: &[u8]) -> Option<Vec<u8>> {
         if name == STREAM {
             return Some(json::write(&Created {
@@ -51,13 +51,13 @@ impl Core {
         if !name.ends_with(b".") {
             return (!is_in_memory).then(|| kept.whole_state());
         }
-        // In a cluster, a restart takes only the progress of such a consumer.
+        // In a cluster, such a consumer loses only its progress in a restart.
         let comes_back = self.revision > 0 && kept.config().is_lasting();
         self.saved_config(consumer)
             .filter(|_| !is_in_memory || comes_back)
     }
 
-    /// The value of the state with the configuration of a consumer.
+    /// Serializes the state that holds a consumer's configuration.
     pub(in crate::stream) fn saved_config(&self, consumer: &str) -> Option<Vec<u8>> {
         Some(json::write(&Created {
             config: self.consumers.get(consumer)?.config(),
@@ -69,7 +69,7 @@ impl Core {
         }))
     }
 
-    /// Writes anew what is left of a state of an offline consumer. Returns whether there is any.
+    /// Rewrites what remains of an offline consumer's state. Returns whether anything remains.
     pub(in crate::stream) fn save_remains(&mut self, name: &[u8]) -> bool {
         let Some(saved) = self.damage.remains.get(name) else {
             return false;

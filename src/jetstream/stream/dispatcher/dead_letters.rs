@@ -1,7 +1,7 @@
-//! The way of dead letters out of a stream, and of their acknowledgements back. *Off the hot path.*
+//! Sends a stream's dead letters, and handles their acks. *Off the hot path.*
 //!
-//! A stream subscribes to a secret inbox before its first letter leaves. The reply subject of a
-//! letter is that inbox, the name of the consumer, and the sequence of the message.
+//! A stream subscribes to a secret inbox before it sends its first dead letter. A letter's reply
+//! subject consists of that inbox, the consumer's name and the message's sequence.
 
 use super::Dispatcher;
 use crate::consumer::{Action, DeadLetter, LetterFailure, Moment};
@@ -11,22 +11,22 @@ use serde::Deserialize;
 use std::fmt::Debug;
 use trunkline_base::budget::price;
 
-/// The code with which a stream says that too many messages wait for it.
+/// The error code with which a stream reports that too many messages are queued.
 const TOO_BUSY: u64 = 429;
-/// An acknowledgement is much shorter.
+/// Maximum number of bytes of a response that are parsed. A publish ack is much shorter.
 const ANSWER_BYTES_MAX: usize = 4096;
 
-/// The subscription of a stream for acknowledgements.
+/// A stream's subscription for the acks of its dead letters.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct LetterInbox {
-    /// The beginning of its subjects. `None` after its end.
+    /// The inbox's subject prefix. `None` once it is closed.
     prefix: Option<String>,
     effect: Option<StreamEffect>,
-    /// For the log. One at a time is enough, because letters are repeated.
+    /// A warning for the server's log. One at a time is enough, because letters are retried.
     warning: Option<String>,
 }
 
-/// A stream's answer to a publish.
+/// The target stream's publish ack.
 #[derive(Deserialize)]
 struct Acknowledgement {
     stream: String,
@@ -41,7 +41,7 @@ struct Refusal {
 }
 
 impl Dispatcher<'_> {
-    /// Gives the new letters of consumers their reply subjects, and lets them leave.
+    /// Assigns reply subjects to the consumers' new dead letters, and queues them for sending.
     #[cold]
     pub(super) fn post_dead_letters(&mut self) {
         let inbox = self.letter_inbox.get_or_insert_default();
@@ -70,8 +70,9 @@ impl Dispatcher<'_> {
         }
     }
 
-    /// Says why the earlier letters of a consumer were not stored, if so. With its headers, a
-    /// letter may be larger than any message of a client, and than what a leaf node link takes.
+    /// Logs why a consumer's earlier dead letters were not stored, if they failed. With its added
+    /// headers, a letter may exceed the size of any client message, and the limit of a leaf node
+    /// link.
     fn report_unstored(&mut self, name: &str, letter: &DeadLetter) {
         let consumer = self.core.consumers.get(name);
         let Some(known) = consumer.and_then(|it| it.dead_letter_refusal()) else {
@@ -97,7 +98,7 @@ impl Dispatcher<'_> {
         ));
     }
 
-    /// Takes the answer to a letter. Other subscribers of its subject may answer too.
+    /// Handles a response to a dead letter. Other subscribers of its subject may respond too.
     pub fn take_for_dead_letters(&mut self, message: &Publication<'_>, time: Moment) {
         let subject = str::from_utf8(message.subject.as_bytes()).unwrap_or_default();
         let mut tokens = subject.rsplit('.');
@@ -121,7 +122,7 @@ impl Dispatcher<'_> {
         });
     }
 
-    /// The stream ceases to serve here.
+    /// Closes the inbox, because the stream stops serving on this server.
     pub fn close_letter_inbox(&mut self) {
         if let Some(inbox) = &mut self.letter_inbox {
             inbox.prefix = None;

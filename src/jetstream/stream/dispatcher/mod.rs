@@ -1,4 +1,5 @@
-//! Runs the consumers of a stream, and gives them the pulls and acks of their clients. *Hot path.*
+//! Runs a stream's consumers, and dispatches their clients' pull requests and acks to them. *Hot
+//! path.*
 
 mod dead_letters;
 
@@ -12,7 +13,7 @@ use trunkline_log::Log;
 
 pub(super) use dead_letters::LetterInbox;
 
-/// The consumers of a stream, as its host drives them.
+/// The interface through which the host drives a stream's consumers.
 #[derive(Debug)]
 pub struct Dispatcher<'a> {
     core: &'a mut Core,
@@ -54,15 +55,15 @@ impl<'a> Dispatcher<'a> {
         for name in std::mem::take(&mut self.core.consumers.inactive) {
             Definitions::new(self.core, self.watch).remove_inactive_consumer(&name);
         }
-        // A removal gives a turn to each consumer that hears of it.
+        // A removal schedules every consumer that it notifies.
         match rest {
             Rest::Idle if self.core.consumers.has_ready() => Rest::More,
             rest => rest,
         }
     }
 
-    /// A pull request. Returns whether there is such a consumer: if not, the client has no
-    /// responder.
+    /// Handles a pull request. Returns whether the consumer exists. If not, the client gets "no
+    /// responders".
     pub fn next_messages(
         &mut self,
         request: &Request<'_>,
@@ -79,8 +80,8 @@ impl<'a> Dispatcher<'a> {
             })
     }
 
-    /// Gives an ack to a consumer. Returns whether there is one that takes acks: if not, the client
-    /// has no responder.
+    /// Passes an ack to a consumer. Returns whether the consumer exists and accepts acks. If not,
+    /// the client gets "no responders".
     #[inline]
     pub fn ack(
         &mut self,
@@ -94,7 +95,7 @@ impl<'a> Dispatcher<'a> {
         })
     }
 
-    /// Does that for a run of plain acks. Without such a consumer, none of them is read.
+    /// Like `ack`, for a batch of plain acks. Without such a consumer, `acks` is not consumed.
     #[inline]
     pub fn plain_acks<'b>(
         &mut self,
@@ -108,7 +109,7 @@ impl<'a> Dispatcher<'a> {
         })
     }
 
-    /// Calls `tell` if there is such a consumer, and it takes acks. Returns whether it did.
+    /// Calls `tell` if the consumer exists and accepts acks. Returns whether it did.
     #[inline]
     fn tell_acks(
         &mut self,
@@ -127,13 +128,14 @@ impl<'a> Dispatcher<'a> {
         are_taken
     }
 
-    /// The account has new subscriptions: push consumers without a subscriber look again.
+    /// Makes push consumers without a subscriber check again, because the account has new
+    /// subscriptions.
     pub fn look_for_receivers(&mut self, subjects: std::ops::RangeInclusive<u64>) {
         self.core.consumers.look_for_receivers(subjects);
     }
 
-    /// The hash of a deliver subject of which the host should hear, and whether a consumer now
-    /// waits for a subscriber of it.
+    /// Takes the hash of the next deliver subject to report to the host, and whether a consumer is
+    /// now waiting for a subscriber to it.
     #[inline]
     pub fn next_unheard(&mut self) -> Option<(u64, bool)> {
         self.core.consumers.next_unheard()
@@ -144,14 +146,15 @@ impl<'a> Dispatcher<'a> {
         self.core.consumers.note_all(&mut self.core.log);
     }
 
-    /// The server has closed its clients: push consumers deliver nothing more. A delivery that
-    /// finds no client is repeated at once, which would keep the shard from ending.
+    /// Stops push deliveries after the server has closed its clients. A delivery that finds no
+    /// client is retried immediately, which would keep the shard from exiting.
     pub fn stop(&mut self) {
         self.core.consumers.is_stopped = true;
         self.note_consumers();
     }
 
-    /// The server stops: tells the clients of waiting pull requests, so that they ask elsewhere.
+    /// Ends all waiting pull requests because the server is stopping, so that their clients retry
+    /// elsewhere.
     pub fn shut_down(&mut self) {
         self.core
             .consumers

@@ -1,17 +1,18 @@
-//! The ids in the window for duplicates, as a part of the copy for a replica in memory. The
-//! messages of the copy lack the ids of those that are gone. *Control path.*
+//! Transfers the duplicate window's message IDs in the Raft snapshot for a memory replica. The
+//! snapshot's messages alone lack the IDs of removed messages. *Control path.*
 //!
-//! Each part is a message with the sequence [`NO_SEQUENCE`]. No log stores that, so a server that
-//! does not know these parts skips them.
+//! Each part is a message with the sequence [`NO_SEQUENCE`]. No log stores such a message, so a
+//! server that does not know these parts skips them.
 //!
 //! | subject | payload |
 //! |---|---|
-//! | `keys` | the keys of the ids' hashes |
-//! | `run` | one run of ids |
-//! | `end` | the sequence before which the ids are complete |
+//! | `keys` | the keys of the ID hashes |
+//! | `run` | one run of IDs |
+//! | `end` | the sequence before which the IDs are complete |
 //!
-//! Hashes with other keys do not mix, so the member replaces its own ids at the last part. A stream
-//! with files sends none: its member may be amid a checkpoint that has named its own keys.
+//! Hashes made with different keys cannot be mixed, so the member replaces its own IDs when the
+//! last part arrives. A file stream sends no IDs, because its member may be in the middle of a
+//! checkpoint that has recorded its own keys.
 
 use super::Follower;
 use crate::stream::admission::MessageIds;
@@ -60,7 +61,7 @@ pub(in crate::stream) fn copy_ids(
 }
 
 impl Follower<'_> {
-    /// Takes in a part. `None` if it is of no use.
+    /// Applies one part. Returns `None` if it is unusable.
     pub(super) fn take_copied_ids(&mut self, part: &NewMessage<'_>) -> Option<()> {
         let ids = self.admission.copied_ids.take();
         let mut payload = part.payload;

@@ -1,9 +1,8 @@
-//! A stream that takes changes as they are: from its leader, or from a snapshot. *Hot path* of
+//! Applies changes to a stream verbatim, from its leader or from a snapshot. *Hot path* of
 //! followers.
 //!
-//! Invariant: the ids and the lifetimes of the messages stay current, so a takeover reads no
-//! message unless the stream allows schedules. No check refuses a message, and no limit removes
-//! one.
+//! Invariant: message IDs and TTLs are kept up to date, so a new leader reads no messages unless
+//! the stream allows schedules. No check rejects a message, and no limit removes one.
 
 mod activity;
 mod copied_ids;
@@ -47,7 +46,7 @@ impl<'a> Follower<'a> {
             Change::Append(NO_SEQUENCE, part) => {
                 self.take_copied_ids(&part);
             }
-            // A message that no consumer has wanted, and that had no id.
+            // This skip stands for a message that no consumer wanted, and that had no ID.
             Change::SkipTo(to, _) if to.checked_sub(next) == Some(1) => {
                 self.admission.last_id.clear();
             }

@@ -1,4 +1,4 @@
-//! The messages of atomic and fast batches. *Hot path.*
+//! Ingests the messages of atomic and fast batches. *Hot path.*
 
 use super::Intake;
 use crate::advisory::Abandonment;
@@ -10,12 +10,12 @@ use crate::stream::headers::{PublishHeaders, without_level};
 use crate::stream::{Publication, Quota};
 
 impl Intake<'_> {
-    /// The next batch that was given up: its id, and why.
+    /// Takes the next abandoned batch's ID and reason.
     pub fn next_abandoned_batch(&mut self) -> Option<(String, Abandonment)> {
         self.admission.atomic.next_abandoned()
     }
 
-    /// Takes a message of an atomic batch. A refusal ends the batch.
+    /// Handles a message of an atomic batch. A rejection ends the batch.
     pub(super) fn accept_atomic(
         &mut self,
         message: &Publication<'_>,
@@ -45,8 +45,8 @@ impl Intake<'_> {
         result
     }
 
-    /// Checks all messages, then stores all of them. The log writes them in one commit batch, so a
-    /// crash does not leave a part.
+    /// Checks all messages, and then stores them all. The log writes them in one commit batch, so a
+    /// crash cannot leave only some.
     fn store_batch(
         &mut self,
         batch: &Batch,
@@ -63,7 +63,7 @@ impl Intake<'_> {
         let mut all = self.admission.check_atomic(&target, batch, &headers)?;
         let mut sequence = 0;
         for checked in &mut all {
-            // All were checked before the first one is stored, so they have one time.
+            // All were checked before the first was stored, so they got the same timestamp.
             checked.time = self.core.log.time_for(checked.time);
             sequence = self.store(checked);
         }
@@ -75,7 +75,7 @@ impl Intake<'_> {
         })
     }
 
-    /// Takes a message of a fast batch. `reply` is from `admission::reply_of`.
+    /// Handles a message of a fast batch. `reply` comes from `admission::reply_of`.
     pub(super) fn accept_fast(
         &mut self,
         message: &Publication<'_>,
@@ -89,7 +89,7 @@ impl Intake<'_> {
         if origin == Origin::Trace {
             return Ok(Accepted::Told);
         }
-        // Before the batch moves on, the message can still wait for a read.
+        // Check first: the message can only wait for a read as long as the batch has not advanced.
         let stored = Publication {
             headers: &without_level(message.headers),
             ..*message

@@ -1,13 +1,13 @@
-//! The usual way into a stream: plain messages, in batches. *Hot path.*
+//! The fast path into a stream: plain messages, in batches. *Hot path.*
 //!
-//! The stream is looked at once, for its `Headroom`. The messages that fit are then stored until
-//! room must be made, and meanwhile only the log and the window for duplicates hear of each. Then
-//! the consumers are told, the acknowledgements get their position, and room is made. That happens
-//! once for most batches. With a limit for each subject, it happens for each message.
+//! The stream's `Headroom` is computed once. Messages that fit are then stored until the limits
+//! must be enforced, and meanwhile only the log and the duplicate window are updated for each.
+//! After that, consumers are notified, the acks get their log position, and the excess is removed.
+//! For most batches this happens once. With a per-subject limit, it happens for every message.
 //!
-//! Gain: `stream-publish-window` takes 36 % more processor time without it.
+//! Without this, `stream-publish-window` uses 36 % more CPU time.
 //!
-//! Invariant: clients cannot tell a message batch from its messages going through
+//! Invariant: clients cannot distinguish a message batch from the same messages going through
 //! [`Intake::publish_checked`] one by one.
 
 use super::{Intake, pass_over};
@@ -22,13 +22,14 @@ use trunkline_base::subject::Subject;
 use trunkline_log::Messages;
 
 impl Intake<'_> {
-    /// Stores a message, and answers the client. The removals for it may go on in `Stream::run`.
+    /// Stores a message, and queues its ack. The removals that it causes may continue in
+    /// `Stream::run`.
     pub fn publish(&mut self, message: &Publication<'_>, quota: &Quota, time: Moment) {
         self.publish_plain(message, &mut std::iter::empty(), 0, quota, time);
     }
 
-    /// Does [`Intake::publish`] for `first`, and for as many of the messages behind it as are
-    /// plain, surely fit, and count `bytes_max` at most. Returns how many of these it has taken.
+    /// Does [`Intake::publish`] for `first`, and for as many following messages as are plain,
+    /// certainly fit, and total at most `bytes_max`. Returns how many it took from `rest`.
     #[inline]
     pub fn publish_plain<'m>(
         &mut self,
@@ -66,10 +67,11 @@ impl Intake<'_> {
         rest.count
     }
 
-    /// Prepares the index for `message` and those behind it, if each displaces one of its subject.
+    /// Prefetches the index entries for `message` and those after it, if each displaces a message
+    /// on its subject.
     fn prefetch_displaced<'m>(&self, message: &Plain<'m>, rest: &impl MessageBatch<'m>) {
         if self.core.limits().per_subject().is_some() {
-            // One with headers often ends the message batch.
+            // A message with headers often ends the batch.
             let later = rest.ahead().take_while(|next| next.headers.is_empty());
             let subjects = std::iter::once(message.new.subject).chain(later.map(|it| it.subject));
             self.core
@@ -78,12 +80,13 @@ impl Intake<'_> {
         }
     }
 
-    /// `None` if each message needs all checks, or more than the log.
+    /// Returns `None` if every message needs the full checks, or more work than appending to the
+    /// log.
     #[inline]
     fn headroom(&self, quota: &Quota) -> Option<Headroom> {
         let core = &*self.core;
         let admission = &*self.admission;
-        // A new setting does not compile until it is placed here.
+        // A new setting does not compile until it is classified here.
         let needs_checks = |setting| match setting {
             StreamSetting::RenewTtl => core.renews_ttl,
             StreamSetting::KeepLast => core.spared_before > 0,
@@ -101,13 +104,13 @@ impl Intake<'_> {
             return None;
         }
         let mut room = self.target(quota).headroom()?;
-        // While it waits, a message takes less than twice what it counts.
+        // A queued message uses less than twice the size that the limits count.
         room.limit(core.room_for_waiting(quota.is_paced) / 2);
         Some(room)
     }
 
-    /// Stores `message` and those that follow it, until room must be made, and makes it. Returns
-    /// whether the message batch may go on.
+    /// Stores `message` and those after it until the limits must be enforced, and then enforces
+    /// them. Returns whether the batch may continue.
     #[inline]
     fn store_until_full<'m>(
         &mut self,
@@ -175,7 +178,7 @@ impl Intake<'_> {
                 }
             };
             arrivals.finish(log.next_sequence(), &log.meter);
-            // No commit batch and no entry ends before the removals that follow.
+            // Neither a commit batch nor a Raft entry ends before the removals that follow.
             acks.finish(log.end());
             goes_on
         };
@@ -192,14 +195,14 @@ impl Intake<'_> {
     }
 }
 
-/// The messages of a message batch that were acknowledged and not stored.
+/// The messages of a batch that were acked but not stored.
 #[derive(Default)]
 struct Unstored<'m> {
     duplicates: Tally<'m>,
     unwanted: Tally<'m>,
 }
 
-/// A count of messages, with the subject and the reply subject of the last one.
+/// A message count, with the subject and reply subject of the last message.
 #[derive(Default)]
 struct Tally<'m>(u64, &'m [u8], &'m [u8]);
 
@@ -223,11 +226,11 @@ impl Unstored<'_> {
     }
 }
 
-/// The messages of a message batch, as far as the stream admits them.
+/// Yields the messages of a batch for as long as the stream admits them.
 struct Admitted<'a, R> {
     run: &'a mut R,
     room: Headroom,
-    /// Expensive messages end the message batch here.
+    /// The work limit at which expensive messages end the batch.
     slice: Mark,
     count: usize,
 }

@@ -1,7 +1,7 @@
-//! Delete markers. *Hot path* of streams that have them.
+//! Delete markers. *Hot path* of streams that use them.
 //!
-//! A stream with delete markers does not lose the last message of a subject without a trace: a
-//! marker replaces it, which consumers get like any message.
+//! With delete markers, the last message of a subject does not disappear silently. It is replaced
+//! by a marker, which consumers receive like any other message.
 
 use super::Intake;
 use crate::consumer::Removal as Why;
@@ -16,7 +16,7 @@ use trunkline_log::{Lookup, Removal, Sequence};
 use trunkline_protocols::protocol::headers;
 
 impl Intake<'_> {
-    /// Removes a message, or replaces it by a marker.
+    /// Removes an expired message, or replaces it with a marker.
     pub(in crate::stream) fn end_message(
         &mut self,
         sequence: Sequence,
@@ -24,7 +24,7 @@ impl Intake<'_> {
     ) -> Result<(), Unread> {
         need_entry(&self.core.log, sequence)?;
         let is_schedule = self.core.timers.schedules.contains(sequence);
-        // A TTL is how a user ends a schedule that repeats.
+        // A TTL is the intended way to end a repeating schedule.
         let cause = if is_schedule && cause == Cause::Ttl {
             Cause::Released
         } else {
@@ -44,7 +44,7 @@ impl Intake<'_> {
                 self.admission.marker_cause = None;
             }
         }
-        // A marker has removed it already, if the stream has taken the marker.
+        // If the stream accepted a marker, that has already removed the message.
         self.core
             .remove(sequence, Removal::Plain, Why::Single(cause))?;
         if is_schedule && cause == Cause::MaxAge {
@@ -71,12 +71,13 @@ impl Intake<'_> {
             headers: headers.as_bytes(),
             payload: b"",
         };
-        // It replaces a message, so it needs no room. Without a marker the message just ends.
+        // The marker replaces a message, so it needs no quota. If it is rejected, the message is
+        // simply removed.
         let _ = self.accept(&marker, &Quota::UNLIMITED, Origin::Marker);
     }
 }
 
-/// Whether a message says that its subject has ended. It needs no marker when it ends itself.
+/// Whether a message marks its subject as deleted. Such a message needs no marker when it expires.
 pub(super) fn is_marker(block: &[u8]) -> bool {
     headers::iter(block).any(|(name, value)| match name {
         b"Nats-Marker-Reason" => !value.is_empty(),

@@ -1,12 +1,12 @@
-//! The way of a message into a stream: admission checks it, the log stores it, timers and consumers
-//! hear of it, and its client gets the acknowledgement. *Hot path.*
+//! The publish path of a stream: admission checks the message, the log stores it, timers and
+//! consumers are notified, and the client gets its ack. *Hot path.*
 //!
-//! Most publishes are stored by `fast_path`. Any other goes through [`Intake::publish_checked`],
-//! `publish_now`, `accept` and `store` to `Core::append`, and ends in `acknowledge`. The other
-//! files have the side ways: `batches`, `traced`, `scheduled`, `markers` and `successors`.
+//! Most publishes are stored by `fast_path`. All others go through [`Intake::publish_checked`],
+//! `publish_now`, `accept` and `store` to `Core::append`, and end in `acknowledge`. The special
+//! cases are in `batches`, `traced`, `scheduled`, `markers` and `successors`.
 //!
-//! Invariant: messages are stored in the order in which they come. While one waits for a read, the
-//! later ones wait behind it.
+//! Invariant: messages are stored in arrival order. While one waits for a read, later ones queue
+//! behind it.
 
 mod batches;
 mod fast_path;
@@ -32,15 +32,15 @@ use trunkline_base::failures::Failure;
 use trunkline_base::subject::Subject;
 use trunkline_log::{Filter, Log, NewMessage, Removal, Sequence};
 
-/// Messages of the backlog that one slice publishes.
+/// Maximum number of backlog messages published in one slice.
 const PUBLISHED_AT_ONCE: usize = 256;
 
-/// Takes messages into a stream: those of clients, origins, schedules and delete markers.
+/// Ingests messages into a stream, from clients, origins, schedules and delete markers.
 #[derive(Debug)]
 pub struct Intake<'a> {
     pub(super) core: &'a mut Core,
     pub(super) admission: &'a mut Admission,
-    /// How many jobs wait outside the core.
+    /// The number of jobs waiting outside the core.
     other_jobs: usize,
 }
 
@@ -58,7 +58,7 @@ impl Intake<'_> {
         }
     }
 
-    /// [`Intake::publish`] with all checks.
+    /// Like [`Intake::publish`], but always with the full checks.
     pub(super) fn publish_checked(&mut self, message: &Publication<'_>, quota: &Quota) {
         if self.is_overloaded(quota) {
             return self.refuse_busy(message);
@@ -68,8 +68,8 @@ impl Intake<'_> {
         }
     }
 
-    /// Refuses a message because too many wait for the stream. A client reads the status or the
-    /// payload, so the answer has both.
+    /// Rejects a message because too many are queued for the stream. Clients read either the status
+    /// or the payload, so the response has both.
     pub fn refuse_busy(&mut self, message: &Publication<'_>) {
         self.admission.busy_refusals += 1;
         let error = errors::STREAM_TOO_MANY_REQUESTS;
@@ -97,19 +97,19 @@ impl Intake<'_> {
         self.core.replies.failures.add(failure);
     }
 
-    /// How many messages it has refused as too busy since the last call.
+    /// Returns how many messages were rejected as too busy since the last call.
     pub fn take_busy_refusals(&mut self) -> u64 {
         std::mem::take(&mut self.admission.busy_refusals)
     }
 
-    /// Whether so much waits for the disk that no message is taken.
+    /// Whether so much is waiting for the disk that no message is accepted.
     #[inline]
     pub(super) fn is_overloaded(&self, quota: &Quota) -> bool {
         self.core.is_disk_behind(quota.is_paced)
             || self.core.atomic.awaits_read() && self.core.is_too_busy_for(self.other_jobs, 0)
     }
 
-    /// Whether a new message must wait behind others, or for their removals.
+    /// Whether a new message must queue behind others, or wait for their removals.
     #[inline]
     pub(super) fn has_queue(&self) -> bool {
         !self.admission.backlog.is_empty() || self.core.awaits_removals()
@@ -125,7 +125,7 @@ impl Intake<'_> {
         }
     }
 
-    /// Does one slice of the backlog.
+    /// Publishes one slice of the backlog.
     pub(super) fn publish_backlog(&mut self, quota: &Quota) -> Rest {
         let bytes = self.core.log.bytes();
         for _ in 0..PUBLISHED_AT_ONCE {
@@ -147,11 +147,11 @@ impl Intake<'_> {
         Rest::More
     }
 
-    /// Returns `false` if the message must wait for a read.
+    /// Publishes a message. Returns `false` if it must wait for a read.
     #[inline]
     fn publish_now(&mut self, message: &Publication<'_>, quota: &Quota) -> bool {
         let result = match self.accept(message, quota, Origin::Client) {
-            // The value of a counter is worth any wait.
+            // A counter needs its value, so it waits even after a read has failed.
             Err(Declined::Unread)
                 if self.core.config.allow_msg_counter
                     || !self.core.log.files().index_has_failed() =>
@@ -164,7 +164,7 @@ impl Intake<'_> {
         true
     }
 
-    /// Ends a publish, and tells the client what has become of its message.
+    /// Completes a publish, and queues the ack or error for the client.
     #[inline]
     pub(super) fn acknowledge(
         &mut self,
@@ -192,7 +192,7 @@ impl Intake<'_> {
                     .write(self.core.log.end(), reply, b"", write);
             }
             Err(error) => {
-                // A deposed leader would compare with an old state.
+                // A deposed leader would have checked the message against stale state.
                 self.core.log.confirm_lead();
                 self.core
                     .replies
@@ -216,14 +216,14 @@ impl Intake<'_> {
         self.accept_transformed(&message.stored_as(stored.as_deref()), quota, origin)
     }
 
-    /// The subject that a message is stored under, if it is another one.
+    /// Returns the transformed subject under which to store a message, if a transform applies.
     #[inline]
     pub(super) fn transformed(&mut self, subject: Subject<'_>) -> Option<Vec<u8>> {
         let rewrites = &self.admission.rewrites;
         rewrites.stored(subject, &mut self.core.random, &self.core.log.meter)
     }
 
-    /// [`Intake::accept`] for a message that has the subject that it is stored under.
+    /// Like [`Intake::accept`], for a message whose subject is already transformed.
     pub(super) fn accept_transformed(
         &mut self,
         message: &Publication<'_>,
@@ -287,7 +287,7 @@ impl Intake<'_> {
         })
     }
 
-    /// The stream as the checks of a message see it.
+    /// Returns the view of the stream that the checks use.
     #[inline]
     fn target<'a>(&'a self, quota: &'a Quota) -> Target<'a> {
         Target {
@@ -303,7 +303,7 @@ impl Intake<'_> {
         }
     }
 
-    /// Stores a message, and does what follows from it.
+    /// Stores a message, and applies its side effects: limits, rollups, schedules and republishing.
     fn store(&mut self, checked: &Checked<'_>) -> Sequence {
         let new = checked.message();
         let subject = new.subject.as_bytes();
@@ -337,7 +337,7 @@ impl Intake<'_> {
             self.core.begin(AtomicJob::Rollup(Box::new(purge)));
         }
         if let Some(scheduler) = checked.ends {
-            // The schedule has published its last message, or a client ends it.
+            // The schedule has published its last message, or a client has cancelled it.
             let purge = Purge::before(sequence + 1, Filter::only(scheduler), Cause::Released);
             self.core.begin(AtomicJob::Rollup(Box::new(purge)));
         }
@@ -363,23 +363,23 @@ impl Intake<'_> {
     }
 }
 
-/// Uses up a sequence for a message that no consumer wants. Its client is answered as if it were
-/// stored, and removed at once.
+/// Consumes a sequence for a message that no consumer wants. The client is acked as if the message
+/// had been stored and removed immediately.
 fn pass_over(log: &mut Log, ledger: &mut Ledger, new: &NewMessage<'_>, has_id: bool) -> Sequence {
     let must_be_appended = has_id && log.is_replicated();
     ledger.unwanted(must_be_appended);
     if !must_be_appended {
         return log.skip_at(new.time);
     }
-    // Followers learn an id only from its message.
+    // Followers only learn an ID from its message.
     let sequence = log.append(new);
     log.remove(sequence, Removal::Plain);
     sequence
 }
 
-/// What `Nats-Rollup: sub` removes. As in nats-server, wildcards in the subject match, which
-/// clients use to purge many keys at once. The server adds that header itself to schedules and to
-/// delete markers, and those replace only their own subject.
+/// Returns the filter for what `Nats-Rollup: sub` removes. As in nats-server, wildcards in the
+/// subject match, which clients use to purge many keys at once. The server itself adds that header
+/// to schedules and delete markers, and those replace only their literal subject.
 fn subjects_rolled_up(checked: &Checked<'_>, subject: &[u8]) -> Filter {
     let mut headers = trunkline_protocols::protocol::headers::iter(checked.message().headers);
     let is_of_server = checked.has_schedule

@@ -1,4 +1,4 @@
-//! Publishes the messages of schedules when they are due.
+//! Publishes scheduled messages when they are due.
 
 use super::Intake;
 use crate::stream::admission::{Declined, Origin};
@@ -42,7 +42,7 @@ impl Intake<'_> {
                 .timers
                 .schedules
                 .fire(&mut self.core.log, due, self.core.time.wall)?;
-        // Without room this time is left out too.
+        // If the stream is overloaded, this occurrence is skipped too.
         if let Some(fired) = fired.filter(|_| !self.is_overloaded(quota))
             && let Some(subject) = Subject::new(&fired.target)
         {

@@ -1,5 +1,5 @@
-//! The two settings by which a message depends on the one before it on its subject:
-//! `trunkline.renew_ttl` and `trunkline.keep_last`. *Hot path* of streams that have them.
+//! The two settings that make a message depend on its predecessor on the same subject:
+//! `trunkline.renew_ttl` and `trunkline.keep_last`. *Hot path* of streams that use them.
 
 use super::Intake;
 use super::markers::is_marker;
@@ -10,7 +10,7 @@ use trunkline_log::{Lookup, Sequence};
 use trunkline_protocols::protocol::headers;
 
 impl Intake<'_> {
-    /// The headers of a message with the TTL of its predecessor, if it has none of its own.
+    /// Returns the message's headers with its predecessor's TTL added, if it has no TTL of its own.
     #[inline(never)]
     pub(super) fn with_renewed_ttl(
         &mut self,
@@ -33,7 +33,8 @@ impl Intake<'_> {
         }
     }
 
-    /// A subject is about to get a message, so `max_age` no longer spares its last one.
+    /// Expires a subject's last message if `max_age` has spared it, because the subject is about to
+    /// get a new one.
     #[inline(never)]
     pub(super) fn end_spared(&mut self, subject: &[u8]) {
         if let Some(last) = self.last_of(subject)

@@ -1,4 +1,4 @@
-//! A publish whose message is traced. *Off the hot path.*
+//! Publishes a traced message. *Off the hot path.*
 
 use super::Intake;
 use crate::consumer::Moment;
@@ -10,8 +10,8 @@ use trunkline_base::go_text::go_quote;
 use trunkline_protocols::events::trace::StreamStep;
 
 impl Intake<'_> {
-    /// [`Intake::publish`] that says what has become of the message. One that is only traced is
-    /// checked, and its client hears of a refusal, but it changes nothing.
+    /// Like [`Intake::publish`], but reports what happened to the message. With `is_only`, the
+    /// message is checked and a rejection is sent to its client, but nothing is changed.
     pub fn publish_traced(
         &mut self,
         message: &Publication<'_>,
@@ -58,7 +58,8 @@ impl Intake<'_> {
         step
     }
 
-    /// How a trace names a refusal. nats-server has other texts there than in acknowledgements.
+    /// Returns the text of a rejection in a trace. nats-server words it differently there than in
+    /// acks.
     fn trace_text(&self, error: &ApiError, message: &Publication<'_>) -> String {
         let publish_headers = PublishHeaders::of(message.headers);
         let text = |name| String::from_utf8_lossy(publish_headers.get(name).unwrap_or_default());

@@ -1,4 +1,5 @@
-//! The saved states of a stream that does not run: at a start, and in the commands for a store.
+//! Works on the saved states of a stream that is not running: at startup, and in the store
+//! commands.
 
 mod portable;
 mod repair;
@@ -20,7 +21,7 @@ pub use repair::{RepairedStates, States};
 pub use rewinding::{is_identity_of, make_room, rewind_consumers, rewind_sources};
 pub use unloaded::UnloadedStream;
 
-/// Whether a start could read a state.
+/// Whether a state could be parsed at startup.
 pub fn is_readable(name: &[u8], saved: &SavedState, services: Services) -> bool {
     match name.strip_suffix(b".") {
         Some(b"") => read::<Created<StreamConfig>>(saved).is_some(),

@@ -1,5 +1,5 @@
-//! Reads a [`PortableStream`] from the states of a log (`saved`), and writes it there. *In
-//! commands that move a store.*
+//! Converts between a [`PortableStream`] and the states of a log (`saved`). *Used by commands that
+//! move a store.*
 
 use crate::config::StreamConfig;
 use crate::consumer::PortableProgress;
@@ -11,8 +11,8 @@ use crate::stream::service::Services;
 use crate::stream::sourcing::{MARK_KEY, POSITIONS};
 use trunkline_log::{Change, Log};
 
-/// The stream in a log, without the states that cannot be read: `store check` names those.
-/// `None` if its configuration is one of them.
+/// Reads the stream in a log, omitting unreadable states, which `store check` reports. Returns
+/// `None` if its configuration is unreadable.
 pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     let states = log.states();
     let own: Created<StreamConfig> = read(states.get(STREAM)?)?;
@@ -22,7 +22,8 @@ pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     let consumers = states.iter().filter_map(|(state, saved)| {
         let name = std::str::from_utf8(state.strip_suffix(b".")?).ok()?;
         let own: Created<ConsumerConfig> = read(Some(saved).filter(|_| !name.is_empty())?)?;
-        // A mirror or a source makes it anew. An older nats-server would refuse its stream.
+        // A mirror or source recreates its direct consumer, and an older nats-server would reject a
+        // stream that has one.
         if own.config.direct {
             return None;
         }
@@ -61,7 +62,8 @@ pub fn read_portable(log: &Log, services: Services) -> Option<PortableStream> {
     Some(stream)
 }
 
-/// Writes a stream into a log that has its messages. `now_seconds` is the time of day.
+/// Writes a stream's states into a log that already has its messages. `now_seconds` is the
+/// wall-clock time.
 pub fn save_portable(stream: &PortableStream, log: &mut Log, now_seconds: u64) {
     log.apply(&Change::SkipTo(stream.last + 1, stream.last_time));
     log.put_state(STREAM, &with_time(&stream.config, stream.created));

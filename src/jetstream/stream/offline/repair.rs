@@ -1,7 +1,7 @@
-//! The states of a damaged stream for its new log. *In `trunkline store repair`.*
+//! Rebuilds the states of a corrupt stream for its new log. *Used by `trunkline store repair`.*
 //!
-//! They are what a start would make of the damage (`saved`), but for a configuration that is
-//! lost: a start leaves such a stream offline.
+//! The result matches what the server would recover at startup (`saved`), except for a lost
+//! configuration: at startup, such a stream stays offline.
 
 use super::is_readable;
 use crate::config::{self, AccountLimits, ServerLimits, StreamConfig};
@@ -22,16 +22,17 @@ pub type States = BTreeMap<Box<[u8]>, SavedState>;
 pub struct RepairedStates {
     pub config: StreamConfig,
     states: States,
-    /// What is lost or changed, for the operator.
+    /// Describes what was lost or changed, for the operator.
     pub notes: Vec<String>,
 }
 
 impl RepairedStates {
-    /// `found` and `report` are of the log. `others` are states from elsewhere that may be older,
-    /// the best first. `now` is the time of day in nanoseconds.
+    /// Repairs the states `found` in a log, whose corruption `report` describes. `others` are
+    /// possibly older states from elsewhere, best first. `now` is the wall-clock time in
+    /// nanoseconds.
     ///
     /// # Errors
-    /// If it has no configuration, and `name` is none for a stream.
+    /// Fails if there is no configuration, and `name` is not a valid stream name.
     pub fn of(
         name: &str,
         found: &States,
@@ -137,7 +138,8 @@ impl RepairedStates {
     }
 }
 
-/// The states of a consumer, and whether it is set back. `None` if it cannot go on.
+/// Returns a consumer's states, and whether it was rewound. Returns `None` if it cannot be
+/// recovered.
 fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(States, bool)> {
     let config: Box<[u8]> = config_of(name).into();
     let name: Box<[u8]> = name.as_bytes().into();
@@ -148,7 +150,7 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
     let own: Created<ConsumerConfig> = read(saved)?;
     let mut kept = States::from([(config, saved.clone())]);
     let Some(saved) = states.get(&name) else {
-        // Where it has begun may be lost.
+        // The record of its start position may be lost.
         return of_config.or(of_progress).is_none().then_some((kept, false));
     };
     let (progress, is_set_back) = safe_progress(saved, of_progress)?;
@@ -165,7 +167,7 @@ fn consumer(name: &str, states: &States, report: &Report, now: u64) -> Option<(S
     Some((kept, is_set_back))
 }
 
-/// The states of a service. One that has lost its value goes on from an earlier record.
+/// Returns the states of a service. A state whose value is lost falls back to an earlier record.
 fn service_states(
     found: &States,
     report: &Report,

@@ -1,5 +1,5 @@
-//! Sets the consumers and the sources of a saved stream back, so that streams which were saved at
-//! different moments repeat work, and skip none. *In the restore of an archive.*
+//! Rewinds the consumers and sources of a saved stream, so that streams saved at different times
+//! repeat work rather than skip it. *Used when restoring an archive.*
 
 use super::portable::with_time;
 use crate::config::StreamConfig;
@@ -14,9 +14,9 @@ use trunkline_log::{SavedState, Sequence};
 
 type States = BTreeMap<Box<[u8]>, SavedState>;
 
-/// Gives the consumers in `states` the progress that they have in the states `earlier`, when the
-/// stream has ended at `last`. Those that it lacks, or that were created after `moment`, begin
-/// anew. Returns how many have gone back.
+/// Resets the consumers in `states` to their progress in `earlier`, at which point the stream ended
+/// at `last`. Consumers that are missing from `earlier`, or were created after `moment`, start from
+/// scratch. Returns how many were rewound.
 pub fn rewind_consumers(
     states: &mut States,
     earlier: &States,
@@ -52,7 +52,8 @@ pub fn rewind_consumers(
     count
 }
 
-/// The progress of a consumer that has delivered nothing. Without one, it finds its start itself.
+/// Returns the progress of a consumer that has delivered nothing, or `None` if it can resolve its
+/// start by itself.
 fn start_of(
     config: &ConsumerConfig,
     last: Sequence,
@@ -79,8 +80,9 @@ fn state_of(progress: &PortableProgress, config: &ConsumerConfig) -> SavedState 
     }
 }
 
-/// Raises each limit of the stream in `states` that is below what it holds by that much, so that
-/// messages which have come back push out no other one. Returns the keys with their new values.
+/// Raises each limit of the stream in `states` that its contents exceed, by the amount that it
+/// holds, so that restored messages displace no others. Returns the changed keys and their new
+/// values.
 pub fn make_room(
     states: &mut States,
     [messages, bytes, of_a_subject]: [u64; 3],
@@ -113,7 +115,7 @@ pub fn make_room(
     raised
 }
 
-/// Lets these sources go on behind these positions.
+/// Makes the given sources resume after the given positions.
 pub fn rewind_sources(states: &mut States, positions: &SourcePositions) {
     if let Some(saved) = states
         .get_mut(POSITIONS)
@@ -123,7 +125,7 @@ pub fn rewind_sources(states: &mut States, positions: &SourcePositions) {
     }
 }
 
-/// Whether a source with this identity in its position reads the stream that was created then.
+/// Whether the identity in a source's position refers to the stream created at `created`.
 pub fn is_identity_of(identity: &[u8], created: Time) -> bool {
     identity == identity_of(created).as_bytes()
 }

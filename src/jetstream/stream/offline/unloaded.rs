@@ -1,4 +1,5 @@
-//! Which streams a start hands to their hosts unread, and when these load them. *At the start.*
+//! Decides which streams are handed to their hosts unloaded at startup, and when the hosts load
+//! them. *At startup.*
 
 use crate::config::StreamConfig;
 use crate::consumer::config::ConsumerConfig;
@@ -10,20 +11,21 @@ use crate::stream::service::Services;
 use std::collections::BTreeMap;
 use trunkline_log::{Checkpoint, Fit, LogState, SavedState};
 
-/// A stream of which only the checkpoint is read.
+/// A stream of which only the checkpoint has been read.
 #[derive(Debug)]
 pub struct UnloadedStream {
     pub config: StreamConfig,
     pub created: Time,
     pub consumers: usize,
-    /// `None` if nothing happens in it until a client asks for something. Otherwise its figures
-    /// must not be shown before it is loaded.
+    /// `None` if the stream stays idle until a client uses it. Otherwise its statistics must not be
+    /// reported before it is loaded.
     pub loads_at_once: Option<Fit>,
 }
 
 impl UnloadedStream {
-    /// `None` if the stream must be read before clients come, because the checkpoint may not have
-    /// its subjects. `is_large`: its segments are longer than [`trunkline_log::SMALL_LOG_BYTES`].
+    /// Returns `None` if the stream must be loaded before clients connect, because the checkpoint
+    /// may lack its subjects. `is_large` means that its segments exceed
+    /// [`trunkline_log::SMALL_LOG_BYTES`].
     pub fn at_start(
         checkpoint: &Checkpoint,
         fit: Fit,
@@ -50,9 +52,9 @@ impl UnloadedStream {
         })
     }
 
-    /// Looks at a stream as its log has it. `None` if messages may end or be due, or if a consumer
-    /// has something to do: it waits for acks, pushes, or ends when no client uses it. Or if only
-    /// the messages can tell how many a consumer has left.
+    /// Checks whether a stream can stay unloaded. Returns `None` if messages may expire or become
+    /// due, or if a consumer has work to do: it awaits acks, pushes, or has an inactive threshold.
+    /// Also returns `None` if a consumer's backlog can only be counted from the messages.
     pub fn read(
         state: &LogState,
         states: &BTreeMap<Box<[u8]>, SavedState>,
@@ -95,13 +97,13 @@ impl UnloadedStream {
         })
     }
 
-    /// The configuration of any stream among the states of its log, and when it was created.
+    /// Extracts any stream's configuration and creation time from the states of its log.
     pub fn config_in(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<(StreamConfig, Time)> {
         let own = read::<Created<StreamConfig>>(states.get(STREAM)?)?;
         Some((own.config, own.created))
     }
 
-    /// The messages that a consumer of such a stream has left.
+    /// Returns how many messages a consumer of an unloaded stream has left.
     pub fn left_for(
         consumer: &str,
         state: &LogState,
@@ -112,7 +114,7 @@ impl UnloadedStream {
     }
 }
 
-/// `saved` is the progress of the consumer.
+/// `saved` is the consumer's progress.
 fn left(state: &LogState, config: &ConsumerConfig, saved: Option<&SavedState>) -> Option<u64> {
     match saved {
         Some(saved) => progress(saved)?.left_in(state, config.filters().next().is_some()),

@@ -1,4 +1,5 @@
-//! The digest of a range of messages, by which a live migration compares a copy with its original.
+//! Computes the digest of a range of messages, with which a live migration compares a copy to its
+//! original.
 
 use super::Reader;
 use crate::api::{self, DigestRequest, DigestShown, FILL_ANSWER, MessageDigest, Server};
@@ -15,7 +16,7 @@ pub(in crate::stream) struct Digest {
     pub(in crate::stream) to: Box<[u8]>,
 }
 
-/// One answer covers at most so much, so that it comes soon also from a slow disk.
+/// Limits on what one response covers, so that it arrives quickly even from a slow disk.
 const DETAILS_MAX: usize = 4096;
 const MESSAGES_MAX: u64 = 1 << 18;
 const BYTES_MAX: usize = 32 << 20;

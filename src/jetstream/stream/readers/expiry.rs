@@ -1,7 +1,7 @@
-//! Which messages have ended on a replica that may not remove them. *Hot path* of direct gets at
+//! Detects expired messages on a replica that may not remove them. *Hot path* of direct gets on
 //! followers.
 //!
-//! Only a leader removes messages. A replica that is cut off hides those whose time is over.
+//! Only a leader removes messages, so a partitioned replica hides the expired ones instead.
 
 use crate::stream::Role;
 use crate::stream::core::{Core, Limits};
@@ -10,17 +10,17 @@ use crate::stream::timers::Lifetime;
 use std::fmt::Debug;
 use trunkline_log::Stored;
 
-/// The rules of `retention`, for one message at a time.
+/// Applies the rules of `retention` to individual messages.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::stream) struct Expiry {
-    /// These two are in nanoseconds.
+    /// `now` and `age_max` are in nanoseconds.
     now: u64,
     age_max: Option<u64>,
     has_lifetimes: bool,
 }
 
 impl Expiry {
-    /// It hides nothing of a leader.
+    /// On a leader, the result hides nothing.
     #[inline]
     pub(in crate::stream) fn of(stream: &Core) -> Expiry {
         match stream.role {

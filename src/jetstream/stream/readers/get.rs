@@ -1,4 +1,4 @@
-//! Reading one message: `STREAM.MSG.GET`, and what direct gets need for it too.
+//! Reads a single message, for `STREAM.MSG.GET` and for direct gets.
 
 use super::Reader;
 use crate::api::{self, MessageRequest, MessageShown, Server};
@@ -10,25 +10,25 @@ use std::fmt::Debug;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Found, Listing, Log, Lookup, Sequence, SubjectId};
 
-/// The search for the message that a request means.
+/// The search for the message that a request selects.
 #[derive(Debug)]
 pub(in crate::stream) enum Search {
-    /// This one, or none.
+    /// Exactly this sequence.
     Exactly(Sequence),
-    /// The first matching one from here on.
+    /// The first matching message at or after this sequence.
     Next(Filter, Sequence),
-    /// The same from a time on.
+    /// The first matching message at or after this time.
     Since(Filter, u64),
-    /// The last matching one.
+    /// The last matching message.
     Last {
         filter: Filter,
         at: Listing,
-        /// Of each slice, the subject with the newest message.
+        /// For each slice, the subject with the newest message.
         subjects: Vec<SubjectId>,
-        /// How often it may still begin again, because one of these has lost its messages.
+        /// How many more times the search may restart because one of `subjects` lost its messages.
         restarts: u8,
     },
-    /// The subject is none.
+    /// The requested subject is invalid.
     Nothing,
 }
 
@@ -59,12 +59,13 @@ impl Search {
         }
     }
 
-    /// Whether it has stopped in the index, and not among the subjects.
+    /// Whether the search paused in the index, rather than among the subjects.
     pub(super) fn is_in_index(&self) -> bool {
         matches!(self, Search::Next(..) | Search::Since(..))
     }
 
-    /// Goes on behind the message that it has found, if a later one would do. Returns whether so.
+    /// Continues after the message `found`, if a later one would satisfy the request. Returns
+    /// whether it does.
     pub(super) fn pass(&mut self, found: Sequence) -> bool {
         let Search::Next(_, from) = self else {
             return false;
@@ -73,7 +74,7 @@ impl Search {
         true
     }
 
-    /// Does one slice.
+    /// Does one slice of the search.
     pub(super) fn run(&mut self, log: &Log) -> Found {
         match self {
             Search::Since(filter, time) => match log.find_time(*time) {
@@ -124,13 +125,13 @@ impl Search {
     }
 }
 
-/// The messages of a subject or pattern; `None` if it is neither.
+/// Builds the filter for a subject or pattern. Returns `None` if it is invalid.
 pub(in crate::stream) fn filter(pattern: &str) -> Option<Filter> {
     let pattern = Pattern::new(pattern.as_bytes())?;
     Some(Filter::new([pattern]))
 }
 
-/// Times before 1970 are before all messages.
+/// Converts a time to a timestamp. Times before 1970 precede all messages.
 pub(super) fn nanos(time: Time) -> u64 {
     u64::try_from(time.nanos()).unwrap_or(0)
 }
@@ -141,7 +142,7 @@ pub(in crate::stream) struct Get {
     pub(in crate::stream) search: Search,
     pub(in crate::stream) no_headers: bool,
     pub(in crate::stream) to: Box<[u8]>,
-    /// The type of the answer.
+    /// The response type.
     pub(in crate::stream) answer: &'static str,
 }
 

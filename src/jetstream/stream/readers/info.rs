@@ -1,4 +1,4 @@
-//! What requests show of a stream.
+//! Builds a stream's info for API responses.
 
 use super::get::filter;
 use crate::api::{
@@ -17,7 +17,7 @@ use std::fmt::Debug;
 use trunkline_base::budget::price;
 use trunkline_log::{Filter, Found, Sequence};
 
-/// The answer to a request that shows the stream: it was created or updated, or only asked for.
+/// The response to a request that created, updated or queried the stream.
 #[derive(Debug)]
 pub(in crate::stream) struct Show {
     to: Box<[u8]>,
@@ -26,33 +26,34 @@ pub(in crate::stream) struct Show {
     pub(in crate::stream) did_create: bool,
     wants_status: bool,
     offset: usize,
-    /// The subjects to count.
+    /// The walk over the subjects to count.
     walk: Option<SubjectWalk>,
-    /// How many subjects match.
+    /// The number of matching subjects.
     total: usize,
-    /// The first of them by name, as many as may be before or on the page.
+    /// The first matching subjects by name, as many as can precede or be on the page.
     subjects: BTreeMap<String, u64>,
-    /// How many of those have been passed over for the offset.
+    /// How many of `subjects` have been skipped for the offset.
     skipped: usize,
     page: Vec<(String, u64)>,
     page_bytes: usize,
-    /// Where the search for sequences without a message goes on.
+    /// The sequence at which the search for deleted sequences continues.
     gaps_from: Option<Sequence>,
     deleted: Vec<Sequence>,
 }
 
-/// Subjects in one answer, and their bytes. nats-server limits only their number.
+/// Limits on the number and the total length of subjects in one response. nats-server limits only
+/// their number.
 const SUBJECTS_SHOWN: usize = 100_000;
 const SHOWN_BYTES_MAX: usize = 8 << 20;
-/// Subjects that are counted for an answer. nats-server has no limit.
+/// Maximum number of subjects counted for a response. nats-server has no limit.
 const SUBJECTS_MAX: usize = 1 << 20;
-/// Sequences in one answer. nats-server has no limit.
+/// Maximum number of deleted sequences in a response. nats-server has no limit.
 const DELETED_MAX: usize = 1 << 20;
-/// Subjects or messages that are looked at in one slice.
+/// The number of subjects or messages examined in one slice.
 const STEPS: usize = 1024;
 
 impl Show {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
         core.give_up(&self.to, self.answer, false);
     }
@@ -83,12 +84,13 @@ impl Show {
         }
     }
 
-    /// Whether the answer has a list, which may take much memory while it is made.
+    /// Whether the response includes a list, which may use much memory while it is built.
     pub(in crate::stream) fn has_list(&self) -> bool {
         self.walk.is_some() || self.gaps_from.is_some()
     }
 
-    /// `has_change` says whether a job still enforces a new configuration.
+    /// Does one slice of work. `has_change` says whether a job is still enforcing a new
+    /// configuration.
     pub(in crate::stream) fn run(
         &mut self,
         stream: &mut Core,
@@ -127,7 +129,7 @@ impl Show {
         Rest::Idle
     }
 
-    /// The stream with what answers about one stream have, and lists do not.
+    /// Returns the stream's info, including the parts that lists omit.
     fn whole_info(&self, stream: &Core, sourcing: Option<&Sourcing>) -> StreamInfo {
         let now = stream.time.wall;
         let mut info = stream_info(stream, sourcing, now);
@@ -169,7 +171,7 @@ impl Show {
         }
     }
 
-    /// Does one slice of the list of sequences without a message. Returns whether it is complete.
+    /// Does one slice of listing the deleted sequences. Returns whether the list is complete.
     fn list_deleted(&mut self, stream: &Core) -> bool {
         let Some(mut from) = self.gaps_from else {
             return true;
@@ -178,7 +180,7 @@ impl Show {
         from = from.max(state.first);
         for _ in 0..STEPS {
             let is_complete = self.deleted.len() as u64 >= state.deleted();
-            // Messages that go behind the search make gaps that it never finds.
+            // Messages removed behind the search position leave gaps that it never finds.
             if is_complete || from > state.last || self.deleted.len() >= DELETED_MAX {
                 self.gaps_from = None;
                 return true;
@@ -196,7 +198,7 @@ impl Show {
         false
     }
 
-    /// Does one slice of the count of messages by subject. Returns whether it is complete.
+    /// Does one slice of counting the messages per subject. Returns whether the count is complete.
     fn count_subjects(&mut self, stream: &Core) -> bool {
         let Some(walk) = &mut self.walk else {
             return true;
@@ -221,7 +223,8 @@ impl Show {
         false
     }
 
-    /// Does one slice of taking the page out of the counted subjects. Returns whether none is left.
+    /// Does one slice of extracting the page from the counted subjects. Returns whether it is
+    /// finished.
     fn fill_page(&mut self) -> bool {
         for _ in 0..STEPS {
             let Some((name, count)) = self.subjects.pop_first() else {
@@ -238,7 +241,7 @@ impl Show {
     }
 }
 
-/// The stream as lists show it.
+/// Returns the stream's info, as used in lists.
 pub(in crate::stream) fn stream_info(
     stream: &Core,
     sourcing: Option<&Sourcing>,

@@ -1,4 +1,4 @@
-//! Requests that read a stream and change nothing: gets, direct gets, digests, and its state.
+//! Read-only requests to a stream: gets, direct gets, digests and stream info.
 
 mod digest;
 mod direct;
@@ -18,16 +18,17 @@ pub(super) use direct::DirectGet;
 pub(super) use get::{Get, filter};
 pub(super) use info::{Show, stream_info};
 
-/// All that a get needs of its stream.
+/// The parts of a stream that a get needs.
 #[derive(Debug)]
 pub(super) struct Reader<'a> {
-    /// The name of the stream.
+    /// The stream's name.
     name: &'a str,
     log: &'a mut Log,
     replies: &'a mut Replies,
     expiry: Expiry,
-    /// It leads a stream with consistent reads. A removal that is never committed may hide a
-    /// message, so no direct get is answered before all changes so far are committed.
+    /// Whether this is the leader of a stream with consistent reads. A removal that is never
+    /// committed could hide a message, so no direct get is answered until all earlier changes are
+    /// committed.
     awaits_all: bool,
 }
 
@@ -43,8 +44,8 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Why a search has ended without a result. `None` if it waits for reads that fail: the client
-    /// is told, and may ask again.
+    /// Returns why a search ended without a result. Returns `None` if the reads that it waits for
+    /// fail, in which case the client is notified and may retry.
     fn rest_of_search(&self) -> Option<Rest> {
         match Rest::of_search(self.log) {
             Rest::Reading if self.log.files().index_has_failed() => None,

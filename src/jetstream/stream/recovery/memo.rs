@@ -1,13 +1,14 @@
-//! What a checkpoint keeps of the headers of the messages, so that a start need not read them: the
-//! ids in the window, the lifetimes and the schedules. *Control path.*
+//! The *memo*: the state derived from message headers that a checkpoint stores, so that startup
+//! need not read them. It has the IDs in the duplicate window, the TTLs and the schedules. *Control
+//! path.*
 //!
-//! Each part begins with the byte of its section. Numbers have 8 bytes.
+//! Each part starts with its section byte. Numbers are 8 bytes wide.
 //!
-//! | section | each part has |
+//! | section | contents of each part |
 //! |---|---|
-//! | keys | the keys of the ids' hashes; then two numbers, 1 if lifetimes and schedules may lack |
-//! | ids | one run of them |
-//! | ends | sequences, each with the time at which the message ends |
+//! | keys | the keys of the ID hashes; then two flags, 1 if TTLs or schedules may be missing |
+//! | ids | one run of IDs |
+//! | ends | sequences, each with the message's expiry time |
 //! | endless | sequences, each with 0 |
 //! | schedules | sequences, each with the time at which the message is due |
 //!
@@ -30,7 +31,7 @@ const SCHEDULES: u8 = 4;
 
 const PAIRS_A_PART: usize = 1024;
 
-/// Appends the next part, if there is one. `lacks` is from [`Timers::lacks`].
+/// Appends the next part, if there is one. `lacks` comes from [`Timers::lacks`].
 pub(in crate::stream) fn write(
     ids: &MessageIds,
     (timers, lacks): (&Timers, [bool; 2]),
@@ -66,7 +67,8 @@ pub(in crate::stream) fn write(
     }
 }
 
-/// Appends the first of the pairs before `end`. Returns the sequence behind them.
+/// Appends one part's worth of the pairs before `end`. Returns the sequence after the last one
+/// written.
 fn write_pairs(
     pairs: impl Iterator<Item = (Sequence, u64)>,
     end: Sequence,
@@ -89,18 +91,19 @@ fn pairs(mut rest: &[u8]) -> impl Iterator<Item = (u64, u64)> {
     std::iter::from_fn(move || number().zip(number()))
 }
 
-/// Takes a memo in.
+/// Loads a memo.
 #[derive(Debug)]
 pub(in crate::stream) struct MemoReader {
     memo: Memo,
-    /// Those of the present part that are left.
+    /// The remaining schedules of the current part.
     schedules: VecDeque<(Sequence, u64)>,
-    /// Counts the later messages of the first one's subject.
+    /// Counts the later messages on the first schedule's subject.
     later: Option<Count>,
 }
 
 impl MemoReader {
-    /// Gives the stream the keys of the saved ids. `None` if the memo is of no use.
+    /// Starts loading, and installs the hash keys of the saved IDs. Returns `None` if the memo is
+    /// unusable.
     pub(in crate::stream) fn new(
         stream: &mut Core,
         admission: &mut Admission,
@@ -109,7 +112,7 @@ impl MemoReader {
         let part = memo.parts.pop_front()?;
         let mut pairs = pairs(part.strip_prefix(&[KEYS])?);
         admission.ids = MessageIds::with_saved_keys(pairs.next()?.into())?;
-        // The memo of an earlier release does not say it.
+        // A memo from an earlier release lacks these flags.
         let lacks: [u64; 2] = pairs.next().unwrap_or_default().into();
         (stream.timers).resume(lacks.map(|it| it != 0), &stream.config);
         Some(MemoReader {
@@ -119,12 +122,12 @@ impl MemoReader {
         })
     }
 
-    /// The memo knows the messages before this one.
+    /// Returns the first sequence that the memo does not cover.
     pub(in crate::stream) fn next(&self) -> Sequence {
         self.memo.next
     }
 
-    /// Does one slice. [`Rest::Idle`]: all is taken in.
+    /// Does one slice of loading. Returns [`Rest::Idle`] when finished.
     pub(in crate::stream) fn run(&mut self, stream: &mut Core, admission: &mut Admission) -> Rest {
         let slice = stream.log.slice();
         while !stream.log.meter.has_reached(slice) {
@@ -163,7 +166,8 @@ impl MemoReader {
         }
     }
 
-    /// Reads a message with a schedule. Later messages of its subject may have ended that.
+    /// Reads a scheduled message and resumes its schedule, which later messages on its subject may
+    /// have ended.
     fn resume_schedule(&mut self, stream: &mut Core, sequence: Sequence, due: u64) -> Rest {
         let log = &mut stream.log;
         log.meter.count(price::LOOK_UP);

@@ -1,8 +1,8 @@
-//! What a stream must know again after a restart before it takes messages: the ids in the window
-//! for duplicates, the lifetimes and the schedules. *Control path.*
+//! Rebuilds the state that a stream needs after a restart before it accepts messages: the IDs in
+//! the duplicate window, the TTLs and the schedules. *Control path.*
 //!
-//! They come from the checkpoint (`memo.rs`), and from the headers of the messages behind it. Then
-//! the consumers count their messages. Long counts go on while the stream works.
+//! They come from the checkpoint (`memo.rs`), and from the headers of the messages after it. Then
+//! the consumers count their messages. Long counts continue while the stream is running.
 
 mod memo;
 
@@ -21,19 +21,19 @@ pub(super) use memo::write as write_memo;
 #[derive(Debug)]
 pub(super) struct Recovery {
     memo: Option<Box<MemoReader>>,
-    /// The memo knows the messages before this one.
+    /// The first sequence that the memo does not cover.
     unknown_from: Sequence,
-    /// When the window for duplicates begins.
+    /// The start time of the duplicate window.
     window_start: u64,
-    /// The next message to look at, and the first one in the window, once that is found.
+    /// The next message to examine, and the first one in the duplicate window, once that is found.
     place: Option<(Sequence, Sequence)>,
-    /// Those whose messages are not counted yet.
+    /// The consumers that have not counted their messages yet.
     consumers: Vec<Box<str>>,
     counting_slices: u32,
 }
 
-/// The stream waits so many slices for counts: some 20 ms. The monitor does not wait for them, so
-/// it shows too few messages while one goes on.
+/// Maximum number of slices that the stream waits for counts, about 20 ms. The monitor does not
+/// wait for them, so it reports too few messages while a count is running.
 const COUNTING_SLICES_MAX: u32 = 128;
 
 impl Recovery {
@@ -51,7 +51,8 @@ impl Recovery {
         }
     }
 
-    /// For a follower that begins to lead. It knows the ids and the lifetimes.
+    /// Creates the recovery for a follower that becomes leader, which already knows the IDs and
+    /// TTLs.
     pub(super) fn of_takeover(stream: &mut Core, admission: &mut Admission) -> Recovery {
         let mut next = Sequence::MAX;
         if stream.config.allow_msg_schedules {
@@ -76,7 +77,7 @@ impl Recovery {
         }
     }
 
-    /// `None` while an index is on its way.
+    /// Computes the initial `place`. Returns `None` while an index is being read.
     fn first_place(&self, stream: &Core) -> Option<(Sequence, Sequence)> {
         let state = stream.state();
         let config = &stream.config;
@@ -90,7 +91,7 @@ impl Recovery {
         } else {
             ids_from
         };
-        // The id of the last message is needed however old it is.
+        // The last message's ID is needed, however old it is.
         Some((next.max(self.unknown_from).min(state.last), ids_from))
     }
 
@@ -120,7 +121,7 @@ impl Recovery {
             if !id.is_empty() && sequence >= *ids_from {
                 admission.ids.insert(id, sequence, time);
             }
-            // A copied message keeps headers for which the stream may lack the feature.
+            // A mirrored or sourced message keeps its headers even if the stream lacks the feature.
             if stream.config.allow_msg_ttl
                 && let Some(lifetime) = headers.get(Name::Ttl).and_then(Lifetime::read)
             {

@@ -1,4 +1,4 @@
-//! The jobs for purges and deletions that clients ask for, and for a lower limit of each subject.
+//! The jobs for requested purges and deletions, and for enforcing a lowered per-subject limit.
 
 use crate::api::{self, DeletionRequest, Success};
 use crate::config::Storage;
@@ -13,7 +13,7 @@ use std::fmt::Debug;
 use trunkline_api::ledger::Cause;
 use trunkline_log::{Filter, Removal, Sequence};
 
-/// Checks a request to purge in nats-server's order.
+/// Validates a purge request, in nats-server's order, and creates its job.
 pub(in crate::stream) fn purge_for(
     stream: &mut Core,
     request: &Request<'_>,
@@ -30,7 +30,7 @@ pub(in crate::stream) fn purge_for(
         subject => filter(subject),
     };
     let to = (request.reply.into(), request.call.answer);
-    // No message has a subject that is none, and none is before the first.
+    // An invalid subject matches no message, and neither does a purge before sequence 1.
     let (filter, sequence) = match filter {
         Some(filter) => (filter, options.sequence),
         None => (Filter::all(), 1),
@@ -52,18 +52,18 @@ pub(in crate::stream) struct Delete {
     sequence: Sequence,
     how: Removal,
     to: Box<[u8]>,
-    /// The type of the answer.
+    /// The response type.
     answer: &'static str,
     event: Event,
 }
 
 impl Delete {
-    /// Tells its client that the stream has ceased to lead.
+    /// Notifies the client that the stream has lost leadership.
     pub(in crate::stream) fn give_up(&self, core: &mut Core) {
         core.give_up(&self.to, self.answer, true);
     }
 
-    /// Checks a request in nats-server's order.
+    /// Validates a delete request, in nats-server's order.
     pub(in crate::stream) fn new(stream: &Core, request: &Request<'_>) -> Result<Delete, ApiError> {
         let unwanted: DeletionRequest = request.needed(&stream.server)?;
         if stream.config.sealed {
@@ -112,7 +112,7 @@ impl Delete {
     }
 }
 
-/// Removes the oldest messages of all subjects that have too many.
+/// Removes the oldest messages of every subject that exceeds the per-subject limit.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct TrimSubjects(SubjectWalk);
 
@@ -137,7 +137,8 @@ impl TrimSubjects {
     }
 }
 
-/// Why a message cannot be deleted. nats-server has other errors beyond the ends of its files.
+/// Returns the error for deleting a nonexistent message. For file storage, nats-server uses
+/// different errors beyond either end of the stream.
 fn nothing_to_delete(stream: &Core, sequence: Sequence) -> ApiError {
     let state = stream.state();
     let failed = errors::STREAM_MSG_DELETE_FAILED;

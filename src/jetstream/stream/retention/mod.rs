@@ -1,7 +1,7 @@
-//! Removals that no publish causes: of messages that are too old, beyond new limits, or unwanted by
-//! a client. *Hot path.*
+//! Removals that are not caused by a publish: messages that have expired, exceed new limits, or are
+//! deleted by a client. *Hot path.*
 //!
-//! A message is too old by the age limit of the stream, or by a time of its own.
+//! A message expires through the stream's `max_age`, or through its own TTL.
 
 mod jobs;
 
@@ -16,26 +16,26 @@ use trunkline_log::{Filter, Found, Leading, Log, Sequence};
 
 pub(super) use jobs::{Delete, TrimSubjects, purge_for};
 
-/// How far the age limit has come.
+/// The progress of enforcing `max_age`.
 #[derive(Debug, Default)]
 pub(super) struct Ageing {
-    /// All messages before this one are endless or spared.
+    /// All messages before this sequence either never expire or are spared.
     from: Sequence,
-    /// The first message from there on, with its time, when it was last looked at. So its entry of
-    /// the index need not stay in memory.
+    /// The first message at or after `from` and its timestamp, as last seen. With this cache, its
+    /// index entry need not stay in memory.
     first: Option<(Sequence, u64)>,
-    /// Whether the next message to end is on its way into memory.
+    /// Whether the next message to expire is being read from disk.
     is_reading: bool,
 }
 
 impl Ageing {
-    /// Looks at all messages again.
+    /// Starts over, so that all messages are examined again.
     pub(super) fn restart(&mut self, core: &mut Core) {
         *self = Ageing::default();
         core.spared_before = 0;
     }
 
-    /// Removes messages that are too many, too large or too old.
+    /// Removes messages that exceed the count, size or age limits.
     pub(super) fn trim(&mut self, intake: &mut Intake<'_>) -> Rest {
         match intake.core.trim_totals() {
             Ok(Rest::More) => Rest::More,
@@ -44,10 +44,10 @@ impl Ageing {
         }
     }
 
-    /// When the next message grows too old.
+    /// Returns when the next message expires.
     pub(super) fn next_end(&self, core: &Core) -> Option<u64> {
         if self.is_reading {
-            // It goes on when the message is in memory.
+            // Expiry resumes when the read completes.
             return None;
         }
         let end_of_first = |age| Some(self.first_time(&core.log)?.saturating_add(age));
@@ -56,7 +56,7 @@ impl Ageing {
         limit.into_iter().chain(own).min()
     }
 
-    /// Ends messages that are too old.
+    /// Removes expired messages.
     fn end_old(&mut self, intake: &mut Intake<'_>) -> Rest {
         let rest = match Ageing::end_expired(intake) {
             Ok(Rest::Idle) => self.end_aged(intake),
@@ -116,7 +116,7 @@ impl Ageing {
         Ok(Rest::More)
     }
 
-    /// The first message that the age limit holds for, with its time.
+    /// Returns the first message that `max_age` applies to, and its timestamp.
     fn first(&mut self, log: &Log) -> Result<Option<(Sequence, u64)>, Unread> {
         let state = log.state();
         if self.from <= state.first {
@@ -133,7 +133,7 @@ impl Ageing {
         Ok(self.first)
     }
 
-    /// The time of that message, or an earlier one.
+    /// Returns a lower bound on the timestamp of the message that `first` returns.
     fn first_time(&self, log: &Log) -> Option<u64> {
         let state = log.state();
         if self.from <= state.first {

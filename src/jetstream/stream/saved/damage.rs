@@ -1,14 +1,14 @@
-//! What a stream does when damage has taken records of its configuration or of its consumers.
+//! How a stream copes when corruption has destroyed records of its configuration or its consumers.
 //! *Control path.*
 //!
-//! - A configuration that may not be the last one is *unconfirmed*. The stream works, but no limit,
-//!   age or interest removes a message until a user updates it.
-//! - A consumer that has lost a record is *offline* until a user creates or deletes it. A stream
-//!   with interest retention keeps all messages meanwhile.
-//! - A consumer that only may have lost one goes on where it skips no message.
+//! - A configuration that may be outdated is *unconfirmed*. The stream works, but no limit, age or
+//!   interest removes a message until a user updates it.
+//! - A consumer that has lost a record is *offline* until a user recreates or deletes it. An
+//!   interest stream keeps all messages in the meantime.
+//! - A consumer that may have lost a record resumes at a position where it skips no message.
 //!
-//! A start writes none of this down: if the files are repaired, all is well again. Only when the
-//! damaged files are about to go does the stream's configuration take over what they have told.
+//! None of this is persisted at startup, so repairing the files undoes it. It is only saved with
+//! the stream's configuration when the corrupt files are about to be deleted.
 
 use super::STREAM;
 use crate::advisory::Loss;
@@ -19,25 +19,25 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use trunkline_log::{Doubt, FileOffset, Report, SavedState};
 
-/// What damage has left for a user to decide. It is saved with the stream's configuration.
+/// The consequences of corruption that a user must resolve. Saved with the stream's configuration.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(in crate::stream) struct Damage {
     pub(in crate::stream) is_unconfirmed: bool,
     pub(in crate::stream) offline_consumers: BTreeSet<String>,
-    /// Those of them that this release has taken offline. An earlier one also does that to a whole
-    /// consumer with order by key, whose records it cannot read.
+    /// The offline consumers that this release took offline. An earlier release also does so to an
+    /// intact consumer with per-key ordering, whose records it cannot read.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(in crate::stream) proven_damaged: BTreeSet<String>,
-    /// Release 0.5 keeps its last loss here. A leader moves it to the list of losses.
+    /// Release 0.5 stores its last loss here. A leader moves it to the list of losses.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(in crate::stream) loss: Option<Box<Loss>>,
     /// The gaps in the log that were known at the last update.
     confirmed_gaps: BTreeSet<FileOffset>,
-    /// What is left of the records of offline consumers.
+    /// The remaining records of offline consumers.
     #[serde(skip)]
     pub(in crate::stream) remains: BTreeMap<Box<[u8]>, SavedState>,
-    /// The consumers that the start has set back.
+    /// The consumers that were rewound at startup.
     #[serde(skip)]
     pub(in crate::stream) set_back: Vec<String>,
 }
@@ -51,27 +51,29 @@ impl Damage {
         self.is_unconfirmed || !self.offline_consumers.is_empty()
     }
 
-    /// A user has given the configuration, which is saved next. Returns whether it was unconfirmed.
+    /// Confirms the configuration, which a user has just supplied and which is saved next. Returns
+    /// whether it was unconfirmed.
     pub(in crate::stream) fn confirm(&mut self, report: Option<&Report>) -> bool {
         let gaps = report.map(|report| &report.gaps[..]);
         self.confirmed_gaps = gaps.unwrap_or_default().iter().copied().collect();
         std::mem::take(&mut self.is_unconfirmed)
     }
 
-    /// Takes in what the opening of the log has found.
+    /// Adds the corruption found while opening the log.
     pub(in crate::stream) fn add(&mut self, report: &Report, retention: Retention) {
-        // A gap before the configuration may have held all there was of a consumer.
+        // A gap before the configuration's record may have held all the records of a consumer.
         let is_new = |gap| !self.confirmed_gaps.contains(gap);
         let may_lack_consumer = retention == Retention::Interest && report.gaps.iter().any(is_new);
         self.is_unconfirmed |= report.doubts.contains_key(STREAM) || may_lack_consumer;
     }
 }
 
-/// The progress of a consumer, and whether it is older than its last record. `None` if it cannot be
-/// read.
+/// Returns a consumer's progress, and whether that is older than its last record. Returns `None` if
+/// it is unreadable.
 ///
-/// Only the change that notes a delivery says that the message waits for its ack. So the changes
-/// after a gap are used only if all is acknowledged that may have been delivered in it.
+/// Only the delta that records a delivery says that the message awaits its ack. The deltas after a
+/// gap are therefore only used if everything that may have been delivered in the gap is
+/// acknowledged.
 pub(in crate::stream) fn safe_progress(
     saved: &SavedState,
     doubt: Option<Doubt>,

@@ -1,18 +1,19 @@
-//! The states that a stream keeps in its log beside the messages. *Control path.*
+//! The named states that a stream stores in its log alongside the messages. *Control path.*
 //!
-//! | name of the state | what it is |
+//! | state name | contents |
 //! |---|---|
-//! | `.` | the configuration of the stream |
-//! | `.sources` | how far its sources are |
+//! | `.` | the stream's configuration |
+//! | `.sources` | the positions of its sources |
 //! | `.losses` | the list of its losses |
-//! | `.ledger`, `.ledger.c` | the work that the stream, or its consumer `c`, has lost |
-//! | `.erased` | erasures that the archive has yet to follow |
+//! | `.ledger`, `.ledger.c` | the lost work of the stream, or of its consumer `c` |
+//! | `.erased` | erasures that the archive has yet to apply |
 //! | `.work.` and more | a leader's [`work`] in progress |
 //! | `.` and another word | a state of the stream's service |
 //! | `c.` | the configuration of the consumer `c` |
 //! | `c` | its progress, which the consumer itself writes |
 //!
-//! No name of a consumer has a dot. The log of a replica has its own states, `.mark` and `.loss`.
+//! Consumer names never contain a dot. A replica's log also has its own states, `.mark` and
+//! `.loss`.
 
 mod damage;
 pub(super) mod work;
@@ -30,32 +31,33 @@ use trunkline_log::{CONFIG_STATE, Log, MARK_STATE, SavedState};
 
 pub(super) use damage::{Damage, safe_progress};
 
-/// A configuration, and when its stream or consumer was created.
+/// A configuration, with the creation time of its stream or consumer.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Created<T> {
     pub(super) config: T,
     pub(super) created: Time,
-    /// Only of a stream.
+    /// Only for streams.
     #[serde(skip_serializing_if = "Damage::is_none")]
     pub(super) damage: Damage,
-    /// Only of a stream in a cluster.
+    /// Only for streams in a cluster.
     #[serde(skip_serializing_if = "json::is_default")]
     pub(super) revision: u64,
-    /// Only of a stream whose restore is not finished.
+    /// Only for streams whose restore is unfinished.
     #[serde(skip_serializing_if = "json::is_default")]
     pub(super) is_restoring: bool,
-    /// Only of a stream that was created with `persist_mode: async`, by a release that honours it.
+    /// Only for streams that were created with `persist_mode: async` by a release that honours it.
     #[serde(skip_serializing_if = "json::is_default")]
     pub(super) is_async: bool,
 }
 
-/// The name of the stream's configuration.
+/// The name of the state that holds the stream's configuration.
 pub(super) const STREAM: &[u8] = CONFIG_STATE;
 
-/// How many consumers of these states are in lists, which leave out those of mirrors and sources.
+/// Counts the consumers in `states` that appear in lists, which omit those of mirrors and sources.
 pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usize {
-    // To parse them all would take too long. In the texts of a configuration, quotes are escaped.
+    // Parsing all configurations would take too long. This search is safe, because quotes inside
+    // strings are escaped.
     let direct = memchr::memmem::Finder::new(br#""direct":true"#);
     let is_config = |name: &[u8]| name.ends_with(b".") && consumer_of(name).is_some();
     let configs = states.iter().filter(|(name, _)| is_config(name));
@@ -63,7 +65,7 @@ pub(super) fn listed_consumers(states: &BTreeMap<Box<[u8]>, SavedState>) -> usiz
     listed.count()
 }
 
-/// The names of the first `max` consumers of these states after one, in their order.
+/// Returns the names of the first `max` consumers in `states` that sort after `after`.
 pub(super) fn consumers_after<'a>(
     states: &'a BTreeMap<Box<[u8]>, SavedState>,
     after: &str,
@@ -73,7 +75,7 @@ pub(super) fn consumers_after<'a>(
     let configs = later.filter(|(state, _)| state.ends_with(b"."));
     let names = configs.filter_map(|(state, _)| consumer_of(state));
     let mut names: Vec<&str> = names.filter(|it| *it > after).take(max).collect();
-    // The state `a.` comes behind `a-b.`, but the name `a` before `a-b`.
+    // The state `a.` sorts after `a-b.`, but the name `a` sorts before `a-b`.
     let last = names.last().copied().unwrap_or_default();
     let beginnings = last.char_indices().map(|(end, _)| &last[..end]);
     names.extend(beginnings.filter(|it| *it > after && states.contains_key(&config_of(it)[..])));
@@ -83,26 +85,26 @@ pub(super) fn consumers_after<'a>(
     names
 }
 
-/// The name of a consumer's configuration.
+/// Returns the name of the state that holds a consumer's configuration.
 pub(super) fn config_of(consumer: &str) -> Vec<u8> {
     format!("{consumer}.").into_bytes()
 }
 
-/// The consumer whose configuration or progress a state is.
+/// Returns the consumer whose configuration or progress a state holds.
 pub(super) fn consumer_of(state: &[u8]) -> Option<&str> {
     let name = std::str::from_utf8(state.strip_suffix(b".").unwrap_or(state));
     name.ok()
         .filter(|name| !name.is_empty() && !name.starts_with('.'))
 }
 
-/// Whether the catalog of a cluster has had the stream with these states.
+/// Whether the stream with these states has ever been in a cluster's catalog.
 pub fn has_been_in_cluster(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
     let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
     states.contains_key(MARK_STATE) || own.is_some_and(|own| own.revision > 0)
 }
 
-/// Gives the stream in a log and its consumers one replica. Consumers in memory go, as at the
-/// restart of a single server. Returns `false` if the log has no stream.
+/// Sets the stream in a log, and its consumers, to one replica. In-memory consumers are removed, as
+/// in the restart of a standalone server. Returns `false` if the log has no stream.
 pub(crate) fn save_as_single(log: &mut Log) -> bool {
     let states = log.states().clone();
     let Some(mut own) = states.get(STREAM).and_then(read::<Created<StreamConfig>>) else {
@@ -131,7 +133,7 @@ pub(crate) fn save_as_single(log: &mut Log) -> bool {
     true
 }
 
-/// Lets the stream in a log count as one that no cluster has had. It keeps its number of replicas.
+/// Marks the stream in a log as never having been in a cluster. It keeps its replica count.
 pub fn save_for_adoption(log: &mut Log) {
     let own = log
         .states()
@@ -142,7 +144,7 @@ pub fn save_for_adoption(log: &mut Log) {
     }
 }
 
-/// What the configuration of a stream says is left for a user to decide after damage.
+/// Whether the stream's saved configuration records corruption that a user must resolve.
 pub fn has_open_damage(states: &BTreeMap<Box<[u8]>, SavedState>) -> bool {
     let own = states.get(STREAM).and_then(read::<Created<StreamConfig>>);
     own.is_some_and(|own| own.damage.needs_user())

@@ -1,15 +1,15 @@
-//! The states in which a leader keeps work in progress, so that the next one can finish it.
+//! The states in which a leader saves work in progress, so that the next leader can finish it.
 //!
 //! | name | exists while |
 //! |---|---|
-//! | `.work.batch.` and an id | that fast batch is open, in a stream with replicas |
+//! | `.work.batch.` and an ID | that fast batch is open, in a replicated stream |
 //! | `.work.schedules` | schedules are overdue |
-//! | `.work.removals` | removals of a committed change wait for an index that cannot be read |
-//! | `.work.witnesses` | absent voters can still prove that a possible loss was none |
+//! | `.work.removals` | the removals of a committed change wait for an unreadable index |
+//! | `.work.witnesses` | absent voters can still disprove a possible loss |
 //! | `.work.mirror` | a mirror has lost its last messages, and has not reached its origin since |
 //!
-//! Each holds JSON. Releases up to 0.6 ignore these states and drop them, which costs that work and
-//! no message.
+//! Each holds JSON. Releases up to 0.6 ignore and drop these states, which loses that work but no
+//! message.
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -26,7 +26,7 @@ pub(in crate::stream) fn get<T: DeserializeOwned>(log: &Log, name: &[u8]) -> Opt
     serde_json::from_slice(&log.states().get(name)?.value).ok()
 }
 
-/// Writes a state, unless it has this value already.
+/// Writes a state, unless it already has this value.
 pub(in crate::stream) fn put(log: &mut Log, name: &[u8], value: &impl Serialize) {
     let value = serde_json::to_vec(value).expect("all keys are texts");
     if log.states().get(name).is_none_or(|it| it.value != value) {

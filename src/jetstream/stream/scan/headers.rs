@@ -1,4 +1,4 @@
-//! Reads the headers of the stored messages in order, while the stream serves. *Control path.*
+//! Reads the headers of stored messages in order, while the stream is serving. *Control path.*
 
 use crate::stream::Rest;
 use trunkline_base::budget::price;
@@ -13,10 +13,11 @@ pub(in crate::stream) struct Headed {
     pub(in crate::stream) time: u64,
 }
 
-/// The next such message from `from` on, which moves behind it. `None` at the end of the log.
+/// Returns the next message with headers at or after `from`, and advances `from` past it. Returns
+/// `None` at the end of the log.
 ///
 /// # Errors
-/// Why the caller must come back later.
+/// Returns why the caller must retry later.
 pub(in crate::stream) fn next_headed(
     log: &mut Log,
     from: &mut Sequence,
@@ -32,7 +33,7 @@ pub(in crate::stream) fn next_headed(
     let (subject, headers, time) = match log.get(sequence) {
         Lookup::Ready(own) => (own.subject.to_vec(), own.headers().to_vec(), own.time),
         Lookup::Reading => return Err(Rest::Reading),
-        // The log reports damage.
+        // The log itself reports the corruption.
         Lookup::Damaged | Lookup::Gone => (Vec::new(), Vec::new(), 0),
     };
     let steps = price::LOOK_UP + headers.len() / price::COPIED;

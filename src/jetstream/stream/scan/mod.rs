@@ -1,4 +1,4 @@
-//! Work on the log that takes several slices, or waits for reads.
+//! Helpers for work on the log that takes several slices, or waits for reads.
 
 mod headers;
 mod subjects;
@@ -10,17 +10,17 @@ use trunkline_log::{Log, Sequence};
 pub(super) use headers::{Headed, next_headed};
 pub(super) use subjects::{SubjectWalk, Walked, still_matches};
 
-/// Something is on its way from a file into memory: try again when it has come.
+/// The data is being read from a file. Retry when the read completes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Unread;
 
-/// Makes sure that the log can tell about a message without a read.
+/// Fails with `Unread` unless a message's index entry is in memory.
 #[inline]
 pub(super) fn need_entry(log: &Log, sequence: Sequence) -> Result<(), Unread> {
     log.is_indexed(sequence).then_some(()).ok_or(Unread)
 }
 
-/// Ends a loop after some rounds, or earlier if they have been expensive.
+/// Bounds a loop to a number of iterations, or fewer if they are expensive.
 #[derive(Debug)]
 pub(super) struct Slice {
     rounds_left: usize,
@@ -36,7 +36,7 @@ impl Slice {
         }
     }
 
-    /// Whether another round may begin. Counts it.
+    /// Whether another iteration may start. If so, it is counted.
     #[inline]
     pub(super) fn goes_on(&mut self, log: &Log) -> bool {
         let has_round = self.rounds_left > 0;

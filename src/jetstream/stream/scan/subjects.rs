@@ -1,27 +1,29 @@
-//! A walk over the subjects of a stream that takes several slices. *Control path.*
+//! Iterates over a stream's subjects across several slices. *Control path.*
 //!
-//! Between two slices, a subject may lose its last message, and another one may get its id.
+//! Between two slices, a subject may lose its last message, and its ID may be reused for another
+//! subject.
 
 use trunkline_base::budget::price;
 use trunkline_log::{Filter, Listing, Log, Position, SubjectId, SubjectState};
 
-/// Visits the subjects that match a filter. Those that come or go meanwhile may be missing.
+/// Visits the subjects that match a filter. Subjects that appear or disappear in the meantime may
+/// be missed.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct SubjectWalk {
     filter: Filter,
     at: Listing,
     are_all_found: bool,
     found: Vec<SubjectId>,
-    /// How far the log had changed when these were found.
+    /// The log's change position when `found` was filled.
     found_at: Position,
 }
 
-/// Where a walk stands.
+/// The result of one step of a walk.
 #[derive(Clone, Copy, Debug)]
 pub(in crate::stream) enum Walked {
-    /// It stays there until [`SubjectWalk::pass`], or until the subject is gone.
+    /// The walk stays at this subject until [`SubjectWalk::pass`], or until the subject disappears.
     At(SubjectId, SubjectState),
-    /// Ask again.
+    /// Call `step` again.
     Searching,
     End,
 }
@@ -34,7 +36,7 @@ impl SubjectWalk {
         }
     }
 
-    /// A walk that is at its end.
+    /// Creates a walk that has already finished.
     pub(in crate::stream) fn ended() -> SubjectWalk {
         SubjectWalk {
             are_all_found: true,
@@ -46,7 +48,7 @@ impl SubjectWalk {
         &self.filter
     }
 
-    /// Does a limited amount of work, and counts it in the meter of the log.
+    /// Does a bounded amount of work, and charges it to the log's meter.
     pub(in crate::stream) fn step(&mut self, log: &Log) -> Walked {
         let Some(id) = self.found.last().copied() else {
             if self.are_all_found {
@@ -68,13 +70,13 @@ impl SubjectWalk {
         }
     }
 
-    /// Leaves the subject at which it stands.
+    /// Advances past the current subject.
     pub(in crate::stream) fn pass(&mut self) {
         self.found.pop();
     }
 }
 
-/// Whether a subject that an earlier slice has found matches. Another one may have its id by now.
+/// Whether a subject ID found in an earlier slice still matches. It may have been reused since.
 pub(in crate::stream) fn still_matches(id: SubjectId, filter: &Filter, log: &Log) -> bool {
     let mut name = Vec::new();
     log.subject_name(id, &mut name);

@@ -14,7 +14,8 @@ use trunkline_api::ledger::Cause;
 use trunkline_base::secrets::Secrets;
 use trunkline_log::{Log, Lookup, NewMessage, Removal, Sequence, Storage};
 
-/// Publishes subject, reply, headers and payload, once the log is durable up to its present end.
+/// Publishes a message, given as subject, reply, headers and payload, once the log is durable up to
+/// its current end.
 pub type Publish<'a> = &'a mut dyn FnMut(&Log, [&[u8]; 4]);
 
 /// A stream as its service sees it during one call.
@@ -25,9 +26,9 @@ pub struct ServiceContext<'a> {
     pub server: &'a Server,
     pub config: &'a StreamConfig,
     pub random: &'a mut Secrets,
-    /// The memory that the stream may take in addition.
+    /// The additional memory that the stream may use.
     pub allowance: &'a mut u64,
-    /// When the stream was created. That is the same after a restart and on each replica.
+    /// The stream's creation time, which is the same across restarts and replicas.
     pub created: Time,
     pub time: Moment,
     pub is_disk_full: bool,
@@ -36,7 +37,7 @@ pub struct ServiceContext<'a> {
 }
 
 impl ServiceContext<'_> {
-    /// The bytes of messages that the disk, the account and the index still take.
+    /// Returns how many more bytes of messages the disk, the account and the index can take.
     #[inline]
     pub fn room(&self) -> u64 {
         let log = &self.log;
@@ -59,8 +60,9 @@ impl fmt::Debug for ServiceContext<'_> {
     }
 }
 
-/// The log of a stream, as its service may change it. It dereferences only to a shared [`Log`], so
-/// no message comes or goes without the consumers and timers of the stream hearing of it.
+/// The interface through which a service changes its stream's log. It only dereferences to a shared
+/// [`Log`], so no message can be appended or removed without notifying the stream's consumers and
+/// timers.
 #[derive(Debug)]
 pub struct ServiceLog<'a> {
     pub(super) log: &'a mut Log,
@@ -68,7 +70,7 @@ pub struct ServiceLog<'a> {
 }
 
 impl<'a> ServiceLog<'a> {
-    /// A log that no stream owns, to drive a service in a test.
+    /// Wraps a log that no stream owns, for driving a service in tests.
     pub fn without_stream(log: &'a mut Log) -> ServiceLog<'a> {
         ServiceLog {
             log,
@@ -76,7 +78,7 @@ impl<'a> ServiceLog<'a> {
         }
     }
 
-    /// Stores a message without the checks of a publish, and wakes the consumers that want it.
+    /// Stores a message without the publish checks, and wakes the consumers that want it.
     #[inline]
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         match self.observed() {
@@ -85,7 +87,7 @@ impl<'a> ServiceLog<'a> {
         }
     }
 
-    /// Removes a message, if it is there, and tells consumers and timers. It must be indexed.
+    /// Removes a message if it exists, and notifies consumers and timers. It must be indexed.
     #[inline]
     pub fn remove(&mut self, sequence: Sequence, time: Moment) {
         let Some(observed) = self.observed() else {

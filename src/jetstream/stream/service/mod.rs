@@ -1,19 +1,20 @@
-//! The interface of services: state machines that keep their data in the log of a stream, and run
-//! where that stream leads. *Hot path* of their clients.
+//! The interface for services: state machines that keep their data in a stream's log, and run on
+//! that stream's leader. *Hot path* of their clients.
 //!
 //! A shard registers each kind of service as a [`ServiceFactory`]. A stream that a factory claims
-//! gets a [`Service`] when it is opened. All other streams pay one test for `None`.
+//! gets a [`Service`] when it is opened. All other streams only pay for a check for `None`.
 //!
-//! | file | what is in it |
+//! | file | contents |
 //! |---|---|
-//! | `registry` | the kinds of services that a server has, and their founders |
+//! | `registry` | the kinds of service that a server has, and their founders |
 //! | `context` | the parts of its stream that a service may use during a call |
-//! | `running` | the calls of a stream into its service |
+//! | `running` | a stream's calls into its service |
 //!
 //! Invariants
 //! - A stream has at most one service, and stays on its shard while it has one.
-//! - A service runs only while its stream is ready and leads.
-//! - A service appends and removes only through [`ServiceLog`], so consumers hear of each change.
+//! - A service runs only while its stream is ready and is the leader.
+//! - A service appends and removes only through [`ServiceLog`], so consumers are notified of every
+//!   change.
 
 mod context;
 mod registry;
@@ -30,16 +31,17 @@ pub use context::{Publish, ServiceContext, ServiceLog};
 pub use registry::{Founder, FounderEffect, ServiceFactory, Services, StateFormat};
 pub use running::ServiceRunner;
 
-/// A state machine on the log of one stream.
+/// A state machine that runs on the log of one stream.
 pub trait Service: Any + Debug + Send {
     /// Does one slice of work. The first call, and the first after [`Service::stop`], starts the
-    /// service from the log. Only this call may remove messages.
+    /// service from the log. Only this method may remove messages.
     fn run(&mut self, account: &str, context: ServiceContext<'_>) -> Rest;
 
-    /// Panics if its state contradicts itself. The simulators call it after each step.
+    /// Panics if the service's state is inconsistent. The simulators call this after each step.
     fn check_invariants(&self) {}
 
-    /// Takes a message of one of its subscriptions. The host runs the stream afterwards.
+    /// Handles a message from one of the service's subscriptions. The host runs the stream
+    /// afterwards.
     fn handle_message(
         &mut self,
         subscription: ServiceSubscription,
@@ -47,17 +49,18 @@ pub trait Service: Any + Debug + Send {
         context: ServiceContext<'_>,
     );
 
-    /// Forgets all that is not in the log, and ends its subscriptions. The stream is deleted, or
-    /// ceases to lead, or the server stops.
+    /// Discards all state that is not in the log, and ends the service's subscriptions. Called when
+    /// the stream is deleted or loses leadership, or the server stops.
     fn stop(&mut self);
 
-    /// The next thing that the host must do for the service.
+    /// Returns the next effect for the host to execute.
     fn poll_effect(&mut self) -> Option<StreamEffect>;
 
-    /// The work that the service has refused or dropped. The stream takes it after each run.
+    /// Returns the work that the service has rejected or dropped. The stream drains it after each
+    /// run.
     fn failures(&mut self) -> Option<&mut Failures>;
 
-    /// When [`Service::run`] has something to do, if no event comes first.
+    /// Returns when [`Service::run`] next has work to do, unless an event arrives first.
     fn next_time(&self, time: Moment) -> Now;
 
     /// Estimates the memory of clients, sessions and subscriptions.
@@ -68,68 +71,69 @@ pub trait Service: Any + Debug + Send {
         0
     }
 
-    /// The bytes of [`Traffic::Publishes`] that the service still holds.
+    /// Returns the bytes of [`Traffic::Publishes`] that the service still holds.
     fn waiting_bytes(&self) -> u64 {
         0
     }
 
-    /// Whether the service itself holds something back until the log is durable.
+    /// Whether the service itself is holding something back until the log is durable.
     fn awaits_log(&self) -> bool {
         false
     }
 
-    /// Whether the service writes the state of this name in the log.
+    /// Whether the service owns the log state with this name.
     fn owns_state(&self, _name: &[u8]) -> bool {
         false
     }
 
-    /// One of its states as a single value, without changes.
+    /// Serializes one of the service's states as a single value, without deltas.
     fn whole_state(&self, _name: &[u8]) -> Option<Vec<u8>> {
         None
     }
 }
 
-/// Names one subscription of a service. Only the service gives a meaning to the two numbers.
+/// Identifies one subscription of a service. Only the service interprets `kind` and `number`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ServiceSubscription {
     pub kind: u8,
-    /// Tells apart the subscriptions of one kind.
+    /// Distinguishes subscriptions of the same kind.
     pub number: u32,
     pub traffic: Traffic,
 }
 
-/// The messages that a subscription gets, which decides how the host treats them.
+/// The kind of messages that a subscription receives, which determines how the host treats them.
 ///
-/// A busy host refuses `Frames` and `Copies` with a status. It drops all others without an answer,
-/// because their senders would take a status for a success, and ask again after a timeout.
+/// A busy host rejects `Frames` and `Copies` with a status. It silently drops all others, because
+/// their senders would mistake a status for success, and retry after a timeout anyway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Traffic {
     /// Input that the service queues until it runs.
     Frames,
-    /// Messages that the service stores at once, so it needs the quota of the account.
+    /// Messages that the service stores immediately, for which it needs the account's quota.
     Copies,
-    /// Requests that add clients or subscriptions, whose memory must be counted at once.
+    /// Requests that add clients or subscriptions, whose memory must be counted immediately.
     Registrations,
-    /// Other requests of clients.
+    /// Other client requests.
     Requests,
-    /// Messages of publishers, who are held back by [`Service::waiting_bytes`].
+    /// Messages from publishers, which get backpressure through [`Service::waiting_bytes`].
     Publishes,
-    /// Answers and advisories of JetStream. Streams may send only to these and the next two.
+    /// JetStream responses and advisories. Streams may only send to `Answers`, `Deliveries` and
+    /// `Siblings`.
     Answers,
     /// The deliveries of a consumer.
     Deliveries,
-    /// Messages of the same kind of service on another stream.
+    /// Messages from the same kind of service on another stream.
     Siblings,
 }
 
 impl Traffic {
-    /// Whether a busy host answers with a status.
+    /// Whether a busy host responds with a status.
     pub(crate) fn is_refused_with_status(self) -> bool {
         matches!(self, Traffic::Frames | Traffic::Copies)
     }
 
-    /// Whether the host counts the stream and serves its effects after each message. Otherwise the
-    /// effects of many messages leave together, after the next run.
+    /// Whether the host recounts the stream's memory and executes its effects after each message.
+    /// Otherwise the effects of many messages are executed together, after the next run.
     pub(crate) fn is_counted_at_once(self) -> bool {
         matches!(
             self,

@@ -1,4 +1,4 @@
-//! The kinds of services that a server has. *Control path.*
+//! The registry of the kinds of service that a server has. *Control path.*
 
 use super::Service;
 use crate::api::Server;
@@ -9,20 +9,21 @@ use trunkline_base::clock::Now;
 use trunkline_base::rng::Rng;
 use trunkline_log::SavedState;
 
-/// One kind of service: which streams it runs on, and what tools must know of its data.
+/// One kind of service: which streams it runs on, and what tools need to know about its data.
 pub trait ServiceFactory: Debug + Sync {
-    /// Whether the stream of this name runs such a service. An account may have several.
+    /// Whether the named stream runs this kind of service. An account may have several such
+    /// streams.
     fn claims(&self, stream: &str) -> bool;
 
-    /// The service for a stream that it claims. It does nothing until it is run.
+    /// Creates the service for a claimed stream. It does nothing until it is run.
     fn create(&self, stream: &str) -> Box<dyn Service>;
 
-    /// `None` if the service keeps no states in the log.
+    /// Returns `None` if the service keeps no states in the log.
     fn state_format(&self) -> Option<StateFormat> {
         None
     }
 
-    /// The founder for an account, if the service must start before any client asks for it.
+    /// Creates the founder for an account, if the service must start before any client requests it.
     fn founder(
         &self,
         _account: &str,
@@ -33,26 +34,26 @@ pub trait ServiceFactory: Debug + Sync {
     }
 }
 
-/// Describes the states of a service to tools that check, repair or copy a log.
+/// Describes a service's states to the tools that check, repair or copy a log.
 #[derive(Clone, Copy, Debug)]
 pub struct StateFormat {
-    /// Whether a state of this name is one of the service.
+    /// Whether a state with this name belongs to the service.
     pub has_name: fn(&[u8]) -> bool,
-    /// Whether a start could read the state.
+    /// Whether the state could be parsed at startup.
     pub is_readable: fn(&SavedState) -> bool,
-    /// Names such a state in a note for the operator, as in "LOST: the session".
+    /// What to call such a state in a note for the operator, as in "LOST: the session".
     pub noun: &'static str,
-    /// Ends the sentence about a state that a repair has set back.
+    /// Completes the sentence about a state that a repair has rolled back.
     pub if_set_back: &'static str,
 }
 
-/// Creates the stream of a service while it is missing. It runs on the shard of the account's
-/// front, on each server.
+/// Creates a service's stream if it is missing. It runs on every server, on the shard of the
+/// account's front.
 pub trait Founder: Debug + Send {
-    /// The subject on which it gets its answers.
+    /// Returns the subject on which the founder receives its responses.
     fn inbox(&self) -> &str;
 
-    /// When [`Founder::run`] is due.
+    /// Returns when to call [`Founder::run`].
     fn next_time(&self) -> Now;
 
     fn run(
@@ -62,20 +63,20 @@ pub trait Founder: Debug + Send {
         clients: &mut dyn Interest,
     ) -> Option<FounderEffect>;
 
-    /// Takes an answer. Returns a line for the log if an operator has to act.
+    /// Handles a response. Returns a log message if an operator has to act.
     fn handle_answer(&mut self, answer: &Publication<'_>, now: Now) -> Option<String>;
 }
 
-/// Something that the host of a [`Founder`] must do.
+/// An action for the host of a [`Founder`] to execute.
 #[derive(Debug)]
 pub enum FounderEffect {
     Send(OutboundMessage),
-    /// A line for the log that tells of no trouble.
+    /// An informational log message.
     Notice(&'static str),
 }
 
-/// The registered kinds of services. No two of them claim the same stream, and at most one has a
-/// founder for an account.
+/// The registered kinds of service. No two claim the same stream, and at most one has a founder for
+/// any account.
 #[derive(Clone, Copy, Debug)]
 pub struct Services(&'static [&'static dyn ServiceFactory]);
 
@@ -93,7 +94,7 @@ impl Services {
         factory
     }
 
-    /// The format of the state of this name, if a service writes it.
+    /// Returns the format of the named state, if a service owns it.
     pub(crate) fn of_state(self, name: &[u8]) -> Option<StateFormat> {
         let mut formats = self.0.iter().filter_map(|it| it.state_format());
         formats.find(|format| (format.has_name)(name))

@@ -1,4 +1,4 @@
-//! The calls of a stream into its service. *Hot path* of services.
+//! A stream's calls into its service. *Hot path* of services.
 
 use super::{Service, ServiceContext, ServiceLog, ServiceSubscription};
 use crate::consumer::{Interest, Moment};
@@ -7,7 +7,7 @@ use crate::stream::{Publication, Quota, Rest};
 use std::fmt::Debug;
 use trunkline_log::Log;
 
-/// The service of a stream, as its host drives it.
+/// The interface through which the host drives a stream's service.
 #[derive(Debug)]
 pub struct ServiceRunner<'a> {
     core: &'a mut Core,
@@ -23,7 +23,7 @@ impl<'a> ServiceRunner<'a> {
         ServiceRunner { core, service }
     }
 
-    /// Does one slice of the service's work. Only for a stream that serves.
+    /// Does one slice of the service's work. Call this only on a stream that is serving.
     pub fn run_service(
         &mut self,
         account: &str,
@@ -36,7 +36,7 @@ impl<'a> ServiceRunner<'a> {
             return Rest::Idle;
         }
         if self.core.consumers.outputs.has_deliveries() {
-            // They leave first, because the service may remove their messages.
+            // Deliveries must be sent first, because the service may remove their messages.
             return Rest::More;
         }
         let rest = self.with_service(quota, time, clients, |service, context| {
@@ -52,7 +52,7 @@ impl<'a> ServiceRunner<'a> {
         rest.unwrap_or(Rest::Idle)
     }
 
-    /// Takes a message of a subscription of the service. The stream must run then.
+    /// Handles a message from one of the service's subscriptions. The stream must then be run.
     pub fn take_for_service(
         &mut self,
         subscription: ServiceSubscription,

@@ -1,7 +1,8 @@
-//! How a feed gets a consumer on its origin. *Control path.*
+//! How a feed creates its consumer on the origin. *Control path.*
 //!
-//! Subjects, names and settings are nats-server's: permissions and exports name them. An older
-//! origin refuses the level of the API, and is asked again for less.
+//! Subjects, names and settings match nats-server's, because permissions and exports refer to them.
+//! An older origin rejects the required API level, and the request is then retried with a lower
+//! one.
 
 use super::Sourcing;
 use super::consistent_origin::{ANSWERS_GETS, is_refusal_of_mirror};
@@ -25,25 +26,26 @@ use trunkline_log::{CHOSEN_SEQUENCE_MAX, Sequence};
 use trunkline_protocols::events::server_hash;
 use trunkline_protocols::protocol::headers;
 
-/// The header by which a source learns that its origin was deleted and made anew.
+/// The header from which a source learns that its origin was deleted and recreated.
 pub(in crate::stream) const IDENTITY: &str = "Nats-Stream-Identity";
-/// The name of a source's consumer begins with this.
+/// The prefix of the name of a source's consumer.
 pub(in crate::stream) const SOURCE_PREFIX: &str = "JS_SRC_";
 
-/// The levels of the API that know [`IDENTITY`], and the setting `sourcing`.
+/// The API levels that introduced [`IDENTITY`] and the `sourcing` setting.
 const WITH_IDENTITY: u32 = 5;
 const WITH_SOURCING: u32 = 4;
-/// How long the first request waits for its answer. Each further one waits twice as long.
+/// The timeout of the first request. It doubles with each retry, up to the maximum.
 const ANSWER_WAIT_MIN: Duration = Duration::from_secs(2);
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(16);
-/// Those of some ten minutes.
+/// The number of attempts to remember, which covers about ten minutes.
 const ATTEMPTS_KEPT: usize = 32;
-/// While a silent consumer may only be slow, so many attempts without an answer are no error.
+/// While a silent consumer may just be slow, this many unanswered attempts are not reported as an
+/// error.
 const QUIET_ATTEMPTS: u32 = 2;
 const ANSWER_BYTES_MAX: usize = 1 << 20;
-/// Letters of the random parts of subjects and names.
+/// The length of the random parts of subjects and names.
 const RANDOM_LENGTH: usize = 8;
-/// Bytes of a filter that can stand in the subject of a request.
+/// Maximum length of a filter that is included in a request's subject.
 const FILTER_BYTES_MAX: usize = 2048;
 const INVALID_ANSWER: &str = "invalid consumer create response";
 
@@ -53,7 +55,7 @@ struct Creation<'a> {
     config: &'a ConsumerConfig,
 }
 
-/// What a feed needs of a consumer's info.
+/// The fields of a consumer's info that a feed needs.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 struct Answer {
@@ -77,13 +79,13 @@ struct Delivered {
     stream_seq: Sequence,
 }
 
-/// The identity of a stream that was created at this time.
+/// Returns the identity of a stream that was created at this time.
 pub(in crate::stream) fn identity_of(created: Time) -> String {
     server_hash(&created.to_string())
 }
 
 impl Feed {
-    /// The name of its consumer, which is the same after each restart.
+    /// Returns the name of the feed's consumer, which is stable across restarts.
     fn consumer_name(&self, stream: &Core, account: &str) -> String {
         let names = [&*stream.config.name, account, &*stream.server.domain];
         let own = server_hash(names.join(" ").trim_end());
@@ -97,14 +99,14 @@ impl Feed {
         }
     }
 
-    /// What the subjects of its deliveries begin with.
+    /// Returns the prefix of the feed's deliver subjects.
     fn deliver_prefix(&self) -> String {
         let external = self.source.external.as_ref().map(|it| &*it.deliver);
         let prefix = external.filter(|it| !it.is_empty()).unwrap_or("$JS");
         format!("{prefix}.{}.", if self.is_mirror { 'M' } else { 'S' })
     }
 
-    /// The last sequence of the origin that the stream has, or has passed over.
+    /// Returns the last origin sequence that the stream has stored or skipped.
     #[inline]
     pub(super) fn position_in(&self, stream: &Core) -> Sequence {
         if self.is_mirror {
@@ -114,7 +116,7 @@ impl Feed {
         }
     }
 
-    /// The origin has no further message at present.
+    /// Records that the origin currently has no more messages.
     fn reach_end(&mut self, stream: &mut Core) {
         self.has_reached_end = true;
         stream.note_mirror_complete();
@@ -123,10 +125,10 @@ impl Feed {
         }
     }
 
-    /// Enters the sequences behind `position` and up to `passed` in the ledger. Returns whether
-    /// they are lost work, which they are not unless the feed `was_following` its origin.
+    /// Counts the sequences after `position` and up to `passed` as skipped in the ledger. Returns
+    /// whether they are lost work, which requires that the feed `was_following` its origin.
     ///
-    /// With a filter, a gap does not tell whether its messages were wanted.
+    /// With a filter, a gap does not reveal whether its messages were wanted.
     #[cold]
     pub(super) fn count_skipped(
         &self,
@@ -150,7 +152,7 @@ impl Feed {
             return false;
         }
 
-        // The origin of a bucket has overwritten those values.
+        // For a bucket, the origin has merely overwritten those values.
         let is_loss = was_following && stream.config.max_msgs_per_subject <= 0;
         stream.ledger.skipped(count, is_loss, stream.time.wall);
         is_loss
@@ -167,7 +169,7 @@ impl Feed {
             flow_control: true,
             direct: true,
             sourcing: level >= WITH_SOURCING,
-            // It must last until its answer has come, and the feed has subscribed.
+            // The consumer must survive until the response has arrived and the feed has subscribed.
             inactive_threshold: Nanos::from_secs(10 + 2 * took),
             ..ConsumerConfig::default()
         };
@@ -184,7 +186,7 @@ impl Feed {
         config
             .metadata
             .extend(named.map(|(key, value)| (format!("_nats.{kind}.{key}"), value.to_owned())));
-        // The origin then checks the grants of that user.
+        // The origin then checks that user's grants.
         if let Some(owner) = stream.config.metadata.get(OWNER_KEY) {
             config.metadata.insert(OWNER_KEY.to_owned(), owner.clone());
         }
@@ -210,8 +212,8 @@ impl Feed {
 }
 
 impl Sourcing {
-    /// Sends the request for a consumer, or repeats it. Without a level, a new one needs the
-    /// highest level of its kind.
+    /// Sends or repeats the request for a consumer. Without `level`, a new request uses the highest
+    /// API level for its kind of feed.
     pub(super) fn ask(&mut self, stream: &mut Core, id: FeedId, level: Option<u32>) {
         let feed = &self.feeds[&id];
         let account = self.account.as_deref().unwrap_or_default();
@@ -232,7 +234,8 @@ impl Sourcing {
                 deliver_subject.clone_from(&config.deliver_subject);
                 let mut request = format!("CONSUMER.CREATE.{origin}");
                 let filter = &config.filter_subject;
-                // An export may allow this form only. The origin refuses a filter that is none.
+                // An export may allow only this form of the subject. The origin rejects an invalid
+                // filter.
                 let is_pattern = Pattern::new(filter.as_bytes()).is_some()
                     && !has_white_space(filter.as_bytes());
                 if is_pattern && filter.len() <= FILTER_BYTES_MAX {
@@ -293,7 +296,7 @@ impl Sourcing {
         self.wake_at(id, now.after(wait));
     }
 
-    /// No answer has come in time. The request stays open, and is repeated after a pause.
+    /// Handles a request timeout. The request stays open, and is retried after a delay.
     pub(super) fn miss_answer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         if feed.reading.is_none() || feed.failures >= QUIET_ATTEMPTS {
@@ -340,7 +343,8 @@ impl Sourcing {
                 let own = attempts.find(|(subject, _)| *subject == config.deliver_subject);
                 feed.answer_took = own.map_or(Duration::ZERO, |it| stream.time.now.since(it.1));
                 if is_durable && !attempts.as_slice().is_empty() {
-                    // A later attempt gives this consumer another subject, and its answer follows.
+                    // A later attempt gives this consumer another deliver subject, and its response
+                    // will follow.
                     let wait = feed.answer_took + ANSWER_WAIT_MAX;
                     feed.phase = Phase::Asking;
                     return self.wake_at(id, stream.time.now.after(wait));
@@ -378,10 +382,10 @@ impl Sourcing {
 
     fn take_refusal(&mut self, stream: &mut Core, id: FeedId, error: ApiError) {
         let level = self.feed(id).request.as_ref().expect("it has asked").level;
-        // Other attempts of the same request get the same refusal.
+        // Other attempts of the same request would get the same rejection.
         self.hang_up(id);
         let feed = self.feed(id);
-        // The origin may limit the time for which a consumer lasts.
+        // The origin may limit a consumer's inactive threshold.
         feed.answer_took = Duration::ZERO;
         let is = |other: ApiError| error.err_code == other.err_code;
         let is_another = is(errors::STREAM_IDENTITY_MISMATCH);
@@ -411,7 +415,8 @@ impl Sourcing {
         }
     }
 
-    /// The origin of a source is another stream than before, or has started again empty.
+    /// Restarts a source from the beginning, because its origin is a different stream than before,
+    /// or has restarted empty.
     fn start_over(&mut self, id: FeedId) {
         let feed = self.feeds.get_mut(&id).expect("it has asked");
         feed.position = 0;
@@ -427,7 +432,7 @@ impl Sourcing {
         self.effects.push_back(StreamEffect::Warn(text));
     }
 
-    /// The origin has nothing for the feed up to `passed`.
+    /// Positions the feed, given that the origin has nothing for it up to `passed`.
     fn place(&mut self, stream: &mut Core, id: FeedId, passed: Sequence, identity: &[u8]) {
         if self.feed(id).is_mirror {
             self.note_missed(stream, id, passed);
@@ -438,7 +443,7 @@ impl Sourcing {
         }
         let known = &self.feed(id).identity;
         let identity = String::from_utf8_lossy(identity);
-        // Only a user's own consumer gets so far with another identity.
+        // Only a user-created consumer gets this far with a different identity.
         if !known.is_empty() && !identity.is_empty() && *known != identity {
             self.start_over(id);
         }
@@ -452,7 +457,8 @@ impl Sourcing {
         }
     }
 
-    /// The origin may have removed messages up to `passed` while the feed was not connected.
+    /// Accounts for messages up to `passed` that the origin may have removed while the feed was
+    /// disconnected.
     fn note_missed(&mut self, stream: &mut Core, id: FeedId, passed: Sequence) {
         let feed = &self.feeds[&id];
         let position = feed.position_in(stream);
@@ -467,7 +473,8 @@ impl Sourcing {
         }
     }
 
-    /// Subscribes only now, so that no delivery comes before the answer.
+    /// Starts reading. The feed only subscribes now, so that no delivery can arrive before the
+    /// response.
     fn begin_reading(
         &mut self,
         stream: &Core,
@@ -500,7 +507,8 @@ impl Sourcing {
         self.review_direct_gets(stream);
     }
 
-    /// One attempt. A durable consumer that is left would hold the messages of its origin.
+    /// Makes a single attempt to delete the feed's consumer. A leftover durable consumer would
+    /// retain the origin's messages.
     pub(super) fn delete_consumer(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];
         let Some(account) = self
@@ -529,7 +537,8 @@ pub(super) fn is_token(text: &str) -> bool {
 }
 
 impl Feed {
-    /// The subject of its deliveries. An answer cannot make it listen to other subjects.
+    /// Returns the deliver subject to subscribe to. A response cannot make the feed subscribe to
+    /// arbitrary subjects.
     fn subject_for(&self, answered: AnsweredConfig) -> Result<String, ApiError> {
         let subject = answered.deliver_subject;
         match &self.source.consumer {

@@ -1,15 +1,18 @@
-//! How a mirror learns that its origin has consistent reads, and must not answer the direct gets of
-//! that origin. This file has both sides. *Control path.*
+//! How a mirror learns that its origin has consistent reads, in which case it must not serve the
+//! origin's direct gets. This file implements both sides. *Control path.*
 //!
-//! The first two ways use the subjects of the mirror's consumer, so they reach other accounts.
+//! There are three mechanisms. The first two use the subjects of the mirror's consumer, so they
+//! work across accounts.
 //!
-//! - A mirror that would answer says so when it asks for a consumer. Such an origin refuses that,
-//!   and the mirror asks again without saying it. So the mirror knows before it has caught up.
-//! - The setting may change while the consumer lasts. So such an origin also sends a *notice* to
-//!   its mirrors about once a second, and a last one when the setting ends. nats-server and earlier
-//!   releases take a notice for a heartbeat.
-//! - A stream that was deleted and made again has no consumer for the mirrors of its predecessor.
-//!   So such an origin announces itself once, on a subject that answering mirrors listen to.
+//! - A mirror that would serve gets says so in its request for a consumer. A consistent origin
+//!   rejects that, and the mirror retries without the header. The mirror thus knows before it has
+//!   caught up.
+//! - The setting may change while the consumer exists. A consistent origin therefore also sends a
+//!   *notice* to its mirrors about once per second, and a final one when the setting is turned off.
+//!   nats-server and earlier releases treat a notice as a heartbeat.
+//! - A stream that was deleted and recreated has no consumers for its predecessor's mirrors. A
+//!   consistent origin therefore announces itself once, on a subject to which serving mirrors
+//!   subscribe.
 
 use super::Sourcing;
 use crate::consumer::config::{AckPolicy, ConsumerConfig};
@@ -22,27 +25,28 @@ use trunkline_base::budget::price;
 use trunkline_base::clock::Now;
 use trunkline_protocols::protocol::headers;
 
-/// How far an origin is with its notices.
+/// An origin's progress in sending notices.
 #[derive(Debug)]
 pub(in crate::stream) struct Notices {
     is_consistent: bool,
     due_at: Now,
-    /// The name of the last consumer that this pass has looked at.
+    /// The name of the last consumer visited in this pass.
     after: String,
 }
 
-/// The header of a mirror that would answer direct gets.
+/// The header with which a mirror says that it would serve direct gets.
 pub(super) const ANSWERS_GETS: &str = "Trunkline-Answers-Gets";
 const REFUSAL: &str = "the stream has consistent reads, so no mirror may answer its direct gets";
 
 const BEGINS: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: true\r\n\r\n";
 const ENDS: &[u8] = b"NATS/1.0 100 Consistent Reads\r\nTrunkline-In-Force: false\r\n\r\n";
 
-/// Notices have no timer: the heartbeats of a mirror's consumer run its stream this often.
+/// The interval between notices. They have no timer, because the heartbeats of a mirror's consumer
+/// already run the stream this often.
 const NOTICE_EVERY: Duration = Duration::from_secs(1);
 const CONSUMERS_A_SLICE: usize = 256;
 
-/// The origin's refusal of a request for a consumer, if that has the header [`ANSWERS_GETS`].
+/// Returns the origin's rejection of a consumer request, if it has the [`ANSWERS_GETS`] header.
 pub(in crate::stream) fn refusal_of_mirror(block: &[u8]) -> Option<ApiError> {
     let answers = headers::iter(block).any(|(name, _)| name == ANSWERS_GETS.as_bytes());
     answers.then(|| CONSUMER_CREATE.with(REFUSAL))
@@ -57,8 +61,8 @@ pub(super) fn is_refusal_of_mirror(error: &ApiError) -> bool {
 }
 
 impl Notices {
-    /// Does one slice of telling the mirrors of a stream that leads. `state` is `None` while it has
-    /// nothing to tell.
+    /// Does one slice of notifying a leader's mirrors. `state` is `None` while there is nothing to
+    /// send.
     pub(in crate::stream) fn run(state: &mut Option<Box<Notices>>, origin: &mut Core) -> Rest {
         let is_consistent = origin.has_consistent_reads;
         let now = origin.time.now;
@@ -97,7 +101,8 @@ impl Notices {
     }
 }
 
-/// A consumer that a user has made for a feed does not say which kind of stream it feeds.
+/// Whether a consumer may feed a mirror. A user-created feed consumer does not say which kind of
+/// stream it feeds.
 fn may_feed_a_mirror(config: &ConsumerConfig) -> bool {
     let is_of_user = config.is_worker() && config.ack_policy == AckPolicy::FlowControl;
     !config.deliver_subject.is_empty()
@@ -105,7 +110,7 @@ fn may_feed_a_mirror(config: &ConsumerConfig) -> bool {
 }
 
 impl Sourcing {
-    /// Takes what a feed has got without a reply subject, if that is a notice.
+    /// Handles a feed message without a reply subject. Returns whether it was a notice.
     pub(super) fn take_notice(&mut self, stream: &Core, id: FeedId, block: &[u8]) -> bool {
         let is_notice = block == BEGINS || block == ENDS;
         if is_notice {

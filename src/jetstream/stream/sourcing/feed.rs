@@ -1,4 +1,17 @@
-//! What a stream knows of one origin.
+//! A feed: the state of copying from one origin.
+//!
+//! ```text
+//!             ask                  response
+//! Waiting ----------> Asking --------------------> Reading
+//!  ^  ^                |  ^                         |  |
+//!  |  +----------------+  +-------------------------+  |
+//!  |   timeout or error    ephemeral consumer silent   |
+//!  +---------------------------------------------------+
+//!        deliveries lost, or durable consumer silent
+//! ```
+//!
+//! While the feed requests a replacement for a silent consumer, a message from the old one also
+//! returns it to `Reading`.
 
 use super::history::Mark;
 use crate::api::SourceInfo;
@@ -15,85 +28,91 @@ use trunkline_log::Sequence;
 pub(super) struct Feed {
     pub(super) source: StreamSource,
     pub(super) is_mirror: bool,
-    /// Another source has a stream of the same name, so the name of its consumer has its key.
+    /// Whether another source has an origin of the same name. If so, the consumer's name is also
+    /// derived from the feed's key.
     pub(super) is_namesake: bool,
-    /// The two parts of its key. A sourced message has its sequence between them.
+    /// The two parts of the feed's key. A sourced message's header has its sequence between them.
     pub(super) label: String,
     pub(super) selection: String,
     pub(super) transforms: Vec<Transform>,
-    /// Of a source: the last sequence of the origin that is copied or passed over.
+    /// For a source, the last origin sequence that was copied or skipped.
     pub(super) position: Sequence,
-    /// Of the origin that the position is in. Empty: not known.
+    /// The identity of the origin that `position` refers to, or empty if unknown.
     pub(super) identity: String,
     pub(super) mark: Option<Mark>,
-    /// Where a source begins that has no position yet, if not where its configuration says.
+    /// The start time of a source that has no position yet, if it overrides the configuration.
     pub(super) since: Option<Time>,
-    /// Its position has changed since the log has heard of it.
+    /// Whether the position has changed since it was last written to the log.
     pub(super) is_unnoted: bool,
-    /// Of a source that has come back: where the search for its earlier messages goes on.
+    /// For a re-added source, the sequence at which the search for its earlier messages continues.
     pub(super) search_from: Option<Sequence>,
     pub(super) phase: Phase,
-    /// A feed has both while it asks for a successor of a silent consumer.
+    /// A feed has both `reading` and `request` while it requests a replacement for a silent
+    /// consumer.
     pub(super) reading: Option<Box<Reading>>,
     pub(super) request: Option<Box<Request>>,
     pub(super) wake: Now,
-    /// Attempts since it has last made progress.
+    /// The number of attempts since the feed last made progress.
     pub(super) failures: u32,
-    /// Silences that a slow link may have caused, since it has last caught up.
+    /// The number of silences that a slow link may have caused, since the feed last caught up.
     pub(super) silences: u32,
-    /// How long the last answer has taken.
+    /// The latency of the last response.
     pub(super) answer_took: Duration,
     pub(super) error: Option<ApiError>,
-    /// Messages that the origin had left at the last delivery.
+    /// The number of messages remaining in the origin, as of the last delivery.
     pub(super) lag: u64,
     pub(super) heard_at: Option<Now>,
     pub(super) has_caught_up: bool,
-    /// Whether the feed has once had all messages of its origin, so that any later gap is new.
+    /// Whether the feed has ever had all of its origin's messages, so that any later gap is new.
     pub(super) has_reached_end: bool,
-    /// Whether the position of a source is from before a restart or an election.
+    /// Whether a source's position was restored after a restart or an election.
     pub(super) is_resumed: bool,
     pub(super) has_consistent_origin: bool,
-    /// Such an origin has refused it. Until it has a consumer, it asks as one that answers no gets.
+    /// Whether an origin with consistent reads has rejected the mirror. Until it has a consumer,
+    /// the mirror no longer offers to serve gets.
     pub(super) is_refused_gets: bool,
 }
 
-/// What the timer of a feed is for.
+/// What a feed's timer is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// The pause before a request.
+    /// The backoff before a request.
     Waiting,
-    /// The wait for an answer.
+    /// The response to a request.
     Asking,
-    /// The wait for a delivery or a heartbeat.
+    /// A delivery or a heartbeat.
     Reading,
 }
 
-/// The request for a consumer. All its attempts have one reply subject, so a late answer counts.
+/// An outstanding request for a consumer. All attempts share one reply subject, so a late response
+/// still counts.
 #[derive(Debug)]
 pub(super) struct Request {
-    /// The level of the API that it needs.
+    /// The API level that the request requires.
     pub(super) level: u32,
     pub(super) reply: String,
-    /// The last attempts: the subject that each names for deliveries, and when it was sent.
+    /// The latest attempts, each with its deliver subject and the time at which it was sent.
     pub(super) attempts: Vec<(String, Now)>,
 }
 
-/// A consumer on the origin delivers.
+/// The state of a feed that has a consumer on the origin.
 #[derive(Debug)]
 pub(super) struct Reading {
     pub(super) consumer: String,
-    /// It outlasts outages, and a further request would take it back to its last ack.
+    /// Whether the consumer is durable. It then survives outages, and another request would rewind
+    /// it to its last ack.
     pub(super) is_durable: bool,
-    /// The reply subject of the probes of a durable consumer, once it has been silent.
+    /// The reply subject for probing a durable consumer, once it has been silent.
     pub(super) probe: Option<String>,
-    /// It has brought a new message, or has said that it has none.
+    /// Whether the consumer has delivered a new message, or reported that it has none.
     pub(super) has_progressed: bool,
-    /// The consumer's sequence of the last delivery that was taken.
+    /// The consumer sequence of the last delivery that was accepted.
     pub(super) delivered: u64,
-    /// What the stream could not take yet, and since when it has taken none of that.
+    /// The deliveries that the stream could not accept yet. `stuck_since` is when it last accepted
+    /// one of them.
     pub(super) queue: Backlog,
     pub(super) stuck_since: Now,
-    /// The open question of flow control, and since when heartbeats repeat it.
+    /// The outstanding flow control request, and since when heartbeats have been repeating it.
     pub(super) stalled: Option<(Vec<u8>, Now)>,
 }
 
@@ -144,7 +163,7 @@ impl Feed {
         format!("{} {}", self.label, self.selection)
     }
 
-    /// Whether it would make the same request.
+    /// Whether both feeds would send the same request.
     pub(super) fn is_like(&self, other: &Feed) -> bool {
         self.source == other.source && self.shares_consumer(other)
     }
@@ -160,7 +179,7 @@ impl Feed {
         code == Some(errors::STREAM_NOT_FOUND.err_code)
     }
 
-    /// The error for a consumer that could not be made.
+    /// Builds the error for a failure to create the consumer.
     pub(super) fn failure(&self, why: &str) -> ApiError {
         if self.is_mirror {
             errors::MIRROR_CONSUMER_SETUP_FAILED.with(why)

@@ -1,4 +1,5 @@
-//! The calls of a stream and its host into the feeds. *Hot path* of mirrors and sources.
+//! The interface through which a stream and its host drive the feeds. *Hot path* of mirrors and
+//! sources.
 
 use super::Sourcing;
 use super::positions::Positions;
@@ -11,7 +12,7 @@ use std::fmt::Debug;
 use trunkline_base::clock::Now;
 use trunkline_log::SavedState;
 
-/// The feeds of a stream, with the intake that stores their messages.
+/// A stream's feeds, together with the intake that stores their messages.
 #[derive(Debug)]
 pub struct Feeds<'a> {
     pub(super) sourcing: &'a mut Option<Box<Sourcing>>,
@@ -27,13 +28,13 @@ impl<'a> Feeds<'a> {
         Feeds { sourcing, intake }
     }
 
-    /// Does one slice of the feeds' work. The first call lets them begin.
+    /// Does one slice of the feeds' work. The first call starts them.
     pub fn run_feeds(&mut self, account: &str, quota: &Quota, time: Moment) -> Rest {
         if self.intake.core.role != Role::Leading || !self.intake.core.is_ready() {
             return Rest::Idle;
         }
         if self.intake.core.consumers.outputs.has_deliveries() {
-            // They leave first: a new message may displace theirs.
+            // Deliveries must be sent first, because a new message may displace theirs.
             return Rest::More;
         }
         self.intake.core.time = time;
@@ -41,7 +42,7 @@ impl<'a> Feeds<'a> {
         own.map_or(Rest::Idle, |own| own.run(&mut self.intake, account, quota))
     }
 
-    /// Takes what the subscription of a feed has got.
+    /// Handles a message received on a feed's subscription.
     pub fn take_from_origin(
         &mut self,
         id: FeedId,
@@ -57,7 +58,7 @@ impl<'a> Feeds<'a> {
         }
     }
 
-    /// Takes the answer to the request of a feed.
+    /// Handles the response to a feed's request.
     pub fn take_answer_of_origin(&mut self, id: FeedId, message: &Publication<'_>, time: Moment) {
         self.intake.core.time = time;
         if let Some(own) = self.sourcing {
@@ -65,7 +66,8 @@ impl<'a> Feeds<'a> {
         }
     }
 
-    /// A mirror ceases to answer for its origin, and asks that whether it has consistent reads.
+    /// Handles an origin's announcement of consistent reads. The mirror stops serving gets for its
+    /// origin, and confirms the setting with a new request.
     pub fn hear_of_consistent_origin(&mut self, time: Moment) {
         self.intake.core.time = time;
         if let Some(own) = self.sourcing.as_mut().filter(|it| it.answers_for_origin)
@@ -77,8 +79,8 @@ impl<'a> Feeds<'a> {
         }
     }
 
-    /// Ends the subscriptions of the feeds, until the next [`Feeds::run_feeds`]. `is_for_good`:
-    /// the stream is deleted, and so are its consumers on the origins.
+    /// Ends the feeds' subscriptions until the next [`Feeds::run_feeds`]. `is_for_good` means that
+    /// the stream is deleted, so its consumers on the origins are deleted too.
     pub fn stop_feeds(&mut self, is_for_good: bool) {
         if let Some(own) = self.sourcing {
             for id in own.feeds.keys().copied().collect::<Vec<_>>() {
@@ -94,7 +96,7 @@ impl<'a> Feeds<'a> {
         }
     }
 
-    /// Makes the feeds of a stream that begins to lead. `saved` has their positions.
+    /// Creates the feeds of a stream that becomes leader, at the positions in `saved`.
     pub(in crate::stream) fn restore_feeds(&mut self, saved: Option<&SavedState>) {
         *self.sourcing = saved.map(|saved| {
             Box::new(Sourcing {
@@ -105,7 +107,7 @@ impl<'a> Feeds<'a> {
         self.follow_origins();
     }
 
-    /// Begins and ends feeds as the configuration has them.
+    /// Starts and stops feeds to match the configuration.
     pub(in crate::stream) fn follow_origins(&mut self) {
         if self.intake.core.config.has_origins() {
             self.sourcing.get_or_insert_default();

@@ -1,11 +1,12 @@
-//! How a feed learns that its origin has started again empty. *Control path.*
+//! How a feed detects that its origin has restarted empty. *Control path.*
 //!
-//! Such an origin keeps its definition, and so its identity, but uses its sequences a second time.
-//! The times in a stream never go back. So a message that is younger than the last copied one, and
-//! has no higher sequence, is of a new history. A feed sends its [`Mark`] with each request, and
-//! Trunkline refuses one of an earlier history. Other origins show it in their deliveries at most.
+//! Such an origin keeps its definition, and therefore its identity, but reuses its sequences.
+//! Timestamps in a stream never decrease, so a message that is newer than the last copied one, but
+//! has no higher sequence, belongs to a new history. A feed sends its [`Mark`] with each request,
+//! and Trunkline rejects a mark from an earlier history. With other origins, only the deliveries
+//! can reveal the restart.
 //!
-//! Invariant: a source goes back only to messages that are younger than all that it has copied.
+//! Invariant: a source only rewinds to messages that are newer than everything it has copied.
 
 use super::Sourcing;
 use super::feed::Feed;
@@ -19,29 +20,29 @@ use std::fmt::Debug;
 use trunkline_log::{LogState, Sequence};
 use trunkline_protocols::protocol::headers;
 
-/// Its value is the sequence and the time of a [`Mark`].
+/// The request header that holds the sequence and time of a [`Mark`].
 const COPIED: &str = "Trunkline-Copied";
-/// In the answer to a mirror: how many of its sequences an origin that was made anew uses again,
-/// and when that origin was created.
+/// The response header that tells a mirror how many of its sequences a recreated origin reuses, and
+/// when that origin was created.
 const REUSED: &str = "Trunkline-Reused";
 
-/// Reads the value of [`COPIED`] or [`REUSED`].
+/// Parses the value of [`COPIED`] or [`REUSED`].
 fn two_numbers(block: &[u8], header: &str) -> Option<(u64, u64)> {
     let (_, value) = headers::iter(block).find(|(name, _)| *name == header.as_bytes())?;
     let (first, second) = str::from_utf8(value).ok()?.split_once(' ')?;
     Some((first.parse().ok()?, second.parse().ok()?))
 }
 
-/// The last message that a feed has copied. No earlier one is younger than `time`.
+/// Identifies the last message that a feed has copied. No earlier message is newer than `time`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) struct Mark {
     pub(super) sequence: Sequence,
-    /// By the clock of the origin. `u64::MAX`: not known.
+    /// By the origin's clock, or `u64::MAX` if unknown.
     pub(super) time: u64,
 }
 
 impl Mark {
-    /// The one in the headers of a request.
+    /// Parses the mark in a request's headers.
     pub(in crate::stream) fn among(block: &[u8]) -> Option<Mark> {
         two_numbers(block, COPIED).map(|(sequence, time)| Mark { sequence, time })
     }
@@ -50,7 +51,7 @@ impl Mark {
         format!("{COPIED}: {} {}\r\n", self.sequence, self.time)
     }
 
-    /// Whether a message with this sequence and time cannot be of the same history.
+    /// Whether a message with this sequence and time cannot belong to the same history.
     pub(super) fn excludes(self, sequence: Sequence, time: u64) -> bool {
         sequence <= self.sequence && time > self.time
     }
@@ -59,7 +60,7 @@ impl Mark {
         u64::try_from(created.nanos()).is_ok_and(|created| self.time < created)
     }
 
-    /// The headers for a mirror that will pass over the first messages of this origin.
+    /// Builds the response headers for a mirror that will skip this origin's first messages.
     pub(in crate::stream) fn reuse_headers(self, origin: &Core) -> Option<Vec<u8>> {
         let state = origin.state();
         let is_new = self.is_before(origin.created)
@@ -71,8 +72,8 @@ impl Mark {
         is_new.then(|| headers::with(b"", REUSED, value.as_bytes()))
     }
 
-    /// Whether an origin has started again since, and has no message from before. An empty mirror
-    /// proves nothing: it gets the same messages again.
+    /// Whether the origin has restarted since this mark, and has no message from before. An empty
+    /// mirror proves nothing, because it will copy the same messages again.
     pub(in crate::stream) fn is_outdated_by(self, origin: &LogState, is_mirror: bool) -> bool {
         if origin.messages > 0 {
             return self.excludes(origin.first, origin.first_time);
@@ -83,7 +84,7 @@ impl Mark {
 }
 
 impl Feed {
-    /// Returns the known facts about the feed's last message.
+    /// Returns what is known about the feed's last message.
     pub(super) fn mark_in(&self, stream: &Core) -> Option<Mark> {
         let sequence = self.position_in(stream);
         let time = if self.is_mirror {
@@ -102,21 +103,21 @@ impl Feed {
         })
     }
 
-    /// Whether a delivery is of a new history. A mirror that acknowledges nothing passes over it,
-    /// because the origin may have been created again.
+    /// Whether a delivery belongs to a new history. A mirror that sends no acks just skips it,
+    /// because the origin may have been recreated.
     #[cold]
     pub(super) fn meets_new_history(&mut self, stream: &Core, numbers: &DeliveryNumbers) -> bool {
         let sequence = numbers.stream_sequence;
         let is_durable = self.reading().is_durable;
         match self.mark_in(stream) {
             Some(mark) => mark.excludes(sequence, numbers.time) && (!self.is_mirror || is_durable),
-            // The source has copied nothing yet, and its consumer has lost its start with the old
-            // history. To pass over the message would acknowledge it.
+            // The source has copied nothing yet, and its consumer lost its start position with the
+            // old history. Skipping the message would acknowledge it.
             None => !self.is_mirror && is_durable && sequence > 0,
         }
     }
 
-    /// The error of a mirror, whose sequences are used up.
+    /// The error for a mirror whose origin reuses sequences that the mirror already has.
     pub(super) fn restart_failure(&self) -> ApiError {
         self.failure(
             "the origin has started again with sequences that the mirror has used; \
@@ -126,7 +127,7 @@ impl Feed {
 }
 
 impl Sourcing {
-    /// Counts the messages that a mirror passes over, by the headers of its origin's answer.
+    /// Counts the messages that a mirror skips, according to the headers of its origin's response.
     pub(super) fn note_reuse(&mut self, stream: &mut Core, id: FeedId, block: &[u8]) {
         if let Some((count, created)) = two_numbers(block, REUSED)
             && stream
@@ -142,8 +143,8 @@ impl Sourcing {
         }
     }
 
-    /// Takes a source back to a delivery of a new history. Returns whether its consumer goes on
-    /// there: a durable one has begun behind its last ack, but others have left messages out.
+    /// Rewinds a source to a delivery from a new history. Returns whether its consumer can continue
+    /// from there: a durable one resumed after its last ack, but any other has omitted messages.
     #[cold]
     pub(super) fn go_back(&mut self, id: FeedId, numbers: &DeliveryNumbers) -> bool {
         let feed = self.feeds.get_mut(&id).expect("it reads");
@@ -166,7 +167,7 @@ impl Sourcing {
         is_durable
     }
 
-    /// Gives up a consumer that has delivered a message of a new history.
+    /// Abandons a consumer that has delivered a message from a new history.
     #[cold]
     pub(super) fn leave_old_history(&mut self, stream: &mut Core, id: FeedId) {
         let feed = &self.feeds[&id];

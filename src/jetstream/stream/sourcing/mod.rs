@@ -1,24 +1,27 @@
-//! Mirrors and sources: how a stream copies the messages of others. *Hot path* of such streams.
+//! Mirrors and sources: how a stream copies the messages of other streams. *Hot path* of such
+//! streams.
 //!
-//! Each origin has a [`Feed`]. It makes a push consumer there through the API, so the origin may be
-//! in any account, domain or brand of server. The host carries out each [`StreamEffect`].
+//! Each origin has a [`Feed`], which creates a push consumer on it through the API. The origin can
+//! therefore be in any account or domain, and on Trunkline or nats-server. The host executes each
+//! [`StreamEffect`].
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `feeds` | the calls of the stream and its host |
-//! | `feed` | what is known of one origin |
-//! | `asking` | the request for a consumer, and its answer |
+//! | `feeds` | the interface for the stream and its host |
+//! | `feed` | the state for one origin |
+//! | `asking` | the request for a consumer, and its response |
 //! | `taking` | deliveries, heartbeats and flow control |
-//! | `silence` | how a slow link is told from a lost consumer |
-//! | `consistent_origin` | how a mirror learns that it must not answer for its origin |
-//! | `history` | how an origin is noticed that has started again empty |
-//! | `positions` | how far each source is, as a state of the log |
+//! | `silence` | distinguishes a slow link from a lost consumer |
+//! | `consistent_origin` | how a mirror learns that it must not serve its origin's gets |
+//! | `history` | detects an origin that has restarted empty |
+//! | `positions` | the position of each source, as a state in the log |
 //!
 //! Invariants
-//! - A position is in the commit batch, and in the entry, of its message. A mirror's position is
-//!   its last sequence. So no restart and no failover leaves a gap or a duplicate.
-//! - Flow control is answered when the messages before it are durable. That paces the origin, and
-//!   it is the ack for a work queue.
+//! - A position is written in the same commit batch and Raft entry as its message. A mirror's
+//!   position is its last sequence. No restart or failover can therefore cause a gap or a
+//!   duplicate.
+//! - A flow control request is answered once the messages before it are durable. That paces the
+//!   origin, and serves as the ack for a work queue.
 
 mod asking;
 mod consistent_origin;
@@ -56,29 +59,30 @@ pub(super) struct Sourcing {
     feeds: BTreeMap<FeedId, Feed>,
     by_key: BTreeMap<String, FeedId>,
     positions: Positions,
-    /// The account, once the feeds may run.
+    /// The stream's account. Set once the feeds may run.
     account: Option<Box<str>>,
-    /// Each feed has one entry at most.
+    /// The feeds' timers. Each feed has at most one.
     wakes: BTreeSet<(Now, FeedId)>,
-    /// The feeds whose deliveries wait, and the bytes of those.
+    /// The feeds that have queued deliveries. `queued_bytes` is the total size of those deliveries.
     behind: VecDeque<FeedId>,
     queued_bytes: usize,
     effects: VecDeque<StreamEffect>,
-    /// Answers to flow control, each with what must be durable first.
+    /// Flow control responses, each with the log position that must be durable first.
     acks: VecDeque<(Position, OutboundMessage)>,
     answers_for_origin: bool,
-    /// Whether the stream itself had consistent reads when that was decided.
+    /// Whether the stream itself had consistent reads when `answers_for_origin` was decided.
     had_consistent_reads: bool,
-    /// For the headers of a message.
+    /// Scratch buffer for a message's headers.
     headers: Vec<u8>,
 }
 
-/// After the first failure. It doubles with each further one.
+/// The retry delay after the first failure. It doubles with each further one, up to the maximum.
 const RETRY_MIN: Duration = Duration::from_millis(125);
 const RETRY_MAX: Duration = Duration::from_secs(8);
-/// For a mirror that answers in the place of a deleted origin: it must stop when that is made anew.
+/// Maximum retry delay for a mirror that serves gets in place of a deleted origin. It must stop
+/// promptly when the origin is recreated.
 const RETRY_FOR_GONE_ORIGIN_MAX: Duration = Duration::from_millis(250);
-/// Feeds whose timers one slice looks at.
+/// Maximum number of feed timers handled in one slice.
 const WAKES_A_SLICE: usize = 32;
 
 impl Sourcing {
@@ -95,18 +99,18 @@ impl Sourcing {
             .map(|(_, ask)| StreamEffect::Send(ask))
     }
 
-    /// When a feed has something to do, if no event comes first.
+    /// Returns when a feed next has work to do, unless an event arrives first.
     #[inline]
     pub(super) fn next_time(&self) -> Now {
         self.wakes.first().map_or(Now::NEVER, |(at, _)| *at)
     }
 
-    /// Whether an answer to flow control waits until the log is durable.
+    /// Whether a flow control response is waiting for the log to become durable.
     pub(super) fn awaits_log(&self) -> bool {
         !self.acks.is_empty()
     }
 
-    /// The memory of the deliveries that wait.
+    /// Returns the memory used by queued deliveries.
     pub(super) fn bytes(&self) -> usize {
         self.queued_bytes
     }
@@ -132,7 +136,7 @@ impl Sourcing {
                 wanted.remove(&key);
                 continue;
             }
-            // With another filter, a source goes on with the same durable consumer.
+            // A source whose filter changes keeps the same durable consumer.
             if !wanted
                 .values()
                 .any(|new| new.shares_consumer(&self.feeds[&id]))
@@ -195,7 +199,7 @@ impl Sourcing {
         self.wakes.extend((at < Now::NEVER).then_some((at, id)));
     }
 
-    /// Drops the subscriptions of a feed, and what they have brought.
+    /// Ends a feed's subscriptions, and drops its queued deliveries.
     fn hang_up(&mut self, id: FeedId) {
         self.end_request(id);
         let feed = self.feed(id);
@@ -214,7 +218,7 @@ impl Sourcing {
         }
     }
 
-    /// Makes a new consumer after a pause. The position stays.
+    /// Schedules the creation of a new consumer after a delay. The position is kept.
     fn retry(&mut self, stream: &mut Core, id: FeedId) {
         self.hang_up(id);
         self.ask_later(stream, id);
@@ -230,7 +234,7 @@ impl Sourcing {
         };
         let wait = (RETRY_MIN * (1 << feed.failures.min(8))).min(wait_max);
         feed.failures = feed.failures.saturating_add(1);
-        // The feeds of a hub do not all come back at once.
+        // Add jitter, so that the feeds of a hub do not all reconnect at once.
         let spread = u32::try_from(stream.random.next_u64() % 64).unwrap_or(0);
         self.wake_at(id, stream.time.now.after(wait + wait / 256 * spread));
     }
@@ -252,9 +256,9 @@ impl Sourcing {
         }
     }
 
-    /// A mirror that has caught up once shares the direct gets of its origin. On a server alone
-    /// that gains nothing while the origin is there. A mirror is always behind, so it does not
-    /// answer if either of the two has consistent reads.
+    /// Decides whether a mirror serves its origin's direct gets, which it does once it has caught
+    /// up. On a standalone server that gains nothing as long as the origin exists. A mirror always
+    /// lags, so it does not serve gets if either stream has consistent reads.
     fn review_direct_gets(&mut self, stream: &Core) {
         self.had_consistent_reads = stream.has_consistent_reads;
         let is_wanted =
@@ -286,7 +290,7 @@ impl Sourcing {
             by_key,
             wakes,
             queued_bytes,
-            // These may name feeds that have gone.
+            // These may refer to removed feeds.
             positions: _,
             behind: _,
             effects: _,
@@ -311,13 +315,13 @@ impl Sourcing {
     }
 }
 
-/// What answers show of its mirror, and of its sources.
+/// Returns the info of the stream's mirror and sources, for responses.
 pub(super) fn origins_info(
     stream: &Core,
     sourcing: Option<&Sourcing>,
     wall: u64,
 ) -> (Option<Box<SourceInfo>>, Vec<SourceInfo>) {
-    // The monitor asks between the stream's own calls.
+    // The monitor calls this outside the stream's own turns.
     let now = stream
         .time
         .now

@@ -1,16 +1,16 @@
-//! How far each source is, as the state [`POSITIONS`] of the log. *Once in each commit batch.*
+//! Stores the position of each source, as the log state [`POSITIONS`]. *Once per commit batch.*
 //!
 //! ```text
 //! value and change: for each source: key, position, identity of the origin
 //!                   and, if it has a mark: an empty key, its time, its sequence in decimal
 //! ```
 //!
-//! A mark has the form of a source, so a release that knows no marks passes over it, and drops it
-//! with its next change of that source.
+//! A mark is encoded like a source, so a release that does not know marks skips it, and drops it
+//! with its next change to that source.
 //!
-//! A later triple of a key replaces an earlier one. Sources that were removed stay, so one that
-//! comes back copies nothing twice. As in nats-server, it goes back to its `opt_start_seq` only if
-//! the stream has none of its messages any more.
+//! A later triple replaces an earlier one with the same key. Removed sources are kept, so a source
+//! that is added again copies nothing twice. As in nats-server, it only goes back to its
+//! `opt_start_seq` if the stream no longer has any of its messages.
 
 use super::feed::Feed;
 use super::history::Mark;
@@ -29,29 +29,29 @@ use trunkline_base::codec::{Put, Take};
 use trunkline_log::{LogState, SavedState, Sequence};
 
 pub(in crate::stream) const POSITIONS: &[u8] = b".sources";
-/// The key of a triple that has the mark of the source before it.
+/// The key of a triple that holds the mark of the preceding source.
 pub(in crate::stream) const MARK_KEY: &str = "";
 
 #[derive(Debug, Default)]
 pub(super) struct Positions {
-    /// By key, of sources without a feed.
+    /// The positions of sources that have no feed, by key.
     retired: Saved,
     unnoted: Vec<FeedId>,
-    /// The log has a value, to which changes can be added.
+    /// Whether the log has a full value, to which deltas can be appended.
     has_value: bool,
 }
 
 type Saved = BTreeMap<String, (Sequence, String, Option<Mark>)>;
 
-/// The positions that the headers of copied messages tell.
+/// The positions derived from the headers of copied messages.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Learned(Saved);
 
-/// Above the number of sources that a stream may have.
+/// Maximum number of derived positions. It exceeds the number of sources that a stream may have.
 const LEARNED_MAX: usize = 1 << 14;
 
 impl Learned {
-    /// Takes the headers of the next message.
+    /// Updates the positions from the headers of the next message.
     pub(in crate::stream) fn learn(&mut self, block: &[u8]) {
         if let Some((key, sequence, identity)) = source_of(block)
             && (self.0.len() < LEARNED_MAX || self.0.contains_key(&key))
@@ -61,7 +61,8 @@ impl Learned {
     }
 }
 
-/// The key of the source that has copied a message, its sequence there, and the origin's identity.
+/// Parses a sourced message's headers into the source's key, the origin sequence and the origin's
+/// identity.
 fn source_of(block: &[u8]) -> Option<(String, Sequence, &str)> {
     let value = std::str::from_utf8(PublishHeaders::of(block).get(Name::Source)?).ok()?;
     let words: Vec<&str> = value.splitn(7, ' ').collect();
@@ -73,13 +74,13 @@ fn source_of(block: &[u8]) -> Option<(String, Sequence, &str)> {
     Some((key, sequence.parse().ok()?, identity))
 }
 
-/// How often a search looks whether the messages that it needs are read.
+/// How often a search polls for the reads that it needs.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// Beyond so many, the positions of further removed sources are forgotten.
+/// Maximum number of removed sources whose positions are kept.
 const RETIRED_MAX: usize = 1024;
 
-/// Whether a start could read the state.
+/// Whether the state could be parsed at startup.
 pub(in crate::stream) fn are_positions(saved: &SavedState) -> bool {
     read(saved, &mut Saved::new()).is_some()
 }
@@ -116,7 +117,7 @@ fn write(key: &str, position: Sequence, identity: &str, mark: Option<Mark>, out:
 }
 
 impl Feed {
-    /// Whether it has a position that must outlast a restart.
+    /// Whether the feed has a position that must survive a restart.
     fn is_placed(&self) -> bool {
         !self.is_mirror && self.since.is_none()
     }
@@ -129,7 +130,7 @@ impl Feed {
 }
 
 impl Positions {
-    /// As far as the state can be read.
+    /// Restores as much of the state as is readable.
     pub(super) fn restored(saved: &SavedState) -> Positions {
         let mut retired = Saved::new();
         let has_value = read(saved, &mut retired).is_some();
@@ -140,7 +141,7 @@ impl Positions {
         }
     }
 
-    /// Gives a new feed its position, or says where it begins without one.
+    /// Gives a new feed its saved position, or determines where it starts without one.
     pub(super) fn begin(&mut self, id: FeedId, feed: &mut Feed, state: &LogState) {
         if feed.is_mirror {
             return;
@@ -148,11 +149,12 @@ impl Positions {
         if let Some(known) = self.retired.remove(&feed.key()) {
             (feed.position, feed.identity, feed.mark) = known;
             feed.is_resumed = true;
-            // It has met its origin before that had lost any message.
+            // The source contacted its origin before the origin had lost any message.
             feed.has_reached_end = feed.position == 0 && !feed.identity.is_empty();
             return;
         }
-        // As in nats-server: the stream may have had the older messages of this origin already.
+        // As in nats-server, assume that the stream may already have had this origin's older
+        // messages.
         let last = (state.last_time > 0).then(|| Time::since_epoch(state.last_time));
         feed.since = match feed.source.opt_start_time {
             _ if feed.source.opt_start_seq > 0 => None,
@@ -163,7 +165,7 @@ impl Positions {
     }
 
     pub(super) fn retire(&mut self, feed: &Feed) {
-        // Its last change may not be noted.
+        // The feed's last change may not be saved yet.
         self.has_value = false;
         self.unnoted.push(FeedId(0));
         if feed.is_placed() && self.retired.len() < RETIRED_MAX {
@@ -172,7 +174,7 @@ impl Positions {
         }
     }
 
-    /// The position or the identity of a feed has changed.
+    /// Marks a feed's position or identity as changed.
     #[inline]
     pub(super) fn change(&mut self, id: FeedId, feed: &mut Feed) {
         if !feed.is_mirror && !std::mem::replace(&mut feed.is_unnoted, true) {
@@ -182,7 +184,7 @@ impl Positions {
 }
 
 impl Sourcing {
-    /// The whole value of the state.
+    /// Serializes the full state.
     pub(in crate::stream) fn saved(&self) -> Vec<u8> {
         let mut value = Vec::new();
         for (key, (position, identity, mark)) in &self.positions.retired {
@@ -192,14 +194,14 @@ impl Sourcing {
         value
     }
 
-    /// Takes the position that a message of a migration has in its headers.
+    /// Sets a source's position from the headers of a migrated message.
     pub(in crate::stream) fn learn_position(&mut self, block: &[u8]) {
         if let Some((key, sequence, _)) = source_of(block) {
             self.set_position(key, sequence);
         }
     }
 
-    /// Sets where a source begins when its stream opens.
+    /// Sets where a source starts when its stream opens.
     pub(in crate::stream) fn set_position(&mut self, key: String, position: Sequence) {
         let own = &mut self.positions;
         if own.retired.len() < LEARNED_MAX || own.retired.contains_key(&key) {
@@ -210,7 +212,7 @@ impl Sourcing {
         }
     }
 
-    /// Does one slice of the search for a message that a source has copied before it was removed.
+    /// Does one slice of searching for a message that a source copied before it was removed.
     pub(super) fn search_earlier_messages(
         &mut self,
         stream: &mut Core,
@@ -249,7 +251,8 @@ impl Sourcing {
 }
 
 impl Feeds<'_> {
-    /// Finds the sources that an update has brought back with a start that they had passed.
+    /// Starts that search for each source that an update has re-added with a start sequence that it
+    /// had already passed.
     pub(in crate::stream) fn review_added_sources(&mut self, old: &StreamConfig) {
         let Some(own) = self.sourcing else {
             return;
@@ -263,7 +266,7 @@ impl Feeds<'_> {
         }
     }
 
-    /// Makes the feeds of a stream that was restored from a snapshot.
+    /// Creates the feeds of a stream that was restored from a backup.
     pub(in crate::stream) fn begin_feeds_at(&mut self, learned: Learned) {
         let positions = Positions {
             retired: learned.0,

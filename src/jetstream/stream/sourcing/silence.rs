@@ -1,16 +1,17 @@
-//! What a feed does when its consumer is silent. *Control path.*
+//! What a feed does when its consumer goes silent. *Control path.*
 //!
-//! On a narrow link, heartbeats wait behind a large message, or behind those of other streams. So a
-//! feed cannot tell a lost consumer from a slow link, and must lose nothing by a wrong guess.
+//! On a slow link, heartbeats queue behind a large message, or behind the messages of other
+//! streams. A feed therefore cannot distinguish a lost consumer from a slow link, and a wrong guess
+//! must lose nothing.
 //!
-//! - It asks for a successor of an ephemeral consumer, and reads on meanwhile. The answer comes
-//!   behind all that is on its way. If the old consumer is heard first, it stays, and the new one
-//!   expires without having sent anything.
-//! - A request would take a durable consumer back to its last ack. Such a consumer goes on by
-//!   itself after an outage, so the feed only probes: it asks for the consumer's info. Any answer
-//!   that finds the consumer still silent shows that nothing is on its way, and the request
-//!   follows. Exports and permissions may let no probe pass, so it also follows after a long wait.
-//! - Each silence that a slow link explains doubles the wait, until the feed has caught up.
+//! - For an ephemeral consumer, the feed requests a replacement, and keeps reading in the meantime.
+//!   The response arrives after everything that is in transit. If a message from the old consumer
+//!   arrives first, that consumer is kept, and the new one expires without having sent anything.
+//! - A request would rewind a durable consumer to its last ack. Such a consumer resumes by itself
+//!   after an outage, so the feed only probes it, by requesting its info. Any response that arrives
+//!   while the consumer is still silent proves that nothing is in transit, and the request follows.
+//!   Exports and permissions may block probes, so the request also follows after a long timeout.
+//! - Each silence that a slow link can explain doubles the timeout, until the feed has caught up.
 
 use super::Sourcing;
 use super::asking::{is_token, random_token};
@@ -21,17 +22,17 @@ use crate::stream::{OutboundMessage, StreamEffect, StreamSubscription};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// Five heartbeats.
+/// The initial timeout, which is five heartbeats.
 const SILENCE_FIRST: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(40);
 const DURABLE_SILENCE_FIRST: Duration = Duration::from_secs(10);
 const DURABLE_SILENCE_MAX: Duration = Duration::from_secs(640);
 const PROBE_EVERY: Duration = Duration::from_secs(5);
-/// So long after the first probe, the lack of an answer is an error.
+/// This long after the first probe, a missing response is reported as an error.
 const PROBED_QUIETLY_FOR: Duration = Duration::from_secs(10);
-/// An answer is waited for so many times as long as the silence has taken.
+/// The feed waits for a probe's response for this multiple of the silence timeout.
 const PROBED_SILENCES: u32 = 6;
-/// How often a message is tried that the stream has not taken, and for how long it is kept.
+/// How often a message that the stream has not accepted is retried, and how long it is kept.
 pub(super) const TRY_EVERY: Duration = Duration::from_millis(100);
 const STUCK_MAX: Duration = Duration::from_secs(10);
 
@@ -51,7 +52,7 @@ impl Feed {
 }
 
 impl Sourcing {
-    /// The timer of a feed that reads.
+    /// Handles the timer of a feed in the `Reading` phase.
     pub(super) fn watch(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
@@ -99,7 +100,8 @@ impl Sourcing {
         self.wake_at(id, stream.time.now.after(PROBE_EVERY));
     }
 
-    /// The answer has come behind all that the consumer had sent, whatever it says.
+    /// Handles the response to a probe. Whatever it says, it arrived after everything that the
+    /// consumer had sent.
     pub(super) fn take_answer_to_probe(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
         let now = stream.time.now;
@@ -122,7 +124,7 @@ impl Sourcing {
         }
     }
 
-    /// A silent consumer is heard again before it has a successor.
+    /// Keeps a silent consumer that has sent something again before it was replaced.
     #[cold]
     pub(super) fn keep_reading(&mut self, stream: &Core, id: FeedId) {
         self.end_request(id);

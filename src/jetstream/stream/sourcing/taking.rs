@@ -1,7 +1,7 @@
-//! What a feed does with deliveries, heartbeats and flow control. *Hot path.*
+//! How a feed handles deliveries, heartbeats and flow control. *Hot path.*
 //!
-//! Invariant: they are handled in order. While the stream cannot take a message, the rest waits
-//! behind it, so the origin gets no answer to flow control and soon stops.
+//! Invariant: they are handled in order. While the stream cannot accept a message, everything else
+//! queues behind it, so the origin gets no flow control response and soon stops sending.
 
 use super::Sourcing;
 use super::feed::{Feed, Phase};
@@ -25,26 +25,28 @@ use trunkline_base::subject::is_publishable;
 use trunkline_log::CHOSEN_SEQUENCE_MAX;
 use trunkline_protocols::protocol::headers;
 
-/// What has become of something that an origin has sent.
+/// The result of handling a message from the origin.
 enum Outcome {
     Done,
-    /// The stream cannot take it now. With its refusal, if it is no matter of a moment.
+    /// The stream cannot accept the message now. Holds the rejection, unless the delay is only
+    /// momentary.
     Later(Option<ApiError>),
     /// Deliveries were lost, or the consumer has ended.
     Broken,
-    /// The origin has started again, and this consumer is of no use for that.
+    /// The origin has restarted, and this consumer cannot be used for the new history.
     Outdated,
 }
 
-/// Of all feeds of a stream. One window of flow control is half of it.
+/// Maximum size of the queued deliveries of all feeds of a stream. One flow control window is half
+/// of this.
 const QUEUED_BYTES_MAX: usize = 64 << 20;
 const QUEUED_A_SLICE: usize = 256;
-/// With fewer messages left, a mirror has caught up.
+/// A mirror has caught up once fewer messages than this remain.
 const CAUGHT_UP_BELOW: u64 = 10;
-/// Heartbeats that repeat one question for so long show that the answers do not arrive. Their
-/// number shows nothing: a narrow link brings many at once.
+/// If heartbeats repeat the same flow control request for this long, the responses are not
+/// arriving. The number of heartbeats proves nothing, because a slow link delivers many at once.
 const STALLED_AFTER: Duration = Duration::from_millis(1500);
-/// After so many attempts in which the next message was lost, that is an error.
+/// After this many attempts in which the next message was lost, an error is reported.
 const LOSSES_SHOWN: u32 = 2;
 
 impl Sourcing {
@@ -79,7 +81,7 @@ impl Sourcing {
             self.behind.push_back(id);
             self.wake_at(id, now.after(TRY_EVERY));
         } else if message.reply.is_empty() {
-            // Further heartbeats follow.
+            // Drop the heartbeat, as more will follow.
             return;
         }
         let queue = &mut self.feed(id).reading().queue;
@@ -91,7 +93,7 @@ impl Sourcing {
         }
     }
 
-    /// Does one slice of the deliveries that wait. The feeds take turns.
+    /// Handles one slice of the queued deliveries, round-robin among the feeds.
     pub(super) fn run_queues(&mut self, intake: &mut Intake<'_>, quota: &Quota) -> Rest {
         let mut slice = Slice::new(&intake.core.log, QUEUED_A_SLICE);
         let bytes = intake.core.log.bytes();
@@ -142,7 +144,8 @@ impl Sourcing {
         }
     }
 
-    /// A message that is lost each time holds up all others, so an operator must learn of it.
+    /// Retries after a lost delivery. A message that is lost every time blocks all others, so that
+    /// must be reported to the operator.
     #[cold]
     fn retry_after_loss(&mut self, stream: &mut Core, id: FeedId) {
         let feed = self.feed(id);
@@ -183,7 +186,7 @@ impl Sourcing {
             };
         }
         let reading = feed.reading();
-        // After a failover, a consumer may go back. A redelivery has a new number.
+        // After a failover, a consumer may rewind. A redelivery has a new consumer sequence.
         if sequence <= position && own <= reading.delivered + 1 {
             reading.delivered = own;
             return Outcome::Done;
@@ -202,8 +205,8 @@ impl Sourcing {
             Err(Declined::Refused(error)) => return Outcome::Later(Some(error)),
         }
         if sequence > position + 1 {
-            // An origin may have had gaps before the feed came to them. After a restart, only the
-            // time of the message behind a gap tells.
+            // The origin may have had gaps before the feed reached them. After a restart, only the
+            // timestamp of the message after the gap can tell.
             let is_younger = Time::since_epoch(numbers.time) > intake.core.copying_since();
             let was_following =
                 feed.has_reached_end || (feed.is_mirror || feed.is_resumed) && is_younger;
@@ -248,7 +251,7 @@ impl Sourcing {
         let feed = self.feed(id);
         let delivered = feed.reading().delivered;
         let is_durable = feed.reading().is_durable;
-        // A durable consumer that has gone back may have a new history, which no ack must cover.
+        // A durable consumer that has rewound may have a new history, which no ack must cover.
         if sent.is_some_and(|sent: u64| sent > delivered || sent < delivered && is_durable) {
             return Outcome::Broken;
         }
@@ -264,7 +267,7 @@ impl Sourcing {
             }
             return Outcome::Done;
         };
-        // An answer that waits for the disk is not lost.
+        // A response that is waiting for the disk is not lost.
         if self.acks.iter().any(|(_, ask)| ask.to == question) {
             return Outcome::Done;
         }
@@ -280,7 +283,8 @@ impl Sourcing {
     }
 
     fn answer_flow_control(&mut self, stream: &Core, id: FeedId, to: &[u8]) {
-        // Whoever can publish to the feed must not choose another subject.
+        // A client that can publish to the feed must not be able to redirect the response to
+        // another subject.
         let is_question = to.starts_with(b"$JS.FC.") && !to.starts_with(b"$JS.FC.API.");
         if !is_question || !is_publishable(to) || self.acks.len() > 4 * self.feeds.len() {
             return;
@@ -301,7 +305,7 @@ impl Sourcing {
 }
 
 impl Feed {
-    /// Stores a delivery. `block` is a buffer.
+    /// Stores a delivery. `block` is a scratch buffer.
     #[inline]
     fn store(
         &self,
@@ -354,7 +358,7 @@ impl Feed {
         if numbers.stream_sequence > intake.core.log.next_sequence() {
             intake.core.skip_in_mirror(numbers.stream_sequence);
         }
-        // A mirror keeps the time of each message.
+        // A mirror keeps each message's original timestamp.
         let wall = std::mem::replace(
             &mut intake.core.time.wall,
             numbers.time.min(i64::MAX as u64),

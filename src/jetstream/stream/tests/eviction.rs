@@ -1,6 +1,6 @@
-//! Clients cannot tell what is in memory. The same random steps go to a stream with one segment,
-//! which removes its messages one by one, and to one with tiny segments, which evicts all that it
-//! may and drops whole segments.
+//! Checks that eviction is invisible to clients. The same random steps are applied to a stream with
+//! one segment, which removes its messages one by one, and to a stream with tiny segments, which
+//! evicts all that it can and drops whole segments.
 
 use super::*;
 use crate::consumer::ClientAck;
@@ -16,12 +16,12 @@ pub(super) struct World {
     pub(super) stream: Stream,
     disk: Disk,
     is_evicting: bool,
-    /// Reads of indexes so far.
+    /// The number of index reads so far.
     index_reads: usize,
     are_reads_failing: bool,
 }
 
-/// A message that a client has got: subject, reply subject, and headers with payload.
+/// A message that a client received: subject, reply subject, and headers with payload.
 type Heard = [String; 3];
 
 impl World {
@@ -45,7 +45,8 @@ impl World {
         }
     }
 
-    /// Runs the stream as its host does: again only if it says so, or if the disk has done work.
+    /// Runs the stream as its host does: again only if it asks for it, or if the disk has completed
+    /// work.
     pub(super) fn settle(&mut self, now: u64) -> Vec<Heard> {
         let stream = &mut self.stream;
         let mut heard = Vec::new();
@@ -163,7 +164,7 @@ pub(super) enum Step {
     Wait,
 }
 
-/// Makes up steps.
+/// Generates random steps.
 struct Script {
     rng: Rng,
     /// Reply subjects of deliveries.
@@ -199,7 +200,7 @@ impl Script {
         Step::Publish((0..40).map(message).collect())
     }
 
-    /// `state` is that of the stream, and `now` the time.
+    /// Generates the next step from the stream's state and the time.
     fn next(&mut self, state: &LogState, now: u64) -> Step {
         let sequence = state.first + self.below(state.last + 2 - state.first);
         let since = state.first_time.min(now);
@@ -274,8 +275,8 @@ impl Script {
     }
 }
 
-/// What clients can ask about a stream and its consumers, as far as it is a promise. How far a
-/// search has come is none.
+/// Formats the guaranteed parts of the state that clients can query. How far a search has got is
+/// not guaranteed.
 fn shown(stream: &Stream, now: u64) -> String {
     let counts = stream.consumers().iter().map(|consumer| {
         let counts = consumer.counts(at(now));
@@ -331,7 +332,8 @@ fn eviction_and_dropped_segments_change_no_answer() {
     assert!(index_reads > 1000, "only {index_reads} indexes were read");
 }
 
-/// A stream with 20,000 messages in some 40 segments, and two consumers that have had ten each.
+/// A stream with 20,000 messages in about 40 segments, and two consumers that have delivered ten
+/// each.
 fn large_world(fields: &str) -> World {
     let mut world = World::new(fields, true, 1);
     world.stream.core.log.set_segment_bytes_max(32 << 10);
@@ -396,15 +398,17 @@ fn an_ack_from_before_a_crash_waits_for_the_index() {
     assert_eq!((counts.pending, counts.ack_pending), (4490, 509));
 }
 
-/// A message of each subject. At a limit of 5,000 for each, they displace the oldest ones.
+/// Publishes one message per subject. With a per-subject limit of 5,000, these displace the oldest
+/// ones.
 fn one_of_each() -> Step {
     Step::Publish((0..4).map(|number| (format!("a.{number}"), "")).collect())
 }
 
-/// A stream whose next messages displace some whose entries are on the disk only.
+/// A stream whose next messages displace others whose index entries are only on disk.
 fn full_world() -> World {
     let mut world = large_world(r#","max_msgs_per_subject":5000"#);
-    // The oldest segment stays in memory for the limit. This subject's first message leaves it.
+    // The oldest segment stays in memory for the limit, so move this subject's first message out of
+    // it.
     let many = (0..2000).map(|_| ("a.0".to_owned(), ""));
     world.take(&Step::Publish(many.collect()), SECOND);
     world

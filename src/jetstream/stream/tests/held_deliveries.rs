@@ -1,5 +1,5 @@
-//! Deliveries that wait for a disk which stands still use up neither `ack_wait` nor `max_deliver`,
-//! and hold up no other consumer.
+//! Checks that deliveries which wait for a stalled disk use up neither `ack_wait` nor
+//! `max_deliver`, and block no other consumer.
 
 use super::eviction::{SECOND, Step, World};
 use super::*;
@@ -28,14 +28,14 @@ fn pulled(consumers: &[(&str, &str)]) -> World {
     world
 }
 
-/// The consumer and the stream sequence in the reply subject of a delivery.
+/// Extracts the consumer and the stream sequence from a delivery's reply subject.
 fn delivery(reply: &str) -> String {
     let tokens: Vec<_> = reply.rsplit('.').collect();
     format!("{} {}", tokens[5], tokens[3])
 }
 
-/// Lets the consumers run at their timers until `end`, without any work of the disk. Returns the
-/// deliveries that leave.
+/// Runs the consumers at their timers until `end`, while the disk does no work. Returns the
+/// deliveries that were sent.
 fn stand_still(stream: &mut Stream, end: u64) -> Vec<String> {
     let mut now = SECOND;
     let mut left = Vec::new();

@@ -1,4 +1,5 @@
-//! What single dialogues with nats-server cannot show: time, slices, and all limits together.
+//! Tests of what single dialogues with nats-server cannot cover: time, slices, and combinations of
+//! limits.
 
 mod eviction;
 mod fast_path;
@@ -42,14 +43,14 @@ fn stream_in(log: Log, storage: &str, fields: &str) -> Stream {
     Stream::new(server, config, Time::default(), log, 2)
 }
 
-/// The headers and the payload of the next answer.
+/// Returns the headers and payload of the next response.
 fn next_answer(stream: &mut Stream) -> Option<[String; 2]> {
     let durable = stream.core.log.durable();
     let (answer, ..) = (stream.core.replies.next_queue(durable)).pop_with_reply(durable)?;
     Some([answer.headers, answer.payload].map(|part| String::from_utf8_lossy(part).into_owned()))
 }
 
-/// The next answer. There is one.
+/// Returns the payload of the next response, which must exist.
 fn answer(stream: &mut Stream) -> String {
     let [_, payload] = next_answer(stream).expect("an answer");
     payload
@@ -122,7 +123,7 @@ fn messages_grow_too_old() {
     assert_eq!(stream.next_time(), Some(10 + age));
 }
 
-/// A clock that goes back does not bring messages out of order.
+/// A clock that steps back does not put timestamps out of order.
 #[test]
 fn times_do_not_go_back() {
     let mut stream = stream("");
@@ -263,7 +264,7 @@ fn a_new_limit_holds_for_all_subjects() {
 // -------------------------------------------------------------------------------------------------
 // Streams that keep messages for their consumers.
 
-/// All clients listen.
+/// An `Interest` in which every subject has a subscriber.
 struct Everybody;
 
 impl Interest for Everybody {
@@ -286,7 +287,7 @@ fn add_consumer(stream: &mut Stream, name: &str, filter: &str) {
     assert!(!created.contains("error"), "{created}");
 }
 
-/// Lets a consumer deliver `count` messages.
+/// Makes a consumer deliver `count` messages.
 fn pull(stream: &mut Stream, name: &str, count: usize) -> Vec<DeliveryNumbers> {
     let subject = format!("$JS.API.CONSUMER.MSG.NEXT.S.{name}");
     let body = count.to_string();
@@ -390,7 +391,7 @@ fn consumers_hear_of_removed_messages() {
     assert!(info.contains(r#""num_pending":2"#), "{info}");
 }
 
-/// The stream after a restart, from what its log has.
+/// Simulates a restart, rebuilding the stream from its log.
 fn restart(mut stream: Stream, now: u64) -> Stream {
     let mut names = vec![".".to_owned()];
     for consumer in stream.consumers().iter() {
@@ -418,7 +419,7 @@ fn messages_end_with_their_lifetime_also_after_a_restart() {
     publish(&mut stream, "a.x", headers, "", second);
     publish(&mut stream, "a.x", "", "", second);
     publish(&mut stream, "a.x", "", "", 400 * second);
-    // The window for duplicates begins after the first message.
+    // The duplicate window starts after the first message.
     let mut stream = restart(stream, 500 * second);
     assert_eq!(stream.next_time(), Some(1001 * second));
     finish(&mut stream, 1001 * second - 1);
@@ -461,7 +462,7 @@ fn a_restart_forgets_nothing() {
     add_consumer(&mut stream, "c", "a.1");
     let deliveries = pull(&mut stream, "c", 2);
     ack(&mut stream, "c", &deliveries[0]);
-    // When it was last active is forgotten.
+    // The time of the last activity is lost in a restart.
     let last_active = r#","last_active":"1970-01-01T00:00:00Z""#;
     let before = ask(&mut stream, "$JS.API.CONSUMER.INFO.S.c", "").0;
     let before = before.replace(last_active, "");

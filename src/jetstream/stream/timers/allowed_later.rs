@@ -1,9 +1,10 @@
-//! The lifetimes and schedules of messages that were stored before the stream allowed them.
+//! Finds the TTLs and schedules of messages that were stored before the stream allowed them.
 //! *Control path.*
 //!
-//! A mirror or a source keeps the headers of a copied message, whatever it allows. When an update
-//! allows them, the leader reads the headers of all messages, while the stream serves. A follower
-//! does that when it begins to lead, and a checkpoint says whether it is still to be done.
+//! A mirror or source keeps a copied message's headers, whichever features it allows. When an
+//! update enables those features, the leader scans the headers of all messages while the stream is
+//! serving. A follower does so when it becomes leader, and a checkpoint records whether the scan is
+//! still outstanding.
 
 use super::{Lifetime, Timers};
 use crate::config::StreamConfig;
@@ -13,7 +14,7 @@ use crate::stream::scan::next_headed;
 use std::fmt::Debug;
 use trunkline_log::{Log, Sequence};
 
-/// For each kind of timer: the first message that may have one which the stream does not know.
+/// For each kind of timer, the first message that may have one of which the stream is unaware.
 #[derive(Clone, Copy, Debug, Default)]
 pub(in crate::stream) struct Unknown {
     lifetimes: Option<Sequence>,
@@ -25,12 +26,12 @@ fn keeps_schedules(config: &StreamConfig) -> bool {
 }
 
 impl Timers {
-    /// Follows a configuration that has replaced `old`.
+    /// Handles a configuration update.
     pub(in crate::stream) fn follow_update(&mut self, old: &StreamConfig, new: &StreamConfig) {
         self.resume([!old.allow_msg_ttl, !keeps_schedules(old)], new);
     }
 
-    /// Whether it may lack lifetimes, and schedules, that stored messages have.
+    /// Returns whether the TTLs, and whether the schedules, of stored messages may be missing.
     pub(in crate::stream) fn lacks(&self, config: &StreamConfig) -> [bool; 2] {
         [
             !config.allow_msg_ttl || self.unknown.lifetimes.is_some(),
@@ -38,7 +39,7 @@ impl Timers {
         ]
     }
 
-    /// Takes what [`Timers::lacks`] has said under an earlier configuration.
+    /// Schedules the scan for what [`Timers::lacks`] reported under an earlier configuration.
     pub(in crate::stream) fn resume(&mut self, lacks: [bool; 2], config: &StreamConfig) {
         if lacks[0] && config.allow_msg_ttl {
             self.unknown.lifetimes = Some(0);
@@ -48,13 +49,13 @@ impl Timers {
         }
     }
 
-    /// Whether a message that is not read yet may have ended a schedule.
+    /// Whether a message that is not scanned yet may have ended a schedule.
     #[inline]
     pub(in crate::stream) fn doubts_schedules(&self) -> bool {
         self.unknown.schedules.is_some()
     }
 
-    /// Does one slice of the search for unknown timers.
+    /// Does one slice of the scan for unknown timers.
     #[inline]
     pub(in crate::stream) fn find_unknown(&mut self, log: &mut Log, now: u64) -> Rest {
         let unknown = self.unknown;

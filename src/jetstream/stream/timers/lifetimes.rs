@@ -1,6 +1,6 @@
-//! Messages that end at a time of their own, set by the header `Nats-TTL`. *Hot path.*
+//! Per-message TTLs, which the `Nats-TTL` header sets. *Hot path.*
 //!
-//! The header is stored with the message, so the times come back after a restart.
+//! The header is stored with the message, so the expiry times can be recovered after a restart.
 
 use super::timetable::Timetable;
 use std::collections::BTreeSet;
@@ -8,18 +8,18 @@ use std::time::Duration;
 use trunkline_configuration::config::duration::parse_duration;
 use trunkline_log::Sequence;
 
-/// How long a message stays.
+/// A message's TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(in crate::stream) enum Lifetime {
-    /// As long as the limits of the stream allow.
+    /// No TTL: the message stays as long as the stream's limits allow.
     Unlimited,
     Seconds(u64),
-    /// Also beyond the age limit of the stream.
+    /// The message never expires, not even through `max_age`.
     Never,
 }
 
 impl Lifetime {
-    /// Reads the value of the header: `never`, whole seconds, or a duration of a second at least.
+    /// Parses the header's value: `never`, whole seconds, or a duration of at least one second.
     pub(in crate::stream) fn read(value: &[u8]) -> Option<Lifetime> {
         let text = std::str::from_utf8(value).ok()?;
         if text.eq_ignore_ascii_case("never") {
@@ -30,16 +30,16 @@ impl Lifetime {
     }
 }
 
-/// When messages end.
+/// The expiry times of a stream's messages.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Lifetimes {
     ends: Timetable,
-    /// Messages without an end, in spite of the age limit.
+    /// The messages that never expire, despite `max_age`.
     endless: BTreeSet<Sequence>,
 }
 
 impl Lifetimes {
-    /// Adds a message that was stored at `stored`.
+    /// Adds a message with the timestamp `stored`.
     #[inline]
     pub(in crate::stream) fn insert(
         &mut self,
@@ -57,12 +57,12 @@ impl Lifetimes {
         }
     }
 
-    /// Adds a message as [`Lifetimes::ends_from`] has told it.
+    /// Sets a message's expiry time, as returned by [`Lifetimes::ends_from`].
     pub(in crate::stream) fn end_at(&mut self, sequence: Sequence, time: u64) {
         self.ends.set(sequence, time);
     }
 
-    /// The messages from `first` on that end, and when.
+    /// Iterates over the expiring messages from `first` on, with their expiry times.
     pub(in crate::stream) fn ends_from(
         &self,
         first: Sequence,
@@ -77,17 +77,17 @@ impl Lifetimes {
         self.endless.range(first..).copied()
     }
 
-    /// The next message that has ended. It stays in the list until [`Lifetimes::removed`].
+    /// Returns the next expired message. It stays listed until [`Lifetimes::removed`].
     pub(in crate::stream) fn ended(&self, now: u64) -> Option<Sequence> {
         self.ends.due(now).map(|(_, sequence)| sequence)
     }
 
-    /// When the next message ends.
+    /// Returns when the next message expires.
     pub(in crate::stream) fn next_time(&self) -> Option<u64> {
         self.ends.next_time()
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.ends.bytes() + self.endless.len() * 2 * size_of::<Sequence>()
     }
@@ -96,18 +96,18 @@ impl Lifetimes {
         self.endless.contains(&sequence)
     }
 
-    /// Whether a message up to `last` is endless.
+    /// Whether any message up to `last` never expires.
     pub(in crate::stream) fn has_endless_up_to(&self, last: Sequence) -> bool {
         self.endless.first().is_some_and(|first| *first <= last)
     }
 
-    /// The messages up to `last` that have a lifetime.
+    /// Iterates over the messages up to `last` that have a TTL.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         let endless = self.endless.range(..=last).copied();
         self.ends.up_to(last).chain(endless)
     }
 
-    /// The same from `first` on.
+    /// Iterates over the messages in `first..=last` that have a TTL.
     pub(in crate::stream) fn between(
         &self,
         first: Sequence,
@@ -118,7 +118,7 @@ impl Lifetimes {
             .chain(self.endless.range(first..=last).copied())
     }
 
-    /// A message is gone.
+    /// Drops the TTL of a removed message.
     #[inline]
     pub(in crate::stream) fn removed(&mut self, sequence: Sequence) {
         if !self.endless.is_empty() {

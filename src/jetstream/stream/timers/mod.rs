@@ -1,5 +1,4 @@
-//! The messages of a stream that have a time of their own: they end then, or they publish. *Hot
-//! path.*
+//! The per-message timers of a stream: TTLs and schedules. *Hot path.*
 
 mod allowed_later;
 mod lifetimes;
@@ -20,19 +19,19 @@ pub(super) struct Timers {
 }
 
 impl Timers {
-    /// A message is gone.
+    /// Drops the timers of a removed message.
     #[inline]
     pub(super) fn removed(&mut self, sequence: Sequence) {
         self.lifetimes.removed(sequence);
         self.schedules.removed(sequence);
     }
 
-    /// The messages up to `last` that have a timer. One with two comes twice.
+    /// Iterates over the messages up to `last` that have a timer. A message with two appears twice.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         self.lifetimes.up_to(last).chain(self.schedules.up_to(last))
     }
 
-    /// About their memory.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.lifetimes.bytes() + self.schedules.bytes()
     }
@@ -41,7 +40,7 @@ impl Timers {
         let Timers {
             lifetimes,
             schedules,
-            // Any range of messages may be unread.
+            // Any range of messages may be unscanned.
             unknown: _,
         } = self;
         lifetimes.check_invariants();

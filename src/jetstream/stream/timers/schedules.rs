@@ -1,11 +1,29 @@
-//! Scheduled messages: a message that has a schedule is published to its target when it is due.
+//! Scheduled messages: a message with a schedule is published to its target subject when it is due.
 //!
-//! A subject has one schedule at most. A later message of that subject ends it, unless this message
-//! names a scheduler: so a schedule may publish to a subject that has a schedule itself. A
-//! restart finds the schedules in the messages.
+//! A subject has at most one schedule. A later message on that subject ends it, unless that message
+//! has a `Nats-Scheduler` header. A schedule can therefore publish to a subject that has a schedule
+//! of its own. After a restart, the schedules are recovered from the stored messages.
 //!
-//! Schedules run in the order of their times and sequences. Every one that was due before the
-//! stream's last message has run, unless the state [`work::SCHEDULES`] names an earlier place.
+//! ```text
+//!  recovered, and its subject             stored, or recovered as the
+//!  has later messages                     last message of its subject
+//!          |                                          |
+//!          v       each later message turns           v
+//!    +----------+  out to name a scheduler      +-----------+  `fire` sets the
+//!    | in doubt | ----------------------------> |   armed   | ---+ next time, or
+//!    +----------+      (`clear_doubt`)          +-----------+ <--+ a retry time
+//!          |                                          |
+//!          +-------------------> ended <--------------+
+//!               its message is removed, or a new message supersedes it
+//! ```
+//!
+//! An armed schedule is in `times`. One in doubt has `doubts > 0`, and does not fire. The last
+//! message that a schedule publishes has `Nats-Schedule-Next: purge`, which removes the schedule's
+//! own message.
+//!
+//! Schedules fire in order of time and then sequence. Every schedule that was due before the
+//! stream's last message has fired, unless the state [`work::SCHEDULES`] records an earlier
+//! position.
 
 use super::lifetimes::Lifetime;
 use super::timetable::Timetable;
@@ -25,26 +43,26 @@ use trunkline_base::subject::is_publishable;
 use trunkline_log::{Log, Lookup, NewMessage, Sequence, Stored, SubjectId};
 use trunkline_protocols::protocol::headers;
 
-/// What the headers of a scheduled message say.
+/// The parsed schedule headers of a message.
 #[derive(Debug)]
 struct Order<'a> {
     schedule: Schedule,
-    /// Empty: none, as for the others.
+    /// This field and the following ones are empty if their header is absent.
     lifetime: &'a [u8],
     rollup: &'a [u8],
     target: &'a [u8],
     source: &'a [u8],
 }
 
-/// When the scheduled messages of a stream are due.
+/// A stream's schedules, and when each is due.
 #[derive(Debug, Default)]
 pub(in crate::stream) struct Schedules {
     times: Timetable,
     by_subject: BTreeMap<SubjectId, Sequence>,
     known: BTreeMap<Sequence, Known>,
-    /// The time and the sequence up to which all have run.
+    /// The time and sequence up to which all schedules have fired.
     run_up_to: (u64, Sequence),
-    /// Whether a message that is due is on its way into memory.
+    /// Whether a due message is being read from disk.
     pub(in crate::stream) is_reading: bool,
 }
 
@@ -52,14 +70,14 @@ pub(in crate::stream) struct Schedules {
 #[derive(Clone, Copy, Debug)]
 struct Known {
     subject: SubjectId,
-    /// When it is due first.
+    /// When the schedule is first due.
     first: u64,
-    /// After a restart: the later messages of its subject that are not known to name a scheduler.
-    /// It runs when there are none.
+    /// After a restart, the number of later messages on its subject that are not yet known to name
+    /// a scheduler. The schedule is armed once this reaches zero.
     doubts: u64,
 }
 
-/// The message that a schedule publishes now.
+/// The message that a schedule publishes when it fires.
 #[derive(Debug)]
 pub(in crate::stream) struct Due {
     pub(in crate::stream) target: Vec<u8>,
@@ -67,14 +85,14 @@ pub(in crate::stream) struct Due {
     pub(in crate::stream) payload: Vec<u8>,
 }
 
-/// When a message is tried again that the stream has refused.
+/// The delay before retrying a one-time schedule whose message the stream has rejected.
 const RETRY_NANOS: u64 = 10_000_000_000;
 
-/// A schedule in `by_subject` and in `known`.
+/// The memory used by a schedule in `by_subject` and `known`.
 const KNOWN_BYTES: usize = 64;
 
 impl Schedules {
-    /// Sets the schedule of a subject, in place of an earlier one.
+    /// Sets a subject's schedule, replacing any earlier one.
     fn insert(&mut self, sequence: Sequence, known: Known) {
         self.end(known.subject);
         self.by_subject.insert(known.subject, sequence);
@@ -84,14 +102,14 @@ impl Schedules {
         }
     }
 
-    /// Ends the schedule of a subject. Its message stays.
+    /// Ends a subject's schedule, but keeps its message.
     fn end(&mut self, subject: SubjectId) {
         if let Some(sequence) = self.by_subject.get(&subject) {
             self.removed(*sequence);
         }
     }
 
-    /// After a restart: one more message of a subject names a scheduler.
+    /// During recovery, records that one more message on `subject` names a scheduler.
     fn clear_doubt(&mut self, subject: SubjectId) {
         if let Some(sequence) = self.by_subject.get(&subject)
             && let Some(known) = self.known.get_mut(sequence)
@@ -104,7 +122,7 @@ impl Schedules {
         }
     }
 
-    /// After a restart: the schedule of a subject has said when it is due next.
+    /// During recovery, sets when a subject's schedule is next due.
     fn move_to(&mut self, subject: SubjectId, next: u64) {
         if let Some(sequence) = self.by_subject.get(&subject)
             && let Some(known) = self.known.get_mut(sequence)
@@ -116,7 +134,7 @@ impl Schedules {
         }
     }
 
-    /// A message is gone.
+    /// Drops the schedule of a removed message.
     #[inline]
     pub(super) fn removed(&mut self, sequence: Sequence) {
         if !self.known.is_empty()
@@ -132,7 +150,8 @@ impl Schedules {
         self.known.contains_key(&sequence)
     }
 
-    /// Whether the last message of a subject has a schedule. `None` if there is no message.
+    /// Whether a subject's last message has a schedule. Returns `None` if the subject has no
+    /// message.
     pub(in crate::stream) fn has(&self, subject: &[u8], log: &Log) -> Option<bool> {
         let (_, state) = log.subject(subject)?;
         Some(self.times.contains(state.last))
@@ -143,17 +162,17 @@ impl Schedules {
         self.known.is_empty()
     }
 
-    /// The messages up to `last` that have a schedule.
+    /// Iterates over the messages up to `last` that have a schedule.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         self.known.range(..=last).map(|(sequence, _)| *sequence)
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.times.bytes() + self.known.len() * KNOWN_BYTES
     }
 
-    /// When the next message is due.
+    /// Returns when the next schedule is due.
     pub(in crate::stream) fn next_time(&self) -> Option<u64> {
         self.times.next_time().filter(|_| !self.is_reading)
     }
@@ -203,7 +222,7 @@ impl<'a> Order<'a> {
         })
     }
 
-    /// Checks what does not follow from the headers alone, for a message of `subject`.
+    /// Validates the schedule of a message on `subject` against the stream's configuration.
     fn check(&self, subject: &[u8], config: &StreamConfig) -> Result<(), ApiError> {
         if !self.lifetime.is_empty() && Lifetime::read(self.lifetime).is_none() {
             return Err(errors::MESSAGE_SCHEDULES_TTL_INVALID);
@@ -235,8 +254,8 @@ impl<'a> Order<'a> {
         Ok(())
     }
 
-    /// The headers of the message that is published now: those of `content`, without what is about
-    /// its own publishing. `next` is when the schedule of `subject` publishes again.
+    /// Builds the headers of the message to publish: those of `content`, minus the ones that
+    /// controlled its own publish. `next` is when the schedule of `subject` fires again.
     fn headers(&self, content: &[u8], subject: &[u8], next: Option<u64>) -> Vec<u8> {
         const LEFT_OUT: [&[u8]; 5] = [
             b"Nats-Schedule",
@@ -270,7 +289,7 @@ impl<'a> Order<'a> {
     }
 }
 
-/// Checks the schedule of a message, if it has one. Returns whether it has.
+/// Validates a message's schedule, if it has one. Returns whether it does.
 pub(in crate::stream) fn check_schedule(
     message: &Publication<'_>,
     publish_headers: &PublishHeaders<'_>,
@@ -291,7 +310,8 @@ pub(in crate::stream) fn check_schedule(
 }
 
 impl Schedules {
-    /// Begins the schedule of a message that was just stored, unless it is gone again.
+    /// Starts the schedule of a message that was just stored, unless the message is already
+    /// removed.
     pub(in crate::stream) fn begin(
         &mut self,
         log: &Log,
@@ -305,7 +325,8 @@ impl Schedules {
         }
     }
 
-    /// Takes in a message that was stored before the stream allowed schedules. They come in order.
+    /// Processes a message that was stored before the stream allowed schedules. Messages must be
+    /// passed in order.
     pub(super) fn adopt(
         &mut self,
         log: &Log,
@@ -324,8 +345,8 @@ impl Schedules {
         }
     }
 
-    /// Ends the schedule whose last message has this sequence. A stream that was a mirror or had
-    /// sources may still have the message with that schedule.
+    /// Ends the schedule for which the message `sequence` was the final one. A stream that was a
+    /// mirror or had sources may still hold the schedule's own message.
     fn end_fired(&mut self, log: &Log, sequence: Sequence, publish_headers: &PublishHeaders<'_>) {
         let scheduler = publish_headers.ended_schedule();
         if let Some((subject, _)) = scheduler.and_then(|name| log.subject(name))
@@ -335,7 +356,7 @@ impl Schedules {
         }
     }
 
-    /// Ends the schedule of a subject, for a message without one that was just stored.
+    /// Ends a subject's schedule, because a message without one was just stored on it.
     #[inline]
     pub(in crate::stream) fn supersede(
         &mut self,
@@ -351,8 +372,8 @@ impl Schedules {
         }
     }
 
-    /// Adds the schedule of a message that was `stored` at that time. It is due `from` that time
-    /// on.
+    /// Adds the schedule of a message with the timestamp `stored`. Its first occurrence is at or
+    /// after `from`.
     fn add(
         &mut self,
         log: &Log,
@@ -373,7 +394,7 @@ impl Schedules {
         }
     }
 
-    /// The messages from `first` on whose schedules run, and when they are due.
+    /// Iterates over the armed schedules from sequence `first` on, with their due times.
     pub(in crate::stream) fn times_from(
         &self,
         first: Sequence,
@@ -381,8 +402,8 @@ impl Schedules {
         self.times.from(first)
     }
 
-    /// Takes in a schedule that was `due` at that time when a checkpoint was written. Its subject
-    /// has got so many messages `later`, which [`Schedules::remember`] sees next.
+    /// Restores a schedule that was due at `due` when a checkpoint was written. Its subject has
+    /// received `later` messages since, which [`Schedules::remember`] processes next.
     pub(in crate::stream) fn resume(
         &mut self,
         log: &Log,
@@ -404,7 +425,7 @@ impl Schedules {
         }
     }
 
-    /// After a restart: the time from which the schedule of this message has not run.
+    /// During recovery, returns the time from which this message's schedule has not fired.
     fn missed_from(&mut self, log: &Log, sequence: Sequence) -> u64 {
         let all = (log.state().last_time, Sequence::MAX);
         self.run_up_to = work::get(log, work::SCHEDULES).map_or(all, |saved| all.min(saved));
@@ -412,7 +433,8 @@ impl Schedules {
         time.saturating_add((sequence <= last).into())
     }
 
-    /// Saves how far the schedules have run, while the stream's last message does not show that.
+    /// Saves how far the schedules have fired, as long as the stream's last message does not imply
+    /// it.
     pub(in crate::stream) fn save_backlog(&self, log: &mut Log) {
         if self.times.due(log.state().last_time).is_some() {
             work::put(log, work::SCHEDULES, &self.run_up_to);
@@ -421,10 +443,10 @@ impl Schedules {
         }
     }
 
-    /// Takes in what a stored message says of schedules, after a restart. Messages come in order,
-    /// and each [is indexed](trunkline_log::Messages::is_indexed).
+    /// During recovery, processes the schedule headers of a stored message. Messages must be passed
+    /// in order, and each must [be indexed](trunkline_log::Messages::is_indexed).
     ///
-    /// A schedule makes up for all the times that it has missed with one message.
+    /// A schedule catches up on all its missed occurrences with a single message.
     pub(in crate::stream) fn remember(
         &mut self,
         log: &Log,
@@ -446,7 +468,8 @@ impl Schedules {
             let later = if log.first_of(subject) == Some(sequence) {
                 state.count - 1
             } else {
-                // The server has ended during its rollup, so the count has earlier messages too.
+                // The server stopped during the message's rollup, so the count includes earlier
+                // messages.
                 u64::from(state.last != sequence)
             };
             return self.add(log, (sequence, subject), block, [time, missed_from], later);
@@ -467,12 +490,12 @@ impl Schedules {
         }
     }
 
-    /// The time and the sequence of the first schedule that is due.
+    /// Returns the time and sequence of the first schedule that is due.
     pub(in crate::stream) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
         self.times.due(now)
     }
 
-    /// Makes a schedule due again whose message could not be published yet.
+    /// Makes a schedule due again, because its message could not be published yet.
     pub(in crate::stream) fn put_back(&mut self, (due, sequence): (u64, Sequence)) {
         self.times.set(sequence, due);
         if self.run_up_to == (due, sequence) {
@@ -480,8 +503,8 @@ impl Schedules {
         }
     }
 
-    /// Moves a schedule that is due on to its next time. Returns what it publishes now. Without
-    /// content this time is left out, and a schedule for one time is tried again.
+    /// Advances a due schedule to its next occurrence, and returns the message to publish now. If
+    /// there is no content, this occurrence is skipped, and a one-time schedule is retried.
     pub(in crate::stream) fn fire(
         &mut self,
         log: &mut Log,
@@ -507,7 +530,8 @@ impl Schedules {
             Some(Lookup::Reading) => return Err(Unread),
             Some(Lookup::Ready(stored)) => Some(content(&stored)),
             None => Some(own.clone()),
-            // The source has a message, so the schedule's own content would be the wrong one.
+            // The source subject has an unreadable message, so the schedule's own content would be
+            // wrong.
             Some(_) => None,
         };
         let next = if order.schedule.repeats() {
@@ -516,7 +540,7 @@ impl Schedules {
             None
         };
         self.run_up_to = self.run_up_to.max((due, sequence));
-        // The next time comes first: the message may end its own schedule.
+        // Set the next time before publishing, because the message may end its own schedule.
         self.times.set(sequence, next.unwrap_or(now + RETRY_NANOS));
         log.meter.count(price::SCHEDULE);
         Ok(content.map(|(block, payload)| Due {

@@ -1,20 +1,20 @@
-//! A time for some messages of a stream. *Hot path.*
+//! A map from some of a stream's messages to a time. *Hot path.*
 
 use std::collections::{BTreeMap, BTreeSet};
 use trunkline_log::Sequence;
 
-/// Messages by sequence and by time, in nanoseconds since the epoch.
+/// Indexes messages both by sequence and by time, in nanoseconds since the epoch.
 #[derive(Debug, Default)]
 pub(super) struct Timetable {
     by_sequence: BTreeMap<Sequence, u64>,
     by_time: BTreeSet<(u64, Sequence)>,
 }
 
-/// A message in both trees, whose nodes are about half full.
+/// The memory used by a message in both trees, whose nodes are about half full.
 const MESSAGE_BYTES: usize = 64;
 
 impl Timetable {
-    /// Sets the time of a message, or changes it.
+    /// Sets or replaces a message's time.
     pub(super) fn set(&mut self, sequence: Sequence, time: u64) {
         self.remove(sequence);
         self.by_sequence.insert(sequence, time);
@@ -30,7 +30,7 @@ impl Timetable {
         }
     }
 
-    /// About its memory.
+    /// Returns the approximate memory usage.
     pub(super) fn bytes(&self) -> usize {
         self.by_sequence.len() * MESSAGE_BYTES
     }
@@ -39,7 +39,7 @@ impl Timetable {
         self.by_sequence.contains_key(&sequence)
     }
 
-    /// The messages up to `last`, ascending.
+    /// Iterates over the messages up to `last`, in ascending order.
     pub(super) fn up_to(&self, last: Sequence) -> impl Iterator<Item = Sequence> {
         self.by_sequence
             .range(..=last)
@@ -56,18 +56,18 @@ impl Timetable {
             .map(|(sequence, _)| *sequence)
     }
 
-    /// The messages from `first` on with their times, ascending.
+    /// Iterates over the messages from `first` on with their times, in ascending order.
     pub(super) fn from(&self, first: Sequence) -> impl Iterator<Item = (Sequence, u64)> {
         let times = self.by_sequence.range(first..);
         times.map(|(sequence, time)| (*sequence, *time))
     }
 
-    /// The earliest time.
+    /// Returns the earliest time.
     pub(super) fn next_time(&self) -> Option<u64> {
         self.by_time.first().map(|(time, _)| *time)
     }
 
-    /// The earliest time and its message, if that time has come.
+    /// Returns the earliest time and its message, if that time has been reached.
     pub(super) fn due(&self, now: u64) -> Option<(u64, Sequence)> {
         let first = self.by_time.first().copied();
         first.filter(|(time, _)| *time <= now)

@@ -1,10 +1,12 @@
-//! `multi_last`: the last messages of many subjects, at one point of the stream. *Control path.*
+//! `multi_last`: the last messages of many subjects, at a single point in the stream. *Control
+//! path.*
 //!
-//! The stream goes on while the request looks for its subjects and reads their messages. So the
-//! point is the end of the search, and from there on a view keeps the messages that are replaced.
+//! The stream keeps changing while the request searches for its subjects and reads their messages.
+//! The point is therefore the end of the search, and from then on a view retains the messages that
+//! get replaced.
 //!
-//! Invariant: unless the request names an earlier point, an answer that ends with `EOB` leaves out
-//! no subject because it was written to.
+//! Invariant: unless the request specifies an earlier point, a response that ends with `EOB` omits
+//! no subject because of a concurrent write.
 
 use super::{Outcome, Sent, UNREADABLE, WAITING_BYTES_MAX};
 use crate::api::MessageRequest;
@@ -17,11 +19,12 @@ use trunkline_base::budget::price;
 use trunkline_base::subject::Pattern;
 use trunkline_log::{Filter, Found, Log, Position, Sequence, SubjectId, SubjectState, ViewId};
 
-/// Subjects of one request.
+/// Maximum number of subjects in one request.
 const LASTS_MAX: usize = 1024;
 
-/// A search looks at so many of the messages that come meanwhile, so that it ends under any load.
-/// Subjects that begin with a later one are then newer than the request, and may be missing.
+/// Maximum number of concurrently arriving messages that a search examines, so that it terminates
+/// under any load. Subjects that first appear after these are newer than the request, and may be
+/// missing.
 const NEWCOMERS_MAX: u32 = 1 << 16;
 
 const NO_RESULTS: &[u8] = b"NATS/1.0 404 No Results\r\n\r\n";
@@ -32,31 +35,31 @@ const OVERTAKEN: &[u8] = b"NATS/1.0 500 Too Many Messages Were Replaced\r\n\r\n"
 pub(super) struct Lasts {
     walk: SubjectWalk,
     from: Sequence,
-    /// The time before which it ends, until `up_to` is found.
+    /// The time before which the results end, until `up_to` is resolved from it.
     before_time: Option<u64>,
     /// Inclusive.
     up_to: Sequence,
-    /// During the search of a request that names no point.
+    /// Set during the search, if the request specifies no point.
     present: Option<Present>,
     batch: u64,
-    /// The last message found so far of the subject at which the walk stands, where newer ones lie
-    /// beyond `up_to`, and where the search for it goes on.
+    /// For a current subject with messages beyond `up_to`: the last one found so far that is not,
+    /// and where the search continues.
     older: Option<(Sequence, Sequence)>,
-    /// Ascending as soon as all subjects are looked at.
+    /// The sequences to send. Sorted once all subjects have been examined.
     found: VecDeque<Sequence>,
     is_sorted: bool,
-    /// From the first pause after the search.
+    /// Opened the first time that sending pauses.
     view: Option<ViewId>,
     sent: Sent,
 }
 
-/// The subjects whose last messages are taken when the search ends.
+/// The subjects whose last messages are looked up when the search ends.
 #[derive(Debug)]
 struct Present {
     subjects: BTreeSet<SubjectId>,
-    /// How far the log had changed at the request.
+    /// The log's change position at the time of the request.
     began_at: Position,
-    /// The messages from here on may have subjects that the walk has missed.
+    /// The messages from this sequence on may have subjects that the walk missed.
     unseen: Sequence,
     newcomers: u32,
 }
@@ -73,7 +76,7 @@ impl Lasts {
                 unseen: log.next_sequence().max(request.sequence),
                 newcomers: 0,
             }),
-            // Without a pattern, a filter would mean all subjects.
+            // A filter without patterns would match all subjects.
             walk: if patterns.is_empty() {
                 SubjectWalk::ended()
             } else {
@@ -109,7 +112,7 @@ impl Lasts {
         rest
     }
 
-    /// Does one slice of the search. `None` if the messages can be sent now.
+    /// Does one slice of the search. Returns `None` once the messages can be sent.
     fn search(&mut self, stream: &mut Reader<'_>, to: &[u8]) -> Option<Rest> {
         if let Some(time) = self.before_time {
             let Some(end) = stream.log.find_time(time) else {
@@ -139,7 +142,7 @@ impl Lasts {
             match rest {
                 Rest::More => {}
                 Rest::Reading => return Some(stream.pause(to)),
-                // Nothing can be sent yet. If the search ended now, a view would be needed.
+                // Nothing can be sent yet, so ending the search now would require a view.
                 Rest::Idle if stream.replies.bytes() > WAITING_BYTES_MAX => break,
                 Rest::Idle => {
                     self.end_search(stream.log);
@@ -150,7 +153,7 @@ impl Lasts {
         Some(Rest::More)
     }
 
-    /// Looks for the last message of the subject at which the walk stands.
+    /// Finds the last message of the walk's current subject.
     fn look_at(&mut self, subject: SubjectId, state: SubjectState, log: &Log) -> Rest {
         let last = if self.present.is_some() || state.last <= self.up_to {
             state.last
@@ -196,7 +199,7 @@ impl Lasts {
         self.is_sorted = true;
     }
 
-    /// Sends as many of the messages as it can at once.
+    /// Sends as many of the messages as it can without waiting.
     fn send(&mut self, stream: &mut Reader<'_>, to: &[u8], no_headers: bool) -> Rest {
         if self.view.is_some_and(|it| stream.log.views().is_lost(it)) {
             stream.answer(to, OVERTAKEN, b"");
@@ -244,7 +247,7 @@ impl Lasts {
 }
 
 impl Present {
-    /// Notes the subject of the next matching message that has come during the search.
+    /// Records the subject of the next matching message that arrived during the search. Returns
     /// [`Rest::Idle`] if there is none.
     fn look_at_newcomer(&mut self, filter: &Filter, log: &Log) -> Rest {
         if self.newcomers == NEWCOMERS_MAX || self.unseen >= log.next_sequence() {

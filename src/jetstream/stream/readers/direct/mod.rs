@@ -1,4 +1,5 @@
-//! Direct gets: messages as they are, with their origin in headers.
+//! Direct gets, which return messages unencoded, with their stream, subject and sequence in
+//! headers.
 
 mod lasts;
 
@@ -26,39 +27,39 @@ enum Wanted {
     Lasts(Box<Lasts>),
 }
 
-/// Matching messages from a sequence on.
+/// A request for the matching messages from a sequence on.
 #[derive(Debug)]
 struct Batch {
     filter: Filter,
-    /// The time at which it begins, until `next` is found.
+    /// The start time, until `next` is resolved from it.
     since: Option<u64>,
     next: Sequence,
     left: u64,
     count: Count,
-    /// How many messages follow, as soon as they are counted.
+    /// The number of remaining messages, once they are counted.
     pending: Option<u64>,
-    /// The last message of the stream at the request. Later ones may be copies that the batch
-    /// itself has sent.
+    /// The stream's last sequence at the time of the request. Later messages may be ones that this
+    /// batch itself sent.
     last: Sequence,
     is_counted_again: bool,
     sent: Sent,
 }
 
-/// What the client has got.
+/// Tracks what has been sent to the client.
 #[derive(Clone, Copy, Debug)]
 struct Sent {
     bytes_left: u64,
     last: Sequence,
 }
 
-/// Bytes of a batch without a limit of its own: nats-server's `max_pending`.
+/// The default size limit of a batch, which is nats-server's `max_pending`.
 const BATCH_BYTES_MAX: u64 = 64 << 20;
 
-/// When more bytes wait for leaving, the next messages follow in a later slice.
+/// When more than this many bytes are queued for sending, the batch continues in a later slice.
 const WAITING_BYTES_MAX: usize = 256 << 10;
 
 const NOT_FOUND: &[u8] = b"NATS/1.0 404 Message Not Found\r\n\r\n";
-/// Not 503: clients take that for "no responders".
+/// Not 503, which clients interpret as "no responders".
 const UNREADABLE: &[u8] = b"NATS/1.0 500 Message Cannot Be Read\r\n\r\n";
 const DAMAGED: &[u8] = b"NATS/1.0 500 Message Is Damaged\r\n\r\n";
 
@@ -102,7 +103,7 @@ impl DirectGet {
         }
     }
 
-    /// The get for the last message of a subject without wildcards.
+    /// Creates a get for the last message of a literal subject.
     pub(in crate::stream) fn of_last(to: &[u8], subject: &[u8]) -> DirectGet {
         DirectGet {
             to: to.into(),
@@ -134,27 +135,27 @@ impl DirectGet {
     }
 }
 
-/// What has become of a message that was to be sent.
+/// The result of trying to send a message.
 enum Outcome {
-    /// What it counts for the limit in bytes.
+    /// Holds the size that counts towards the byte limit.
     Sent(u64),
     Reading,
-    /// Reads of it fail. The client is told, and may ask again.
+    /// Reading the message fails. The client is notified, and may retry.
     Unreadable,
     Damaged,
     Gone,
 }
 
 impl Reader<'_> {
-    /// Does what the first slice of [`DirectGet::of_last`] would do.
+    /// Equivalent to the first slice of [`DirectGet::of_last`].
     #[inline]
     pub(in crate::stream) fn send_last(&mut self, to: &[u8], subject: &[u8]) -> Rest {
         let sequence = self.log.subject(subject).map_or(0, |(_, state)| state.last);
         self.send_found(to, sequence, false, || false)
     }
 
-    /// Answers a get for one message with the result of its search, which is 0 for none. If the
-    /// message is gone, `may_pass` says whether the search goes on.
+    /// Responds to a get for one message with the result of its search, which is 0 if nothing was
+    /// found. If the message was removed, `may_pass` decides whether the search continues.
     #[inline]
     fn send_found(
         &mut self,
@@ -185,7 +186,7 @@ impl Reader<'_> {
         Rest::Idle
     }
 
-    /// The sequence up to which all must be durable before a message may leave.
+    /// Returns the sequence up to which the log must be durable before this message may be sent.
     #[inline]
     fn awaited(&self, sequence: Sequence) -> Sequence {
         if self.awaits_all {
@@ -195,7 +196,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Answers with a status that says that no message matches.
+    /// Responds with a status that says that no message matches.
     fn tell_missing(&mut self, to: &[u8], status: &[u8]) {
         if self.awaits_all {
             self.answer(to, status, b"")
@@ -204,7 +205,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Rests in a search of the index, or ends the request if the index cannot be read.
+    /// Pauses a search of the index, or fails the request if the index is unreadable.
     fn pause(&mut self, to: &[u8]) -> Rest {
         self.rest_of_search().unwrap_or_else(|| {
             self.answer(to, UNREADABLE, b"");
@@ -212,8 +213,8 @@ impl Reader<'_> {
         })
     }
 
-    /// Sends a message, which a `view` may have kept. In a batch it has the number of those that
-    /// follow, and the sequence of the one before.
+    /// Sends a message, possibly one that `view` has retained. Within a batch, `batch` holds the
+    /// number of remaining messages and the previous sequence.
     fn send(
         &mut self,
         to: &[u8],
@@ -227,7 +228,7 @@ impl Reader<'_> {
         {
             return Outcome::Unreadable;
         }
-        // The messages of a batch leave in order, and its end says what there is.
+        // The messages of a batch must be sent in order, and its end reports the stream's state.
         let is_alone =
             batch.is_none() && self.log.position_of(self.awaited(sequence)) <= self.log.durable();
         let end = self.log.end();
@@ -261,7 +262,7 @@ impl Reader<'_> {
     }
 }
 
-/// Appends the headers of a message, with its origin behind its own.
+/// Appends a message's own headers, followed by those that identify it.
 fn describe(stream: &str, stored: &Stored<'_>, batch: Option<(u64, Sequence)>, into: &mut Vec<u8>) {
     match stored.headers().strip_suffix(b"\r\n") {
         Some(own) => into.extend_from_slice(own),
@@ -285,7 +286,7 @@ fn describe(stream: &str, stored: &Stored<'_>, batch: Option<(u64, Sequence)>, i
 }
 
 impl Sent {
-    /// Notes a message. Returns whether the client wants no more bytes.
+    /// Records a sent message. Returns whether the client's byte limit is reached.
     fn note(&mut self, sequence: Sequence, bytes: u64) -> bool {
         self.last = sequence;
         self.bytes_left = self.bytes_left.saturating_sub(bytes);
@@ -357,7 +358,8 @@ impl Batch {
 
     fn end(&mut self, stream: &mut Reader<'_>, to: &[u8], pending: u64) -> Rest {
         if stream.log.state().last > self.last && !self.is_counted_again {
-            // Messages have come meanwhile. More may come in each slice, so they count only once.
+            // Messages have arrived in the meantime. More may arrive in every slice, so recount
+            // only once.
             self.is_counted_again = true;
             self.left = 0;
             self.count = Count::new(self.next);

@@ -1,12 +1,12 @@
-//! Clients cannot tell runs of direct gets from single requests. The same random gets go to one
-//! stream in runs, and to another one by one as requests of the API.
+//! Checks that batching direct gets is invisible to clients. The same random gets go to one stream
+//! in batches, and to another one by one as API requests.
 
 use super::*;
 use trunkline_log::Shortage;
 
 const PREFIX: &str = "$JS.API.DIRECT.GET.S";
 
-/// They are enough for prefetches.
+/// Enough keys to trigger prefetching.
 const KEYS: u32 = 1500;
 
 fn key(number: u32) -> String {
@@ -58,7 +58,7 @@ impl World {
         self.stream.request(&request, at(now), &mut Everybody);
     }
 
-    /// Returns how many gets have followed the first one of a run.
+    /// Returns how many gets were batched behind a first one.
     fn get_in_runs(&mut self, mut gets: &[Message], now: u64) -> usize {
         let mut followers = 0;
         while let Some((first, all)) = gets.split_first() {
@@ -90,7 +90,7 @@ fn runs_of_gets_change_no_answer() {
         let mut keys: Vec<u32> = (0..KEYS).collect();
         for round in 1..=ROUNDS {
             let now = round * 30 * MILLISECOND + u64::from(rng.below(1000));
-            // In files, these values are not durable when the gets come.
+            // With file storage, these values are not yet durable when the gets arrive.
             let puts: Vec<Message> = keys.iter().map(|key| put(*key, &mut rng)).collect();
             single.publish_singly(&puts, now);
             in_runs.publish_in_runs(&puts, u64::MAX, now);
@@ -106,7 +106,7 @@ fn runs_of_gets_change_no_answer() {
             assert_eq!(single.shown(now), in_runs.shown(now), "{place}");
             assert!(!in_runs.stream.has_open_requests(), "{place}");
 
-            // The next gets wait for reads, if the cache has let a piece go in two passes.
+            // The next gets wait for reads, if two passes have evicted a chunk from the cache.
             for _ in 0..rng.below(3) {
                 for world in [&mut single, &mut in_runs] {
                     world.stream.log_mut().cache().free(Shortage::None);

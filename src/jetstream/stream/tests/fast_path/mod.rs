@@ -1,5 +1,5 @@
-//! Clients cannot tell runs from single messages. The same random publishes go to one stream in
-//! message batches, and to another one by one through all checks.
+//! Checks that batching publishes is invisible to clients. The same random publishes go to one
+//! stream in message batches, and to another one by one through the full checks.
 
 mod gets;
 
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Returns how many messages have followed the first one of a message batch.
+    /// Returns how many messages were batched behind a first one.
     fn publish_in_runs(&mut self, mut messages: &[Message], bytes_max: u64, now: u64) -> usize {
         let mut followers = 0;
         while let Some((first, all)) = messages.split_first() {
@@ -143,7 +143,7 @@ impl World {
         }
     }
 
-    /// Runs the stream until it rests. Returns the messages of each client, in their order.
+    /// Runs the stream until it is idle. Returns each client's messages, in order.
     fn settle(&mut self, now: u64) -> Vec<[String; 4]> {
         let stream = &mut self.stream;
         let mut heard = Vec::new();
@@ -175,7 +175,7 @@ impl World {
         panic!("the stream does not come to rest");
     }
 
-    /// The state of the stream and its consumers, as a request that comes next would find it.
+    /// Formats the state of the stream and its consumers, as the next request would see it.
     fn shown(&self, now: u64) -> String {
         let left = |consumer: &Consumer| {
             let counts = consumer.counts(at(now));
@@ -218,8 +218,7 @@ fn random_message(rng: &mut Rng, subject: &mut String) -> Message {
     [subject.clone(), reply, headers, payload]
 }
 
-/// Returns how many messages there were, and how many have followed the first one of a message
-/// batch.
+/// Returns the number of messages, and how many of them were batched behind a first one.
 fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
     let mut rng = Rng::from_seed(seed);
     let mut subject = "a.0.0".to_owned();
@@ -240,7 +239,7 @@ fn compare(case: (&str, u64), seed: u64) -> [usize; 2] {
                 world.request(&subject, "creator", &body, now);
                 world.settle(now);
             }
-            // A work queue refuses a filter that overlaps another one.
+            // A work queue rejects a filter that overlaps another.
             names.extend(
                 worlds[0]
                     .stream
