@@ -8,7 +8,7 @@ pub(super) fn add(families: &mut Families, context: &MonitorContext) {
         return;
     };
     let server = || ("server_name", context.server_state.info.server_name.clone());
-    let help = "Age of the oldest change that is not in the archive";
+    let help = "Age of the oldest change not yet archived";
     let lag = Value::Gauge(status.lag(context.clock()).as_secs_f64());
     families.add("trunkline_archive_lag_seconds", help, vec![server()], lag);
     for ((kind, code), sums) in &status.requests {
@@ -25,7 +25,7 @@ pub(super) fn add(families: &mut Families, context: &MonitorContext) {
             ),
             (
                 "trunkline_archive_request_seconds",
-                "Time of the requests to the archive's bucket",
+                "Total duration of archive bucket requests",
                 Value::Seconds(sums.time.as_secs_f64()),
             ),
         ] {

@@ -9,19 +9,15 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
     let gauge = |value: usize| Value::Gauge(figure(value as u64));
     let mesh = &state.mesh;
     for (name, help, value) in [
-        (
-            "remotes",
-            "Other servers with a link",
-            mesh.server_ids.len(),
-        ),
+        ("remotes", "Connected remote servers", mesh.server_ids.len()),
         (
             "links_missing",
-            "Links that those servers lack",
+            "Missing links to connected servers",
             mesh.links_missing,
         ),
         (
             "routes_unreachable",
-            "Configured routes that lead to no server",
+            "Configured routes that are unreachable",
             mesh.unreachable.len(),
         ),
     ] {
@@ -45,42 +41,42 @@ pub(super) fn add(families: &mut Families, state: &ServerState, links: &[RouteRe
         for (name, help, value) in [
             (
                 "messages_received",
-                "Messages from the other server",
+                "Messages received on the link",
                 Value::Count(received.messages),
             ),
             (
                 "bytes_received",
-                "Their headers and payloads",
+                "Header and payload bytes received",
                 Value::Count(received.bytes),
             ),
             (
                 "messages_sent",
-                "Messages for the other server",
+                "Messages sent on the link",
                 Value::Count(sent.messages),
             ),
             (
                 "bytes_sent",
-                "Their headers and payloads",
+                "Header and payload bytes sent",
                 Value::Count(sent.bytes),
             ),
             (
                 "messages_dropped",
-                "Messages for which the link had no room",
+                "Messages dropped due to a full link buffer",
                 Value::Count(link.dropped),
             ),
             (
                 "pending_bytes",
-                "Bytes waiting for the link",
+                "Bytes queued on the link",
                 gauge(link.pending),
             ),
             (
                 "subscriptions",
-                "Subscriptions of the other server",
+                "Subscriptions of the remote server",
                 gauge(link.subscriptions),
             ),
             (
                 "round_trip_seconds",
-                "Time that the last ping took",
+                "Round-trip time of the last PING",
                 Value::Gauge(link.facts.round_trip.as_secs_f64()),
             ),
         ] {

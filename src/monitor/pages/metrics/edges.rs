@@ -135,14 +135,14 @@ fn add_dials(families: &mut Families, context: &MonitorContext) {
     }
     for ((account, url), is_up) in remotes {
         let labels = vec![("account", account.to_owned()), ("url", url.to_owned())];
-        let help = "1 if the remote has a link";
+        let help = "1 if the leaf remote is connected";
         let value = Value::Gauge(f64::from(is_up));
         families.add("trunkline_leaf_remote_up", help, labels, value);
     }
     for gateway in dials::gateways(context).iter().take(LINKS_MAX) {
         let labels = vec![("gateway", gateway.name.to_owned())];
         let value = Value::Gauge(f64::from(gateway.is_up));
-        let help = "1 if this server has a link to the cluster";
+        let help = "1 if the outbound gateway is connected";
         families.add("trunkline_gateway_up", help, labels, value);
     }
 }

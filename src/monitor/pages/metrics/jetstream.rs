@@ -131,7 +131,7 @@ pub(super) fn add(families: &mut Families, info: &ServerInfo, mut page: Jsz<'_>)
         let labels = labels.with(own);
         add_all(families, "stream", OF_STREAM, &labels, stream);
         if let Some(sequences) = stream.pointer("/losses/sequences").and_then(Json::as_f64) {
-            let help = "Sequences in the list of a stream's losses";
+            let help = "Sequences in the stream's loss list";
             let value = Value::Gauge(sequences);
             families.add(
                 "trunkline_stream_lost_sequences",
@@ -172,7 +172,7 @@ pub(super) fn add_omitted(families: &mut Families, info: &ServerInfo, kind: &str
         ("server_id", info.server_id.clone()),
         ("kind", kind.to_owned()),
     ];
-    let help = "Streams, consumers and troubles without metrics of their own";
+    let help = "Streams, consumers and alerts omitted from the metrics";
     let value = Value::Gauge(figure(count as u64));
     families.add("trunkline_metrics_omitted", help, labels, value);
 }

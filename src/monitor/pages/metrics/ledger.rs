@@ -11,22 +11,22 @@ type Counter = (&'static str, &'static str, &'static str);
 const OF_STREAM: &[Counter] = &[
     (
         "accepted_messages",
-        "Messages that a stream has accepted",
+        "Messages accepted by the stream",
         "accepted",
     ),
     (
         "removed_messages",
-        "Messages that a stream has removed",
+        "Messages removed from the stream",
         "removed",
     ),
     (
         "duplicate_messages",
-        "Publishes with the id of an earlier message",
+        "Publishes with a duplicate message ID",
         "duplicates",
     ),
     (
         "skipped_messages",
-        "Sequences of an origin that were not copied",
+        "Origin sequences that were not copied",
         "skipped",
     ),
 ];
@@ -34,32 +34,32 @@ const OF_STREAM: &[Counter] = &[
 const OF_CONSUMER: &[Counter] = &[
     (
         "acknowledged_messages",
-        "Messages that a consumer has finished",
+        "Messages acknowledged on the consumer",
         "acknowledged",
     ),
     (
         "terminated_messages",
-        "Messages that a client has terminated",
+        "Messages terminated by a client",
         "terminated",
     ),
     (
         "given_up_messages",
-        "Messages that have reached max_deliver",
+        "Messages that reached max_deliver",
         "given_up",
     ),
     (
         "removed_messages",
-        "Messages that were removed before they were finished",
+        "Messages removed before they were acknowledged",
         "removed",
     ),
     (
         "skipped_messages",
-        "Messages that a reset or a new filter has left out",
+        "Messages skipped by a reset or a filter change",
         "skipped",
     ),
     (
         "redeliveries",
-        "Deliveries that were not the first of their message",
+        "Number of times that a message was redelivered",
         "redeliveries",
     ),
 ];
@@ -102,7 +102,7 @@ fn add(
     }
 
     for lost in ledger["lost"].as_array().into_iter().flatten() {
-        let help = "Unfinished messages that were lost, also before a restart";
+        let help = "Unprocessed messages lost; persists across restarts";
         count(
             "lost_messages",
             help,

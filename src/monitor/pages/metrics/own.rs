@@ -22,7 +22,7 @@ pub(super) fn add(families: &mut Families, server_id: &str, shards: &[ShardCount
     let steps = PENDING_STEPS.iter().map(|step| figure(*step as u64));
     families.add(
         "trunkline_pending_bytes",
-        "Bytes waiting for each connection, all shards",
+        "Pending outbound bytes per connection",
         vec![("server_id", server_id.to_owned())],
         Value::Histogram {
             sum: figure(sums.pending_bytes),
@@ -36,7 +36,7 @@ pub(super) fn add_driver(families: &mut Families, running: Io) {
     for io in [Io::IoUring, Io::Epoll] {
         families.add(
             "trunkline_io",
-            "Whether the shards run on this driver",
+            "1 for the I/O driver in use",
             vec![("driver", io.to_string())],
             Value::Gauge(f64::from(io == running)),
         );
@@ -47,7 +47,7 @@ pub(super) fn add_driver(families: &mut Families, running: Io) {
 pub(super) fn add_memory_limit(families: &mut Families, budget: MemoryBudget) {
     families.add(
         "trunkline_memory_limit_bytes",
-        "The memory that the server plans with",
+        "Effective memory limit of the server",
         vec![("source", budget.source.name().to_owned())],
         Value::Gauge(figure(budget.bytes)),
     );
@@ -59,14 +59,14 @@ pub(super) fn add_threads(families: &mut Families, threads: &[ThreadId]) {
         let of_shard = || vec![("shard", shard.to_string())];
         families.add(
             &full("pinned"),
-            "Whether the shard keeps to one core",
+            "1 if the shard is pinned to one core",
             of_shard(),
             Value::Gauge(f64::from(thread.is_pinned())),
         );
         if let Some(scheduled) = thread.scheduled() {
             families.add(
                 &full("waited_for_core_seconds"),
-                "Time in which the shard had something to do and its core was taken",
+                "Time the shard was runnable but had to wait for a CPU core",
                 of_shard(),
                 Value::Seconds(scheduled.waited.as_secs_f64()),
             );
@@ -78,7 +78,7 @@ pub(super) fn add_threads(families: &mut Families, threads: &[ThreadId]) {
 pub(super) fn add_log(families: &mut Families, server_id: &str, lost_lines: u64) {
     families.add(
         "trunkline_log_lines_dropped",
-        "Lines that the log had to drop",
+        "Log lines that were dropped",
         vec![("server_id", server_id.to_owned())],
         Value::Count(lost_lines),
     );
@@ -90,7 +90,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     let steps = Histogram::steps().map(|step| step.as_secs_f64());
     families.add(
         "trunkline_store_write_seconds",
-        "Time to write and flush the changes of a stream",
+        "Duration of stream writes, including the fsync",
         labels(),
         Value::Histogram {
             sum: figures.commit_batches.sum().as_secs_f64(),
@@ -99,7 +99,7 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     );
     families.add(
         "trunkline_store_write_bytes",
-        "Bytes that were written and flushed together",
+        "Size of each batch written and fsynced",
         labels(),
         Value::Histogram {
             sum: figure(figures.commit_batch_bytes),
@@ -111,41 +111,41 @@ pub(super) fn add_store(families: &mut Families, server_id: &str, figures: &Figu
     );
     families.add(
         "trunkline_store_waiting_bytes",
-        "Bytes that wait to be written and flushed now",
+        "Bytes waiting to be written and fsynced",
         labels(),
         Value::Gauge(figure(figures.waiting_bytes)),
     );
     families.add(
         "trunkline_store_wal_bytes",
-        "Bytes that the files of the write-ahead logs take now",
+        "Current size of the write-ahead log files in bytes",
         labels(),
         Value::Gauge(figure(figures.wal_file_bytes)),
     );
     for (name, help, count) in [
         (
             "wal_rewritten_bytes",
-            "Bytes that write-ahead logs have written again to free a file",
+            "Bytes rewritten to a write-ahead log to free one of its files",
             figures.wal_rewritten_bytes,
         ),
         (
             "wal_shared_writes",
-            "Writes of streams without replicas that have shared a flush in a write-ahead log",
+            "Writes by unreplicated streams that shared an fsync in a write-ahead log",
             figures.wal_commit_batches,
         ),
         (
             "reads",
-            "Reads of messages that were not in memory",
+            "File reads for messages not in memory",
             figures.reads,
         ),
-        ("read_bytes", "Bytes of these reads", figures.read_bytes),
+        ("read_bytes", "Bytes read from files", figures.read_bytes),
         (
             "copied_bytes",
-            "Bytes that were copied to free the space of removed messages",
+            "Bytes copied by compaction to reclaim disk space",
             figures.copied_bytes,
         ),
         (
             "failures",
-            "Work on files that the file system has refused",
+            "File system operations that failed",
             figures.failures,
         ),
     ] {
@@ -165,37 +165,37 @@ pub(super) fn add_memory(
     for (name, help, value) in [
         (
             "cache_bytes",
-            "Memory that messages of file streams take now",
+            "Memory used by the message cache of file streams",
             Value::Gauge(figure(totals.cache_bytes)),
         ),
         (
             "cache_max_bytes",
-            "The limit of this memory",
+            "Memory limit of the cache",
             Value::Gauge(figure(options.map_or(0, Jetstream::cache))),
         ),
         (
             "cache_hits",
-            "Messages of file streams that were found in memory",
+            "Messages of file streams served from the cache",
             Value::Count(totals.cache_hits),
         ),
         (
             "index_bytes",
-            "Memory that the indexes of streams take now",
+            "Memory currently used by stream indexes",
             Value::Gauge(figure(totals.index_bytes)),
         ),
         (
             "index_max_bytes",
-            "The limit of the indexes, at which messages are refused",
+            "Index memory limit, at which messages are rejected",
             Value::Gauge(figure(options.map_or(0, Jetstream::index))),
         ),
         (
             "asset_bytes",
-            "Memory that streams and consumers themselves take now",
+            "Memory used by streams and consumers themselves",
             Value::Gauge(figure(totals.asset_bytes)),
         ),
         (
             "asset_max_bytes",
-            "The limit of this memory, at which new streams and consumers are refused",
+            "Asset memory limit, at which new streams and consumers are rejected",
             Value::Gauge(figure(options.map_or(0, Jetstream::asset_memory))),
         ),
     ] {
@@ -215,13 +215,13 @@ pub(super) fn add_streams(families: &mut Families, by_shard: &[StreamTotals]) {
         let of_shard = || vec![("shard", shard.to_string())];
         families.add(
             &full("streams"),
-            "Streams of the shard now",
+            "Streams on the shard",
             of_shard(),
             Value::Gauge(figure(totals.streams)),
         );
         families.add(
             &full("streams_moved_in"),
-            "Streams that have come from another shard",
+            "Streams moved in from another shard",
             of_shard(),
             Value::Count(totals.moved_here),
         );
@@ -233,20 +233,20 @@ pub(super) fn add_troubles(families: &mut Families, server_id: &str, totals: &St
     let server = || ("server_id", server_id.to_owned());
     families.add(
         "trunkline_store_offline_streams",
-        "Streams whose files cannot be opened now",
+        "Streams whose files cannot be opened",
         vec![server()],
         Value::Gauge(figure(totals.offline)),
     );
     families.add(
         "trunkline_store_unconfirmed_gets",
-        "Consistent gets that were refused, because no majority has confirmed them in time",
+        "Consistent gets that failed because a majority did not confirm them in time",
         vec![server()],
         Value::Count(totals.unconfirmed_gets),
     );
     for (limit, count) in Limit::ALL.into_iter().zip(totals.refused_at_limit) {
         families.add(
             "trunkline_store_limit_refusals",
-            "Messages, streams and consumers that were refused at a limit",
+            "Messages, streams and consumers rejected by a limit",
             vec![server(), ("limit", limit.name().to_owned())],
             Value::Count(count),
         );
@@ -262,7 +262,7 @@ pub(super) fn add_slow_consumer(families: &mut Families, account: &str, slow: &S
     };
     families.add(
         "trunkline_slow_consumer_pending_bytes",
-        "Bytes that waited for consumers that did not keep up, the last ones only",
+        "Pending outbound bytes of the most recently detected slow consumers",
         vec![
             ("cid", slow.number.0.to_string()),
             ("account", account.to_owned()),
@@ -287,27 +287,27 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
     for (name, help, value) in [
         (
             "connections",
-            "Connections now",
+            "Open connections",
             snapshot.connections as u64,
         ),
         (
             "mqtt_connections",
-            "Connections of MQTT clients now",
+            "Open MQTT client connections",
             snapshot.mqtt_connections as u64,
         ),
         (
             "subscriptions",
-            "Subscriptions of the shard's connections now",
+            "Subscriptions of the shard's connections",
             snapshot.subscriptions as u64,
         ),
         (
             "patterns",
-            "Patterns that anybody wants now, as the shard knows them",
+            "Subscribed patterns of all shards, as seen by this shard",
             snapshot.patterns as u64,
         ),
         (
             "cached_subjects",
-            "Subjects whose answer is remembered now",
+            "Subjects whose subscribers are cached",
             snapshot.cached_subjects as u64,
         ),
     ] {
@@ -316,17 +316,17 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
     for (name, help, value) in [
         (
             "connections_accepted",
-            "Connections taken in",
+            "Connections accepted",
             tally.connected,
         ),
         (
             "connections_moved_in",
-            "Connections that have come from another shard",
+            "Connections moved in from another shard",
             tally.moved_here,
         ),
         (
             "connections_moved_out",
-            "Connections that have left for another shard",
+            "Connections moved out to another shard",
             tally.moved_away,
         ),
         (
@@ -336,7 +336,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ),
         (
             "bytes_in",
-            "Bytes of these messages",
+            "Bytes of published messages",
             routed.published.bytes,
         ),
         (
@@ -346,47 +346,47 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ),
         (
             "bytes_out",
-            "Bytes of these messages",
+            "Bytes of delivered messages",
             routed.delivered.bytes,
         ),
         (
             "parcels_in",
-            "Parcels taken in from other shards",
+            "Parcels received from other shards",
             tally.parcels,
         ),
         (
             "runs_from_lanes",
-            "Runs of messages in these parcels",
+            "Message runs in received parcels",
             tally.runs_from_lanes,
         ),
         (
             "messages_handed_on",
-            "Messages sent on because the picked queue group had no member left",
+            "Messages forwarded because their queue group had no local members left",
             routed.handed_on,
         ),
         (
             "requests_refused",
-            "Requests to other accounts and to the server refused because there were too many",
+            "Requests to other accounts or to the server rejected because there were too many",
             snapshot.services.requests_refused,
         ),
         (
             "traces_cut_short",
-            "Traced messages of which not all was told",
+            "Message traces that were incomplete",
             snapshot.traces_cut_short,
         ),
         (
             "publishers_paused",
-            "Pauses of publishers that outran a consumer",
+            "Times a publisher was paused by backpressure",
             tally.pauses,
         ),
         (
             "stale_connections",
-            "Connections closed because they did not answer",
+            "Connections closed after unanswered PINGs",
             tally.stale,
         ),
         (
             "cache_misses",
-            "Look-ups of subjects whose answer had to be made",
+            "Subject lookups that missed the subscriber cache",
             usage.misses,
         ),
     ] {
@@ -396,7 +396,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         (PENDING_BYTES, tally.slow_consumers_pending),
         (WRITE_DEADLINE, tally.slow_consumers_deadline),
     ] {
-        let help = "Connections closed because they did not keep up";
+        let help = "Connections closed as slow consumers";
         families.add(
             &full("slow_consumers"),
             help,
@@ -414,7 +414,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("slow_consumer", routed.dropped_slow),
         ("lanes_full", snapshot.services.responses_congested),
     ] {
-        let help = "Messages that went to nobody";
+        let help = "Messages that reached no client";
         families.add(
             &full("messages_dropped"),
             help,
@@ -426,7 +426,7 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
         ("closing", routed.refused_closing),
         ("group", routed.refused_by_group),
     ] {
-        let help = "Deliveries that were not taken, of messages that others may have got";
+        let help = "Deliveries not accepted; other subscribers may have got the message";
         families.add(
             &full("deliveries_refused"),
             help,
@@ -439,37 +439,37 @@ fn add_counts(families: &mut Families, shard: &ShardCounts) {
 fn add_pulse(families: &mut Families, shard: &ShardCounts) {
     let pulse = &shard.pulse;
     for (name, help, value) in [
-        ("turns", "Turns of the shard", pulse.turns),
+        ("turns", "Event loop turns", pulse.turns),
         (
             "spins",
-            "Times it looked around before going to sleep",
+            "Number of times the shard busy-polled before sleeping",
             pulse.spins,
         ),
         (
             "spins_paid",
-            "Times that spared the sleep",
+            "Number of busy-polls that found work",
             pulse.spins_paid,
         ),
-        ("parks", "Times it went to sleep", pulse.parks),
+        ("parks", "Times the shard slept", pulse.parks),
         (
             "lingers",
-            "Times it slept on for messages to gather",
+            "Times the shard slept to batch messages",
             pulse.lingers,
         ),
-        ("reads", "Pieces of bytes received", pulse.reads),
-        ("sends", "Batches of bytes given to the kernel", pulse.sends),
+        ("reads", "Number of socket reads", pulse.reads),
+        ("sends", "Number of socket sends", pulse.sends),
     ] {
         families.add(&full(name), help, of(shard), Value::Count(value));
     }
     families.add(
         &full("busy_seconds"),
-        "Time spent in turns that had something to do",
+        "Time spent in non-idle event loop turns",
         of(shard),
         Value::Seconds(pulse.turn_times.sum().as_secs_f64()),
     );
     families.add(
         &full("turn_seconds"),
-        "How long turns took that had something to do",
+        "Duration of non-idle event loop turns",
         of(shard),
         times(&pulse.turn_times),
     );
@@ -478,7 +478,7 @@ fn add_pulse(families: &mut Families, shard: &ShardCounts) {
 fn add_lanes(families: &mut Families, shard: &ShardCounts) {
     families.add(
         &full("lane_seconds"),
-        "How long parcels were on their way to the shard: from the beginning of the turn that packed them to that of the turn that took them in",
+        "Latency of parcels sent to the shard, from the start of the turn that packed them to the start of the turn that received them",
         of(shard),
         times(&shard.counts.lane_times),
     );
@@ -487,13 +487,13 @@ fn add_lanes(families: &mut Families, shard: &ShardCounts) {
         let there = lane.peer.to_string();
         families.add(
             "trunkline_lane_parcels",
-            "Parcels on a lane that have not been taken in",
+            "Parcels on a lane that are not yet received",
             vec![("from", there.clone()), ("to", here.clone())],
             Value::Gauge(figure(lane.arrived as u64)),
         );
         families.add(
             "trunkline_lane_parcels_waiting",
-            "Parcels that found their lane full",
+            "Parcels waiting for space on a lane",
             vec![("from", here), ("to", there)],
             Value::Gauge(figure(lane.waiting as u64)),
         );

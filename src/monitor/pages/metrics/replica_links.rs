@@ -5,22 +5,22 @@ use trunkline_shards::session::replica_link::ReplicaLinkCounts;
 
 pub(super) fn add(families: &mut Families, labels: &Labels, counts: &ReplicaLinkCounts) {
     let gauges = [
-        ("links", "Replica links now", counts.links),
+        ("links", "Open replica links", counts.links),
         (
             "link_queued_bytes",
-            "Bytes of frames that wait for them",
+            "Bytes queued on replica links",
             counts.queued_bytes,
         ),
     ];
     let counters = [
         (
             "link_frames_sent",
-            "Frames given to replica links",
+            "Frames sent on replica links",
             counts.frames_sent,
         ),
         (
             "link_frames_received",
-            "Frames from replica links",
+            "Frames received on replica links",
             counts.frames_received,
         ),
         (
@@ -35,17 +35,17 @@ pub(super) fn add(families: &mut Families, labels: &Labels, counts: &ReplicaLink
         ),
         (
             "link_frames_dropped",
-            "Frames for which a link had no room",
+            "Frames dropped due to a full link queue",
             counts.frames_dropped,
         ),
         (
             "link_frames_passed_on",
-            "Received frames for another shard",
+            "Frames forwarded to another shard",
             counts.frames_passed_on,
         ),
         (
             "frames_routed",
-            "Frames sent without a replica link",
+            "Frames sent over a route or gateway",
             counts.frames_routed,
         ),
     ];

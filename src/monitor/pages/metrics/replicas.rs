@@ -21,23 +21,23 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     for (name, help, value) in [
         (
             "meta_has_leader",
-            "The catalog has a leader",
+            "1 if there is a meta leader",
             usize::from(!leader.is_empty()),
         ),
         (
             "meta_is_leader",
-            "This server leads the catalog",
+            "1 if this server is the meta leader",
             usize::from(*leader == info.server_name),
         ),
         (
             "meta_is_current",
-            "This server has applied the catalog",
+            "1 if this server has applied all metadata changes",
             usize::from(catalog.is_current),
         ),
-        ("meta_servers", "Servers of the catalog", servers.len()),
+        ("meta_servers", "Meta group servers", servers.len()),
         (
             "meta_servers_offline",
-            "Those that are down",
+            "Meta group servers that are down",
             servers.iter().filter(|one| !one.is_up).count(),
         ),
         (
@@ -47,22 +47,22 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
         ),
         (
             "replicas_leading",
-            "Those that this server leads",
+            "Replicated streams led by this server",
             count(|one| one.is_leader),
         ),
         (
             "replicas_leaderless",
-            "Those without a leader",
+            "Local replicas that have no leader",
             count(|one| one.cluster.leader.is_empty()),
         ),
         (
             "replicas_behind",
-            "Those that are not current here",
+            "Local replicas that have not caught up",
             count(|one| one.trouble.is_some()),
         ),
         (
             "replicas_degraded",
-            "Streams that this server leads, and that lack a current follower",
+            "Streams led by this server with a follower that is down or behind",
             count(|one| one.is_leader && !one.cluster.replicas.iter().all(is_sound)),
         ),
     ] {
@@ -75,14 +75,14 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
     let age = oldest.and_then(|oldest| context.now().duration_since(oldest).ok());
     families.add(
         "trunkline_scrub_oldest_pass_age_seconds",
-        "The longest time for which a replica on this server has not read all its messages",
+        "Longest time that any replica on this server has gone without a complete scrub",
         vec![("server_id", info.server_id.clone())],
         Value::Gauge(figure(age.unwrap_or_default().as_secs())),
     );
     let budget = &context.server_state.capacity.replication;
     for (name, help, bytes) in [
-        ("bytes", "Memory that replication takes now", budget.used()),
-        ("max_bytes", "The limit of this memory", budget.limit()),
+        ("bytes", "Memory used by replication", budget.used()),
+        ("max_bytes", "Replication memory limit", budget.limit()),
     ] {
         let labels = vec![("server_id", info.server_id.clone())];
         let name = format!("trunkline_replica_memory_{name}");
@@ -100,12 +100,12 @@ pub(super) async fn add(families: &mut Families, context: &MonitorContext) -> Re
             for (name, help, value) in [
                 (
                     "lag_entries",
-                    "Committed entries that a follower lacks",
+                    "Follower lag in committed log entries",
                     peer.lag,
                 ),
                 (
                     "is_current",
-                    "A follower is up and current",
+                    "1 if the follower is up and caught up",
                     is_sound(peer).into(),
                 ),
             ] {

@@ -43,7 +43,7 @@ pub(super) async fn add(
         }
         families.add(
             "trunkline_trouble",
-            "Something is wrong, as the console shows it",
+            "1 for each alert that the console shows",
             labels,
             Value::Gauge(1.0),
         );
@@ -71,12 +71,12 @@ pub(super) async fn add(
             ("expected", is_expected.to_string()),
         ];
         labels.extend((reason != name).then(|| ("cause", name.clone())));
-        let help = "Work that was refused, dropped or given up";
+        let help = "Work rejected, dropped or abandoned";
         families.add("trunkline_failures", help, labels, Value::Count(count));
     }
     if context.server_state.store.is_some() {
         let longest = history.flushes.times().map_or(0.0, |it| it.longest_seconds);
-        let help = "The longest write with its flush in the last five minutes";
+        let help = "Longest write, including fsync, in the last five minutes";
         families.add(
             "trunkline_store_longest_write_seconds",
             help,
@@ -94,7 +94,7 @@ pub(super) async fn add(
             ("limit", limit.key().to_owned()),
         ];
         let ratio = f64::from(u32::try_from(percent).unwrap_or(u32::MAX)) / 100.0;
-        let help = "The part of a limit that an account uses";
+        let help = "Fraction of a limit that an account uses";
         families.add(
             "trunkline_account_limit_used_ratio",
             help,
@@ -112,7 +112,7 @@ pub(super) async fn add(
             ("scope", scope.to_owned()),
             ("name", name.to_owned()),
         ];
-        let help = "Messages that have waited for a rate limit";
+        let help = "Messages delayed by a rate limit";
         families.add(
             "trunkline_rate_limit_waits",
             help,
