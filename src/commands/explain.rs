@@ -23,9 +23,9 @@ use trunkline_shards::session::settings::Settings;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "explain",
-    summary: "Say why a user may publish or subscribe, or may not",
-    details: "It reads the configuration, and needs no running server. It exits with 0 for allowed, with 1\n\
-              for denied, and with 2 after an error.",
+    summary: "Explain why a user may or may not publish or subscribe",
+    details: "Reads the configuration, and needs no running server. Exits with 0 if allowed, 1\n\
+              if denied, and 2 on error.",
     forms: &[
         "-c FILE --user USER --publish SUBJECT",
         "-c FILE --user USER --subscribe SUBJECT [--queue NAME]",

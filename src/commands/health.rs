@@ -32,19 +32,19 @@ const SHOWN_BYTES_MAX: u64 = 1024;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "health",
-    summary: "Ask a running server whether it is healthy",
-    details: "It exits with 0 if the server is healthy, and with 1 if it is not. Without a URL, it finds the\n\
+    summary: "Check whether a running server is healthy",
+    details: "Exits with 0 if the server is healthy, and 1 otherwise. Without a URL, it finds the\n\
               only server on this machine, which needs no monitoring port.",
     forms: &["[-k] [URL]"],
     examples: &[
-        ("Ask the server on this machine", "health"),
+        ("Check the local server", "health"),
         (
-            "Ask another server, and about its routes too",
+            "Check another server, including its routes",
             "health 'host:8222/healthz?mesh=true'",
         ),
     ],
     arguments: || {
-        let url = "Monitoring port or page, such as host:8222 or https://host:8222/healthz";
+        let url = "Monitoring address or URL, such as host:8222 or https://host:8222/healthz";
         vec![
             operand("url", "URL", url),
             switch("k", "Do not verify the certificate of the URL"),

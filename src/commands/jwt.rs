@@ -12,11 +12,11 @@ use trunkline_server::supervisor::config_file::ProcessSurroundings;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "jwt",
-    summary: "Show and verify the tokens of operators, accounts and users",
-    details: "It never shows a secret key. It exits with 0 if all tokens are valid, and with 1 otherwise.",
+    summary: "Show and verify operator, account and user JWTs",
+    details: "Never prints a secret key. Exits with 0 if all tokens are valid, and 1 otherwise.",
     forms: &["FILE|TOKEN..."],
     examples: &[
-        ("See what a user may do, and until when", "jwt ann.creds"),
+        ("Show a user's permissions and expiry", "jwt ann.creds"),
         (
             "Check a user together with its account and operator",
             "jwt ann.creds shop.jwt demo.jwt",

@@ -21,17 +21,17 @@ use trunkline_server::supervisor::config_file::{self, ProcessSurroundings};
 pub(crate) const DESCRIPTION: Description = Description {
     name: "migrate",
     summary: "Move streams and consumers from nats-server or nats-streaming-server",
-    details: "With -c, or other flags of the server such as -js -sd DIR, it converts the store of a stopped\n\
-              server in its place. With --from and --to, it copies from servers that keep running, and\n\
-              follows them until the cut-over. It exits with 1 if something stands in the way, and with 2\n\
-              if it could not do its work.",
+    details: "With -c, or other server flags such as -js -sd DIR, converts the store of a stopped\n\
+              server in place. With --from and --to, copies from running servers, and\n\
+              follows them until the cut-over. Exits with 1 if something blocks the migration, and 2\n\
+              if the command failed.",
     forms: &[
         "-c FILE [--back] [--dry-run] [options]",
         "--from URL --to URL [--dry-run|--cut-over|--abort] [options]",
     ],
     examples: &[
         (
-            "See what would move, while nats-server still runs",
+            "Preview the migration while nats-server is running",
             "migrate -c nats.conf --dry-run",
         ),
         (
@@ -39,11 +39,11 @@ pub(crate) const DESCRIPTION: Description = Description {
             "migrate -c nats.conf",
         ),
         (
-            "Copy from servers that keep running",
+            "Copy from running servers",
             "migrate --from nats://old:4222 --to nats://new:4222",
         ),
         (
-            "Finish that move",
+            "Finish that migration",
             "migrate --from nats://old:4222 --to nats://new:4222 --cut-over",
         ),
     ],
@@ -56,7 +56,7 @@ pub(crate) const DESCRIPTION: Description = Description {
 fn arguments() -> Vec<Arg> {
     let own = vec![
         config("The configuration of the server"),
-        switch("back", "Convert Trunkline's store into one of nats-server"),
+        switch("back", "Convert Trunkline's store back for nats-server"),
         domain_flag(),
     ];
     let mut flags = [own, transfer_flags(), streaming_flags()].concat();

@@ -15,10 +15,10 @@ pub(super) struct Choice {
     /// A file that adds servers, or replaces built-in ones (see `trunkline-bench servers`)
     #[arg(long, value_name = "FILE")]
     servers: Option<PathBuf>,
-    /// Trunkline's program [default: beside this program, or in the PATH]
+    /// Trunkline's executable [default: next to this program, or in the PATH]
     #[arg(long, value_name = "PATH")]
     trunkline: Option<PathBuf>,
-    /// The program of a server; may be repeated
+    /// A server's executable; may be repeated
     #[arg(long, value_name = "NAME=PATH")]
     bin: Vec<String>,
     /// Additional arguments for a server, such as trunkline="--shards 1"; may be repeated

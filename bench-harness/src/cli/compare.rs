@@ -53,17 +53,17 @@ pub(super) struct Arguments {
     /// The server that is compared with the others [default: the first of --running, or trunkline]
     #[arg(long, value_name = "NAME")]
     first: Option<String>,
-    /// Also compare with this build of the first server's program
+    /// Also compare with this build of the first server
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
     /// A running server or cluster, as NAME=URL,URL or NAME=context:CONTEXT; may be repeated
     #[arg(long, value_name = "NAME=URLS")]
     running: Vec<String>,
-    /// Start so many of each server as a cluster: the publishers connect to the first one, and the
-    /// subscribers to the others. CPU and memory are those of all servers together
+    /// Start this many of each server as a cluster: publishers connect to the first one, and
+    /// subscribers to the others. CPU and memory are summed over all servers
     #[arg(long, value_name = "COUNT", value_parser = cluster_size(1))]
     cluster: Option<u16>,
-    /// Servers that keep a copy of each stream. Without --cluster, so many are started
+    /// Replicas per stream. Without --cluster, this many servers are started
     #[arg(long, value_name = "COUNT", value_parser = replicas(1), conflicts_with = "quick")]
     replicas: Option<u16>,
     /// Only these scenarios or groups, such as everyday [default: all; with --cluster, --leaf

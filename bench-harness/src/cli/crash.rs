@@ -17,23 +17,23 @@ pub(super) struct Arguments {
     /// The server to start and kill (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
     server: String,
-    /// Start so many servers as a cluster, with a replica on each. The kills hit the leader, a
-    /// follower and all servers in turn
+    /// Start this many servers as a cluster, with a replica on each. The leader, a follower and
+    /// all servers are killed in turn
     #[arg(long, value_name = "COUNT", default_value_t = 1, value_parser = replicas(1))]
     replicas: u16,
-    /// How often it is killed
+    /// Number of kills
     #[arg(long, value_name = "COUNT", default_value_t = 100)]
     kills: u32,
-    /// Connections that publish
+    /// Number of publishers
     #[arg(long, value_name = "COUNT", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..))]
     publishers: u16,
-    /// Messages that each publisher sends without waiting for their acknowledgements
+    /// Maximum unacknowledged messages in flight per publisher
     #[arg(long, value_name = "COUNT", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..))]
     window: u32,
-    /// Bytes of a payload, at least 16
+    /// Payload size in bytes, at least 16
     #[arg(long, value_name = "BYTES", default_value = "128")]
     size: Written<Size>,
-    /// Other numbers kill at other times
+    /// Random seed for the kill times
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
     seed: u64,
     /// Print progress every second

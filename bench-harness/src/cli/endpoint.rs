@@ -26,7 +26,7 @@ pub(super) struct Endpoint {
     /// Use this context of the `nats` CLI. Options take precedence over its settings
     #[arg(long, value_name = "NAME")]
     context: Option<String>,
-    /// Protocol [default: nats, or what the URL says]
+    /// Protocol [default: nats, or the URL's scheme]
     #[arg(long, value_name = "PROTOCOL")]
     protocol: Option<Speech>,
     #[command(flatten)]

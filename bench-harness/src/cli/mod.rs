@@ -76,7 +76,7 @@ struct CommandLine {
 enum Command {
     /// Run a scenario against a server
     Run(Box<run::Arguments>),
-    /// Run several servers in turns, and compare them
+    /// Run several servers alternately, and compare them
     Compare(Box<compare::Arguments>),
     /// Write results as Markdown, HTML or comma-separated values
     Report(ReportArguments),
@@ -88,23 +88,23 @@ enum Command {
     Scenarios(listing::ScenarioArguments),
     /// List the servers that can be started
     Servers(listing::ServerArguments),
-    /// Kill a server again and again under load, and verify that it keeps acknowledged messages
+    /// Kill a server repeatedly under load, and verify that it keeps acknowledged messages
     #[command(hide = true)]
     Crash(Box<crash::Arguments>),
-    /// Make many subscriptions on one server of a cluster, and measure another server
+    /// Create many subscriptions on one server of a cluster, and measure another server
     #[command(hide = true)]
     Storm(Box<trial::StormArguments>),
     /// Kill a server of a cluster, and measure when its client receives messages again; with
     /// --replicas, when a stream acknowledges again
     #[command(hide = true)]
     Failover(Box<trial::FailoverArguments>),
-    /// Measure the CPU and memory of a cluster with many streams that do nothing
+    /// Measure the CPU and memory of a cluster with many idle streams
     #[command(hide = true)]
     Idle(Box<trial::IdleArguments>),
-    /// Measure a hub with many leaf nodes that do nothing, and their return after it was killed
+    /// Measure a hub with many idle leaf nodes, and their reconnection after it is killed
     #[command(hide = true)]
     Leaves(Box<trial::LeavesArguments>),
-    /// Measure how soon a leaf node is back after a long outage of its hub
+    /// Measure how soon a leaf node reconnects after a long hub outage
     #[command(hide = true)]
     Outage(Box<trial::OutageArguments>),
     /// Measure an MQTT server with many idle devices, persistent sessions or retained messages
@@ -113,7 +113,7 @@ enum Command {
     /// Measure a publisher and a durable subscriber of NATS Streaming
     #[command(hide = true)]
     Streaming(Box<trial::StreamingArguments>),
-    /// Measure workers that keep each key in order: their CPU, and the other keys beside a hot one
+    /// Measure workers with per-key ordering: their CPU, and how a hot key affects other keys
     #[command(hide = true)]
     Order(Box<trial::OrderArguments>),
     /// Measure the busiest thread's share of a server's CPU, under each kind of load
@@ -138,7 +138,7 @@ struct ReportArguments {
     /// Write an HTML page with plots
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
-    /// Write a table with a line for each run
+    /// Write a table with one row per run
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
 }

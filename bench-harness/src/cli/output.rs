@@ -17,7 +17,7 @@ pub(super) struct Output {
     /// Write the result as JSON; - for standard output
     #[arg(long, value_name = "FILE")]
     json: Option<PathBuf>,
-    /// Write the figures as comma-separated values, with a line of names; - for standard output
+    /// Write the results as comma-separated values, with a header row; - for standard output
     #[arg(long, value_name = "FILE")]
     csv: Option<PathBuf>,
     /// Write each second's counts and latencies as comma-separated values; - for standard output

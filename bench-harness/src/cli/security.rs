@@ -14,7 +14,7 @@ pub(super) struct Security {
     /// Use TLS
     #[arg(long)]
     tls: bool,
-    /// Authority of the server's certificate [default: those of the system]
+    /// CA for the server's certificate [default: the system's CAs]
     #[arg(long, value_name = "FILE")]
     tlsca: Option<PathBuf>,
     /// Client certificate

@@ -27,12 +27,12 @@ pub(super) struct Setup {
     /// Start this server for the run (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", conflicts_with_all = ["server", "context", "protocol", "pid", "js_domain", "js_api_prefix"], help_heading = "The server")]
     pub(super) start: Option<String>,
-    /// Start so many servers as a cluster: the publishers connect to the first one, and the
+    /// Start this many servers as a cluster: publishers connect to the first one, and
     /// subscribers to the others
     #[arg(long, value_name = "COUNT", requires = "start", value_parser = cluster_size(1), help_heading = "The server")]
     cluster: Option<u16>,
-    /// The server's process, to measure its CPU and memory; for a cluster, several with commas
-    /// [default: the process that listens]
+    /// The server's PID, to measure its CPU and memory; for a cluster, a comma-separated list
+    /// [default: the listening process]
     #[arg(
         long,
         value_name = "PID",

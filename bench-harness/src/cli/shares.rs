@@ -28,7 +28,7 @@ pub(super) struct Arguments {
     /// The loads to run [default: all]
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     loads: Vec<Load>,
-    /// Numbers of shards; a server that is not Trunkline runs as it is
+    /// Shard counts; servers other than Trunkline run unchanged
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', default_value = "2,8,16", value_parser = clap::value_parser!(u8).range(1..=64))]
     shards: Vec<u8>,
     /// Trunkline's placement of connections
@@ -37,13 +37,13 @@ pub(super) struct Arguments {
     /// Messages per second of each load, or `max` [default: each load has its own]
     #[arg(long, value_name = "RATE", value_parser = rate)]
     rate: Option<Rate>,
-    /// Time of load before the measurement
+    /// Warm-up time before the measurement
     #[arg(long, value_name = "TIME", default_value = "1s", value_parser = time)]
     warm_up: Duration,
     /// Duration of the measurement
     #[arg(long, value_name = "TIME", default_value = "3s", value_parser = time)]
     duration: Duration,
-    /// Clients of the load tls-reconnect
+    /// Clients in the tls-reconnect load
     #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = clients)]
     tls_clients: u32,
     /// Settings for a block of the configuration, such as cluster="pool_size: {shards}"; may be
@@ -53,7 +53,7 @@ pub(super) struct Arguments {
     /// The server to measure (see `trunkline-bench servers`)
     #[arg(long, value_name = "NAME", default_value = TRUNKLINE, visible_alias = "start")]
     first: String,
-    /// Another program of that server to compare it with, such as an earlier build
+    /// Another executable of that server to compare with, such as an earlier build
     #[arg(long, value_name = "PATH")]
     baseline: Option<PathBuf>,
     /// Other servers to compare it with, such as nats-server
@@ -62,7 +62,7 @@ pub(super) struct Arguments {
     /// Number of rounds [default: 1, and 5 in a comparison]
     #[arg(long, value_name = "COUNT", value_parser = clap::builder::RangedU64ValueParser::<usize>::new().range(1..))]
     pairs: Option<usize>,
-    /// Also print the processor time of each thread
+    /// Also print the CPU time of each thread
     #[arg(long, help_heading = "Results")]
     each_thread: bool,
     /// Write the result as JSON; - for standard output

@@ -37,15 +37,15 @@ pub(super) const OTHER_FILES: u64 = 256;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct StormArguments {
-    /// Subscriptions of the form _INBOX.<22 characters>.*, as clients make them for replies
+    /// Subscriptions of the form _INBOX.<22 characters>.*, like those clients use for replies
     #[arg(long, value_name = "COUNT", default_value = "1M", value_parser = subscriptions)]
     subscriptions: u32,
-    /// Let a whole server come and go, instead of a client: the other server starts when the
-    /// subscriptions are there, and then their server is killed
+    /// Have a whole server join and leave, instead of a client: the other server starts once the
+    /// subscriptions exist, and then their server is killed
     #[arg(long)]
     join: bool,
-    /// Also measure the latency of 1,000 messages a second between two clients of the other server.
-    /// Their cost is then a part of the CPU figures
+    /// Also measure the latency of 1,000 messages per second between two clients of the other
+    /// server. Their cost is included in the CPU results
     #[arg(long)]
     bystanders: bool,
     /// Servers in the cluster
@@ -62,8 +62,8 @@ pub(super) struct FailoverArguments {
     /// Servers in the cluster; with 3 or more, the messages cross a route after the failover too
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = cluster_size(2))]
     cluster: u16,
-    /// Measure a stream with so many replicas instead, on as many servers: its leader is killed and
-    /// catches up, and then the new leader is paused
+    /// Measure a stream with this many replicas instead, on as many servers: its leader is killed
+    /// and catches up, and then the new leader is paused
     #[arg(long, value_name = "COUNT", value_parser = replicas(3), conflicts_with = "cluster")]
     replicas: Option<u16>,
     /// Messages that the killed server misses
@@ -81,7 +81,7 @@ pub(super) struct IdleArguments {
     /// Durable consumers of each stream
     #[arg(long, value_name = "COUNT", default_value_t = 0, value_parser = clap::value_parser!(u32).range(..=1000))]
     consumers: u32,
-    /// Servers that keep a copy of each stream. So many are started
+    /// Replicas per stream. This many servers are started
     #[arg(long, value_name = "COUNT", default_value_t = 3, value_parser = replicas(1))]
     replicas: u16,
     /// Time between the last creation and the measurement
@@ -114,7 +114,7 @@ pub(super) struct LeavesArguments {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct OutageArguments {
-    /// Time for which the hub is away
+    /// Duration of the hub's outage
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = time)]
     duration: Duration,
     #[command(flatten)]
@@ -124,7 +124,7 @@ pub(super) struct OutageArguments {
 #[derive(Debug, clap::Args)]
 #[command(mut_arg("first", |first| first.default_value("trunkline-mqtt")))]
 pub(super) struct MqttArguments {
-    /// What the server has many of
+    /// The workload to measure
     #[arg(value_name = "TRIAL")]
     trial: MqttTrial,
     /// Number of devices, sessions or messages
@@ -161,7 +161,7 @@ pub(super) struct StreamingArguments {
     /// Number of messages
     #[arg(long, value_name = "COUNT", default_value = "500k", value_parser = streaming_count)]
     count: u32,
-    /// Publishes that wait for their acks, and deliveries that do
+    /// Maximum unacknowledged publishes, and deliveries, in flight
     #[arg(long, value_name = "COUNT", default_value_t = 1024, value_parser = clap::value_parser!(u16).range(1..))]
     window: u16,
     #[command(flatten)]
@@ -170,19 +170,19 @@ pub(super) struct StreamingArguments {
 
 #[derive(Debug, clap::Args)]
 pub(super) struct OrderArguments {
-    /// Number of keys, beside the hot one
+    /// Number of keys besides the hot key
     #[arg(long, value_name = "COUNT", default_value = "10k", value_parser = order_count)]
     keys: u32,
-    /// Number of workers, and of the partitions on a server without order by key
+    /// Number of workers, and of partitions on a server without per-key ordering
     #[arg(long, value_name = "COUNT", default_value_t = 16, value_parser = clap::value_parser!(u32).range(1..=200))]
     workers: u32,
-    /// Stored messages for the CPU figures; they are read twice with order, and twice without
+    /// Stored messages for the CPU results; read twice with ordering, and twice without
     #[arg(long, value_name = "COUNT", default_value = "250k", value_parser = order_count)]
     count: u32,
-    /// Time that a worker needs for a message in the run with the hot key
+    /// Processing time per message in the hot-key run
     #[arg(long, value_name = "TIME", default_value = "5ms", value_parser = time)]
     handler: Duration,
-    /// Messages a second in that run; half of them have the hot key
+    /// Messages per second in that run; half of them have the hot key
     #[arg(long, value_name = "RATE", default_value = "4k", value_parser = order_count)]
     rate: u32,
     /// Duration of that run

@@ -52,7 +52,7 @@ pub struct Arguments {
     /// do not add up
     #[arg(long)]
     pub update: bool,
-    /// Why counts may rise by more than 3 %; the baseline keeps this text
+    /// Reason to allow counts to rise by more than 3 %; saved in the baseline
     #[arg(long, value_name = "SENTENCE", requires = "update")]
     pub because: Option<String>,
     /// Another baseline file. To compare two commits, `--update` it on the one and use it on the

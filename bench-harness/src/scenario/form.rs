@@ -21,8 +21,8 @@ pub struct Form {
     /// Connections that subscribe, or that answer requests
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub subscribers: Option<Written<Count>>,
-    /// Which subscribers get a message: all of them, or only one, because the subjects are dealt
-    /// out [all, dealt]
+    /// Which subscribers receive a message: all of them, or only one, with the subjects
+    /// partitioned among them [all, dealt]
     #[arg(long, value_name = "HOW", help_heading = LOAD, conflicts_with = "queue_groups")]
     pub sharing: Option<Written<Sharing>>,
     /// Number of queue groups; a message goes to one subscriber of each group
@@ -30,35 +30,34 @@ pub struct Form {
     pub queue_groups: Option<Written<Count>>,
     #[arg(skip)]
     pub request: Option<bool>,
-    /// Requests that each publisher sends without waiting for the answers (implies --request)
+    /// Maximum requests in flight per publisher (implies --request)
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub in_flight: Option<Written<Count>>,
     /// Use streams [publish, fetch, consume, live, queue; for key-value buckets: put, get]
     #[arg(long, value_name = "WORK", help_heading = STREAMS, conflicts_with_all = ["in_flight", "queue_groups", "sharing"])]
     pub jetstream: Option<Written<Work>>,
-    /// Where the streams keep their messages [file, memory]
+    /// Storage type of the streams [file, memory]
     #[arg(long, value_name = "KIND", help_heading = STREAMS)]
     pub storage: Option<Written<Storage>>,
     /// Number of streams
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub streams: Option<Written<Count>>,
-    /// Servers that keep a copy of each stream, 1 to 5; --start starts so many as a cluster
+    /// Replicas per stream, 1 to 5; --start starts this many servers as a cluster
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub replicas: Option<Written<Count>>,
-    /// Messages that each publisher sends without waiting for their acknowledgements; also with
-    /// --qos
+    /// Maximum unacknowledged messages in flight per publisher; also applies with --qos
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub window: Option<Written<Count>>,
     /// Messages in the streams before subscribers read them
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub stored: Option<Written<Count>>,
-    /// Messages that a subscriber asks for at once
+    /// Messages that a subscriber requests per batch
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub batch: Option<Written<Count>>,
     /// Whether subscribers acknowledge each message [none, explicit]
     #[arg(long, value_name = "HOW", help_heading = STREAMS)]
     pub ack: Option<Written<Ack>>,
-    /// Deal the subjects of each stream out to so many filters; each consumer has one of them
+    /// Partition each stream's subjects among this many filters; each consumer uses one
     #[arg(long, value_name = "COUNT", help_heading = STREAMS)]
     pub filters: Option<Written<Count>>,
     /// Share of messages with a Nats-Msg-Id header, 0 to 1; no two have the same id
@@ -83,13 +82,13 @@ pub struct Form {
     /// Tokens of a subject after the prefix
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub depth: Option<Written<Count>>,
-    /// Beginning of all subjects, such as orders.eu, for users who may only use orders.eu.>
+    /// Prefix of all subjects, such as orders.eu, for users who may only use orders.eu.>
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD)]
     pub prefix: Option<String>,
     /// Use only this subject. No other client may publish to it during the run
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD, conflicts_with_all = ["subjects", "depth", "wildcards"])]
     pub subject: Option<String>,
-    /// Beginning of the reply subjects [default: _INBOX]
+    /// Prefix of the reply subjects [default: _INBOX]
     #[arg(long, value_name = "SUBJECT", help_heading = LOAD)]
     pub inbox_prefix: Option<String>,
     /// Share of subscriptions with wildcards, 0 to 1
@@ -101,7 +100,7 @@ pub struct Form {
     /// Few subjects get most messages; the same as --pick zipf:EXPONENT
     #[arg(long, value_name = "EXPONENT", help_heading = LOAD, conflicts_with = "uniform")]
     pub zipf: Option<Written<Number>>,
-    /// Bytes of a payload: 128, 16KiB, 16..4096 (random), 16:0.9,4096:0.1 (with weights)
+    /// Payload size in bytes: 128, 16KiB, 16..4096 (random), 16:0.9,4096:0.1 (weighted)
     #[arg(long, value_name = "BYTES", help_heading = LOAD)]
     pub size: Option<Written<Size>>,
     /// Share of messages with headers, 0 to 1: a trace id and a content type
@@ -122,10 +121,10 @@ pub struct Form {
     /// Duration of the load before the measurement
     #[arg(long, value_name = "TIME", help_heading = LOAD)]
     pub warm_up: Option<Written<Seconds>>,
-    /// Subscriptions per second that are made and cancelled, on another connection
+    /// Subscriptions created and cancelled per second, on another connection
     #[arg(long, value_name = "RATE", help_heading = LOAD)]
     pub churn: Option<Written<Number>>,
-    /// Additional connections without messages
+    /// Additional idle connections
     #[arg(long, value_name = "COUNT", help_heading = LOAD)]
     pub idle: Option<Written<Count>>,
     #[arg(skip)]

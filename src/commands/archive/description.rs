@@ -7,8 +7,8 @@ use clap::{Arg, ArgAction};
 pub(crate) const DESCRIPTION: Description = Description {
     name: "archive",
     summary: "List, verify and restore the archive of streams in an S3 bucket",
-    details: "It needs no server and no store. It exits with 0 if every stream is whole up to the time\n\
-              that it prints, with 1 if it names a gap, a loss or a fault, and with 2 if it could not do its work.",
+    details: "Needs no server or store. Exits with 0 if every stream is complete up to the printed\n\
+              time, 1 if it reports a gap, a loss or damage, and 2 if the command failed.",
     forms: &["COMMAND -c FILE [options]"],
     examples: &[
         ("See what can be restored", "archive list -c nats.conf"),
@@ -22,8 +22,8 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "list",
             summary: "Show the streams, and how far back each can be restored",
-            details: "It compares the names in the bucket with the servers' checkpoints. It also shows the\n\
-                      ids of deployments, and the writers of a fork. With a stream, it shows that stream's\n\
+            details: "Compares the object names in the bucket with the servers' checkpoints. Also shows\n\
+                      deployment IDs and the writers of a fork. Given a stream, shows that stream's\n\
                       restore points, which helps to choose a time for --at.",
             forms: &["-c FILE [options] [[ACCOUNT/]STREAM]"],
             examples: &[
@@ -42,7 +42,7 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "verify",
             summary: "Read and check all objects",
-            details: "It exits with 1 if a stream has a gap or a loss, if an object is missing or damaged, or if the\n\
+            details: "Exits with 1 if a stream has a gap or a loss, if an object is missing or damaged, or if the\n\
                       archive has a fork. With --at, each stream must reach that time.",
             forms: &["-c FILE [options]"],
             examples: &[("Check the whole archive", "archive verify -c nats.conf")],
@@ -51,12 +51,12 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "restore",
-            summary: "Write all streams as a new store",
-            details: "Afterwards, start a server with DIR as its store_dir. After a break, run it again: it\n\
+            summary: "Restore all streams into a new store",
+            details: "Afterwards, start a server with DIR as its store_dir. If interrupted, run it again: it\n\
                       keeps what it has downloaded.",
             forms: &["-c FILE [options] DIR"],
             examples: &[(
-                "Restore the streams as they were at a time",
+                "Restore the streams to a point in time",
                 "archive restore -c nats.conf --at 2027-01-05T09:30:00Z restored",
             )],
             arguments: || {
@@ -71,11 +71,11 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "export",
-            summary: "Write one stream as a snapshot",
+            summary: "Export one stream as a snapshot",
             details: "`nats backup restore stream` loads the snapshot into a running server.",
             forms: &["-c FILE [options] [ACCOUNT/]STREAM DIR"],
             examples: &[(
-                "Get back one stream as it was at a time",
+                "Recover one stream to a point in time",
                 "archive export -c nats.conf --at 2027-01-05T09:30:00Z SHOP/ORDERS orders",
             )],
             arguments: || {
@@ -88,15 +88,15 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "resolve",
-            summary: "End a fork, and let the servers upload what is missing",
-            details: "A writer that you discard here is left out of all later restores.",
+            summary: "Resolve a fork, so that the servers upload missing data",
+            details: "A writer that you discard here is excluded from all later restores.",
             forms: &["-c FILE [options]"],
             examples: &[(
-                "Give up the points of a writer that `archive list` has shown",
+                "Discard the restore points of a writer shown by `archive list`",
                 "archive resolve -c nats.conf --discard 5f0c2a9be1d34477",
             )],
             arguments: || {
-                let text = "Dismiss a loss, or a stream that is gone without a deletion";
+                let text = "Dismiss a loss, or a stream that vanished without being deleted";
                 let forget = option("forget", "ID", text).action(ArgAction::Append);
                 [common(), vec![forget]].concat()
             },
@@ -107,16 +107,16 @@ pub(crate) const DESCRIPTION: Description = Description {
 
 fn common() -> Vec<Arg> {
     vec![
-        config("A configuration with the block `archive`"),
-        option("deployment", "ID", "Choose one, if the prefix has several"),
-        option("discard", "WRITER", "Leave out the points of this writer")
+        config("Configuration file with an `archive` block"),
+        option("deployment", "ID", "Deployment, if the prefix has several"),
+        option("discard", "WRITER", "Ignore this writer's restore points")
             .action(ArgAction::Append),
     ]
 }
 
 fn reading() -> Vec<Arg> {
-    let at = "Take the last points up to this time [default: the newest]";
-    let bucket_at = "Read a bucket with versioning as it was at this time";
+    let at = "Use the last restore points up to this time [default: latest]";
+    let bucket_at = "Read a versioned bucket as it was at this time";
     let own = vec![
         option("at", "TIME", at),
         option("bucket-at", "TIME", bucket_at),

@@ -15,7 +15,7 @@ use trunkline_configuration::config::table::{OptionKind, Request};
 
 pub(super) const DESCRIPTION: Description = Description {
     name: "completions",
-    summary: "Print the script with which a shell completes commands and flags",
+    summary: "Print a shell completion script for commands and flags",
     details: "The Debian package installs the scripts for all three shells.",
     forms: &["bash|zsh|fish"],
     examples: &[FOR_BASH],

@@ -44,7 +44,7 @@ const COMMANDS: &[(&Description, Option<Run>)] = &[
 const VERSION: Description = Description {
     name: "version",
     summary: "Show the version",
-    details: "It also names the release of nats-server whose behaviour this one matches.",
+    details: "Also shows the nats-server release whose behaviour this version matches.",
     forms: &[""],
     examples: &[("Show both versions", "version")],
     arguments: Vec::new,

@@ -19,13 +19,13 @@ const DESCRIPTORS_MIN: u64 = 1024;
 pub(crate) const DESCRIPTION: Description = Description {
     name: "doctor",
     summary: "Check whether this machine can run a server, and say what to change",
-    details: "It looks at the kernel, io_uring, memory and cores, and exits with 1 if something needs a\n\
-              change. It takes all flags of the server, so you can give it the server's command line.",
+    details: "Checks the kernel, io_uring, memory and cores, and exits with 1 if something needs a\n\
+              change. Accepts all server flags, so you can pass it the server's command line.",
     forms: &["[--store DIR] [-c FILE] [options]"],
     examples: &[
         ("Check the machine", "doctor"),
         (
-            "Also measure the disk for the streams",
+            "Also benchmark the store's disk",
             "doctor --store /var/lib/trunkline",
         ),
     ],
@@ -36,8 +36,8 @@ pub(crate) const DESCRIPTION: Description = Description {
 /// Returns the flags that affect what the command checks.
 fn arguments() -> Vec<Arg> {
     let mut flags = vec![
-        option("store", "DIR", "Measure the disk of this directory"),
-        config("Try the bucket of the archive in this configuration"),
+        option("store", "DIR", "Benchmark this directory's disk"),
+        config("Test the archive bucket in this configuration"),
     ];
     for name in ["shards", "memory_limit", "io", "pin"] {
         flags.extend(find_flag(name).map(|row| server_flag(name, row)));

@@ -6,8 +6,8 @@ use clap::{Arg, ArgAction};
 pub(crate) const DESCRIPTION: Description = Description {
     name: "store",
     summary: "Check, repair or convert the store of a stopped server",
-    details: "It exits with 0 if all is good, with 1 if a stream is damaged or cannot move, and with 2 if\n\
-              it could not do its work.",
+    details: "Exits with 0 on success, 1 if a stream is damaged or cannot be converted, and 2 if\n\
+              the command failed.",
     forms: &[
         "check|repair|detach|downgrade DIR [-c FILE]",
         "import|export FROM TO [options]",
@@ -15,7 +15,7 @@ pub(crate) const DESCRIPTION: Description = Description {
     examples: &[
         ("Verify all streams", "store check /var/lib/trunkline"),
         (
-            "Copy a store of nats-server into a new one",
+            "Copy a nats-server store into a new store",
             "store import /var/lib/nats /var/lib/trunkline",
         ),
     ],
@@ -23,8 +23,8 @@ pub(crate) const DESCRIPTION: Description = Description {
     commands: &[
         Description {
             name: "check",
-            summary: "Verify the files of all streams, and change nothing",
-            details: "It exits with 0 if all streams are intact, and with 1 if one is not.",
+            summary: "Verify the files of all streams without changing them",
+            details: "Exits with 0 if all streams are intact, and 1 otherwise.",
             forms: &["DIR [-c FILE]"],
             examples: &[
                 ("Verify all streams", "store check /var/lib/trunkline"),
@@ -38,11 +38,11 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "repair",
-            summary: "Give each damaged stream new files with all that is intact",
-            details: "It needs disk space for a copy of the stream. The old files stay until you remove them.",
+            summary: "Rebuild each damaged stream from its intact data",
+            details: "Needs disk space for a copy of the stream. The old files are kept until you remove them.",
             forms: &["DIR [-c FILE]"],
             examples: &[(
-                "Bring back a stream that is offline",
+                "Recover an offline stream",
                 "store repair /var/lib/trunkline",
             )],
             arguments: in_place,
@@ -50,11 +50,11 @@ pub(crate) const DESCRIPTION: Description = Description {
         },
         Description {
             name: "detach",
-            summary: "Make the store of a cluster's server that of a single server",
+            summary: "Convert a cluster member's store for a standalone server",
             details: "Each replica becomes a stream. If the command is interrupted, run it again.",
             forms: &["DIR [-c FILE]"],
             examples: &[(
-                "Go on with one server, without its cluster",
+                "Run one server without its cluster",
                 "store detach /var/lib/trunkline",
             )],
             arguments: in_place,
@@ -63,17 +63,17 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "downgrade",
             summary: "Convert a store so that an earlier release can use it",
-            details: "Run it as the user of the server. If the command is interrupted, run it again.",
+            details: "Run it as the server's user. If the command is interrupted, run it again.",
             forms: &["DIR [-c FILE] [--to RELEASE]"],
             examples: &[(
-                "Prepare the way back to release 0.3",
+                "Prepare a rollback to release 0.3",
                 "store downgrade /var/lib/trunkline",
             )],
             arguments: || {
                 let to = option(
                     "to",
                     "RELEASE",
-                    "The release to go back to: 0.3 to 0.6 [default: 0.3]",
+                    "The release to downgrade to: 0.3 to 0.6 [default: 0.3]",
                 );
                 [in_place(), vec![to]].concat()
             },
@@ -82,11 +82,11 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "import",
             summary: "Copy a store of nats-server or nats-streaming-server into a new store",
-            details: "The old store stays as it is. For the files of nats-streaming-server, add the flags of that\n\
-                      server, because its files do not have its limits.",
+            details: "The old store is not modified. For nats-streaming-server, also pass that server's\n\
+                      flags, because its files do not record its limits.",
             forms: &["FROM TO [options]"],
             examples: &[(
-                "See what would move, and how much space it needs",
+                "Preview the import and the space it needs",
                 "store import /var/lib/nats /var/lib/trunkline --dry-run",
             )],
             arguments: || [copying(), streaming_flags()].concat(),
@@ -95,7 +95,7 @@ pub(crate) const DESCRIPTION: Description = Description {
         Description {
             name: "export",
             summary: "Copy a store into a new store for nats-server",
-            details: "Trunkline's store stays as it is.",
+            details: "Trunkline's store is not modified.",
             forms: &["FROM TO [options]"],
             examples: &[(
                 "Go back to nats-server",
@@ -113,10 +113,9 @@ pub(crate) fn transfer_flags() -> Vec<Arg> {
     vec![
         switch(
             "dry-run",
-            "Only say what would move, and what stands in the way",
+            "Only report what would be migrated, and any blockers",
         ),
-        option("skip", "STREAM", "Leave this stream out; may be repeated")
-            .action(ArgAction::Append),
+        option("skip", "STREAM", "Skip this stream; may be repeated").action(ArgAction::Append),
         switch(
             "accept-loss",
             "Convert a stream even if a part of it is lost",
@@ -134,7 +133,7 @@ pub(crate) fn streaming_flags() -> Vec<Arg> {
         ),
         switch(
             "not-encrypted",
-            "Take all messages of nats-streaming-server as plain",
+            "Treat all nats-streaming-server messages as plaintext",
         ),
     ]
 }
@@ -155,10 +154,10 @@ fn in_place() -> Vec<Arg> {
 
 fn copying() -> Vec<Arg> {
     let from = operand("from", "FROM", "The store_dir to read").required(true);
-    let to = operand("to", "TO", "The store_dir to write, which has no store yet").required(true);
+    let to = operand("to", "TO", "The store_dir to write; must not hold a store").required(true);
     [vec![from, to, key()], transfer_flags()].concat()
 }
 
 fn key() -> Arg {
-    config("The configuration with the key of an encrypted store")
+    config("Configuration file with the key of an encrypted store")
 }

@@ -115,9 +115,9 @@ const PORT: u16 = 8222;
 
 pub(crate) const DESCRIPTION: Description = Description {
     name: "top",
-    summary: "Show live what a server does, in the terminal",
-    details: "It reads the monitoring port of any NATS server, which the server's flag -m opens. The flags\n\
-              are those of nats-top, with one dash or two. The key ? shows the other keys, and q quits.",
+    summary: "Show live server activity in the terminal",
+    details: "Reads the monitoring port of any NATS server, enabled by the server's -m flag. The flags\n\
+              are those of nats-top, with one dash or two. Press ? to list the keys, and q to quit.",
     forms: &["[options] [URL]"],
     examples: &[
         (
@@ -145,7 +145,7 @@ fn arguments() -> Vec<Arg> {
     let sort_keys = SortKey::ALL.map(SortKey::name);
     let lines_of_keys: Vec<String> = sort_keys.chunks(7).map(|keys| keys.join(", ")).collect();
     let sort = format!(
-        "The order of the connections [default: cid]:\n{}",
+        "Sort order of the connections [default: cid]:\n{}",
         lines_of_keys.join(",\n")
     );
     vec![
@@ -156,14 +156,14 @@ fn arguments() -> Vec<Arg> {
         option(
             "n",
             "CONNECTIONS",
-            "Show at most so many connections [default: 1024]",
+            "Maximum connections to show [default: 1024]",
         )
         .value_parser(value_parser!(u32).range(1..=i64::from(LIMIT_MAX))),
         option("d", "SECONDS", "Time between refreshes [default: 1]").value_parser(seconds),
         option(
             "r",
             "TIMES",
-            "Stop after so many refreshes [default: never, with -o 1]",
+            "Stop after this many refreshes [default: never, with -o 1]",
         )
         .value_parser(value_parser!(i32))
         .allow_negative_numbers(true),
@@ -175,12 +175,12 @@ fn arguments() -> Vec<Arg> {
         option(
             "l",
             "DELIMITER",
-            "With -o: write a table with this text between the cells, and with all digits",
+            "With -o: write a table with this delimiter and unabbreviated numbers",
         )
         .value_parser(delimiter)
         .requires("o"),
         one_of(option("sort", "KEY", sort), sort_keys),
-        switch("b", "Show bytes with all digits"),
+        switch("b", "Show exact byte counts"),
         switch("u", "Show subscriptions").long("display-subscriptions-column"),
         switch(
             "streams",
