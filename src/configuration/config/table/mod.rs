@@ -113,7 +113,7 @@ options! {
         }
         // 0 lets the kernel choose.
         port: u16 = integer(PORTS, Zero::Default) {
-            help: "Use port for clients, -1 for a free one",
+            help: "Port for clients, -1 for any free port",
             flags: &["p", "port"], operand: "<port>", keys: &["port"], default: "4222",
             reload: Refused("Port"),
         }
@@ -122,11 +122,11 @@ options! {
             draft.options.host = host.to_owned();
             draft.options.port.store(port)
         }, PORTS) {
-            help: "Address and port for clients in one; or unix:/path, for a Unix socket alone",
+            help: "Client listen address as host:port, or unix:/path for a Unix socket only",
             keys: &["listen"], reload: Elsewhere(Effect::Refused),
         }
         unix_socket: Option<PathBuf> = text() {
-            help: "Unix socket for clients, beside the port",
+            help: "Unix socket for clients, as well as the port",
             flags: &["unix_socket"], operand: "<path>", keys: &["unix_socket"],
             reload: Refused("UnixSocket"),
         }
@@ -135,13 +135,13 @@ options! {
             draft.options.unix_socket_mode = mode.ok_or("expected permissions such as 0660")?;
             Ok(())
         }) {
-            help: "Permissions of the Unix socket, in octal digits",
+            help: "Permissions of the Unix socket, in octal",
             flags: &["unix_socket_mode"], operand: "<mode>", keys: &["unix_socket_mode"], default: "0660",
             reload: Refused("UnixSocketMode"),
             shown: Some(|options| format!("{:04o}", options.unix_socket_mode)),
         }
         unix_socket_group: Option<String> = text() {
-            help: "Group of the Unix socket, by name or number (default: that of the process)",
+            help: "Group of the Unix socket, by name or ID (default: the process's group)",
             flags: &["unix_socket_group"], operand: "<group>", keys: &["unix_socket_group"],
             reload: Refused("UnixSocketGroup"),
         }
@@ -151,11 +151,11 @@ options! {
             reload: Refused("ServerName"),
         }
         _ = block(TEXTS) {
-            help: "Tags by which requests in `$SYS` can select servers; lower case",
+            help: "Lowercase tags that `$SYS` requests can use to select servers",
             keys: &["server_tags"], reload: Compared("Tags", Effect::Applied, compare::tags),
         }
         _ = block(MAP) {
-            help: "Names and values that describe the server to its operators",
+            help: "Key-value pairs that describe the server to its operators",
             keys: &["server_metadata"], reload: Compared("Metadata", Effect::Applied, compare::metadata),
         }
         pid_file: Option<PathBuf> = text() {
@@ -192,12 +192,12 @@ options! {
             reload: Refused("LameDuckGracePeriod"),
         }
         no_header_support: bool = switch() {
-            help: "Do not offer message headers",
+            help: "Disable message header support",
             flags: &["no_header_support"], keys: &["no_header_support"],
             reload: Refused("NoHeaderSupport"),
         }
         strict_compatibility: bool = switch() {
-            help: "Give clients no field of Trunkline's own unless they ask for it",
+            help: "Omit Trunkline-specific fields unless a client requests them",
             flags: &["strict_compatibility"], keys: &["strict_compatibility"],
             reload: Applied("strict_compatibility"),
         }
@@ -206,12 +206,12 @@ options! {
             keys: &["feature_flags"], reload: Compared("FeatureFlags", Effect::Refused, compare::feature_flags),
         }
         no_fast_producer_stall: bool = switch() {
-            help: "Do not slow down publishers that outrun their subscribers",
+            help: "Do not throttle publishers that outpace their subscribers",
             flags: &["no_fast_producer_stall"], keys: &["no_fast_producer_stall"],
             reload: Compared("NoFastProducerStall", Effect::Applied, compare::fast_producer_stall),
         }
         _ = request(Request::Config) {
-            help: "Configuration file; flags win over it",
+            help: "Configuration file; flags override it",
             flags: &["c", "config"], operand: "<file>",
         }
         _ = request(Request::Check) {
@@ -279,17 +279,17 @@ options.trace_verbose = on;
 draft.options.trace_headers = on;
             Ok(())
         }) {
-            help: "Trace the raw protocol, of messages the headers only",
+            help: "Trace the raw protocol, with headers but no payloads",
             flags: &["trace_headers"], keys: &["trace_headers"],
             reload: Applied("TraceHeaders"),
         }
         log_size_limit: u64 = size(-1..=i64::MAX, Zero::Itself) {
-            help: "Logfile size at which a new one is begun (default: never)",
+            help: "Size at which the log file is rotated (default: never)",
             flags: &["log_size_limit"], operand: "<limit>", keys: &["log_size_limit", "logfile_size_limit"],
             reload: Refused("LogSizeLimit"),
         }
         log_files_max: u32 = integer(-1..=INT32_MAX, Zero::Itself) {
-            help: "Logfiles to keep, the one in use included (default: all)",
+            help: "Log files to keep, including the active one (default: all)",
             keys: &["logfile_max_num", "log_max_num"],
             reload: Refused("LogMaxFiles"),
         }
@@ -304,7 +304,7 @@ draft.options.trace_headers = on;
             reload: Applied("RemoteSyslog"),
         }
         log_format: LogFormat = text() {
-            help: "Log lines as text, or as JSON objects",
+            help: "Log format: text or JSON objects",
             flags: &["log_format"], operand: "<format>", keys: &["log_format"], default: "text",
             reload: Applied("LogFormat"),
         }
@@ -323,7 +323,7 @@ draft.options.trace_headers = on;
         }
         // `None` without JetStream.
         jetstream: Option<Jetstream> = block(SWITCH_TEXT_OR_MAP) {
-            help: "Whether the server has JetStream, or a map with its settings, which are below",
+            help: "Enables or disables JetStream, or a map of its settings, which are below",
             keys: &["jetstream"], reload: Compared("JetStream", Effect::Applied, compare::jetstream),
         }
         _ = text(|draft, text| draft.store_dir.store(text)) {
@@ -336,7 +336,7 @@ draft.options.trace_headers = on;
     Streaming {
         // `None` unless NATS Streaming is enabled.
         streaming: Option<Arc<Streaming>> = block(MAP) {
-            help: "Serves the clients of NATS Streaming, and turns JetStream on. So does each flag below, and the program name \
+            help: "Serves NATS Streaming clients and enables JetStream. So does each flag below, and the program name \
                    `nats-streaming-server`; then the keys may stand at the top level of a file without this block",
             keys: &["streaming"], reload: Compared("Streaming", Effect::Refused, compare::streaming),
         }
@@ -362,7 +362,7 @@ draft.options.trace_headers = on;
             draft.auth_timeout = Some(span);
             Ok(())
         }, MILLISECOND..=SPAN_MAX) {
-            help: "Time within which a client must log in",
+            help: "Timeout for client authentication",
             flags: &["auth_timeout"], operand: "<duration>", keys: &["authorization.timeout"],
             default: "2s", seconds: Seconds::Plain { unwarned_max: MINUTE },
             reload: Compared("AuthTimeout", Effect::Applied, compare::auth_timeout),
@@ -372,39 +372,39 @@ draft.options.trace_headers = on;
             keys: &["authorization.users"], reload: Compared("Users", Effect::Applied, compare::users),
         }
         _ = block(MAP) {
-            help: "For users of this block without permissions of their own",
+            help: "Default permissions for users in this block that have none",
             keys: &["authorization.default_permissions", "authorization.default_permission", "authorization.permissions"],
             reload: Elsewhere(Effect::Applied),
         }
         auth_callout: Option<Callout> = block(MAP) {
-            help: "A service that decides about logins; its keys are below",
+            help: "An external authentication service; its keys are below",
             keys: &["authorization.auth_callout", "authorization.auth_hook"],
             reload: Compared("AuthCallout", Effect::Refused, compare::auth_callout),
         }
         oidc: Vec<OidcIssuer> = block(LIST) {
-            help: "Issuers of OpenID Connect whose tokens log in; their keys are below",
+            help: "OpenID Connect issuers whose tokens are accepted; their keys are below",
             keys: &["authorization.oidc"], reload: Compared("Oidc", Effect::Applied, compare::oidc),
         }
         proxy_required: bool = switch() {
-            help: "Whether clients with the single user or the token must come through a trusted proxy",
+            help: "Whether clients using the single user or the token must connect via a trusted proxy",
             keys: &["authorization.proxy_required"], reload: Refused("ProxyRequired"),
         }
         no_auth_user: Option<String> = text() {
-            help: "User of clients that connect without credentials",
+            help: "User for clients that connect without credentials",
             keys: &["no_auth_user"], reload: Compared("NoAuthUser", Effect::Refused, compare::no_auth_user),
         }
         // Indexed by `AccountId`. `$G` and `$SYS` are always the first two.
         accounts: Vec<Account> = block(LIST_OR_MAP) {
-            help: "Accounts, each with subjects of its own: a map by name, or a list of names",
+            help: "Accounts, each with its own subject space: a map by name, or a list of names",
             keys: &["accounts"], reload: Compared("Accounts", Effect::Applied, compare::accounts),
         }
         _ = block(MAP) {
-            help: "New subjects for published messages, in the global account: from a subject to another, or to a list of \
-                   destinations with weights",
+            help: "Subject mappings for messages in the global account: from a subject to another, or to a list of \
+                   weighted destinations",
             keys: &["mappings", "maps"], reload: Elsewhere(Effect::Applied),
         }
         system_account: AccountId = block(TEXT) {
-            help: "The account of the server's own events and services (default: $SYS)",
+            help: "Account for the server's own events and services (default: $SYS)",
             keys: &["system_account", "system"], reload: Refused("SystemAccount"),
             shown: Some(compare::system_account),
         }
@@ -413,16 +413,16 @@ draft.options.trace_headers = on;
             keys: &["no_system_account", "no_system", "no_sys_acc"], reload: Refused("NoSystemAccount"),
         }
         _ = block(TEXTS) {
-            help: "Operators whose accounts the server trusts: their tokens (JWTs), or files with them",
+            help: "Operators whose accounts the server trusts: their JWTs, or paths of JWT files",
             keys: &["operator", "operators", "root", "roots", "root_operator", "root_operators"],
             reload: Compared("TrustedOperators", Effect::Refused, compare::operators),
         }
         _ = block(TEXTS) {
-            help: "Public nkeys of such operators, instead of their tokens",
+            help: "Public nkeys of trusted operators, instead of their JWTs",
             keys: &["trusted_keys", "trusted"], reload: Compared("TrustedKeys", Effect::Refused, compare::trusted_keys),
         }
         _ = block(TEXT_OR_MAP) {
-            help: "Where the tokens of accounts are: `MEMORY` knows those in `resolver_preload`; `URL(…)`; or a map, for a directory",
+            help: "Source of account JWTs: `MEMORY` for those in `resolver_preload`; `URL(…)`; or a map, for a directory",
             keys: &["resolver", "account_resolver", "accounts_resolver"],
             reload: Compared("AccountResolver", Effect::Refused, compare::resolver),
         }
@@ -431,7 +431,7 @@ draft.options.trace_headers = on;
             keys: &["resolver_tls"], reload: Elsewhere(Effect::Refused),
         }
         _ = block(MAP) {
-            help: "Tokens of accounts, by the public nkey of the account",
+            help: "Account JWTs, keyed by the account's public nkey",
             keys: &["resolver_preload"], reload: Elsewhere(Effect::Applied),
         }
         _ = block(TEXTS) {
@@ -439,7 +439,7 @@ draft.options.trace_headers = on;
             keys: &["resolver_pinned_accounts"], reload: Elsewhere(Effect::Applied),
         }
         _ = block(TEXT) {
-            help: "Token of a bearer, which clients without a token use",
+            help: "Bearer JWT used for clients that present no JWT",
             keys: &["default_sentinel"], reload: Elsewhere(Effect::Applied),
         }
         // The public nkeys of the proxies.
@@ -475,7 +475,7 @@ draft.options.trace_headers = on;
             keys: &["tls"], reload: Compared("TLSConfig", Effect::Applied, compare::tls),
         }
         allow_non_tls: bool = switch() {
-            help: "Accept plain connections beside those with TLS",
+            help: "Accept plaintext connections as well as TLS",
             keys: &["allow_non_tls"], reload: Refused("AllowNonTLS"),
         }
         // `None` without a port for WebSocket.
@@ -493,7 +493,7 @@ draft.options.trace_headers = on;
             keys: &["http_gateway"], reload: Compared("HttpGateway", Effect::Refused, compare::http_gateway),
         }
         proxy_protocol: bool = switch() {
-            help: "Connections begin with a header of the PROXY protocol, version 1 or 2",
+            help: "Connections start with a PROXY protocol header, version 1 or 2",
             keys: &["proxy_protocol"], reload: Refused("ProxyProtocol"),
         }
     }
@@ -544,7 +544,7 @@ draft.options.trace_headers = on;
         }
         // Keyed by account name.
         default_js_domains: BTreeMap<String, String> = block(MAP) {
-            help: "For accounts without JetStream: the domain that gets their requests; an empty one lets requests pass leaf nodes",
+            help: "For accounts without JetStream: the domain that receives their requests; if empty, requests can cross leaf nodes",
             keys: &["default_js_domain"], reload: Compared("JsAccDefaultDomain", Effect::Refused, compare::default_js_domains),
         }
     }
@@ -552,54 +552,54 @@ draft.options.trace_headers = on;
     Limits {
         // Includes the headers. At most `max_pending`.
         max_payload: u32 = size(1..=INT32_MAX, Zero::Default) {
-            help: "Largest message",
+            help: "Maximum message size",
             flags: &["max_payload"], operand: "<size>", keys: &["max_payload"], default: "1MB",
             reload: Applied("MaxPayload"),
         }
         max_pending: usize = size(1..=i64::MAX, Zero::Default) {
-            help: "Bytes waiting for a client at which it is closed as slow",
+            help: "Pending bytes at which a slow consumer is disconnected",
             flags: &["max_pending"], operand: "<size>", keys: &["max_pending"], default: "64MB",
             reload: Refused("MaxPending"),
         }
         slow_consumers: ByName<SlowPolicy> = block(MAP) {
-            help: "Users and accounts whose slow consumers lose messages, and stay connected",
+            help: "Users and accounts whose slow consumers drop messages but stay connected",
             keys: &["slow_consumers"], reload: Compared("SlowConsumers", Effect::Applied, compare::slow_consumers),
         }
         rate_limits: RateLimits = block(MAP) {
-            help: "What a connection, a user or an account may publish in a second",
+            help: "Per-second publish limits for a connection, user or account",
             keys: &["rate_limits"], reload: Compared("RateLimits", Effect::Applied, compare::rate_limits),
         }
         memory_limit: Option<u64> = size(MEMORY_LIMIT_MIN..=i64::MAX, Zero::Itself) {
-            help: "Memory whose parts are other limits (default: what the process may have)",
+            help: "Memory budget from which other limits derive (default: the process limit)",
             flags: &["memory_limit"], operand: "<size>", keys: &["memory_limit"],
             reload: Refused("MemoryLimit"),
         }
         max_connections: u32 = integer(-1..=COUNT_MAX, Zero::Itself) {
-            help: "Clients at one time; 0 and -1 let no client in",
+            help: "Maximum concurrent clients; 0 and -1 reject all",
             flags: &["max_connections"], operand: "<number>", keys: &["max_connections", "max_conn"], default: "65536",
             reload: Applied("MaxConn"),
             shown: Some(|options| options.shown_max_connections().to_string()),
         }
         // Excludes the payload.
         max_control_line: u32 = size(1..=CONTROL_LINE_MAX, Zero::Default) {
-            help: "Longest protocol line",
+            help: "Maximum protocol line length",
             flags: &["max_control_line"], operand: "<size>", keys: &["max_control_line"], default: "4096",
             reload: Applied("MaxControlLine"),
         }
         // Both 0 and -1 mean no limit. Monitoring reports the value as configured.
         max_subscriptions: i64 = integer(-1..=COUNT_MAX, Zero::Itself) {
-            help: "Subscriptions of one client (default: unlimited)",
+            help: "Maximum subscriptions per client (default: unlimited)",
             flags: &["max_subscriptions", "max_subs"], operand: "<number>", keys: &["max_subscriptions", "max_subs"],
             reload: Refused("MaxSubs"),
         }
         max_sub_tokens: u8 = integer(0..=255, Zero::Itself) {
-            help: "Tokens of a subscription's subject (default: unlimited)",
+            help: "Maximum tokens in a subscription subject (default: unlimited)",
             flags: &["max_sub_tokens", "max_subscription_tokens"], operand: "<number>",
             keys: &["max_sub_tokens", "max_subscription_tokens"],
             reload: Refused("MaxSubTokens"),
         }
         write_deadline: Duration = span(MILLISECOND..=SPAN_MAX) {
-            help: "Time a send may be stuck before a client is closed as slow",
+            help: "Time a write may block before a slow consumer is closed",
             flags: &["write_deadline"], operand: "<duration>", keys: &["write_deadline"], default: "10s",
             reload: Applied("WriteDeadline"),
         }
@@ -608,11 +608,11 @@ draft.options.trace_headers = on;
             "retry" => Err("retry is not supported yet"),
             _ => Err("must be default, close or retry"),
         }) {
-            help: "What the server does with a client whose send is stuck: default and close both close it",
+            help: "Action when a write to a client times out: default and close both disconnect it",
             keys: &["write_timeout"], reload: Elsewhere(Effect::Refused),
         }
         ping_interval: Duration = span(MILLISECOND..=SPAN_MAX) {
-            help: "Time between PINGs to a quiet client",
+            help: "Interval between PINGs to an idle client",
             flags: &["ping_interval"], operand: "<duration>", keys: &["ping_interval"], default: "2m",
             reload: Applied("PingInterval"),
         }
@@ -629,7 +629,7 @@ draft.options.trace_headers = on;
             draft.options.monitor_port = monitor_port(port);
             Ok(())
         }, PORTS, Zero::Itself) {
-            help: "HTTP port for monitoring, -1 for a free one (default: none)",
+            help: "HTTP port for monitoring, -1 for any free port (default: none)",
             flags: &["m", "http_port"], operand: "<port>", keys: &["http_port", "monitor_port"],
             reload: Refused("HTTPPort"),
             shown: Some(|options| shown_port(options.monitor_port)),
@@ -639,7 +639,7 @@ draft.options.trace_headers = on;
             draft.options.monitor_port = monitor_port(port);
             Ok(())
         }, PORTS) {
-            help: "Address and port for HTTP monitoring in one; without an address, that for clients",
+            help: "HTTP monitoring address as host:port; the host defaults to the client host",
             keys: &["http"], reload: Refused("HTTPHost"),
             shown: Some(|options| options.monitor_host().to_owned()),
         }
@@ -658,12 +658,12 @@ draft.options.trace_headers = on;
             draft.options.monitor_https_port = monitor_port(port);
             Ok(())
         }, PORTS) {
-            help: "Address and port for HTTPS monitoring in one",
+            help: "HTTPS monitoring address as host:port",
             keys: &["https"], reload: Elsewhere(Effect::Refused),
         }
         // As configured, with or without leading and trailing slashes.
         monitor_base_path: String = text() {
-            help: "Where the pages of the monitoring port begin (default: /)",
+            help: "Base path of the monitoring endpoints (default: /)",
             flags: &["http_base_path"], operand: "<path>", keys: &["http_base_path"],
             reload: Refused("HTTPBasePath"),
         }
@@ -681,7 +681,7 @@ draft.options.trace_headers = on;
             keys: &["console"], reload: Compared("Console", Effect::Refused, compare::console),
         }
         max_closed_clients: usize = integer(1..=CLOSED_MAX, Zero::Default) {
-            help: "Closed connections that the monitoring port can show",
+            help: "Number of closed connections kept for monitoring",
             flags: &["max_closed_clients"], operand: "<number>", keys: &["max_closed_clients"], default: "10000",
             reload: Refused("MaxClosedClients"),
         }
@@ -695,7 +695,7 @@ draft.options.trace_headers = on;
             shown: Some(|options| options.shards.map_or_else(|| "auto".to_owned(), |count| count.to_string())),
         }
         io: Io = text() {
-            help: "How shards use sockets: auto (io_uring if allowed), io_uring, epoll",
+            help: "Socket I/O driver: auto (io_uring if allowed), io_uring, epoll",
             flags: &["io"], operand: "<driver>", keys: &["io"], default: "auto",
             reload: Refused("Io"),
         }
@@ -705,7 +705,7 @@ draft.options.trace_headers = on;
             reload: Refused("Pin"),
         }
         placement: Placement = text() {
-            help: "Where connections go: pack (onto few shards), spread (over all)",
+            help: "Connection placement: pack (onto few shards), spread (over all)",
             flags: &["placement"], operand: "<how>", keys: &["placement"], default: "pack",
             reload: Refused("Placement"),
         }
@@ -715,7 +715,7 @@ draft.options.trace_headers = on;
             reload: Refused("SpinUs"),
         }
         linger_us: u32 = integer(0..=LINGER_US_MAX, Zero::Itself) {
-            help: "Microseconds a shard gathers one-way messages, 0 for none",
+            help: "Microseconds a shard batches one-way messages, 0 for none",
             flags: &["linger_us"], operand: "<number>", keys: &["linger_us"], default: LINGER_US_DEFAULT,
             reload: Refused("LingerUs"),
         }
@@ -727,7 +727,7 @@ draft.options.trace_headers = on;
             flags: &["h", "help"],
         }
         _ = request(Request::TlsHelp) {
-            help: "Show what TLS can be configured with",
+            help: "Show the TLS configuration options",
             flags: &["help_tls"],
         }
         _ = request(Request::Version) {

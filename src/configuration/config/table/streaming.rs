@@ -30,7 +30,7 @@ pub(in crate::config) static STREAMING: &[Row] = &[
     text(|draft, text| subject(&mut draft.streaming.settings.discover_prefix, text))
         .fixed(&["streaming.discover_prefix"], "Stands before the cluster id in the subject of connect requests").shows("_STAN.discover"),
     text(store)
-        .fixed(&["streaming.store", "streaming.st", "streaming.store_type", "streaming.storetype"], "Where channels are: memory or file")
+        .fixed(&["streaming.store", "streaming.st", "streaming.store_type", "streaming.storetype"], "Channel storage: memory or file")
         .flags(&["st", "store"], "<type>").shows("memory"),
     text(|draft, text| draft.streaming.directory.store(text))
         .fixed(&["streaming.dir", "streaming.datastore"], "JetStream's storage directory, unless store_dir names one")
@@ -49,14 +49,14 @@ pub(in crate::config) static STREAMING: &[Row] = &[
         .live(&["streaming.hb_interval", "streaming.hbi", "streaming.server_to_client_hb_interval"], "Time between heartbeats to a client")
         .flags(&["hbi", "hb_interval"], "<duration>").shows("30s"),
     span(|draft, span| draft.streaming.settings.heartbeat_timeout.store(span), MILLISECOND..=SPAN_MAX)
-        .live(&["streaming.hb_timeout", "streaming.hbt", "streaming.server_to_client_hb_timeout"], "Time in which a client must answer a heartbeat")
+        .live(&["streaming.hb_timeout", "streaming.hbt", "streaming.server_to_client_hb_timeout"], "Timeout for a client's heartbeat response")
         .flags(&["hbt", "hb_timeout"], "<duration>").shows("10s"),
     integer(|draft, count| draft.streaming.settings.heartbeat_failures_max.store(count), 0..=COUNT_MAX, Zero::Itself)
-        .live(&["streaming.hb_fail_count", "streaming.hbf", "streaming.server_to_client_hb_fail_count"], "Heartbeats in a row that a client may miss")
+        .live(&["streaming.hb_fail_count", "streaming.hbf", "streaming.server_to_client_hb_fail_count"], "Consecutive heartbeats that a client may miss")
         .flags(&["hbf", "hb_fail_count"], "<number>").shows("10"),
     switch(|draft, on| draft.streaming.settings.replaces_durables.store(on))
         .live(&["streaming.replace_durable", "streaming.replace_durables", "streaming.replace_duplicate_durable", "streaming.replace_duplicate_durables"],
-            "A duplicate durable closes the earlier subscription, and is not refused")
+            "A duplicate durable closes the earlier subscription instead of being rejected")
         .flags(&["replace_durable"], ""),
 
     of_kind(OptionKind::Part(MAP))
@@ -66,14 +66,14 @@ pub(in crate::config) static STREAMING: &[Row] = &[
         .flags(&["mc", "max_channels"], "<number>").shows("100"),
     integer(|draft, count| draft.streaming.limits.max_subscriptions.store(count), LIMITS, Zero::Itself)
         .live(&["store_limits.max_subs", "store_limits.msu", "store_limits.max_subscriptions", "store_limits.maxsubscriptions"],
-            "Subscriptions of a channel; beside these flags, also --max_subs")
+            "Subscriptions per channel; besides these flags, also --max_subs")
         .flags(&["msu"], "<number>").shows("1000"),
     integer(|draft, count| draft.streaming.limits.max_msgs.store(count), LIMITS, Zero::Itself)
         .live(&["store_limits.max_msgs", "store_limits.mm", "store_limits.maxmsgs", "store_limits.max_count", "store_limits.maxcount"],
-            "Messages of a channel")
+            "Messages per channel")
         .flags(&["mm", "max_msgs"], "<number>").shows("1000000"),
     size(|draft, bytes| draft.streaming.limits.max_bytes.store(bytes), LIMITS, Zero::Itself)
-        .live(&["store_limits.max_bytes", "store_limits.mb", "store_limits.maxbytes"], "Bytes of a channel")
+        .live(&["store_limits.max_bytes", "store_limits.mb", "store_limits.maxbytes"], "Bytes per channel")
         .flags(&["mb", "max_bytes"], "<size>").shows("1024000000"),
     span(|draft, age| { draft.streaming.limits.max_age = Some(age); Ok(()) }, AGES)
         .live(&["store_limits.max_age", "store_limits.ma", "store_limits.maxage"], "Age of a message (default: unlimited)")
@@ -85,13 +85,13 @@ pub(in crate::config) static STREAMING: &[Row] = &[
     of_kind(OptionKind::Part(MAP))
         .live(&["store_limits.channels", "store_limits.channels_limits", "store_limits.channelslimits", "store_limits.per_channel",
                 "store_limits.per_channel_limits"],
-            "By channel or pattern: maps with the five limits above. A limit that is left out is that of the next wider pattern"),
+            "By channel or pattern: maps with the five limits above. An omitted limit is inherited from the next wider pattern"),
 
     switch(|draft, on| draft.streaming.encrypts.store(on))
         .fixed(&["streaming.encrypt"], "Encrypt JetStream's store, with the key in NATS_STREAMING_ENCRYPTION_KEY")
         .flags(&["encrypt"], ""),
     text(|draft, text| { draft.streaming.key = Some(Secret::new(text)); Ok(()) })
-        .fixed(&["streaming.encryption_key"], "Encrypt it with this key, unless that variable has one")
+        .fixed(&["streaming.encryption_key"], "Encrypt it with this key, unless that variable is set")
         .flags(&["encryption_key"], "<key>"),
     text(cipher)
         .fixed(&["streaming.encryption_cipher"], "aes or chacha (default: JetStream's)")
