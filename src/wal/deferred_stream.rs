@@ -1,14 +1,16 @@
-//! One stream whose commit batches may be deferred, and its orders that wait for them. *Hot path.*
+//! One stream whose commit batches may be deferred to the WAL, and its file operations that must
+//! wait for them. *Hot path.*
 //!
-//! A stream is *settled* when its segment has all its bytes, and *forgotten* when a replay would
-//! not write to its files.
+//! A stream is *settled* when its segment contains all of its bytes, and *forgotten* when a replay
+//! would not write to its files.
 //!
 //! Invariants
-//! - Bytes of a segment that a replay would write do not change, so a replay is harmless.
-//! - A deferred commit batch is done when the WAL or the segment has it, whichever comes first.
-//!   With `durability: written`, the early log is enough. Until the WAL has such a batch too, the
-//!   stream's files lose nothing and get no later bytes, so a power cut only takes their end.
-//! - Nothing is deferred while an order waits, so none waits for long.
+//! - The segment bytes that a replay would write never change, so a replay is idempotent.
+//! - A deferred commit batch is complete once either the WAL or the segment has it. With
+//!   `durability: written`, the early log is enough. Until the WAL also has such a batch, the
+//!   stream's files lose nothing and receive no later bytes, so a power loss can only truncate
+//!   them.
+//! - Nothing is deferred while an operation is waiting, so no operation waits for long.
 
 use crate::early_log::EarlyLog;
 use crate::file_ring::RETRY_AFTER;
@@ -22,40 +24,42 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileNumber, FileOp, StreamDirectory, Ticket, Work};
 
-/// A stream is settled when so many bytes wait, and defers no more than the next.
+/// A stream is settled once this many bytes are pending. It defers at most `WAITING_BYTES_MAX`.
 const SETTLE_BYTES: usize = 256 << 10;
 const WAITING_BYTES_MAX: usize = 1 << 20;
-/// So many messages of one stream can be in the WAL only. Each has a record of at least 35 bytes.
+/// Maximum number of one stream's messages that can exist only in the WAL. Each has a record of at
+/// least 35 bytes.
 pub const DEFERRED_MESSAGES_MAX: u64 = WAITING_BYTES_MAX as u64 / 32;
 const _: () = assert!(trunkline_log::EARLY_BATCH_SEQUENCES_MAX <= DEFERRED_MESSAGES_MAX);
 const SETTLE_AFTER: Duration = Duration::from_secs(5);
 
-/// The state of the WAL, as far as streams depend on it.
+/// The parts of the WAL's state that streams depend on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct WalView {
     pub(crate) now: Now,
-    /// The number of the next batch, of the newest durable one, and of the oldest that it needs.
+    /// The numbers of the next batch, of the newest durable batch, and of the oldest batch that is
+    /// still needed.
     pub(crate) next: u64,
     pub(crate) durable: u64,
     pub(crate) oldest: u64,
-    /// The last batch of the early log that the kernel has.
+    /// The last early log batch that has reached the kernel.
     pub(crate) written_early: u64,
     /// The batches before this one are being retired.
     pub(crate) retiring: u64,
     pub(crate) erasures_begun: u64,
     pub(crate) erasures_done: u64,
     pub(crate) fault: Option<FileError>,
-    /// Why the erasure under way does not get on.
+    /// Why the current erasure is not making progress.
     pub(crate) erasure_fault: Option<FileError>,
     pub(crate) can_defer: bool,
     pub(crate) is_stopping: bool,
 }
 
-/// The condition for an order. Each includes those before it.
+/// The precondition of a file operation. Each variant implies the earlier ones.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Precondition {
     Nothing,
-    /// The WAL has all commit batches that are done.
+    /// The WAL has all completed commit batches.
     Flushed,
     Settled,
     Forgotten,
@@ -66,38 +70,39 @@ enum Precondition {
 pub(crate) struct DeferredStream<O> {
     directory: Arc<StreamDirectory>,
     pub(crate) tail: StreamWriteBuffer,
-    /// The waiting bytes need no earlier batch.
+    /// The oldest batch that the pending bytes depend on.
     floor: u64,
-    /// They are being written to the WAL again, from this batch on.
+    /// Set while the pending bytes are being rewritten to the WAL, starting with this batch.
     next_floor: Option<u64>,
-    /// The deferred commit batch that is not done.
+    /// The deferred commit batch that is not complete yet.
     open: Option<OpenCommit<O>>,
-    /// The count of bytes on their way to the segment, and the first batch with later ones.
+    /// The number of bytes being written to the segment, and the first batch with later bytes.
     settling: Option<(usize, u64)>,
-    /// That write, while it waits for this batch, or for the next one with all waiting bytes.
+    /// That write, while it waits for the given batch, or else for the next batch that has all
+    /// pending bytes.
     held_write: Option<(Chore, Option<u64>)>,
-    /// The first batch of the early log with bytes that no batch of the WAL has.
+    /// The first early log batch with bytes that are in no WAL batch.
     pub(crate) first_early_only: Option<u64>,
-    /// The batch of the WAL that has the other bytes of the early log.
+    /// The WAL batch that contains the other bytes of the early log.
     flushed_by: u64,
-    /// Why the last late write has failed.
+    /// Why the last deferred segment write failed.
     error: Option<FileError>,
-    /// When it is settled at the latest, or that is tried again.
+    /// The deadline for settling the stream, or for retrying that.
     pub(crate) settle_at: Now,
-    /// The first and the last file that a replay would write to, and the batch of the last record.
+    /// The first and last file that a replay would write to, and the batch with the last record.
     recorded: Option<(FileNumber, FileNumber, u64)>,
-    /// A replay would write bytes that are not the log's.
+    /// A replay would write bytes that do not belong to the log.
     has_void_records: bool,
     forget: Forget,
-    /// The erasure after which the WAL's files have none of its bytes.
+    /// The erasure after which the WAL's files contain none of this stream's bytes.
     pub(crate) clean_after: u64,
-    /// The file that a compaction fills. Any other write into a segment erases a message.
+    /// The file that a compaction is filling. Any other write into a segment erases a message.
     copy: Option<FileNumber>,
     held: Vec<(O, Vec<FileOp>)>,
     pub(crate) leaving: Option<O>,
     is_being_removed: bool,
     pub(crate) is_removed: bool,
-    /// It is among the streams with something for a batch.
+    /// Whether the stream is in the queue of streams with data for a batch.
     pub(crate) is_queued: bool,
 }
 
@@ -106,9 +111,9 @@ struct OpenCommit<O> {
     owner: O,
     tickets: [Ticket; 2],
     bytes: usize,
-    /// The batch with its last bytes.
+    /// The batch that contains its last bytes.
     batch: Option<u64>,
-    /// The batch of the early log that has it.
+    /// The early log batch that contains it.
     early_batch: Option<u64>,
 }
 
@@ -119,15 +124,15 @@ enum Forget {
     In(u64),
 }
 
-/// An order whose result matters to the stream.
+/// A file operation whose result matters to the stream.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Watched {
-    /// A commit batch that goes to its segment. It may have the waiting bytes in front.
+    /// A commit batch that goes directly to its segment. It may be preceded by the pending bytes.
     Commit {
         end: Option<End>,
         settles: bool,
     },
-    /// The write of one that may be answered before its flush.
+    /// The write of a commit batch that may be acknowledged before its fsync.
     EarlyWrite {
         /// The length of the write, if no sync is linked to it.
         unsynced_bytes: Option<usize>,
@@ -135,7 +140,7 @@ pub(crate) enum Watched {
     Removal,
 }
 
-/// The things that a step leaves to its caller.
+/// The outputs of a step, for its caller.
 #[derive(Debug)]
 pub(crate) struct Effects<'a, O> {
     pub(crate) outputs: &'a mut OutputQueue<O>,
@@ -178,7 +183,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         self.is_settled() || self.first_early_only.is_none() && self.flushed_by <= view.durable
     }
 
-    /// Whether nothing waits for the flush of its records.
+    /// Whether nothing is waiting for the fsync of this stream's records.
     pub(crate) fn can_wait(&self) -> bool {
         self.first_early_only.is_some()
             && self.open.is_none_or(|it| it.early_batch.is_some())
@@ -190,7 +195,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         self.is_settled() && self.recorded.is_none() && self.forget == Forget::No
     }
 
-    /// Whether an order, a move or a removal waits for the WAL.
+    /// Whether a file operation, a move or a removal is waiting for the WAL.
     pub(crate) fn is_waiting(&self) -> bool {
         !self.held.is_empty() || self.leaving.is_some() || self.is_removed
     }
@@ -207,7 +212,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         !self.is_settled() && self.floor < batch
     }
 
-    /// Writes the waiting bytes to the WAL again.
+    /// Rewrites the pending bytes to the WAL.
     pub(crate) fn write_again(&mut self, view: &WalView) {
         if self.next_floor.is_none_or(|floor| floor < view.retiring) {
             self.tail.logged = 0;
@@ -215,7 +220,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Takes a small commit batch without further orders, if it can.
+    /// Defers a small commit batch that has no other linked operations, if possible. Returns
+    /// whether it did.
     pub(crate) fn defer(&mut self, owner: O, chain: &[FileOp], view: &WalView) -> bool {
         let (Some((file, offset, pieces)), [write, sync]) = (write_in(chain), chain) else {
             return false;
@@ -241,7 +247,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         true
     }
 
-    /// Offers the commit batch that has just been deferred to the early log.
+    /// Offers the commit batch that was just deferred to the early log.
     pub(crate) fn write_early(&mut self, early: &mut EarlyLog, view: &WalView) {
         let open = self.open.as_mut().expect("it has been deferred");
         open.early_batch =
@@ -253,7 +259,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// A replay that needs this batch would write to its last segment.
+    /// Records that a replay that includes `batch` would write to the stream's last segment.
     fn note_recorded(&mut self, batch: u64, view: &WalView) {
         let file = self.tail.file;
         let (first, last, _) = self.recorded.unwrap_or((file, file, 0));
@@ -261,7 +267,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         self.clean_after = view.erasures_begun + 1;
     }
 
-    /// Takes any other linked orders. The next step gives them out, if they need not wait.
+    /// Queues any other chain of linked operations. The next step submits them, unless they must
+    /// wait.
     pub(crate) fn hold(&mut self, owner: O, chain: Vec<FileOp>) {
         for order in &chain {
             if matches!(order.work, Work::Make) && !order.is_append && order.file.is_segment() {
@@ -290,7 +297,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             Work::Write { .. } if order.file.is_segment() && self.copy != Some(order.file) => {
                 Precondition::Erased
             }
-            // A start trusts a checkpoint only if no segment was written after it.
+            // Startup trusts a checkpoint only if no segment was written after it.
             Work::Make if !order.file.is_segment() => Precondition::Forgotten,
             Work::RemoveStream => Precondition::Forgotten,
             Work::Make
@@ -303,7 +310,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             {
                 Precondition::Forgotten
             }
-            // Reads, and the copy of a compaction before it takes its place.
+            // Reads, and a compaction's copy before it replaces the original.
             Work::Read { .. }
             | Work::ReadIndex { .. }
             | Work::Make
@@ -315,7 +322,8 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Does the next thing towards a condition. Returns whether it holds, or why it cannot.
+    /// Takes the next step towards satisfying `need`. Returns whether it is satisfied, or why it
+    /// cannot be.
     fn reach(
         &mut self,
         need: Precondition,
@@ -350,7 +358,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         Ok(true)
     }
 
-    /// Orders the late write.
+    /// Schedules the deferred write to the segment.
     fn settle(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         if self.settling.is_some() || self.is_being_removed {
             return;
@@ -368,8 +376,9 @@ impl<O: Copy + Ord> DeferredStream<O> {
         self.release_write(view, outputs);
     }
 
-    /// A power cut may tear the late write anywhere, and only the WAL can fill the holes. If that
-    /// cannot write, the segment is still the safer place.
+    /// Submits the deferred write once the WAL has its bytes. A power loss may tear that write
+    /// anywhere, and only the WAL can fill the holes. If the WAL cannot write, the segment is still
+    /// the safer place.
     fn release_write(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         let is_due = |(_, batch): &mut (Chore, Option<u64>)| {
             batch.is_some_and(|it| it <= view.durable) || view.fault.is_some()
@@ -379,7 +388,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// The bytes on their way have reached the segment, or not.
+    /// Handles the result of the deferred write to the segment.
     pub(crate) fn settled(&mut self, result: Result<(), FileError>) {
         let (bytes, floor) = self.settling.take().expect("a write was out");
         self.error = result.err();
@@ -393,7 +402,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Puts the waiting bytes in front of a commit batch that continues them, which saves a flush.
+    /// Prepends the pending bytes to a commit batch that continues them, which saves an fsync.
     fn join(&mut self, chain: &mut [FileOp], view: &WalView) -> bool {
         let continues = |(file, offset, _)| self.tail.ends_at(file, offset);
         let is_free = self.settling.is_none() && self.open.is_none() && self.error.is_none();
@@ -449,13 +458,13 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Takes the result of a watched order.
+    /// Handles the result of a watched operation.
     pub(crate) fn saw(&mut self, watched: Watched, result: Result<&[u8], FileError>) {
         match watched {
             Watched::Commit { end, settles } => {
                 if settles {
                     self.settled(result.map(|_| ()));
-                    // The waiting bytes get a write of their own before they count as failed.
+                    // The pending bytes get their own write before they count as failed.
                     self.error = None;
                 }
                 let identity = result.ok().and_then(|bytes| bytes.try_into().ok());
@@ -476,7 +485,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Does all that has become possible.
+    /// Does everything that has become possible.
     pub(crate) fn step(&mut self, view: &WalView, effects: &mut Effects<'_, O>) {
         let is_forgotten = matches!(self.forget, Forget::In(batch) if batch <= view.durable);
         if is_forgotten || self.recorded.is_some_and(|(.., batch)| batch < view.oldest) {
@@ -501,7 +510,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             self.try_orders(owner, chain, view, effects);
         }
         if self.leaving.is_some() || self.is_removed {
-            // After a failure it goes on waiting, as the late write and the batch are tried again.
+            // After a failure, keep waiting, because the deferred write and the batch are retried.
             let _ = self.reach(Precondition::Forgotten, view, effects);
         }
         self.set_timer(view.now);
@@ -545,7 +554,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         let is_removal = chain.iter().any(|it| matches!(it.work, Work::RemoveStream));
         match self.reach(need, view, effects) {
             Ok(false) => self.held.push((owner, chain)),
-            // A stream can be deleted whatever has failed.
+            // A stream can be deleted regardless of what has failed.
             Err(error) if !is_removal => {
                 for order in chain {
                     let failed = Output::FileDone(owner, order.ticket, Err(error));
@@ -556,7 +565,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Adds what it has for the WAL, as far as that fits.
+    /// Adds as many of the stream's records to `batch` as fit.
     pub(crate) fn write(&mut self, batch: &mut Batch, view: &WalView) {
         let stream = self.directory.number;
         if self.forget == Forget::Due && batch.takes(0) {
@@ -588,7 +597,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
         }
     }
 
-    /// Sets the time of the next late write, if one is needed and none is out.
+    /// Schedules the next deferred write, if one is needed and none is in flight.
     fn set_timer(&mut self, now: Now) {
         if self.is_settled() || self.settling.is_some() || self.is_being_removed {
             self.settle_at = Now::NEVER;
@@ -603,7 +612,7 @@ impl<O: Copy + Ord> DeferredStream<O> {
             settling,
             settle_at,
             is_being_removed,
-            // These have no rule here.
+            // No invariants to check.
             directory: _,
             floor: _,
             next_floor: _,

@@ -1,21 +1,22 @@
-//! The early log: a copy of the records that are acknowledged before their flush. *Hot path* of
+//! The early log: a copy of the records that are acknowledged before their fsync. *Hot path* of
 //! `durability: written`.
 //!
-//! Its file is written through the page cache and never flushed, so it outlives the process, but
-//! not the kernel. The WAL takes the same records with its next batch, and then the copy is free.
-//! The two halves of the file take turns. A second file has the *marks*: the streams that use the
-//! early log, and so may lose something with the page cache.
+//! Its file is written through the page cache and never synced, so it survives a crash of the
+//! process but not of the kernel. The WAL writes the same records with its next batch, after which
+//! the copy can be overwritten. The two halves of the file are used alternately. A second file
+//! holds the *marks*: the streams that use the early log, and may therefore lose data with the page
+//! cache.
 //!
 //! ```text
-//! no files ──► the log is made ──► the marks are put ──► batches ──► all are flushed
-//!    ▲                                                                      │
-//!    └────────── the log is removed ◄────── the marks are removed ◄─────────┘
+//! no files ──► log created ──► marks written ──► batches ──► all records synced
+//!    ▲                                                              │
+//!    └─────────────── log removed ◄────── marks removed ◄───────────┘
 //! ```
 //!
 //! Invariants
-//! - A stream has a durable mark while it has a record that is not flushed, or is [`Unflushed`].
-//! - A half is written again only when all its records are flushed.
-//! - The early log may refuse any record. Its owner then waits for the flush.
+//! - A stream has a durable mark while it has an unsynced record, or is [`Unflushed`].
+//! - A half is overwritten only after all of its records are synced.
+//! - The early log may reject any record. The record's owner then waits for the fsync.
 
 use crate::file_name::FileName;
 use crate::file_ring::RETRY_AFTER;
@@ -28,15 +29,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use trunkline_base::clock::Now;
 
-/// No record is taken while an earlier one has waited so long for its flush.
+/// No record is accepted while an earlier one has been waiting this long for its fsync.
 pub(crate) const UNFLUSHED_AGE_MAX: Duration = Duration::from_secs(1);
-/// While the WAL keeps up, only this much of each half is used. The rest is for bursts.
+/// While the WAL keeps up, only this much of each half is used. The rest absorbs bursts.
 pub const USUAL_HALF_BYTES: usize = 1 << 20;
-/// Limits the buffer of a batch. One turn receives less than this.
+/// Limits the size of a batch's buffer. One turn receives less than this.
 const BATCH_BYTES_MAX: usize = 4 << 20;
-/// A mark goes when its stream has been idle for one such period.
+/// A mark is dropped once its stream has been idle for one such period.
 const SWEEP_EVERY: Duration = Duration::from_secs(30);
-/// After a failed write, owners wait for their flushes for so long.
+/// After a failed write, owners wait for their fsyncs for this long.
 const PAUSE: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
@@ -44,49 +45,49 @@ pub(crate) struct EarlyLog {
     file: FileName,
     page_cache: u64,
     marks: BTreeMap<u64, Mark>,
-    /// Counts the changes of the marks: all, and those that are durable.
+    /// The version of the marks, and the latest version that is durable.
     version: u64,
     durable_version: u64,
     files: Files,
     has_chore_out: bool,
     retry_at: Now,
     sweep_at: Now,
-    /// It takes nothing until its files are gone.
+    /// The early log accepts no records until its files are removed.
     is_closing: bool,
     paused_until: Now,
-    /// The batch of this turn.
+    /// The batch of the current turn.
     open: Option<Batch>,
-    /// The keys of the batch that is being written.
+    /// The keys of the batch being written.
     in_flight: Option<Vec<Key>>,
     buffer: Vec<u8>,
-    /// Where the next batch goes, and where its half ends.
+    /// The offset of the next batch, and the end of the current half.
     offset: usize,
     half_end: usize,
     /// The last batch in the other half.
     other_half_last: u64,
-    /// The last batch that the kernel has, and the last one whose records are flushed.
+    /// The last batch that has reached the kernel, and the last batch whose records are synced.
     pub(crate) written: u64,
     flushed: u64,
-    /// When each batch behind `flushed` was made.
+    /// The creation time of each batch after `flushed`.
     unflushed: VecDeque<Now>,
 }
 
 #[derive(Debug)]
 struct Mark {
-    /// The first version that has it.
+    /// The first version that contains this mark.
     version: u64,
     last_batch: u64,
     is_used: bool,
 }
 
-/// The files that may be there.
+/// Which files may exist.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Files {
     None,
     Log,
     LogAndMarks,
-    /// The flush of an [`Unflushed`] stream has failed, so the kernel may drop its pages. A start
-    /// that finds a short log takes all marked streams for suspects.
+    /// The fsync of an [`Unflushed`] stream has failed, so the kernel may drop its pages. If
+    /// startup finds a short log, it treats all marked streams as suspect.
     ShortLogAndMarks,
 }
 
@@ -126,7 +127,7 @@ impl EarlyLog {
         }
     }
 
-    /// The number of the last batch that has left.
+    /// The number of the last submitted batch.
     pub(crate) fn last(&self) -> u64 {
         self.flushed + self.unflushed.len() as u64
     }
@@ -147,7 +148,8 @@ impl EarlyLog {
         self.retry_at.min(self.sweep_at)
     }
 
-    /// Whether a stream may be answered before a flush now. If it lacks a mark, one is made.
+    /// Whether a stream may currently be acknowledged before its fsync. If it has no mark, one is
+    /// created.
     pub(crate) fn admits(&mut self, stream: u64, now: Now) -> bool {
         let is_behind = |oldest: &Now| now.since(*oldest) >= UNFLUSHED_AGE_MAX;
         let is_paused = self.is_closing || now < self.paused_until;
@@ -162,8 +164,8 @@ impl EarlyLog {
         mark.version <= self.durable_version
     }
 
-    /// The batch for a record of a stream with so many bytes in its strings and entries. `None` if
-    /// the stream must wait for the flush.
+    /// Returns the batch for a record of `stream` whose strings and entries total `bytes`. Returns
+    /// `None` if the stream must wait for the fsync.
     pub(crate) fn batch_for(&mut self, stream: u64, bytes: usize, now: Now) -> Option<&mut Batch> {
         if self.is_writing() || !self.admits(stream, now) {
             return None;
@@ -172,7 +174,7 @@ impl EarlyLog {
         if self.open.is_none() {
             let half = self.file.half_bytes();
             let needed = EMPTY_BATCH_BYTES + RECORD_BYTES_MAX + bytes;
-            // It changes early if it can, so that the rest of the turn finds room.
+            // Switch halves early if possible, so that the rest of the turn has enough space.
             let left = self.half_end - self.offset;
             let is_due = left < needed || half - left > (half / 2).min(USUAL_HALF_BYTES / 2);
             if is_due && self.other_half_last <= self.flushed {
@@ -207,7 +209,7 @@ impl EarlyLog {
         }
     }
 
-    /// Orders the write of this turn's batch. `next` is the number of the WAL's next batch.
+    /// Submits the write of this turn's batch. `next` is the number of the WAL's next batch.
     pub(crate) fn write<O>(
         &mut self,
         next: u64,
@@ -243,7 +245,7 @@ impl EarlyLog {
         }));
     }
 
-    /// Returns the keys whose records the kernel has now.
+    /// Handles a completed write. Returns the keys whose records have now reached the kernel.
     pub(crate) fn write_has_ended(&mut self, write: Write, is_written: bool, now: Now) -> Vec<Key> {
         let keys = self.in_flight.take().expect("a batch is out");
         self.buffer = write.buffer;
@@ -255,14 +257,14 @@ impl EarlyLog {
         keys
     }
 
-    /// The WAL or the segments have the records of the batches up to this one.
+    /// Records that the WAL or the segments have the records of all batches up to `batch`.
     pub(crate) fn note_flushed(&mut self, batch: u64) {
         while self.flushed < batch && self.unflushed.pop_front().is_some() {
             self.flushed += 1;
         }
     }
 
-    /// Has its files removed, as soon as all records are flushed.
+    /// Schedules the removal of the files, once all records are synced.
     pub(crate) fn close(&mut self) {
         self.is_closing |=
             self.files != Files::None || self.has_chore_out || !self.marks.is_empty();
@@ -273,7 +275,7 @@ impl EarlyLog {
         self.close();
     }
 
-    /// Drops the marks that are not needed, and orders the next chore.
+    /// Drops the marks that are no longer needed, and submits the next chore.
     pub(crate) fn maintain<O>(
         &mut self,
         streams: &Unflushed,
@@ -381,7 +383,7 @@ impl EarlyLog {
             files,
             written,
             flushed,
-            // These have no rule here.
+            // No invariants to check.
             file: _,
             page_cache: _,
             version: _,

@@ -2,31 +2,31 @@
 
 use std::fmt;
 
-/// The directory in the store that has the files of all WALs. No account can have this name.
+/// The store directory that holds the files of all WALs. No account can have this name.
 pub const DIRECTORY: &str = "%wal";
 
-/// A WAL has at most so many files.
+/// Maximum number of files per WAL.
 pub(crate) const SLOTS: u8 = 64;
-/// Two further slots name its early log, and the marks of that.
+/// Two additional slots identify the WAL's early log and its marks.
 const EARLY_LOG_SLOT: u8 = SLOTS;
 const MARKS_SLOT: u8 = SLOTS + 1;
-/// The file of the marks is no longer than this.
+/// Maximum size of the marks file.
 pub(crate) const MARKS_KIB: u32 = 256;
 
-/// A file of a WAL. It is shown as `RUN-ID-SLOT-KIB`.
+/// The name of a WAL file, formatted as `RUN-ID-SLOT-KIB`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileName {
-    /// The start of the server that has made it, counted from 1.
+    /// The server run that created the file, counted from 1.
     pub run: u64,
     /// [`crate::Settings::id`].
     pub wal: u64,
     pub slot: u8,
-    /// The length of the file.
+    /// The file's length in KiB.
     pub kib: u32,
 }
 
 impl FileName {
-    /// The reverse of `to_string`.
+    /// The inverse of `to_string`.
     pub fn parse(text: &str) -> Option<FileName> {
         let mut parts = text.split('-');
         let name = FileName {
@@ -55,7 +55,7 @@ impl FileName {
         }
     }
 
-    /// Whether its writes go to the page cache, at any offset and without a flush.
+    /// Whether writes to this file go through the page cache, at any offset and without an fsync.
     pub fn is_early_log(self) -> bool {
         self.slot == EARLY_LOG_SLOT
     }
@@ -72,7 +72,8 @@ impl FileName {
         u64::from(self.kib) << 10
     }
 
-    /// The name that says that this file had nothing that is needed. See [`crate::Replay::spare`].
+    /// The name that marks this file as having held nothing that is needed. See
+    /// [`crate::Replay::spare`].
     pub fn vacated(self) -> FileName {
         FileName { kib: 0, ..self }
     }

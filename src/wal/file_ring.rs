@@ -1,18 +1,19 @@
-//! The files of a WAL: which one takes the next batch, and which are made, zeroed and removed.
+//! Manages the files of a WAL: which one receives the next batch, and which are created, zeroed and
+//! removed.
 //!
 //! ```text
-//! made ──► spare ──► head ──► used      The head takes the batches. A used file is retired when
-//!           │ ▲                 │       no member and no stream needs its batches.
+//! made ──► spare ──► head ──► used      The head receives the batches. A used file is retired
+//!           │ ▲                 │       when no member and no stream needs its batches.
 //!           │ └──── retired ────┘
 //!           └──► leaving ──► removed
 //! ```
 //!
 //! Invariants
-//! - A spare is named by a durable batch before it is written, so a replay misses it if it is gone.
-//!   The last block of the head is kept for such a batch.
-//! - A file is written again, zeroed or removed only when a durable batch says that it is not
-//!   needed, and removed only when the newest one does not name it.
-//! - An erasure *taints* all files that have been written. It is done when none is tainted.
+//! - A spare is listed in a durable batch before it is written, so a replay notices if it is
+//!   missing. The last block of the head is reserved for such a batch.
+//! - A file is reused, zeroed or removed only after a durable batch says that it is not needed, and
+//!   is removed only when the newest batch does not list it.
+//! - An erasure *taints* all files that have been written. It is complete when no file is tainted.
 
 use crate::file_name::{FileName, SLOTS};
 use crate::output_queue::{OutputQueue, Purpose};
@@ -25,90 +26,90 @@ use trunkline_log::FileError;
 
 const BLOCK_BYTES: u64 = BLOCK as u64;
 const FILE_BYTES_MAX: u64 = 16 << 20;
-/// The first write to allocated space also changes metadata. From this length on, that costs less
-/// than to write the space with zeros in advance.
+/// The first write to allocated space also updates metadata. For batches of at least this size,
+/// that costs less than prewriting the space with zeros.
 const LARGE_BATCH_BYTES: u64 = 32 << 10;
-/// With so many files in use, the entries in the oldest one have mostly been stored.
+/// With this many files in use, most entries in the oldest one have been stored.
 const USED_FILES: usize = 3;
-/// Files grow if one lasts less than this for each stream that its retirement hurries. They grow no
-/// further than that, because batches wait in the disk behind the zeros of a new file.
+/// Files grow if one lasts less than this per stream that its retirement forces to flush. They grow
+/// no further, because batches queue in the disk behind the zeros of a new file.
 const LIFE_PER_STREAM: Duration = Duration::from_millis(100);
-/// A file that lasts so long is large enough for any number of streams.
+/// A file that lasts this long is large enough for any number of streams.
 const LIFE_ENOUGH: Duration = Duration::from_secs(5);
 /// Files shrink if none is filled within this time.
 const SHRINK_AFTER: Duration = Duration::from_secs(300);
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// A file that is only nice to have is tried again after so many of those times.
+/// A file that is not urgently needed is retried after this many times `RETRY_AFTER`.
 const PATIENT_RETRIES: u32 = 30;
-/// Deletions of streams cost at most so many zeros in a second, on average. Otherwise frequent ones
-/// would have every byte of the other streams overwritten once more.
+/// Limits the average rate of zeroing caused by stream deletions, in bytes per second. Otherwise
+/// frequent deletions would cause every byte of the other streams to be overwritten once more.
 const ZEROS_A_SECOND: u64 = 2 << 20;
 const ERASURE_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Debug)]
 pub(crate) struct FileRing {
-    /// The name of its files, but for slot and length.
+    /// The template for file names. Only the slot and the length vary.
     name: FileName,
     pub(crate) bytes_max: u64,
     file_bytes_min: u64,
-    /// The length that files should have at the present rate of writes.
+    /// The target file length for the current write rate.
     pace: u64,
-    /// The mean length of the last batches.
+    /// Moving average of the batch size.
     batch_bytes: u64,
-    /// The oldest first. The last one is the head.
+    /// Oldest first. The last one is the head.
     used: VecDeque<File>,
     spares: Vec<File>,
     leaving: Vec<File>,
     making: Option<FileName>,
-    /// The WAL could not go on without the last file that it has ordered.
+    /// Whether the WAL could not continue without the last file that it requested.
     was_needed: bool,
-    /// Why the last file could not be made, and when.
+    /// Why creating the last file failed, and when.
     unmade: Option<(FileError, Now)>,
-    /// The spares that the newest durable batch names, and those of the batch that is out.
+    /// Bit masks of the spares listed in the newest durable batch, and in the batch in flight.
     announced: u64,
     announcing: u64,
     head_since: Now,
     shrink_at: Now,
     retry_at: Now,
-    /// The bytes of a record that waits for room, or 0.
+    /// The size of a record that is waiting for space, or 0.
     pub(crate) unfit: u64,
-    /// The streams that had bytes only in the file that was retired last.
+    /// The number of streams that had bytes only in the most recently retired file.
     pub(crate) hurried: usize,
-    /// Files that were begun since the last update or order of an owner.
+    /// Number of rotations since the last update or file operation from an owner.
     pub(crate) own_rotations: usize,
-    /// Counts of erasures.
+    /// The numbers of erasures started and completed.
     pub(crate) erasures_begun: u64,
     pub(crate) erasures_done: u64,
-    /// No deletion of a stream begins an erasure before this time.
+    /// No stream deletion starts an erasure before this time.
     pub(crate) erasure_pause_end: Now,
 }
 
 #[derive(Debug)]
 struct File {
     name: FileName,
-    /// The number of its first batch, and where the next one goes.
+    /// The number of the file's first batch, and the offset of the next batch.
     first: u64,
     end: u64,
-    /// Behind this it has only zeros.
+    /// The file contains only zeros beyond this offset.
     written: u64,
     is_tainted: bool,
     has_failed: bool,
-    /// A chore on it is out.
+    /// A chore on this file is in flight.
     is_busy: bool,
     retry_at: Now,
 }
 
-/// The state of the WAL, as far as its files depend on it.
+/// The parts of the WAL's state that file management depends on.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Demand {
-    /// The bytes that it would take to write all again.
+    /// The bytes needed to rewrite all live data.
     pub(crate) live: u64,
     /// There is something to write, or soon will be.
     pub(crate) wants_files: bool,
     /// Something cannot be written until there is another file.
     pub(crate) is_blocked: bool,
     pub(crate) is_stopping: bool,
-    /// The WAL stops and has nothing to keep, so all files go.
+    /// The WAL is stopping and has nothing to keep, so all files are removed.
     pub(crate) is_closing: bool,
     pub(crate) is_writing: bool,
 }
@@ -118,7 +119,8 @@ impl File {
         1 << self.name.slot
     }
 
-    /// The bytes that batches may take. The last block is for the end block of the last one.
+    /// The bytes available for batches. The last block is reserved for the end block of the last
+    /// batch.
     fn room(&self) -> u64 {
         self.name.bytes() - BLOCK_BYTES - self.end
     }
@@ -163,12 +165,12 @@ impl FileRing {
         self.used.iter().chain(&self.spares).chain(&self.leaving)
     }
 
-    /// The bytes of all its files.
+    /// The total size of all files.
     pub(crate) fn bytes(&self) -> u64 {
         self.all().map(|file| file.name.bytes()).sum()
     }
 
-    /// The bytes that it has beyond its limit, and beyond the two files that it always keeps.
+    /// The bytes in excess of both the limit and the two files that are always kept.
     pub(crate) fn surplus_bytes(&self) -> u64 {
         let kept = self.bytes_max.max(2 * self.pace);
         self.bytes().saturating_sub(kept)
@@ -179,7 +181,7 @@ impl FileRing {
         staying.map(|file| file.name.bytes()).sum()
     }
 
-    /// Whether it can go on writing without a new file.
+    /// Whether writing can continue without a new file.
     pub(crate) fn can_rotate(&self) -> bool {
         self.used.len() + self.spares.len() >= 2
     }
@@ -188,7 +190,7 @@ impl FileRing {
         self.shrink_at.min(self.retry_at)
     }
 
-    /// The longest file that the limit allows. One more than a full ring fits, for a replacement.
+    /// The largest file size that the limit allows. A full ring plus one replacement file must fit.
     fn pace_max(&self) -> u64 {
         let share = self.bytes_max / (USED_FILES as u64 + 2) / BLOCK_BYTES * BLOCK_BYTES;
         share.min(FILE_BYTES_MAX).max(self.file_bytes_min)
@@ -206,18 +208,18 @@ impl FileRing {
         self.staying_bytes() > self.bytes_max.max(4 * live)
     }
 
-    /// Whether it has gone once round its files for nothing but writing the same again.
+    /// Whether the WAL has cycled through all of its files just to rewrite the same data.
     fn is_circling(&self) -> bool {
         self.own_rotations > self.used.len() + self.spares.len()
     }
 
-    /// The room that the waiting record needs in a file: for itself, for the head of its batch,
-    /// for the batch that names a spare, and for an end block.
+    /// The space that the waiting record needs in a file: for itself, for its batch's header, for
+    /// the batch that lists a spare, and for an end block.
     fn needed(&self) -> u64 {
         self.unfit.next_multiple_of(BLOCK_BYTES) + 3 * BLOCK_BYTES
     }
 
-    /// The best spare that can take so many bytes now.
+    /// The best spare that can accept `bytes` now.
     fn usable(&self, bytes: u64, live: u64, can_announce: bool) -> Option<usize> {
         let usable = self.spares.iter().enumerate().filter(|(_, file)| {
             let is_known = self.announced & file.bit() != 0 || !can_announce;
@@ -240,7 +242,7 @@ impl FileRing {
         }
     }
 
-    /// Whether a file of the right length would be filled too soon, at the rate of this head.
+    /// Whether a file of the target length would fill up too soon, at the rate at which `head` did.
     fn is_outpaced(&self, head: &File, now: Now) -> bool {
         let streams = u32::try_from(self.hurried.max(1)).unwrap_or(u32::MAX);
         let wanted = (LIFE_PER_STREAM * streams).min(LIFE_ENOUGH);
@@ -248,7 +250,7 @@ impl FileRing {
         now.since(self.head_since) < wanted.mul_f64(share)
     }
 
-    /// Lets the batch with this number begin a new file, if that is due and possible.
+    /// Starts a new file with batch `number`, if that is due and possible.
     pub(crate) fn rotate(&mut self, number: u64, live: u64, now: Now) {
         let needed = self.needed();
         let head = self.used.back();
@@ -270,17 +272,17 @@ impl FileRing {
         }
     }
 
-    /// The bytes that a batch with records may have. `None` if not even an empty one has a place.
+    /// The maximum size of a batch with records. Returns `None` if not even an empty batch fits.
     pub(crate) fn room(&self) -> Option<u64> {
         self.used.back()?.room().checked_sub(BLOCK_BYTES)
     }
 
-    /// The first batch in its files.
+    /// The number of the first batch in the files.
     pub(crate) fn first(&self) -> u64 {
         self.used.front().map_or(0, |file| file.first)
     }
 
-    /// The spares for a batch that needs none before `oldest`.
+    /// The spares to list in a batch that needs no batch before `oldest`.
     pub(crate) fn spares_with(&self, oldest: u64) -> u64 {
         let pairs = self.used.iter().zip(self.used.iter().skip(1));
         let retired = pairs.filter(|(_, next)| next.first <= oldest);
@@ -288,18 +290,19 @@ impl FileRing {
         all.fold(0, |mask, file| mask | file.bit())
     }
 
-    /// Whether a batch with these spares would give it a further file to write to.
+    /// Whether a batch that lists `spares` would make another file available for writing.
     pub(crate) fn gains_by(&self, spares: u64, oldest: u64) -> bool {
         spares & !self.announced != 0 || self.used.get(1).is_some_and(|it| it.first <= oldest)
     }
 
-    /// Whether a file waits for a batch that does not name it.
+    /// Whether a file's removal is waiting for a batch that does not list it.
     pub(crate) fn wants_to_remove(&self) -> bool {
         let is_named = |file: &File| self.announced & file.bit() != 0;
         self.leaving.iter().any(is_named)
     }
 
-    /// The place of a batch that names these spares. `bytes` include its end block.
+    /// Allocates the file and offset for a batch that lists `spares`. `bytes` includes its end
+    /// block.
     pub(crate) fn place(&mut self, bytes: u64, spares: u64) -> (FileName, u64) {
         let head = self.used.back_mut().expect("a batch has had room");
         let offset = head.end;
@@ -316,7 +319,7 @@ impl FileRing {
         (head.name, offset)
     }
 
-    /// Another place for the batch whose write has failed.
+    /// Allocates another location for a batch whose write has failed.
     pub(crate) fn replace(&mut self, number: u64, bytes: u64, now: Now) -> Option<(FileName, u64)> {
         let head = self.used.back_mut()?;
         head.has_failed = true;
@@ -327,7 +330,7 @@ impl FileRing {
         Some(self.place(bytes, self.announcing))
     }
 
-    /// The batch that was out is durable.
+    /// Records that the batch in flight is durable.
     pub(crate) fn written(&mut self, oldest: u64) {
         self.announced = std::mem::take(&mut self.announcing);
         while self.used.get(1).is_some_and(|next| next.first <= oldest) {
@@ -335,7 +338,8 @@ impl FileRing {
         }
     }
 
-    /// The batch before which all should be retired now, and whether that must not wait for owners.
+    /// Returns the batch before which everything should be retired now, and whether that is too
+    /// urgent to wait for the owners.
     pub(crate) fn to_retire(&self, demand: Demand) -> Option<(u64, bool)> {
         let head = self.used.back()?;
         let before_head = self.used.len() - 1;
@@ -351,7 +355,7 @@ impl FileRing {
         }
         let second = self.used.get(1)?.first;
         let is_half_full = head.end >= head.name.bytes() / 2;
-        // It may take longer to make a large file than to fill a small one.
+        // Creating a large file may take longer than filling a small one.
         let is_late = is_half_full && 2 * demand.live <= self.staying_bytes();
         let awaits_file = self.making.is_some() && self.used.len() <= USED_FILES && !is_late;
         if self.spares.is_empty() && !awaits_file {
@@ -379,11 +383,11 @@ impl FileRing {
         }
     }
 
-    /// Orders the chores that are due.
+    /// Submits the chores that are due.
     pub(crate) fn maintain<O>(&mut self, demand: Demand, now: Now, outputs: &mut OutputQueue<O>) {
         self.retry_at = Now::NEVER;
         if self.shrink_at <= now {
-            // If writing all again filled a file, they would grow again at once.
+            // If rewriting all live data filled a file, the files would grow again immediately.
             let enough = (2 * demand.live)
                 .next_power_of_two()
                 .max(self.file_bytes_min);
@@ -395,7 +399,7 @@ impl FileRing {
             self.pace = self.pace.max((2 * self.needed()).next_power_of_two());
         }
         self.drop_surplus(demand);
-        // One file is zeroed at a time, because batches wait in the disk behind the zeros.
+        // Only one file is zeroed at a time, because batches queue in the disk behind the zeros.
         if !self.spares.iter().any(|file| file.is_busy)
             && let Some(file) = self.spares.iter_mut().find(|file| file.is_tainted)
         {
@@ -420,7 +424,7 @@ impl FileRing {
         }
     }
 
-    /// Lets the files go that it does not need.
+    /// Schedules the removal of files that are not needed.
     fn drop_surplus(&mut self, demand: Demand) {
         if demand.is_closing {
             let idle = self.spares.extract_if(.., |file| !file.is_busy);
@@ -475,9 +479,9 @@ impl FileRing {
         let is_urgent = demand.is_blocked || self.is_erasing() && !self.can_rotate();
         let is_needed = is_urgent || demand.live > 0 && !self.can_rotate();
         if is_needed && self.unmade.is_some() {
-            // A full disk may have room for the shortest file that helps.
+            // A full disk may still have space for the smallest useful file.
             bytes = bytes.min(self.needed().max(self.file_bytes_min));
-            // It has not been tried with the reserve.
+            // Retry immediately if the failed attempt could not use the reserve.
             self.unmade = self.unmade.filter(|_| self.was_needed);
         }
         if let Some((_, at)) = self.unmade {
@@ -512,7 +516,7 @@ impl FileRing {
         );
     }
 
-    /// Why no file comes for a record that waits for one.
+    /// Why no file is available for a record that is waiting for one.
     pub(crate) fn lack(&self) -> Option<FileError> {
         let fits = |file: &File| file.name.bytes() >= self.needed();
         let (error, _) = self.unmade.filter(|_| !self.spares.iter().any(fits))?;
@@ -539,12 +543,13 @@ impl FileRing {
         }));
     }
 
-    /// Other files have left the disk, so a file may be made now.
+    /// Allows another attempt to create a file, because other files have been removed from the
+    /// disk.
     pub(crate) fn has_new_room(&mut self) {
         self.unmade = None;
     }
 
-    /// A file that cannot be zeroed is removed.
+    /// Handles the result of zeroing a file. A file that cannot be zeroed is removed.
     pub(crate) fn zeroed(&mut self, name: FileName, is_done: bool) {
         let place = self.spares.iter().position(|file| file.name == name);
         let mut file = self.spares.remove(place.expect("a busy spare stays"));
@@ -568,14 +573,15 @@ impl FileRing {
         });
     }
 
-    /// `oldest` is the first batch that a replay needs, and `next` the one that is filled next.
+    /// `oldest` is the first batch that a replay needs, and `next` is the batch that is filled
+    /// next.
     pub(crate) fn check_invariants(&self, oldest: u64, next: u64) {
         let Self {
             used: own_used,
             leaving: own_leaving,
             making: own_making,
             announced: own_announced,
-            // These have no rule here.
+            // No invariants to check.
             name: _,
             bytes_max: _,
             file_bytes_min: _,

@@ -1,4 +1,4 @@
-//! The bytes of a batch. *Hot path.*
+//! The on-disk format of a batch. *Hot path.*
 //!
 //! ```text
 //! head:    magic [8] | WAL id u64 | crc u32 of all that follows | body length u32 |
@@ -8,16 +8,16 @@
 //! record:  kind | stream u64 | the fields of `Record`, as `base::codec` writes them
 //! ```
 //!
-//! A batch begins at a block, and zeros fill its last one. Nothing in it depends on its place.
-//! Only the body is encrypted, and its first bytes show a wrong key.
+//! A batch starts at a block boundary, and is padded with zeros to the end of its last block. It is
+//! position-independent. Only the body is encrypted, and its leading zeros reveal a wrong key.
 //!
 //! Each write ends with an *end block*, which the next batch overwrites. So a replay that finds the
-//! end block of the newest batch knows that no later one was written there. It has the form of a
-//! batch without records, with an id of its own, and with the number, the stamp and the keys of the
-//! batch before it. In place of the spare slots it names the page cache.
+//! newest batch's end block knows that no later batch was written there. An end block has the
+//! format of a batch without records. It has its own id, and the number, stamp and keys of the
+//! preceding batch. Its spare slots field holds the page cache id instead.
 //!
-//! The batches of the early log follow each other without zeros. They have the inverted WAL id and
-//! their own numbers, and their stamp is the number of the WAL's next batch.
+//! The batches of the early log follow each other without padding. They use the inverted WAL id and
+//! their own numbering, and their stamp is the number of the WAL's next batch.
 //!
 //! ```text
 //! marks:   crc u32 of all that follows | page cache u64 | streams u64
@@ -31,8 +31,8 @@ use bytes::Bytes;
 use trunkline_base::codec::{Put, Take};
 
 const MAGIC: [u8; 8] = *b"TRKLWAL\x01";
-/// The first bytes of a file that has no batch yet. Every file begins with them, so a replay can
-/// tell a new file from one that damage has overwritten.
+/// The first bytes of a file that has no batch yet. Every file starts with them, so a replay can
+/// distinguish a new file from one that corruption has overwritten.
 pub const BLANK_FILE_HEAD: [u8; 8] = MAGIC;
 const HEAD_BYTES: usize = 64;
 const CHECKED_FROM: usize = 20;
@@ -40,12 +40,12 @@ const KEY_CHECK: [u8; 8] = [0; 8];
 const KEY_BYTES: usize = 9;
 
 pub(crate) const EMPTY_BATCH_BYTES: usize = HEAD_BYTES + KEY_CHECK.len() + 2;
-/// A batch without records fits into one block.
+/// Maximum number of keys, such that a batch without records fits in one block.
 const KEYS_MAX: usize = (BLOCK - EMPTY_BATCH_BYTES) / KEY_BYTES;
 
-/// No record has more bytes beside its strings and entries.
+/// Maximum size of a record, excluding its strings and entries.
 pub(crate) const RECORD_BYTES_MAX: usize = 128;
-/// No entry has more bytes beside its data.
+/// Maximum size of an entry, excluding its data.
 pub(crate) const ENTRY_BYTES_MAX: usize = 16;
 
 const ENCRYPTED: u64 = 1;
@@ -58,24 +58,25 @@ const END: u8 = 3;
 const COMMITS: u8 = 4;
 const FORGET: u8 = 5;
 const SUSPECT_STATE: u8 = 6;
-/// No member has this id. Entries with it say that the state behind them is [`Suspicion::Torn`].
+/// A member id that is never used. An entries record with this id marks the following state as
+/// [`Suspicion::Torn`].
 const TORN_MEMBER: u64 = 0;
 
 pub(crate) fn lower_half(number: u64) -> u32 {
     u32::try_from(number & u64::from(u32::MAX)).expect("it is masked")
 }
 
-/// The id in the batches of a WAL's early log. It gives them a key of their own.
+/// The id in the batches of a WAL's early log. It gives them their own encryption key.
 pub(crate) fn early_id(wal: u64) -> u64 {
     !wal
 }
 
-/// The id in the end blocks of a WAL. Releases before 0.6 pass over such blocks.
+/// The id in a WAL's end blocks. Releases before 0.6 skip such blocks.
 fn end_id(wal: u64) -> u64 {
     wal ^ 1
 }
 
-/// The streams that use an early log, and the page cache that has its batches.
+/// The streams that use an early log, and the id of the page cache that holds its batches.
 #[derive(Debug, Default)]
 pub(crate) struct Marks {
     pub(crate) page_cache: u64,
@@ -107,30 +108,30 @@ pub(crate) struct Head {
     pub(crate) number: u64,
     /// A replay needs the batches from this one on, and ignores earlier ones.
     pub(crate) oldest: u64,
-    /// One bit for the slot of each other file that may have later batches.
+    /// A bit mask of the slots of the other files that may contain later batches.
     pub(crate) spares: u64,
-    /// No record of this batch or an earlier one has a later stamp.
+    /// No record in this or an earlier batch has a later stamp.
     pub(crate) stamp: u64,
-    /// The members of all earlier runs count no more.
+    /// The members of all earlier runs are superseded.
     pub(crate) supersedes: bool,
-    /// Releases before 0.6 write none, and the early log has none.
+    /// `false` for releases before 0.6, and in the early log.
     pub(crate) has_end_block: bool,
-    /// The lower half of the page cache through which it was written.
+    /// The lower 32 bits of the id of the page cache through which the batch was written.
     pub(crate) page_cache: u32,
 }
 
-/// The block behind the last batch of a write.
+/// The block that follows the last batch of a write.
 #[derive(Debug)]
 pub(crate) struct EndBlock {
-    /// The number, the stamp and the keys of that batch.
+    /// The number, stamp and keys of that batch.
     pub(crate) number: u64,
     pub(crate) stamp: u64,
     pub(crate) keys: Vec<Key>,
-    /// The [page cache](crate::Settings::page_cache) of the run that has written it.
+    /// The [page cache](crate::Settings::page_cache) of the run that wrote it.
     pub(crate) page_cache: u64,
 }
 
-/// Names a stream or a member that has records in a batch.
+/// Identifies a stream or a member that has records in a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Key {
     pub(crate) stream: u64,
@@ -139,8 +140,8 @@ pub(crate) struct Key {
 
 #[derive(Debug)]
 pub(crate) enum Record<'a> {
-    /// Entries with their terms, behind the one with this index and term. They count when a state
-    /// follows.
+    /// Entries with their terms, following the entry whose index and term are `after`. They take
+    /// effect only once a state follows.
     Entries {
         member: u64,
         after: (u64, u64),
@@ -154,7 +155,7 @@ pub(crate) enum Record<'a> {
     End {
         stamp: u64,
     },
-    /// Bytes of a segment. The label has the names of the account, the stream and the file.
+    /// Bytes of a segment. The label contains the names of the account, the stream and the file.
     Commits {
         label: &'a [u8],
         offset: u32,
@@ -162,23 +163,23 @@ pub(crate) enum Record<'a> {
         checksum: u32,
         data: &'a [u8],
     },
-    /// The stream's earlier `Commits` count no more.
+    /// Invalidates the stream's earlier `Commits`.
     Forget,
 }
 
-/// A batch while it gets its records.
+/// A batch that is being built.
 #[derive(Debug)]
 pub(crate) struct Batch {
     pub(crate) number: u64,
     pub(crate) keys: Vec<Key>,
-    /// The bytes of the largest record that did not fit.
+    /// The size of the largest record that did not fit.
     pub(crate) unfit: usize,
     buffer: Vec<u8>,
     start: usize,
     limit: usize,
 }
 
-/// A batch with a valid checksum.
+/// A batch that was read with a valid checksum.
 #[derive(Debug)]
 pub(crate) struct Found {
     pub(crate) head: Head,
@@ -187,7 +188,8 @@ pub(crate) struct Found {
 }
 
 impl Batch {
-    /// `room` is whole blocks. With none, the batch takes no record, and is one block long.
+    /// `room` is a multiple of the block size. If it is 0, the batch accepts no records, and is one
+    /// block long.
     pub(crate) fn new(number: u64, room: usize, previous: &[Key], mut buffer: Vec<u8>) -> Batch {
         buffer.clear();
         // The buffer never grows afterwards, so the batch stays aligned.
@@ -209,12 +211,13 @@ impl Batch {
         self.limit.saturating_sub(self.buffer.len())
     }
 
-    /// Whether it is too full to be offered the records of a further stream.
+    /// Whether the batch is too full to be offered another stream's records.
     pub(crate) fn is_full(&self) -> bool {
         self.keys.len() == KEYS_MAX || self.unfit > 0 && self.room() < 2 * RECORD_BYTES_MAX
     }
 
-    /// Whether a record with so many bytes in its strings and entries fits. If not, that is noted.
+    /// Whether a record whose strings and entries total `bytes` fits. If not, records its size in
+    /// `unfit`.
     pub(crate) fn takes(&mut self, bytes: usize) -> bool {
         let fits = RECORD_BYTES_MAX + bytes <= self.room();
         if !fits {
@@ -248,7 +251,7 @@ impl Batch {
     }
 
     pub(crate) fn state(&mut self, stream: u64, stamp: u64, state: &State, last: (u64, u64)) {
-        // Release 0.5 passes over this record, and takes the member for one that was not flushed.
+        // Release 0.5 skips this record, and treats the member as `Unflushed`.
         if state.suspicion == Suspicion::Torn {
             self.entries((stream, TORN_MEMBER), (0, 0), std::iter::empty());
         }
@@ -284,7 +287,7 @@ impl Batch {
         self.buffer
     }
 
-    /// Returns the buffer with the batch and its end block, and where the batch begins in it.
+    /// Returns the buffer with the batch and its end block, and the batch's offset in that buffer.
     pub(crate) fn finish(mut self, head: Head, settings: &Settings) -> (Vec<u8>, usize) {
         assert!(head.has_end_block);
         let keys = std::mem::take(&mut self.keys);
@@ -315,7 +318,7 @@ impl Batch {
     }
 }
 
-/// Appends room for a head, and what stands before the records.
+/// Appends space for a head, and the part of the body that precedes the records.
 fn begin_body(buffer: &mut Vec<u8>, keys: &[Key]) {
     buffer.resize(buffer.len() + HEAD_BYTES + KEY_CHECK.len(), 0);
     let count = u16::try_from(keys.len()).expect("a batch has few keys");
@@ -326,7 +329,7 @@ fn begin_body(buffer: &mut Vec<u8>, keys: &[Key]) {
     }
 }
 
-/// Encrypts the body of a batch, and fills in its head.
+/// Encrypts a batch's body, and fills in its head.
 fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
     let body = &mut bytes[HEAD_BYTES..];
     let length = u32::try_from(body.len()).expect("a batch is far smaller than 4 GiB");
@@ -350,7 +353,7 @@ fn seal(bytes: &mut [u8], wal: u64, head: Head, cipher: Option<&dyn Cipher>) {
     bytes[16..CHECKED_FROM].copy_from_slice(&crc.to_le_bytes());
 }
 
-/// The number in the head of a batch at the front of `bytes`, which may be incomplete.
+/// The number in the head of the batch at the start of `bytes`. The batch may be incomplete.
 pub(crate) fn number_at(bytes: &[u8], wal: u64) -> Option<u64> {
     let rest = bytes
         .strip_prefix(&MAGIC)?
@@ -359,7 +362,7 @@ pub(crate) fn number_at(bytes: &[u8], wal: u64) -> Option<u64> {
 }
 
 impl EndBlock {
-    /// The end block of this WAL at the front of `bytes`.
+    /// Parses an end block of this WAL at the start of `bytes`.
     pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<EndBlock> {
         let found = Found::at(bytes, end_id(wal))?;
         Some(EndBlock {
@@ -378,7 +381,7 @@ fn fixed<const BYTES: usize>(rest: &mut &[u8]) -> Option<[u8; BYTES]> {
 }
 
 impl Found {
-    /// The batch of this WAL at the front of `bytes`.
+    /// Parses a batch of this WAL at the start of `bytes`.
     pub(crate) fn at(bytes: &[u8], wal: u64) -> Option<Found> {
         let mut rest = bytes.strip_prefix(&MAGIC)?;
         rest = rest.strip_prefix(&wal.to_le_bytes())?;
@@ -412,7 +415,7 @@ impl Found {
         self.bytes().div_ceil(BLOCK)
     }
 
-    /// Returns whether the key is the right one.
+    /// Decrypts the body. Returns whether the key is correct.
     pub(crate) fn decrypt(&mut self, wal: u64, cipher: Option<&dyn Cipher>) -> bool {
         if let Some(cipher) = cipher.filter(|_| self.is_encrypted) {
             cipher.apply(wal, self.head.number, &mut self.body);
@@ -420,7 +423,7 @@ impl Found {
         !self.is_encrypted || self.body.starts_with(&KEY_CHECK)
     }
 
-    /// The keys of the previous batch, and the records with their streams.
+    /// Parses the previous batch's keys, and the records with their streams.
     pub(crate) fn content(&self) -> Option<Content<'_>> {
         let mut rest = self.body.strip_prefix(&KEY_CHECK)?;
         let mut content = Content::default();

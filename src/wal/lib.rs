@@ -1,32 +1,33 @@
-//! The write-ahead log (WAL) of a shard: all that must be durable soon shares one write.
+//! A shard's write-ahead log (WAL). Everything that must become durable soon shares one write.
 //!
-//! It has the entries and votes of the shard's Raft members, and the small commit batches of its
-//! streams without replicas. It does no I/O: [`Wal`] gives out orders, and [`Reader`] gets bytes.
-//! A running WAL never reads its files. It has all that is needed in memory, so it can write
-//! anything again to free its oldest file, whatever the owners do.
+//! The WAL holds the entries and votes of the shard's Raft members, and the small commit batches of
+//! its unreplicated streams. It is sans-IO: [`Wal`] emits I/O requests, and [`Reader`] is given
+//! bytes. A running WAL never reads its files. It keeps all live data in memory, so it can rewrite
+//! anything to free its oldest file, regardless of what the owners do.
 //!
-//! A *segment* is always a file of a stream here, and never one of the WAL.
+//! In this crate, a *segment* always means a stream's file, and never one of the WAL's.
 //!
 //! | file | what it does |
 //! |---|---|
-//! | `wal` | joins the parts, and writes one batch at a time |
-//! | `member_table`, `member_log` | the Raft members, and one of them |
+//! | `wal` | connects the parts, and writes one batch at a time |
+//! | `member_table`, `member_log` | all Raft members, and a single member |
 //! | `write_behind`, `deferred_stream` | the write-behind, and one of its streams |
-//! | `stream_write_buffer` | the bytes of a stream that only the WAL has |
-//! | `early_log` | a copy in the page cache of what is acknowledged before its flush |
+//! | `stream_write_buffer` | a stream's bytes that are only in the WAL |
+//! | `early_log` | a page cache copy of the records that are acknowledged before their fsync |
 //! | `unflushed` | the streams with such batches in the cached pages of their own segments |
-//! | `file_ring` | the files: their turns, sizes and erasure |
+//! | `file_ring` | the files: their rotation, sizes and erasure |
 //! | `replay` | reads the files of earlier runs |
-//! | `format`, `file_name` | the bytes of a batch, and the names of files |
-//! | `raft_update`, `outputs`, `output_queue`, `settings` | the values that come in and go out |
-//! | `testing` | a disk in memory |
+//! | `format`, `file_name` | the on-disk format of a batch, and the file names |
+//! | `raft_update`, `outputs`, `output_queue`, `settings` | the inputs and outputs |
+//! | `testing` | an in-memory disk |
 //!
 //! Invariants
-//! - A batch never overwrites a block of a batch that is needed.
-//! - After a crash, a member is as one of its updates has left it, and not older than the last one
-//!   that was reported durable. After damage it is that, or it is named as lost or as suspect.
-//! - What was reported as written outlives the process. If it may have gone with the kernel, its
-//!   stream is named as suspect.
+//! - A batch never overwrites a block of a batch that is still needed.
+//! - After a crash, a member is in the state that one of its updates left it in, and no older than
+//!   the last update that was reported as durable. After corruption, either that holds or the
+//!   member is reported as lost or suspect.
+//! - Anything reported as written survives a crash of the process. If it may have been lost with
+//!   the kernel, its stream is reported as suspect.
 #![forbid(unsafe_code)]
 
 mod deferred_stream;

@@ -1,8 +1,8 @@
-//! One member in the WAL's memory, and its records. *Hot path.*
+//! One member's in-memory state in the WAL, and the records that it writes. *Hot path.*
 //!
-//! Updates change the memory at once. A batch takes the entries that the files lack, and then the
-//! state, which makes them count. So updates that wait together become one, and one that is spread
-//! over several batches is whole or absent.
+//! Updates change the in-memory state immediately. A batch takes the entries that are not in the
+//! files yet, and then the state, which makes them take effect. So pending updates are coalesced,
+//! and an update that spans several batches is atomic.
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, ENTRY_BYTES_MAX, RECORD_BYTES_MAX};
@@ -15,17 +15,17 @@ use trunkline_base::clock::Now;
 pub(crate) struct MemberLog {
     state: State,
     entries: VecDeque<LoggedEntry>,
-    /// The bytes of their data.
+    /// Total size of the entries' data.
     pub(crate) bytes: u64,
-    /// So many entries at the front are in the files.
+    /// The number of leading entries that are in the files.
     written: usize,
-    /// Orders its records among those of all WALs. A record that is written again keeps it.
+    /// Orders this member's records across all WALs. A rewritten record keeps its stamp.
     pub(crate) stamp: u64,
-    /// Only an `End` record is left of it.
+    /// Only an `End` record remains of the member.
     pub(crate) is_ended: bool,
-    /// Neither its newest state in the files nor its entries need an earlier batch.
+    /// The oldest batch that the member's entries, or its newest state in the files, depend on.
     pub(crate) floor: u64,
-    /// The entries in batches before this one are to be written again. It is 0 if none are.
+    /// The entries in batches before this one must be rewritten. 0 if there are none.
     again_before: u64,
 }
 
@@ -43,20 +43,20 @@ impl MemberLog {
         }
     }
 
-    /// At least the bytes that it takes to write it again.
+    /// An upper bound on the bytes needed to rewrite the member.
     pub(crate) fn live_bytes(&self) -> u64 {
         let beside = self.entries.len() * ENTRY_BYTES_MAX + self.state.head.len();
         self.bytes + (beside + RECORD_BYTES_MAX) as u64
     }
 
-    /// The index and the term of the entry before this place.
+    /// The index and term of the entry before position `place`.
     fn before(&self, place: usize) -> (u64, u64) {
         let (index, term) = self.state.base;
         let entry = place.checked_sub(1).map(|place| &self.entries[place].entry);
         (index + place as u64, entry.map_or(term, |entry| entry.term))
     }
 
-    /// `None` ends it.
+    /// Replaces the member. `None` ends it.
     pub(crate) fn replace(&mut self, member: Option<Member>) {
         self.is_ended = member.is_none();
         let Member { state, entries } = member.unwrap_or_default();
@@ -74,8 +74,8 @@ impl MemberLog {
         }));
     }
 
-    /// Copies the entries of an update to the early log, if a replay would add them to the member
-    /// as it is now. Returns the number of their batch there.
+    /// Copies an update's entries to the early log, if a replay would append them to the member in
+    /// its current state. Returns the number of their early log batch.
     pub(crate) fn write_early(
         &self,
         stream: u64,
@@ -115,7 +115,7 @@ impl MemberLog {
         self.move_base(state.base.0, state.head);
     }
 
-    /// Drops the entries up to `index`. An earlier base than its own changes nothing.
+    /// Drops the entries up to `index`. Does nothing if that is before the current base.
     pub(crate) fn move_base(&mut self, index: u64, head: Bytes) {
         let count = index.checked_sub(self.state.base.0);
         let Some(count) = count.and_then(|count| usize::try_from(count).ok()) else {
@@ -141,13 +141,14 @@ impl MemberLog {
         written.any(|held| held.batch < batch)
     }
 
-    /// Lets the next [`MemberLog::write`] make it independent of the batches before this one.
+    /// Makes the next [`MemberLog::write`] rewrite everything that depends on batches before
+    /// `batch`.
     pub(crate) fn leave_before(&mut self, batch: u64) {
         self.again_before = batch;
     }
 
-    /// Adds what the files lack, and returns whether all has fitted. `rewritten` counts the bytes
-    /// of entries that they had.
+    /// Adds everything that the files lack to `batch`, and returns whether all of it fit. Adds the
+    /// bytes of rewritten entries to `rewritten`.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch, rewritten: &mut u64) -> bool {
         let mut place = if self.again_before > 0 {
             0
@@ -174,7 +175,7 @@ impl MemberLog {
         } else {
             batch.state(stream, self.stamp, &self.state, self.before(self.written))
         }
-        // The floor is exact only when that matters, as it takes a look at all entries.
+        // Recompute the floor only when it matters, because that scans all entries.
         if std::mem::take(&mut self.again_before) > 0 || self.floor == 0 {
             let batches = self.entries.iter().map(|held| held.batch);
             self.floor = batches.fold(batch.number, u64::min);
@@ -182,7 +183,7 @@ impl MemberLog {
         true
     }
 
-    /// Adds as many as fit of `count` entries. Returns how many those are, and their bytes.
+    /// Adds as many of `count` entries as fit. Returns their number and their bytes.
     fn write_entries(
         &mut self,
         stream: u64,
@@ -215,7 +216,7 @@ impl MemberLog {
             entries,
             bytes,
             is_ended,
-            // These have no rule here.
+            // No invariants to check.
             state: _,
             written: _,
             stamp: _,

@@ -1,10 +1,11 @@
-//! The Raft members of a WAL: their updates, their news, and their way to other shards. *Hot path.*
+//! A WAL's Raft members: their updates, their notifications, and their moves to other shards. *Hot
+//! path.*
 //!
-//! When the first update on a new shard is durable, a note asks the earlier WAL to end the member
-//! there, and that answers when its `End` record is durable.
+//! Once a member's first update on a new shard is durable, a note asks the previous WAL to end the
+//! member. That WAL responds when its `End` record is durable.
 //!
-//! Invariant: an `End` record is written again as long as another WAL or an earlier run may have a
-//! state that it must override.
+//! Invariant: an `End` record keeps being rewritten as long as another WAL or an earlier run may
+//! have a state that it must override.
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, Key};
@@ -18,7 +19,8 @@ use trunkline_base::clock::Now;
 use trunkline_base::ids::ShardId;
 use trunkline_log::FileError;
 
-/// Erasures within these times share their work: of messages, and of streams that are gone.
+/// Erasures are delayed by these times so that they can be batched: for erased messages, and for
+/// deleted streams.
 const ERASE_MESSAGE_AFTER: Duration = Duration::from_millis(100);
 pub(crate) const ERASE_STREAM_AFTER: Duration = Duration::from_secs(3);
 
@@ -26,16 +28,17 @@ pub(crate) const ERASE_STREAM_AFTER: Duration = Duration::from_secs(3);
 pub(crate) struct MemberTable<O> {
     shard: ShardId,
     all: BTreeMap<u64, MemberSlot<O>>,
-    /// The members with something to write. Those in `urgent` keep a file from being retired.
+    /// The members with something to write. Those in `urgent` are blocking a file's retirement.
     urgent: VecDeque<u64>,
     queue: VecDeque<u64>,
-    /// The states in the batch that is out.
+    /// The states in the batch in flight.
     sent: Vec<StateInFlight>,
     /// The latest stamp.
     pub(crate) clock: u64,
-    /// Earlier runs count still.
+    /// Earlier runs have not been superseded yet, so `End` records must be kept.
     keeps_ends: bool,
-    /// When an erasure is due, and when one for deleted streams is, which may be put off.
+    /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
+    /// postponed.
     pub(crate) erase_at: Now,
     pub(crate) erase_deleted_at: Now,
     pub(crate) live_bytes: u64,
@@ -46,23 +49,23 @@ pub(crate) struct MemberTable<O> {
 struct MemberSlot<O> {
     log: MemberLog,
     owner: Option<O>,
-    /// The last update that no batch has.
+    /// The number of the last update, until it is in a batch.
     number: Option<u64>,
-    /// Notes to send when the next state is durable, and the count of those without an answer.
+    /// Notes to send once the next state is durable, and the number of unanswered notes.
     notes: Vec<(ShardId, Note)>,
     awaited: u32,
-    /// Its owner was asked to store the entries in batches before this one, or it is 0.
+    /// The owner was asked to store the entries in batches before this one. 0 if it was not asked.
     asked_before: u64,
     is_queued: bool,
-    /// The files have an older base.
+    /// The base in the files is outdated.
     is_stale: bool,
     has_had_entries: bool,
     knows_fault: bool,
-    /// Its last update, while that is on its way to the early log.
+    /// The number of the last update, while it is being written to the early log.
     early_update: Option<u64>,
-    /// The first batch of the early log with an update that no batch of the WAL has.
+    /// The first early log batch with an update that is in no WAL batch.
     first_early_only: Option<u64>,
-    /// The stamp of its last update that the early log lacks, until that is durable.
+    /// The stamp of the last update that is not in the early log, until that update is durable.
     awaited_stamp: Option<u64>,
 }
 
@@ -164,7 +167,7 @@ impl<O: Copy> MemberTable<O> {
             .filter_map(|stream| self.all.get(stream))
     }
 
-    /// Whether the early log has all that waits for a batch.
+    /// Whether the early log has everything that is waiting for a batch.
     pub(crate) fn can_wait(&self) -> bool {
         self.urgent.is_empty()
             && self
@@ -176,7 +179,7 @@ impl<O: Copy> MemberTable<O> {
         self.queued().filter_map(|it| it.first_early_only).min()
     }
 
-    /// The kernel has a batch of the early log with these keys.
+    /// Handles an early log batch with these keys that has reached the kernel.
     pub(crate) fn written_early(&mut self, keys: &[Key], outputs: &mut OutputQueue<O>) {
         for key in keys.iter().filter(|key| key.is_member) {
             if let Some(slot) = self.all.get_mut(&key.stream)
@@ -188,7 +191,7 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// `next` is the number of the next batch.
+    /// Applies an owner's update. `next` is the number of the next batch.
     pub(crate) fn update(
         &mut self,
         owner: O,
@@ -220,7 +223,7 @@ impl<O: Copy> MemberTable<O> {
         let mut early_batch = None;
         match update.change {
             Change::Whole { member, earlier } => {
-                // The entries that it replaces may be those of an erased message.
+                // The replaced entries may contain an erased message.
                 erase_after = slot.has_had_entries.then_some(ERASE_STREAM_AFTER);
                 slot.log.replace(Some(member));
                 receipt = earlier;
@@ -306,7 +309,7 @@ impl<O: Copy> MemberTable<O> {
             slot.awaited = slot.awaited.saturating_sub(1);
             return self.drop_if_done(note.stream);
         }
-        // Otherwise the member has come back meanwhile.
+        // Otherwise the member has moved back here in the meantime.
         if slot.log.stamp < note.stamp {
             self.live_bytes -= slot.log.live_bytes();
             slot.log.replace(None);
@@ -333,7 +336,7 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// Earlier runs count no more.
+    /// Drops the `End` records that are no longer needed, once earlier runs are superseded.
     pub(crate) fn drop_ends(&mut self) {
         self.keeps_ends = false;
         let ended = self.all.iter().filter(|(_, slot)| slot.log.is_ended);
@@ -342,7 +345,8 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// Offers the batch what waits in one queue. A member that does not fit goes to its end.
+    /// Offers the members in one queue to `batch`. A member that does not fit moves to the back of
+    /// the queue.
     pub(crate) fn fill(&mut self, batch: &mut Batch, is_urgent: bool) {
         let queue = if is_urgent {
             &mut self.urgent
@@ -373,7 +377,7 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// The batch that was out is durable.
+    /// Handles the batch in flight becoming durable.
     pub(crate) fn written(&mut self, outputs: &mut OutputQueue<O>) {
         let mut all = std::mem::take(&mut self.sent);
         for sent in all.drain(..) {
@@ -398,7 +402,7 @@ impl<O: Copy> MemberTable<O> {
         self.sent = all;
     }
 
-    /// Tells the owners whose updates wait.
+    /// Reports a write error to the owners with pending updates.
     pub(crate) fn tell_fault(&mut self, error: FileError, outputs: &mut OutputQueue<O>) {
         let sent = self.sent.iter().map(|it| (it.stream, it.number.is_some()));
         let queued = self.urgent.iter().chain(&self.queue).map(|it| (*it, false));
@@ -410,15 +414,15 @@ impl<O: Copy> MemberTable<O> {
         }
     }
 
-    /// Whether the member needs a batch before this one.
+    /// Whether the member depends on a batch before `batch`.
     pub(crate) fn needs_before(&self, stream: u64, batch: u64) -> bool {
         let slot = self.all.get(&stream);
         slot.is_some_and(|slot| slot.log.floor < batch)
     }
 
-    /// Begins to make all members independent of the batches before this one, and returns those
-    /// that are not, and how many of them have entries there. Those are written again if it
-    /// `is_urgent`.
+    /// Starts making all members independent of the batches before `batch`. Returns the members
+    /// that still depend on them, and how many of those have entries there. If `is_urgent`, those
+    /// entries are rewritten.
     pub(crate) fn leave_before(
         &mut self,
         batch: u64,
@@ -442,7 +446,7 @@ impl<O: Copy> MemberTable<O> {
         (blocking, with_entries)
     }
 
-    /// Lets the files have the newest bases.
+    /// Queues the members whose base in the files is outdated.
     pub(crate) fn write_stale(&mut self) {
         for (stream, slot) in self.all.iter_mut().filter(|(_, slot)| slot.is_stale) {
             slot.enqueue(*stream, &mut self.queue);
@@ -463,7 +467,7 @@ impl<O: Copy> MemberTable<O> {
             sent,
             clock,
             live_bytes,
-            // These have no rule here.
+            // No invariants to check.
             shard: _,
             keeps_ends: _,
             erase_at: _,

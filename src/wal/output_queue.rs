@@ -1,11 +1,11 @@
-//! The outputs that wait for the shard, and the chores that are out.
+//! The outputs that are queued for the shard, and the chores in flight.
 
 use crate::early_log::EarlyChore;
 use crate::file_name::FileName;
 use crate::outputs::{Chore, ChoreId, Output};
 use std::collections::BTreeMap;
 
-/// Why a chore is out.
+/// The purpose of a chore in flight.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Purpose {
     Make(FileName),
@@ -13,7 +13,7 @@ pub(crate) enum Purpose {
     Remove(FileName),
     RemoveEarlier,
     Early(EarlyChore),
-    /// The late write of this stream.
+    /// The deferred segment write of this stream.
     Append(u64),
 }
 

@@ -1,102 +1,105 @@
-//! A Raft member as the WAL knows it, and the updates that its owner makes.
+//! The WAL's model of a Raft member, and the updates that its owner submits.
 
 use bytes::Bytes;
 use trunkline_base::ids::ShardId;
 
-/// An entry of a Raft log. Its index follows from its place.
+/// A Raft log entry. Its index is implied by its position.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Entry {
     pub term: u64,
     pub data: Bytes,
 }
 
-/// All that a member keeps beside its entries.
+/// A member's persistent state, apart from its entries.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct State {
-    /// The member's id. Entries of another id never count for it.
+    /// The member's id. Entries written under another id are never used for it.
     pub member: u64,
     pub term: u64,
     pub vote: u64,
     pub commit: u64,
-    /// The index and the term of the entry before the first one that is needed.
+    /// The index and term of the entry before the first one that is still needed.
     pub base: (u64, u64),
-    /// The owner's own bytes: the cluster, the group, and the members at the base.
+    /// Opaque bytes of the owner: the cluster, the group, and the membership at the base.
     pub head: Bytes,
-    /// A start raises this, and the owner clears it.
+    /// Raised at startup, and cleared by the owner.
     pub suspicion: Suspicion,
 }
 
-/// Why a member's log may lack entries at its end, in the order of gravity.
+/// Why a member's log may have lost its tail, in order of severity.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Suspicion {
     #[default]
     None,
-    /// The last write of its WAL is incomplete. Most likely a crash has torn that write, and no
-    /// other server has heard of it. But damage to a finished write can look the same.
+    /// The last write of its WAL is incomplete. Most likely a crash tore that write, and it was
+    /// never acknowledged to another server. But corruption of a completed write can look the same.
     Torn,
-    /// It has lost the page cache, and with that perhaps entries that it had reported as written.
+    /// The page cache was lost, possibly with entries that had been reported as written.
     Unflushed,
 }
 
-/// A member with all its entries, which begin behind the base.
+/// A member with all of its entries, which start after the base.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Member {
     pub state: State,
     pub entries: Vec<Entry>,
 }
 
-/// Says which WAL has a member. The owner keeps the newest one, also when it moves.
+/// Identifies the WAL that holds a member. The owner keeps the newest receipt, including across
+/// moves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Receipt {
     pub(crate) shard: ShardId,
     pub(crate) stamp: u64,
 }
 
-/// A change of one member. After a crash it has happened wholly or not at all, and only if all
-/// earlier ones of the member have.
+/// A change to one member. After a crash, it has been applied either completely or not at all, and
+/// only if all earlier updates of the member were.
 #[derive(Clone, Debug)]
 pub struct Update {
-    /// The number of the stream's directory. A stream has one member on a server.
+    /// The number of the stream's directory. A stream has only one member per server.
     pub stream: u64,
-    /// The owner's count of its updates. It comes back in [`crate::News::Durable`].
+    /// The owner's sequence number for its updates. It is returned in [`crate::News::Durable`].
     pub number: u64,
     pub change: Change,
 }
 
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Replaces all that any WAL has for the stream. This is the first update of a new member, and
-    /// the first one on another shard than that of its receipt. If `earlier` names another shard,
-    /// no update may be on its way there, and that WAL is told to drop the member.
+    /// Replaces everything that any WAL holds for the stream. This must be the first update of a
+    /// new member, and the first update on a different shard than that of its receipt. If `earlier`
+    /// names another shard, no update may be in flight there, and that WAL is told to drop the
+    /// member.
     Whole {
         member: Member,
         earlier: Option<Receipt>,
     },
-    /// Sets the state, and puts `entries` in the place of all behind the index `after`, which is
-    /// between the base and the last index. The base may move forward. This WAL has the member.
+    /// Sets the state, and replaces all entries after index `after` with `entries`. `after` must be
+    /// between the base and the last index. The base may advance. This WAL must already hold the
+    /// member.
     Append {
         state: State,
         after: u64,
         entries: Vec<Entry>,
-        /// The owner can use [`crate::News::Written`].
+        /// Whether the owner can make use of [`crate::News::Written`].
         is_early: bool,
     },
-    /// The stream's files have the entries up to the new `base`, which is not beyond the last
-    /// index. It causes no write and no news, and a crash may undo it. A WAL that does not have
-    /// the member ignores it.
+    /// The stream's files contain the entries up to the new `base`, which must not be beyond the
+    /// last index. This causes no write and no event, and a crash may undo it. A WAL that does not
+    /// hold the member ignores it.
     Stored {
         base: (u64, u64),
         head: Bytes,
-        /// The entries up to the base must soon leave no trace in the WAL's files.
+        /// The entries up to the base must soon be erased from the WAL's files.
         erases: bool,
     },
-    /// Ends the member, in whichever WAL it is. Its entries soon leave no trace.
+    /// Ends the member, whichever WAL holds it. Its entries are erased soon after.
     End { earlier: Option<Receipt> },
 }
 
 impl Entry {
-    /// The data of a *hole*, which stands in the place of an entry that damage has destroyed. A
-    /// hole at the end of a log says that any number of entries, and a vote, may be missing there.
+    /// The data of a *hole*, which replaces an entry that was lost to corruption. A hole at the end
+    /// of a log means that any number of entries, and a vote, may be missing there.
     pub const HOLE: &[u8] = &[0];
 
     pub(crate) fn hole(term: u64) -> Entry {
@@ -108,7 +111,7 @@ impl Entry {
 }
 
 impl Member {
-    /// The index and the term of its last entry.
+    /// The index and term of the last entry.
     pub(crate) fn last(&self) -> (u64, u64) {
         let (index, term) = self.state.base;
         (
@@ -119,7 +122,7 @@ impl Member {
 }
 
 impl Receipt {
-    /// The receipt of each member that a start has found: the WAL of shard 0 has it.
+    /// The receipt of every member found at startup, which the WAL of shard 0 holds.
     pub const FOUND: Receipt = Receipt {
         shard: ShardId(0),
         stamp: 1,

@@ -1,4 +1,4 @@
-//! The end of a stream's last segment, with the bytes that only the WAL has. *Hot path.*
+//! The tail of a stream's last segment, including the bytes that are only in the WAL. *Hot path.*
 
 use crate::early_log::EarlyLog;
 use crate::format::{Batch, RECORD_BYTES_MAX};
@@ -10,7 +10,7 @@ use trunkline_log::{FileNumber, FileOp, StreamDirectory, Work};
 
 const BEFORE: usize = ANCHOR_BYTES as usize;
 
-/// Where a commit batch ends, and the bytes before that place.
+/// The end of a commit batch, and the bytes just before it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct End {
     file: FileNumber,
@@ -21,15 +21,15 @@ pub(crate) struct End {
 #[derive(Debug, Default)]
 pub(crate) struct StreamWriteBuffer {
     pub(crate) file: FileNumber,
-    /// The segment is durable up to here.
+    /// The segment is durable up to this offset.
     pub(crate) offset: u32,
-    /// The next commit batch may be added.
+    /// Whether the next commit batch may be added.
     pub(crate) is_open: bool,
     identity: u32,
     label: Vec<u8>,
-    /// The anchor's bytes, which stand before `offset`, and then the bytes that wait.
+    /// The anchor's bytes, which precede `offset`, followed by the pending bytes.
     data: Vec<u8>,
-    /// So many of the waiting bytes are in batches.
+    /// The number of pending bytes that are in WAL batches.
     pub(crate) logged: usize,
 }
 
@@ -37,7 +37,7 @@ pub(crate) fn narrow(bytes: usize) -> u32 {
     u32::try_from(bytes).expect("a segment is smaller than 4 GiB")
 }
 
-/// The write of a commit batch: its file, its offset, and its pieces.
+/// The file, offset and data of a commit batch's write.
 pub(crate) fn write_in(chain: &[FileOp]) -> Option<(FileNumber, u32, &[Bytes])> {
     let [.., write, sync] = chain else {
         return None;
@@ -72,7 +72,7 @@ impl End {
 }
 
 impl StreamWriteBuffer {
-    /// The count of bytes that the segment lacks.
+    /// The number of bytes that are not in the segment yet.
     pub(crate) fn waiting(&self) -> usize {
         self.data.len().saturating_sub(BEFORE)
     }
@@ -81,7 +81,7 @@ impl StreamWriteBuffer {
         (file, offset) == (self.file, self.offset + narrow(self.waiting()))
     }
 
-    /// Begins behind a commit batch that is durable in its segment.
+    /// Starts buffering after a commit batch that is durable in its segment.
     pub(crate) fn open(&mut self, directory: &StreamDirectory, end: End, identity: u32) {
         assert_eq!(self.waiting(), 0, "the segment has all");
         if self.label.is_empty() || self.file != end.file {
@@ -98,7 +98,7 @@ impl StreamWriteBuffer {
         self.is_open = true;
     }
 
-    /// The pieces are copied, as a small one may hold a large buffer of the log.
+    /// Copies the data, because a small slice may keep a large buffer of the log alive.
     pub(crate) fn add(&mut self, pieces: &[Bytes]) {
         for piece in pieces {
             self.data.extend_from_slice(piece);
@@ -109,21 +109,21 @@ impl StreamWriteBuffer {
         Bytes::copy_from_slice(&self.data[BEFORE..])
     }
 
-    /// The segment has so many further bytes.
+    /// Records that `bytes` more bytes have reached the segment.
     pub(crate) fn settle(&mut self, bytes: usize) {
         self.data = self.data[bytes..].to_vec();
         self.offset += narrow(bytes);
         self.logged = self.logged.saturating_sub(bytes);
     }
 
-    /// Keeps only so many waiting bytes.
+    /// Truncates the pending bytes to `bytes`.
     pub(crate) fn cut(&mut self, bytes: usize) {
         self.data.truncate(BEFORE + bytes);
         self.logged = self.logged.min(bytes);
         self.is_open = false;
     }
 
-    /// Adds as many as fit of the bytes that no batch has, and returns whether those were any.
+    /// Adds as many of the bytes that are in no batch as fit. Returns whether any were added.
     pub(crate) fn write(&mut self, stream: u64, batch: &mut Batch) -> bool {
         let rest = self.waiting() - self.logged;
         if !batch.takes(self.label.len() + rest.min(1024)) {
@@ -135,7 +135,7 @@ impl StreamWriteBuffer {
         true
     }
 
-    /// Copies its last bytes to the early log. Returns the number of their batch there.
+    /// Copies the last `bytes` bytes to the early log. Returns the number of their early log batch.
     pub(crate) fn write_early(
         &self,
         stream: u64,

@@ -1,4 +1,5 @@
-//! The WAL's directory in memory, for tests and simulators. It can stall, fail, fill and tear.
+//! An in-memory WAL directory, for tests and simulators. It can stall, fail, fill up and tear
+//! writes.
 
 use crate::file_name::FileName;
 use crate::outputs::{BLOCK, Chore, ChoreId, Write};
@@ -12,7 +13,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::FileError;
 
-/// A crash keeps or loses pieces of this length of a write that is not done.
+/// In a crash, each sector of this size in an unfinished write is either kept or lost.
 const SECTOR: usize = 512;
 
 /// The files of all WALs of one server.
@@ -21,18 +22,19 @@ pub struct Disk {
     pub files: BTreeMap<FileName, Vec<u8>>,
     /// The last [`Replay::run`] that was stored.
     pub marker: u64,
-    /// No job is done while this is set.
+    /// While this is set, no job is executed.
     pub is_stalled: bool,
-    /// So many of the next jobs fail. A failed write may have reached the file in part or wholly.
+    /// The number of upcoming jobs that fail. A failed write may have reached the file partly or
+    /// completely.
     pub failures: u64,
-    /// No file is made that would bring all files beyond so many bytes.
+    /// Creating a file fails if it would bring the total size beyond this.
     pub bytes_max: Option<u64>,
-    /// How often the page cache was lost.
+    /// The number of times that the page cache was lost.
     pub power_cuts: u64,
     jobs: VecDeque<(ShardId, Job)>,
 }
 
-/// An output of a WAL that is for the disk. `Chore::Append` is for the disk of the segments.
+/// A WAL output for this disk. `Chore::Append` is for the disk that holds the segments.
 #[derive(Debug)]
 pub enum Job {
     Write(Write),
@@ -47,7 +49,7 @@ pub struct Done {
     pub result: Result<(), FileError>,
 }
 
-/// A cipher that hides nothing from an adversary, but all from a search.
+/// A cipher that hides nothing from an adversary, but everything from a plain search.
 #[derive(Debug)]
 pub struct WeakCipher(pub u64);
 
@@ -65,7 +67,7 @@ impl Cipher for WeakCipher {
 }
 
 impl Done {
-    /// Gives the result to the WAL of [`Done::shard`].
+    /// Reports the result to the WAL of [`Done::shard`].
     pub fn report<O: Copy + Ord>(self, wal: &mut Wal<O>, now: Now) {
         match self.job {
             Job::Write(write) => wal.written(write, self.result, now),
@@ -79,7 +81,7 @@ impl Disk {
         self.jobs.push_back((shard, job));
     }
 
-    /// The count of jobs that are not done.
+    /// The number of pending jobs.
     pub fn waiting(&self) -> usize {
         self.jobs.len()
     }
@@ -88,7 +90,7 @@ impl Disk {
         self.files.values().map(|file| file.len() as u64).sum()
     }
 
-    /// Does any one of the waiting jobs.
+    /// Executes a random pending job.
     pub fn work(&mut self, rng: &mut Rng) -> Option<Done> {
         let count = u32::try_from(self.jobs.len()).unwrap_or(u32::MAX);
         if self.is_stalled || count == 0 {
@@ -99,7 +101,7 @@ impl Disk {
         Some(Done { shard, job, result })
     }
 
-    /// Does a job at once, for a caller that keeps its own queue.
+    /// Executes a job immediately, for a caller that keeps its own queue.
     pub fn perform(&mut self, job: &Job, rng: &mut Rng) -> Result<(), FileError> {
         if self.failures == 0 {
             return self.apply(job, || true);
@@ -111,13 +113,13 @@ impl Disk {
         Err(FileError::Failed)
     }
 
-    /// Does nothing of a job, all of it, or any of its parts.
+    /// Applies none of a job, all of it, or a random subset of its parts.
     pub fn tear(&mut self, job: &Job, rng: &mut Rng) {
         let eighths = [0, 4, 7, 8][rng.below(4) as usize];
         let _ = self.apply(job, || rng.below(8) < eighths);
     }
 
-    /// Does nothing of a job, all of it, or its first parts, as a process that is killed does.
+    /// Applies none of a job, all of it, or a prefix of it, as a killed process would.
     pub fn interrupt(&mut self, job: &Job, rng: &mut Rng) {
         let eighths = [0, 4, 7, 8][rng.below(4) as usize];
         let mut goes_on = true;
@@ -127,7 +129,7 @@ impl Disk {
         });
     }
 
-    /// A power cut tears the jobs that wait.
+    /// Simulates a power loss, which tears the pending jobs.
     pub fn crash(&mut self, rng: &mut Rng) {
         for (_, job) in std::mem::take(&mut self.jobs) {
             self.tear(&job, rng);
@@ -135,10 +137,10 @@ impl Disk {
         self.power_cuts += 1;
     }
 
-    /// The early logs lose any of their sectors.
+    /// Drops random sectors of the early logs.
     pub fn drop_page_cache(&mut self, rng: &mut Rng) {
         self.power_cuts += 1;
-        // A start has flushed those of earlier runs.
+        // Startup has synced the early logs of earlier runs.
         let is_cached = |name: &FileName| name.is_early_log() && name.run == self.marker;
         let eighths = [0, 1, 8][rng.below(3) as usize];
         for (_, file) in self.files.iter_mut().filter(|it| is_cached(it.0)) {
@@ -214,7 +216,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Reads all files, and changes nothing.
+    /// Replays all files, without changing them.
     pub fn replay(&self, cipher: Option<Arc<dyn Cipher>>) -> Result<Replay, WrongKey> {
         let mut reader = Reader::new(self.marker, cipher);
         reader.set_page_cache(self.page_cache());
@@ -224,7 +226,7 @@ impl Disk {
         Ok(reader.finish())
     }
 
-    /// Does what a start does when the extents are in their segments: it stores the marker, and
+    /// Does what startup does once the extents are in their segments: stores the marker, and
     /// vacates the spare files.
     pub fn begin(&mut self, replay: &Replay) {
         self.marker = replay.run;
@@ -234,14 +236,14 @@ impl Disk {
         }
     }
 
-    /// Whether any file has these bytes.
+    /// Whether any file contains `bytes`.
     pub fn contains(&self, bytes: &[u8]) -> bool {
         let has = |file: &Vec<u8>| file.windows(bytes.len()).any(|window| window == bytes);
         self.files.values().any(has)
     }
 }
 
-/// The content of a file that has no batch.
+/// The contents of a file that has no batch.
 pub fn blank(bytes: u64) -> Vec<u8> {
     let mut file = crate::BLANK_FILE_HEAD.to_vec();
     file.resize(narrow(bytes), 0);

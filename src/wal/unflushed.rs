@@ -1,8 +1,8 @@
-//! The streams whose answered commit batches are only in the cached pages of their segments.
-//! *Once per large commit batch.*
+//! Tracks the streams whose acknowledged commit batches are only in the cached pages of their
+//! segments. *Once per large commit batch.*
 //!
-//! Such a stream keeps its mark in the early log, and stays on its shard, until a sync has covered
-//! all of these batches.
+//! Such a stream keeps its mark in the early log, and stays on its shard, until an fsync has
+//! covered all of those batches.
 
 use crate::early_log::UNFLUSHED_AGE_MAX;
 use std::collections::BTreeMap;
@@ -14,13 +14,13 @@ pub(crate) struct Unflushed(BTreeMap<u64, UnflushedStream>);
 
 #[derive(Debug, Default)]
 struct UnflushedStream {
-    /// When the oldest batch that the sync in flight covers was answered.
+    /// When the oldest batch covered by the fsync in flight was acknowledged.
     syncing_since: Option<Now>,
-    /// When the oldest batch that waits for the next sync was answered.
+    /// When the oldest batch that is waiting for the next fsync was acknowledged.
     unsynced_since: Option<Now>,
-    /// Total size of the batches that wait for the next sync.
+    /// Total size of the batches that are waiting for the next fsync.
     unsynced_bytes: usize,
-    /// The error of the stream's last sync.
+    /// The error of the stream's last fsync.
     error: Option<FileError>,
 }
 
@@ -37,32 +37,33 @@ impl Unflushed {
         self.0.keys().copied()
     }
 
-    /// Why an answered batch of any stream is not durable.
+    /// Why an acknowledged batch of any stream is not durable.
     pub(crate) fn error(&self) -> Option<FileError> {
         self.0.values().find_map(|stream| stream.error)
     }
 
-    /// Whether the stream's disk is too far behind for further early answers.
+    /// Whether the stream's disk is too far behind for more early acknowledgements.
     pub(crate) fn is_overdue(&self, stream: u64, now: Now) -> bool {
         let stream = self.0.get(&stream);
         let oldest = stream.and_then(|it| it.syncing_since.or(it.unsynced_since));
         oldest.is_some_and(|oldest| now.since(oldest) >= UNFLUSHED_AGE_MAX)
     }
 
-    /// A batch is answered while its own sync is in flight.
+    /// Records that a batch was acknowledged while its own fsync is in flight.
     pub(crate) fn add_syncing(&mut self, stream: u64, now: Now) {
         let stream = self.0.entry(stream).or_default();
         stream.syncing_since.get_or_insert(now);
     }
 
-    /// A batch without a sync of its own is answered.
+    /// Records that a batch without its own fsync was acknowledged.
     pub(crate) fn add_unsynced(&mut self, stream: u64, bytes: usize, now: Now) {
         let stream = self.0.entry(stream).or_default();
         stream.unsynced_since.get_or_insert(now);
         stream.unsynced_bytes += bytes;
     }
 
-    /// A batch with a sync begins. Returns the bytes of the unsynced batches that it covers.
+    /// Records the start of a batch with an fsync. Returns the bytes of the unsynced batches that
+    /// it covers.
     pub(crate) fn begin_sync(&mut self, stream: u64) -> usize {
         let Some(stream) = self.0.get_mut(&stream) else {
             return 0;
@@ -72,7 +73,8 @@ impl Unflushed {
         std::mem::take(&mut stream.unsynced_bytes)
     }
 
-    /// The sync has ended. After a failure, the stream's next batch repeats all that it covered.
+    /// Records the result of the fsync. After a failure, the stream's next batch rewrites
+    /// everything that it covered.
     pub(crate) fn end_sync(&mut self, number: u64, error: Option<FileError>) {
         let Some(stream) = self.0.get_mut(&number) else {
             return;

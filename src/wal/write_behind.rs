@@ -1,12 +1,12 @@
-//! The write-behind: all file orders of a shard pass here. *Hot path.*
+//! The write-behind, through which all file operations of a shard pass. *Hot path.*
 //!
-//! While the shard is busy with small commit batches, one that continues the last successful one of
-//! its stream is *deferred*: it is done when the WAL has it, and reaches its segment later.
+//! While the shard is busy with small commit batches, a batch that continues its stream's last
+//! successful one is *deferred*: it is complete once the WAL has it, and reaches its segment later.
 //!
-//! With `durability: written`, a larger one goes to its segment, and is answered as soon as it is
-//! in the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
+//! With `durability: written`, a larger batch goes to its segment, and is acknowledged as soon as
+//! it is in the page cache. The stream's mark in the early log covers it while it is [`Unflushed`].
 //!
-//! Gain: `streams-500` has a quarter of its rate without it.
+//! Gain: without this, `streams-500` reaches a quarter of its rate.
 
 use crate::deferred_stream::{DeferredStream, Effects, WalView, Watched};
 use crate::early_log::EarlyLog;
@@ -23,13 +23,13 @@ use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket, WRITTEN_EARLY, Work};
 
 const BUSY_WITHIN: Duration = Duration::from_secs(10);
-/// No commit batch is deferred while so many bytes of all streams wait.
+/// No commit batch is deferred while this many bytes are pending across all streams.
 const BYTES_MAX: u64 = 16 << 20;
 
-/// When a small commit batch counts as done, before its segment has it.
+/// When a small commit batch may count as complete before its segment has it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Deferral {
-    /// Never: the log is a replica, or no stream.
+    /// Never, because the log is a replica or not a stream.
     None,
     /// When the WAL has it.
     Flushed,
@@ -38,7 +38,8 @@ pub enum Deferral {
 }
 
 impl Deferral {
-    /// To write a larger commit batch again costs more than its own flush.
+    /// Whether a commit batch is small enough to defer. Writing a larger one twice costs more than
+    /// its own fsync.
     fn takes(self, bytes: usize) -> bool {
         match self {
             Deferral::None => false,
@@ -53,22 +54,23 @@ pub(crate) struct WriteBehind<O> {
     /// The streams that have had a small or early commit batch while the shard was busy.
     streams: BTreeMap<u64, DeferredStream<O>>,
     pub(crate) unflushed: Unflushed,
-    /// A commit batch has come that may become unflushed.
+    /// A commit batch has arrived that may be acknowledged before its fsync.
     pub(crate) has_bursts: bool,
-    /// Linked orders whose last one has not come.
+    /// Linked operations whose last one has not arrived yet.
     chain: Vec<FileOp>,
     watched: BTreeMap<(O, Ticket), (u64, Watched)>,
-    /// The streams that have something for the next batch.
+    /// The streams that have data for the next batch.
     queue: VecDeque<u64>,
-    /// The streams that wait for a batch or for an erasure.
+    /// The streams that are waiting for a batch or an erasure.
     waiting: BTreeSet<u64>,
-    /// When each stream writes its waiting bytes to its segment.
+    /// When each stream writes its pending bytes to its segment.
     timers: BTreeSet<(Now, u64)>,
-    /// So many small commit batches within [`BUSY_WITHIN`] make the shard busy.
+    /// The number of small commit batches within [`BUSY_WITHIN`] at which the shard counts as busy.
     busy_count: Option<u32>,
     small_batches: RateWindow,
     busy_until: Now,
-    /// When an erasure is due, and when one for deleted streams is, which may be put off.
+    /// When an erasure is due, and when an erasure for deleted streams is due. The latter may be
+    /// postponed.
     pub(crate) erase_at: Now,
     pub(crate) erase_deleted_at: Now,
     pub(crate) bytes: u64,
@@ -90,7 +92,7 @@ impl RateWindow {
     }
 }
 
-/// The write with which these orders add a commit batch to a segment that a start would find.
+/// The write with which `chain` appends a commit batch to a segment that startup would find.
 fn append_to_segment(chain: &mut [FileOp]) -> Option<&mut FileOp> {
     if chain.iter().any(|it| matches!(it.work, Work::Make)) {
         return None;
@@ -135,7 +137,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             .filter_map(|stream| self.streams.get(stream))
     }
 
-    /// Whether the early log has all that waits for a batch.
+    /// Whether the early log has everything that is waiting for a batch.
     pub(crate) fn can_wait(&self) -> bool {
         self.queued().all(DeferredStream::can_wait)
     }
@@ -144,7 +146,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.queued().filter_map(|it| it.first_early_only).min()
     }
 
-    /// Whether no segment and no order needs the WAL.
+    /// Whether no segment and no file operation depends on the WAL.
     pub(crate) fn is_idle(&self) -> bool {
         self.bytes == 0
             && self.waiting.is_empty()
@@ -170,7 +172,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// Returns whether the order concerns the WAL.
+    /// Returns whether the operation affects the WAL.
     pub(crate) fn submit(
         &mut self,
         (owner, order): (O, FileOp),
@@ -188,7 +190,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let mut chain = std::mem::take(&mut self.chain);
         let mut is_small = false;
         if let Some((.., pieces)) = write_in(&chain) {
-            // A short write whose sync covers a burst is not small.
+            // A short write whose fsync also covers a burst does not count as small.
             let covered_bytes = self.unflushed.begin_sync(stream);
             is_small = deferral.takes(bytes_of(pieces) + covered_bytes);
         }
@@ -232,8 +234,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         !self.unflushed.is_overdue(stream, now) && early.is_some_and(|it| it.admits(stream, now))
     }
 
-    /// Changes a stream, lets it do what it can, and notes what it waits for. Returns whether the
-    /// stream is known.
+    /// Applies `change` to a stream, lets it make progress, and records what it is waiting for.
+    /// Returns whether the stream is known.
     fn change(
         &mut self,
         stream: u64,
@@ -267,7 +269,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         let is_needed = own.has_held_orders() || self.unflushed.contains(stream);
         if own.is_waiting() && own.is_forgotten() && !is_needed {
             if view.erasures_begun < own.clean_after {
-                // A stream that moves may erase a message on its next shard.
+                // A stream that moves may later erase a message on its next shard.
                 let at = match own.leaving {
                     Some(_) => &mut self.erase_at,
                     None => &mut self.erase_deleted_at,
@@ -286,8 +288,8 @@ impl<O: Copy + Ord> WriteBehind<O> {
         true
     }
 
-    /// Returns whether the result concerns the WAL. That of a write becomes [`WRITTEN_EARLY`] if
-    /// its commit batch may be answered.
+    /// Returns whether the result affects the WAL. A write's result is changed to [`WRITTEN_EARLY`]
+    /// if its commit batch may be acknowledged.
     pub(crate) fn file_done(
         &mut self,
         order: (O, Ticket),
@@ -340,7 +342,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         self.change(stream, view, outputs, |own| own.leaving = Some(owner));
         let has_left = !self.streams.contains_key(&stream);
         if has_left {
-            // The caller learns it from the result.
+            // The caller learns this from the return value.
             let is_left = |output: &mut Output<O>| matches!(output, Output::Left(..));
             outputs.due.extract_if(before.., is_left).for_each(drop);
         }
@@ -361,21 +363,22 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// A batch with these keys is durable, or the kernel has one of the early log.
+    /// Handles a batch with these keys that has become durable or, for the early log, has reached
+    /// the kernel.
     pub(crate) fn written(&mut self, keys: &[Key], view: &WalView, outputs: &mut OutputQueue<O>) {
         for key in keys.iter().filter(|key| !key.is_member) {
             self.change(key.stream, view, outputs, |_| {});
         }
     }
 
-    /// Lets the streams look again whose orders wait for the WAL.
+    /// Lets the streams whose operations are waiting for the WAL check again.
     pub(crate) fn step_waiting(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         for stream in self.waiting.clone() {
             self.change(stream, view, outputs, |_| {});
         }
     }
 
-    /// Changes the streams with waiting bytes or orders.
+    /// Applies `change` to all streams with pending bytes or operations.
     pub(crate) fn change_active(
         &mut self,
         view: &WalView,
@@ -389,7 +392,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// Orders the late writes that are due.
+    /// Submits the deferred segment writes that are due.
     pub(crate) fn tick(&mut self, view: &WalView, outputs: &mut OutputQueue<O>) {
         while self.next_time() <= view.now
             && let Some((_, stream)) = self.timers.pop_first()
@@ -398,7 +401,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
         }
     }
 
-    /// Whether the stream needs a batch before this one.
+    /// Whether the stream depends on a batch before `batch`.
     pub(crate) fn needs_before(&self, stream: u64, batch: u64) -> bool {
         let own = self.streams.get(&stream);
         own.is_some_and(|own| own.needs_before(batch))
@@ -412,7 +415,7 @@ impl<O: Copy + Ord> WriteBehind<O> {
             timers: own_timers,
             bytes,
             unflushed,
-            // These have no rule here.
+            // No invariants to check.
             has_bursts: _,
             chain: _,
             watched: _,

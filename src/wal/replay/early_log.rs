@@ -1,7 +1,8 @@
-//! Finds the records that only the early log of a WAL may have, and the streams that may have lost
-//! some with the page cache.
+//! Finds the records that may exist only in a WAL's early log, and the streams that may have lost
+//! records with the page cache.
 //!
-//! Invariant: the batches that count leave no gap behind the WAL, whatever a power cut has left.
+//! Invariant: the batches that are used follow the WAL without a gap, whatever a power loss has
+//! left behind.
 
 use super::WrongKey;
 use crate::file_name::FileName;
@@ -45,7 +46,8 @@ impl EarlyFiles {
         Ok(())
     }
 
-    /// The streams that may have lost records, if the files are now read through this page cache.
+    /// The streams that may have lost records, given that the files are now read through
+    /// `page_cache`.
     pub(super) fn suspects(&self, page_cache: u64) -> &[u64] {
         if self.has_whole_log && page_cache != 0 && page_cache == self.marks.page_cache {
             &[]
@@ -54,8 +56,8 @@ impl EarlyFiles {
         }
     }
 
-    /// The records that count, in their order. Each has the number that the WAL's next batch has
-    /// had then, and its stream.
+    /// The valid records, in order. Each comes with the number of the WAL's next batch at the time
+    /// of writing, and with its stream.
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, u64, Record<'_>)> {
         let mut gapless = 0..0;
         let mut counted = 0..0;
@@ -75,8 +77,8 @@ impl EarlyFiles {
         })
     }
 
-    /// Adds the entries of a member's own term that directly follow its last one. For Raft that is
-    /// the same as a late frame of its leader, so an old record does no harm.
+    /// Appends to each member the entries of its own term that directly follow its last entry. To
+    /// Raft, this is the same as a late frame from the leader, so a stale record is harmless.
     pub(super) fn extend(&self, members: &mut BTreeMap<u64, Member>) {
         for (_, stream, record) in self.records() {
             if let Record::Entries {

@@ -1,24 +1,25 @@
-//! Whether a WAL has had batches behind its newest valid one.
+//! Determines whether a WAL had batches after its newest valid one.
 //!
-//! A write that a crash has torn was never acknowledged, and a write that damage has hit may have
-//! been. Both leave an invalid batch, so the verdict rests on the end block of the write:
+//! A write that was torn by a crash was never acknowledged, but a write that was later corrupted
+//! may have been. Both leave an invalid batch, so the verdict depends on the write's end block:
 //!
-//! | the newest end block is that of | the page cache since then | verdict |
+//! | the newest end block belongs to | page cache since | verdict |
 //! |---|---|---|
 //! | the newest valid batch | any | whole |
-//! | the next batch | the same | damaged: a process that is killed leaves no gap in a write |
-//! | the next batch | another one | torn: the disk may have taken the sectors in any order |
+//! | the next batch | the same | damaged: a killed process leaves no gap in a write |
+//! | the next batch | different | torn: the disk may have written the sectors in any order |
 //! | a later batch | any | damaged: the batches before that one were durable |
 //! | an earlier batch, or there is none | the same | damaged, unless a write may have been cut |
-//! | an earlier batch, or there is none | another one | torn |
+//! | an earlier batch, or there is none | different | torn |
 //!
-//! A kill cuts no direct write behind its batch. And if it cuts the next one, that has left its
-//! head.
+//! Killing the process never cuts a direct write between its batch and its end block. If it cuts
+//! the next write, that write has left its head behind.
 
 use super::{File, Read};
 use crate::format::{EndBlock, Head, lower_half};
 
-/// The verdict on the end of a WAL. An end block names the streams of the one batch in question.
+/// The verdict on the end of a WAL. The end block, if present, lists the streams of the one
+/// affected batch.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Ending<'a> {
     Whole,
@@ -27,12 +28,12 @@ pub(super) enum Ending<'a> {
 }
 
 impl Read {
-    /// `page_cache` is the one through which the files are read, or 0 if that is unknown.
+    /// `page_cache` is the id of the page cache through which the files are read, or 0 if unknown.
     pub(super) fn ending(&self, page_cache: u64, are_writes_direct: bool) -> Ending<'_> {
         let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
             return Ending::Whole;
         };
-        // No batch is begun before the one in front of it is durable.
+        // A batch is never started before the previous one is durable.
         if !self.has_all_ends(newest) || self.begun.saturating_sub(newest.number) > 1 {
             return Ending::Damaged(None);
         }
@@ -53,9 +54,9 @@ impl Read {
         }
     }
 
-    /// Whether all files are whole that could have a batch behind the newest one.
+    /// Whether all files that could contain a batch after the newest one are complete.
     fn has_all_ends(&self, newest: Head) -> bool {
-        // An end block in a file without a head tells what that file has had.
+        // If a file has no head, its end block still shows what it contained.
         let is_told = (self.end_block.as_ref()).is_some_and(|end| end.number > newest.number);
         let has_head = |file: &&File| file.has_head || is_told || !newest.has_end_block;
         let whole = self.files.iter().filter(|file| file.is_whole);

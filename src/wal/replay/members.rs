@@ -1,7 +1,8 @@
-//! Puts members together from their records in all WALs.
+//! Reconstructs the members from their records in all WALs.
 //!
-//! The newest state names the last entry, and each entry the term of the one before it. An index
-//! and a term name one entry in Raft, so the order of the records with entries hardly matters.
+//! The newest state identifies the last entry, and each entry gives the term of the previous one.
+//! In Raft, an index and a term identify an entry uniquely, so the order of the entry records
+//! hardly matters.
 
 use super::Replay;
 use crate::format::{Key, Record};
@@ -9,36 +10,36 @@ use crate::raft_update::{Entry, Member, State, Suspicion};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
-/// The run, the stamp and the batch of a record. Equal stamps are in the same WAL.
+/// A record's run, stamp and batch. Records with equal stamps are in the same WAL.
 type Order = (u64, u64, u64);
 
 #[derive(Debug, Default)]
 pub(super) struct Histories<'a> {
     all: BTreeMap<u64, History<'a>>,
-    /// Damage that may have hit any member.
+    /// Damage that may have affected any member.
     hits: Vec<MissingBatches>,
 }
 
-/// Batches that are missing.
+/// A range of missing batches.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct MissingBatches {
     pub(super) wal: u64,
-    /// The next batch that is there.
+    /// The next batch that is present.
     pub(super) before: u64,
-    /// No missing record is later.
+    /// An upper bound on the run and stamp of the missing records.
     pub(super) run_and_stamp: (u64, u64),
-    /// It is the last batch, and may never have been durable.
+    /// The missing batch is the last one, and may never have been durable.
     pub(super) is_torn: bool,
 }
 
 #[derive(Debug, Default)]
 struct History<'a> {
     newest: Option<Newest>,
-    /// Entries that count, each with the order of the state that has followed them.
+    /// Entries that have taken effect, each with the order of the state that followed them.
     entries: Vec<(Order, Entries<'a>)>,
-    /// Entries that wait for a state in this WAL.
+    /// Entries that are waiting for a state in the current WAL.
     open: (u64, Vec<Entries<'a>>),
-    /// For each WAL, the last batch with a state or an end.
+    /// For each WAL, the last batch with a state or an end record.
     last_batches: BTreeMap<u64, u64>,
     hits: Vec<MissingBatches>,
 }
@@ -46,7 +47,7 @@ struct History<'a> {
 #[derive(Debug)]
 struct Newest {
     order: Order,
-    /// With the index and the term of the last entry. `None` for a member that has ended.
+    /// The state, with the index and term of the last entry. `None` for a member that has ended.
     state: Option<(State, (u64, u64))>,
 }
 
@@ -58,7 +59,7 @@ struct Entries<'a> {
 }
 
 impl<'a> Histories<'a> {
-    /// A Raft log of an earlier format is a WAL of run 0.
+    /// Adds a Raft log in an earlier format, which is treated as a WAL of run 0.
     pub(super) fn add_old(&mut self, stream: u64, member: Option<&'a Member>) {
         let Some(member @ Member { state, entries }) = member else {
             let hit = MissingBatches {
@@ -82,7 +83,7 @@ impl<'a> Histories<'a> {
         }
     }
 
-    /// Takes the records of one WAL after the other, each in their order.
+    /// Adds a record. WALs must be added one after another, each with its records in order.
     pub(super) fn add(&mut self, stream: u64, (run, wal, batch): Order, record: Record<'a>) {
         let history = self.all.entry(stream).or_default();
         if history.open.0 != wal {
@@ -113,7 +114,7 @@ impl<'a> Histories<'a> {
         }
     }
 
-    /// `keys` are those of the missing batches, if they are known.
+    /// Records missing batches. `keys` are their keys, if known.
     pub(super) fn hit(&mut self, hit: MissingBatches, keys: Option<&[Key]>) {
         let Some(keys) = keys else {
             return self.hits.push(hit);
@@ -123,7 +124,7 @@ impl<'a> Histories<'a> {
         }
     }
 
-    /// Returns the members whose newest state may be missing.
+    /// Adds the members to `replay`. Returns those whose newest state may be missing.
     pub(super) fn finish(self, replay: &mut Replay) -> Vec<u64> {
         replay.has_members = !self.all.is_empty();
         let mut open_ended = Vec::new();
@@ -153,11 +154,11 @@ impl<'a> Histories<'a> {
     }
 }
 
-/// A member of which more entries are missing is given up. No WAL has ever had so many.
+/// A member with more missing entries than this is given up. No WAL has ever held that many.
 const HOLES_MAX: usize = 1 << 20;
 
 impl History<'_> {
-    /// Whether it has a state that is newer than any that may be missing.
+    /// Whether the member has a state that is newer than any that may be missing.
     fn has_later(&self, hit: &MissingBatches) -> bool {
         let is_later = |newest: &Newest| (newest.order.0, newest.order.1) > hit.run_and_stamp;
         let last_batch = self.last_batches.get(&hit.wal);
@@ -165,7 +166,7 @@ impl History<'_> {
             || self.newest.as_ref().is_some_and(is_later)
     }
 
-    /// Walks from the last entry back to the base. `None` if the entries do not lead there.
+    /// Walks from the last entry back to the base. Returns `None` if the entries do not lead there.
     fn entries_of(&mut self, state: &State, last: (u64, u64)) -> Option<Vec<Entry>> {
         self.entries.sort_cold_by_key(|(order, _)| *order);
         let mut known = BTreeMap::new();
@@ -195,7 +196,7 @@ impl History<'_> {
                 return None;
             }
             entries.push(Entry::hole(term));
-            // The entry before a hole is the newest one that can stand there.
+            // For the entry before a hole, choose the newest one that is possible there.
             let before = known.range((index - 1, 0)..=(index - 1, term)).next_back();
             at = match before {
                 _ if index - 1 == state.base.0 => state.base,

@@ -1,7 +1,8 @@
-//! Finds out what the WALs of earlier runs say. *At the start, and in the store's commands.*
+//! Recovers the contents of the WALs of earlier runs. *Used at startup and by the store commands.*
 //!
-//! The newest valid batch of a WAL says which earlier ones are needed. A missing one before it is
-//! damage, and the next batch names its streams. `ending` judges what may have followed it.
+//! A WAL's newest valid batch says which earlier batches are needed. If one of those is missing,
+//! that is damage, and the following batch lists the affected streams. `ending` judges what may
+//! have come after the newest batch.
 
 mod early_log;
 mod ending;
@@ -21,17 +22,17 @@ use std::sync::Arc;
 use stream_extents::Segments;
 use trunkline_log::{FileNumber, StreamDirectory};
 
-/// An anchor has the checksum of so many bytes.
+/// The number of bytes that an anchor's checksum covers.
 pub const ANCHOR_BYTES: u32 = 40;
 
-/// Takes the files of [`crate::DIRECTORY`] one by one, in any order.
+/// Reads the files of [`crate::DIRECTORY`] one by one, in any order.
 #[derive(Debug)]
 pub struct Reader {
     marker: u64,
     cipher: Option<Arc<dyn Cipher>>,
     page_cache: u64,
     are_writes_direct: bool,
-    /// By run and id.
+    /// Keyed by run and id.
     wals: BTreeMap<(u64, u64), Read>,
     old: Vec<(u64, Option<Member>)>,
 }
@@ -43,9 +44,9 @@ struct Read {
     batches: BTreeMap<u64, Found>,
     /// The end block with the highest number.
     end_block: Option<EndBlock>,
-    /// The highest number in the head of an invalid batch, or 0.
+    /// The highest number in the head of any invalid batch, or 0.
     begun: u64,
-    /// It is known to have had a durable batch.
+    /// The WAL is known to have had a durable batch.
     is_expected: bool,
     early: EarlyFiles,
 }
@@ -54,45 +55,46 @@ struct Read {
 struct File {
     name: FileName,
     is_whole: bool,
-    /// It begins as each file does that has a batch, or is blank.
+    /// The file starts with the magic bytes, as every blank or written file does.
     has_head: bool,
-    /// The highest number of its batches, or 0.
+    /// The highest batch number in the file, or 0.
     newest: u64,
 }
 
-/// A batch is encrypted, and the cipher is missing or has another key.
+/// A batch is encrypted, and the cipher is missing or has the wrong key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WrongKey;
 
-/// The content of all WALs.
+/// The recovered contents of all WALs.
 #[derive(Debug, Default)]
 pub struct Replay {
-    /// The number of the run that begins. Make the extents durable in their segments, then store
-    /// this as the marker, and only then start the WALs.
+    /// The number of the run that is starting. The caller must make the extents durable in their
+    /// segments, then store this number as the marker, and only then start the WALs.
     pub run: u64,
-    /// The members by their streams. Each has [`crate::Receipt::FOUND`]. Take out those whose
-    /// streams are gone before [`Replay::inheritance`].
+    /// The members, by stream. Each has [`crate::Receipt::FOUND`]. Remove those whose streams no
+    /// longer exist before calling [`Replay::inheritance`].
     pub members: BTreeMap<u64, Member>,
     /// Streams whose members may have lost a vote or an entry. If anything is left of such a
-    /// member, it is among `members`, with [holes](Entry::HOLE).
+    /// member, it is in `members`, with [holes](Entry::HOLE).
     pub lost: BTreeSet<u64>,
-    /// Streams that may have lost commit batches with the page cache. Members have that in their
-    /// states.
+    /// Streams that may have lost commit batches with the page cache. For members, this is recorded
+    /// in their states instead.
     pub suspect: BTreeSet<u64>,
-    /// Bytes that segments may lack. Those of one segment are in the order of their offsets.
+    /// Bytes that may be missing from segments. The extents of one segment are in offset order.
     pub extents: Vec<Extent>,
     pub damage: Vec<Damage>,
-    /// Files with nothing that is needed. To gain room, rename one to [`FileName::vacated`], make
-    /// that durable, and cut it to no bytes. A file that is simply removed counts as damage.
+    /// Files that contain nothing that is needed. To free space, rename one to
+    /// [`FileName::vacated`], make the rename durable, and truncate the file to zero bytes. A file
+    /// that is simply removed counts as damage.
     pub spare: Vec<FileName>,
-    /// There are files of earlier runs, or Raft logs of an earlier format.
+    /// Whether there are files of earlier runs, or Raft logs in an earlier format.
     pub has_files: bool,
-    /// They have records of members, also of ended or lost ones.
+    /// Whether those files contain records of any members, including ended or lost ones.
     pub has_members: bool,
 }
 
-/// Commit batches that follow each other in a segment. Offsets and bytes are those of
-/// `Work::Write`, so they are not encrypted.
+/// Consecutive commit batches of a segment. The offsets and bytes are those of `Work::Write`, so
+/// they are not encrypted.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Extent {
     pub directory: Arc<StreamDirectory>,
@@ -102,27 +104,28 @@ pub struct Extent {
     pub data: Vec<u8>,
 }
 
-/// Tells the segment of an extent from one that an operator has put in its place.
+/// Distinguishes an extent's segment from a file with which an operator has replaced it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Anchor {
-    /// The number that [`crate::eligible`] got.
+    /// The number that was passed to [`crate::eligible`].
     pub identity: u32,
-    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `Work::Read` gives them.
+    /// The CRC-32C of the [`ANCHOR_BYTES`] before the extent, as `Work::Read` returns them.
     pub checksum: u32,
 }
 
-/// Something that a WAL lacks, and that no crash explains. It is shown as a sentence for the log.
+/// Data missing from a WAL that no crash can explain. Displays as a sentence for the log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damage {
     pub run: u64,
     pub wal: u64,
-    /// The streams that had records there. `None` if that is not known.
+    /// The streams that had records there, or `None` if that is unknown.
     pub streams: Option<Vec<u64>>,
-    /// The streams with commit batches or a `Forget` from after the damage.
+    /// The streams that have commit batches or a `Forget` after the damage.
     continued: BTreeSet<u64>,
 }
 
-/// The members with which the WAL of shard 0 begins, and the duty to remove earlier files.
+/// The members with which the WAL of shard 0 starts, and the duty to remove the files of earlier
+/// runs.
 #[derive(Clone, Debug, Default)]
 pub struct Inheritance {
     pub(crate) members: Vec<(u64, Member)>,
@@ -131,8 +134,8 @@ pub struct Inheritance {
 }
 
 impl Reader {
-    /// `marker` is the last [`Replay::run`] that was stored, or 0. The extents of runs before it
-    /// are in their segments.
+    /// `marker` is the last [`Replay::run`] that was stored, or 0. The extents of earlier runs are
+    /// already in their segments.
     pub fn new(marker: u64, cipher: Option<Arc<dyn Cipher>>) -> Reader {
         Reader {
             marker,
@@ -144,20 +147,20 @@ impl Reader {
         }
     }
 
-    /// Names the [page cache](crate::Settings::page_cache) through which the files are read.
-    /// Without that, all streams with a mark are suspect. The caller must flush the early logs in
-    /// any case, because their entries count as durable from now on.
+    /// Sets the [page cache](crate::Settings::page_cache) through which the files are read. Without
+    /// it, all streams with a mark are suspect. In either case the caller must fsync the early
+    /// logs, because their entries count as durable from now on.
     pub fn set_page_cache(&mut self, page_cache: u64) {
         self.page_cache = page_cache;
     }
 
-    /// Says that batches are written past the page cache, so that a kill does not cut them at a
-    /// page.
+    /// Declares that batches bypass the page cache, so that killing the process cannot cut them at
+    /// a page boundary.
     pub fn note_direct_writes(&mut self) {
         self.are_writes_direct = true;
     }
 
-    /// Takes the content of a file. Give zeros for blocks that cannot be read.
+    /// Adds the contents of a file. Pass zeros for blocks that cannot be read.
     pub fn add_file(&mut self, name: FileName, bytes: &[u8]) -> Result<(), WrongKey> {
         let read = self.wals.entry((name.run, name.wal)).or_default();
         if name.is_early_log() {
@@ -198,12 +201,12 @@ impl Reader {
         Ok(())
     }
 
-    /// Says that this WAL has had a durable batch. If its files have none, they are damaged.
+    /// Declares that this WAL has had a durable batch. If its files contain none, they are damaged.
     pub fn expect(&mut self, run: u64, wal: u64) {
         self.wals.entry((run, wal)).or_default().is_expected = true;
     }
 
-    /// Takes a Raft log of an earlier format, or `None` for a damaged one. It counts unless a WAL
+    /// Adds a Raft log in an earlier format, or `None` for a damaged one. It is used unless a WAL
     /// has something newer.
     pub fn add_old(&mut self, stream: u64, member: Option<Member>) {
         self.old.push((stream, member));
@@ -234,7 +237,7 @@ impl Reader {
             let mut segments = Segments::default();
             let ending = read.ending(self.page_cache, self.are_writes_direct);
             let damage = read.replay((run, wal), ending, &mut histories, &mut segments);
-            // To vacate a file of such a WAL could hide the damage from the next start.
+            // Vacating a file of a damaged or torn WAL could hide that from the next startup.
             if damage.is_empty() && matches!(ending, Ending::Whole) {
                 let oldest = read
                     .batches
@@ -244,7 +247,7 @@ impl Reader {
                 let spare = read.files.iter().filter(|file| file.newest < oldest);
                 replay.spare.extend(spare.map(|file| file.name));
             }
-            // The start that has stored the marker has dealt with those of earlier runs.
+            // The startup that stored the marker has already handled the earlier runs.
             if run >= self.marker {
                 replay.damage.extend(damage);
                 replay.suspect.extend(read.early.suspects(self.page_cache));
@@ -279,7 +282,7 @@ impl Reader {
 }
 
 impl Read {
-    /// Gives out the records that count, and returns the damage.
+    /// Passes the valid records to `histories` and `segments`, and returns the damage.
     fn replay<'a>(
         &'a self,
         (run, wal): (u64, u64),
@@ -307,7 +310,7 @@ impl Read {
         };
         let mut damage = Vec::new();
         let Some(newest) = self.batches.values().next_back().map(|found| found.head) else {
-            // A file gets its name when it is whole.
+            // A file only gets its name once it is complete, so a short file is damage.
             if self.is_expected || self.files.iter().any(|file| !file.is_whole) {
                 damage.extend(hit(histories, u64::MAX, u64::MAX, None));
             }
@@ -339,7 +342,7 @@ impl Read {
                 }
             }
         }
-        // A record of the early log counts as if it stood at the front of the batch after it.
+        // An early log record is treated as if it were at the start of the following WAL batch.
         for (next, stream, record) in self.early.records() {
             let counts = next >= newest.oldest && forgotten_in.get(&stream) < Some(&next);
             if counts && matches!(record, Record::Commits { .. }) {
@@ -368,7 +371,7 @@ impl Read {
 }
 
 impl Replay {
-    /// The argument of [`crate::Wal::new`] for shard 0. It shares the bytes of the entries.
+    /// The argument to [`crate::Wal::new`] for shard 0. It shares the entries' data with `self`.
     pub fn inheritance(&self) -> Inheritance {
         let members = self.members.iter();
         Inheritance {
@@ -380,15 +383,15 @@ impl Replay {
 }
 
 impl Anchor {
-    /// Whether these are the bytes that stood before the extent.
+    /// Whether `before` matches the bytes that preceded the extent.
     pub fn follows(self, before: &[u8]) -> bool {
         before.len() == ANCHOR_BYTES as usize && crc32c::crc32c(before) == self.checksum
     }
 }
 
 impl Damage {
-    /// Whether the last commit batches of a stream may be lost. Its log cannot see that itself, as
-    /// it sees a gap before later ones.
+    /// Whether a stream's last commit batches may be lost. Its log cannot detect that itself,
+    /// whereas it does detect a gap before later batches.
     pub fn may_cut(&self, stream: u64) -> bool {
         let is_hit = self.streams.as_ref().is_none_or(|it| it.contains(&stream));
         is_hit && !self.continued.contains(&stream)

@@ -8,7 +8,7 @@ use trunkline_base::codec::Take;
 use trunkline_base::cold::SortCold;
 use trunkline_log::{FileNumber, StreamDirectory};
 
-/// The records of each stream since its last `Forget`.
+/// Each stream's records since its last `Forget`.
 #[derive(Debug, Default)]
 pub(super) struct Segments<'a>(BTreeMap<u64, Vec<Piece<'a>>>);
 
@@ -52,7 +52,8 @@ impl<'a> Segments<'a> {
     }
 }
 
-/// Bytes that were written to the WAL twice are the same.
+/// Merges overlapping or adjacent pieces into extents. Bytes that were written to the WAL twice are
+/// identical.
 fn join(
     directory: &Arc<StreamDirectory>,
     file: FileNumber,

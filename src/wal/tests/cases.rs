@@ -1,4 +1,4 @@
-//! Single events in the life of a WAL.
+//! Tests individual scenarios in the life of a WAL.
 
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
@@ -9,7 +9,7 @@ use trunkline_base::clock::Now;
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// A stream whose further small commit batches are deferred.
+/// A world with a stream whose next small commit batches are deferred.
 fn busy() -> World {
     let mut world = World::new(1, 2, |_| {});
     world.commit(PLAIN, 100);
@@ -98,7 +98,7 @@ fn deferred_commit_batches_reach_their_segment_in_one_write() {
     };
     assert_eq!(lengths(&world), (600, 100));
     assert_eq!(world.wals[0].figures().behind_bytes, 500);
-    // A large one takes them along.
+    // A large commit batch writes the pending bytes along with its own.
     let done = world.done;
     world.commit(PLAIN, 40_000);
     world.settle();
@@ -179,7 +179,8 @@ fn entries_that_nearly_fill_the_files_are_not_written_again_for_ever() {
 fn a_full_disk_gives_a_short_file_when_it_has_no_room_for_a_long_one() {
     let mut world = World::new(1, 1, |_| {});
     world.disk.bytes_max = Some(64 << 10);
-    // Such entries ask for a second file of 64 KiB, and the third one does not fit into the first.
+    // Entries of this size require a second file of 64 KiB, and the third entry does not fit in the
+    // first file.
     for count in 0..3 {
         world.append(0, 6000);
         world.wait(2 * SECOND);
@@ -246,7 +247,7 @@ fn erased_ended_and_moved_entries_leave_no_trace() {
     }
 }
 
-/// A WAL that is about to zero some 10 MiB for a deleted stream, and has a plain stream.
+/// A WAL that is about to zero about 10 MiB for a deleted stream, and has an unreplicated stream.
 fn erasing_much() -> World {
     let mut world = World::new(1, 1, |settings| {
         settings.bytes_max = 20 << 20;
@@ -273,7 +274,7 @@ fn files_are_zeroed_one_at_a_time() {
     world.turn();
     while !world.tasks.is_empty() {
         assert!(world.tasks.iter().filter(|it| is_zero(&it.1)).count() <= 1);
-        // The zeros take longest.
+        // Zeroing completes last.
         let other = world.tasks.iter().position(|it| !is_zero(&it.1));
         zeroed += usize::from(other.is_none());
         world.work_on(other.unwrap_or(0));
@@ -386,7 +387,8 @@ fn old_raft_logs_count_until_they_are_superseded() {
     assert!(found.members.len() == 1 && found.lost.is_empty());
 }
 
-/// The members take turns with one small entry each millisecond, and store when they are asked.
+/// Each millisecond, the next member appends one small entry. Members store their entries when
+/// asked to.
 fn trickle(world: &mut World, members: u64, round: u64) {
     world.append(round % members, 100);
     for stream in 0..members {

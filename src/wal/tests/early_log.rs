@@ -1,4 +1,4 @@
-//! The limits of what is acknowledged before its flush.
+//! Tests the limits on what is acknowledged before its fsync.
 
 use super::owners::Doing;
 use super::world::{PLAIN, Task, World};
@@ -7,7 +7,7 @@ use bytes::Bytes;
 use std::time::Duration;
 use trunkline_log::{FileError, FileOp, FileResult, WRITTEN_EARLY};
 
-/// A stream whose mark is durable.
+/// A world with a stream whose mark is durable.
 fn marked() -> World {
     let mut world = World::new(1, 1, |_| {});
     world.writes_early = true;
@@ -18,7 +18,7 @@ fn marked() -> World {
     world
 }
 
-/// Only the page cache takes writes. Returns whether the commit batch is done then.
+/// Completes only the writes to the page cache. Returns whether the commit batch is then done.
 fn is_done_without_flush(world: &mut World) -> bool {
     world.turn();
     let is_early =
@@ -77,8 +77,8 @@ fn a_clean_stop_leaves_no_mark() {
     assert!(world.disk.files.is_empty());
 }
 
-/// Begins a commit batch that is too large for the early log. Returns its write and its flush,
-/// whose results the caller reports.
+/// Starts a commit batch that is too large for the early log. Returns its write and its fsync,
+/// whose results the caller must report.
 fn begin_burst(world: &mut World) -> [FileOp; 2] {
     world.settle();
     world.commit(PLAIN, 300 << 10);
@@ -99,7 +99,8 @@ fn report(world: &mut World, order: &FileOp, mut result: FileResult) -> FileResu
     result
 }
 
-/// Whether a start would name the stream as suspect: after a kill, and after a power cut.
+/// Whether startup would report the stream as suspect: after the process is killed, and after a
+/// power loss.
 fn suspicions(world: &mut World) -> [bool; 2] {
     [0, 1].map(|power_cuts| {
         let cuts = world.disk.power_cuts + power_cuts;

@@ -1,4 +1,5 @@
-//! Tests of the WAL with a disk in memory: `seeded` plays histories, and `cases` single events.
+//! Tests of the WAL on an in-memory disk: `seeded` runs random histories, and `cases` individual
+//! scenarios.
 
 mod cases;
 mod early_log;

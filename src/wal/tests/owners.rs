@@ -1,4 +1,4 @@
-//! Models of the WAL's owners: what they have asked for, and what they may find after a crash.
+//! Models of the WAL's owners: what they have submitted, and what they may find after a crash.
 
 use crate::{Change, Entry, Member, Receipt, State, Update};
 use bytes::Bytes;
@@ -14,29 +14,30 @@ pub(super) struct Voter {
     pub(super) receipt: Option<Receipt>,
     pub(super) number: u64,
     pub(super) durable: u64,
-    /// All that a crash may leave, with the numbers of the updates.
+    /// Every state that a crash may leave, each with its update's number.
     pub(super) possible: Vec<(u64, Option<Member>)>,
     pub(super) is_asked: bool,
     pub(super) has_fault: bool,
     pub(super) must_be_whole: bool,
-    /// Its appends are for the early log.
+    /// Whether its appends use the early log.
     pub(super) is_early: bool,
-    /// The last update that outlives the process.
+    /// The last update that survives a crash of the process.
     pub(super) written: u64,
 }
 
-/// A stream without replicas, with one segment.
+/// An unreplicated stream with a single segment.
 #[derive(Debug, Default)]
 pub(super) struct Stream {
     pub(super) shard: usize,
-    /// The durable content of the segment, and what it has to begin with.
+    /// The segment's durable content, and the acknowledged bytes that it must start with.
     pub(super) segment: Vec<u8>,
     pub(super) acknowledged: Vec<u8>,
-    /// So many of these bytes outlive a power cut, and whether the present commit batch will.
+    /// How many of those bytes survive a power loss. `is_early` is set if the current commit batch
+    /// may be acknowledged before its fsync.
     pub(super) flushed: usize,
     pub(super) is_early: bool,
     pub(super) doing: Option<Doing>,
-    /// A commit batch has failed, so the log cuts the segment before the next one.
+    /// A commit batch has failed, so the log truncates the segment before the next one.
     pub(super) has_leftovers: bool,
 }
 
@@ -63,7 +64,7 @@ pub(super) fn directory(number: u64) -> Arc<StreamDirectory> {
     })
 }
 
-/// Only a log makes tickets.
+/// Only a log can create tickets.
 pub(super) fn tickets() -> Vec<Ticket> {
     let mut log = Log::in_files(directory(0), 1, 1);
     let mut orders = Vec::new();
@@ -96,7 +97,7 @@ impl Voter {
         self.possible.retain(|(own, _)| *own >= number);
     }
 
-    /// Adds entries in the place of the last `replaced` ones.
+    /// Appends entries, replacing the last `replaced` ones.
     pub(super) fn append(&mut self, stream: u64, replaced: usize, data: Vec<Bytes>) -> Update {
         let is_whole = self.member.is_none() || std::mem::take(&mut self.must_be_whole);
         let number = self.number;
@@ -134,7 +135,7 @@ impl Voter {
         self.update(stream, change)
     }
 
-    /// Stores all entries but the last `left` ones.
+    /// Stores all entries except the last `left`.
     pub(super) fn store(&mut self, stream: u64, left: usize, erases: bool) -> Option<Update> {
         let member = self.member.as_mut().filter(|_| !self.must_be_whole)?;
         let count = member.entries.len().saturating_sub(left);

@@ -1,4 +1,4 @@
-//! Seeded histories with crashes, failures and damage.
+//! Seeded random histories with crashes, failures and corruption.
 
 use super::owners::Doing;
 use super::world::{PLAIN, World};
@@ -18,7 +18,7 @@ fn world(seed: u64) -> World {
     )
 }
 
-/// One event of an owner, of the disk, or of the clock.
+/// Performs one random event of an owner, the disk or the clock.
 fn step(world: &mut World) {
     let voter = world.below(5) as u64;
     let plain = PLAIN + world.below(3) as u64;
@@ -167,7 +167,7 @@ fn damage_of_a_block_loses_only_the_members_in_its_batch() {
                 let replay = world.replay(&disk);
                 disk.files.get_mut(name).unwrap()[at] ^= 1;
                 world.check_members(&replay);
-                // Without the newest batch, files that it has retired seem to be missing.
+                // Without the newest batch, the files that it retired appear to be missing.
                 let is_known = replay.damage.iter().all(|it| it.streams.is_some());
                 assert!(is_known || batch.1.is_empty(), "{name} at {at}");
                 assert!(!is_known || replay.lost.iter().all(|it| batch.1.contains(it)));
@@ -198,7 +198,7 @@ fn damage_to_the_last_write_is_never_taken_for_a_whole_log() {
                     .iter()
                     .filter(|it| it.1.state.suspicion != Suspicion::None);
                 let suspects: Vec<u64> = suspects.map(|(stream, _)| *stream).collect();
-                // After a power cut, a member is a suspect even if it is not a lost one.
+                // After a power loss, a member is suspect even if it is not lost.
                 hit += suspects.len();
                 replay.lost.extend(suspects);
                 let absent = world
@@ -226,7 +226,7 @@ fn a_missing_or_cut_file_is_never_silently_wrong() {
                 disk.files
                     .extend(length.map(|length| (name, bytes[..length].to_vec())));
                 let mut replay = world.replay(&disk);
-                // A member of which nothing is left counts as lost, too.
+                // A member of which nothing is left also counts as lost.
                 let absent = world
                     .voters
                     .keys()
@@ -248,7 +248,7 @@ fn the_files_stay_within_their_limit() {
             let bytes = 40 + world.below(2000);
             world.append(voter, bytes);
             world.commit(PLAIN + voter % 3, bytes);
-            // Some owners store only when they are asked, and one keeps its last entries for ever.
+            // Some owners store only when asked to, and one keeps its last entries forever.
             world.voter(voter, |it| {
                 let is_due = it.is_asked || voter > 2;
                 is_due.then(|| it.store(voter, 2, false)).flatten()

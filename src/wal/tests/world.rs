@@ -1,4 +1,4 @@
-//! A server with some WALs, their owners, and a disk that works in any order.
+//! A simulated server with several WALs, their owners, and a disk that completes work in any order.
 
 use super::owners::{Doing, Stream, Voter, noise, tickets, write_at};
 use crate::testing::{Disk, Done, Job, WeakCipher};
@@ -15,7 +15,7 @@ use trunkline_base::ids::ShardId;
 use trunkline_base::rng::Rng;
 use trunkline_log::{FileError, FileOp, Ticket, Work};
 
-/// The numbers of streams without replicas begin here.
+/// The first number of the unreplicated streams.
 pub(super) const PLAIN: u64 = 1 << 40;
 
 #[derive(Debug)]
@@ -35,15 +35,15 @@ pub(super) struct World {
     pub(super) voters: BTreeMap<u64, Voter>,
     pub(super) streams: BTreeMap<u64, Stream>,
     pub(super) tasks: Vec<(usize, Task)>,
-    /// The count of tasks that are done, and those that fail.
+    /// The number of completed tasks, and the range of task numbers that fail.
     pub(super) done: u64,
     pub(super) failing: std::ops::Range<u64>,
     pub(super) are_segments_failing: bool,
-    /// Most owners take the early log for enough.
+    /// Whether most owners accept the early log as sufficient.
     pub(super) writes_early: bool,
-    /// The next one does not.
+    /// The next owner requires an fsync anyway.
     pub(super) wants_flush: bool,
-    /// How often one has been told so, and how often a power cut has taken something of that.
+    /// How often an owner was acknowledged early, and how often a power loss destroyed such data.
     pub(super) written_news: u64,
     pub(super) losses: std::cell::Cell<u64>,
     tickets: Vec<Ticket>,
@@ -93,7 +93,7 @@ impl World {
         noise(&mut self.rng, bytes)
     }
 
-    /// The disk after a power cut or a kill at this moment.
+    /// The disk as it would be after a power loss or a kill at this moment.
     pub(super) fn crashed(&mut self) -> Disk {
         let mut disk = Disk::default();
         disk.files = self.disk.files.clone();
@@ -118,7 +118,7 @@ impl World {
         disk.replay(self.settings.cipher.clone()).unwrap()
     }
 
-    /// Each member is lost, or as it may be.
+    /// Checks that each member is either reported as lost or in one of its possible states.
     pub(super) fn check_members(&self, replay: &Replay) {
         for (stream, voter) in self.voters.iter().filter(|it| !replay.lost.contains(it.0)) {
             let mut found = replay.members.get(stream).cloned();
@@ -127,12 +127,12 @@ impl World {
                 .map(|it| std::mem::take(&mut it.state.suspicion));
             let found = found.as_ref();
             let is_it = |member: &Option<Member>| match (member, found) {
-                // The early log has entries, and no later base.
+                // The early log has entries, but no later base.
                 (Some(it), Some(found)) if self.writes_early => {
                     let id_of = |it: &Member| (it.state.member, it.state.term, it.last());
                     id_of(it) == id_of(found) && found.entries.ends_with(&it.entries)
                 }
-                // A member may be a suspect since an earlier start.
+                // A member may have been suspect since an earlier startup.
                 (Some(it), Some(found)) => {
                     let mut it = it.clone();
                     it.state.suspicion = Suspicion::None;
@@ -150,7 +150,7 @@ impl World {
         }
     }
 
-    /// Checks a replay without damage, and returns the segments after it.
+    /// Checks a replay without damage, and returns the resulting segments.
     pub(super) fn check(&self, replay: &Replay) -> BTreeMap<u64, Vec<u8>> {
         assert_eq!((&replay.damage[..], replay.lost.len()), (&[][..], 0));
         self.check_members(replay);
@@ -168,7 +168,7 @@ impl World {
                 if extent.anchor.follows(before) {
                     write_at(&mut segment, extent.offset, &extent.data)
                 } else {
-                    // Of a commit batch that has failed, only the end may be left.
+                    // Of a failed commit batch, only the end may be left.
                     assert!(stream.has_leftovers)
                 }
             }
@@ -260,7 +260,7 @@ impl World {
         });
     }
 
-    /// Lets a stream without replicas do something, if it is idle.
+    /// Starts an operation on an unreplicated stream, if it is idle.
     pub(super) fn begin(&mut self, number: u64, doing: Doing) {
         let stream = self.streams.entry(number).or_default();
         if stream.doing.is_some() {
@@ -301,7 +301,7 @@ impl World {
         stream.doing = None;
     }
 
-    /// Ends the turn of all shards.
+    /// Ends the turn on all shards.
     pub(super) fn turn(&mut self) {
         for shard in 0..self.wals.len() {
             let mut outputs = Vec::new();
@@ -349,7 +349,7 @@ impl World {
         None
     }
 
-    /// Does any one task.
+    /// Executes a random task.
     pub(super) fn work(&mut self) {
         if !self.tasks.is_empty() {
             let place = self.below(self.tasks.len());
@@ -402,7 +402,7 @@ impl World {
         }
     }
 
-    /// Works until only timers are left.
+    /// Runs until only timers are left.
     pub(super) fn settle(&mut self) {
         for _ in 0..10_000 {
             self.turn();
@@ -423,7 +423,7 @@ impl World {
         self.settle();
     }
 
-    /// After a long time all is done, and no timer is left.
+    /// Waits a long time, and checks that all work is done and no timer is left.
     pub(super) fn come_to_rest(&mut self) {
         self.wait(Duration::from_secs(1000));
         assert!(self.voters.values().all(|it| it.is_idle() && !it.has_fault));

@@ -1,4 +1,5 @@
-//! The end of a turn: erasures, retirement, the next batch, and its result. *Hot path.*
+//! The WAL's work at the end of a turn: erasures, file retirement, writing the next batch, and
+//! handling its result. *Hot path.*
 
 use super::{BatchInFlight, EarlierRuns, Retirement, Wal};
 use crate::file_ring::{Demand, RETRY_AFTER};
@@ -9,12 +10,12 @@ use std::time::Duration;
 use trunkline_base::clock::Now;
 use trunkline_log::FileError;
 
-/// A longer batch would delay the votes and small updates behind it.
+/// Maximum size of a batch. A larger one would delay the votes and small updates behind it.
 const BATCH_BYTES_MAX: u64 = 2 << 20;
-/// Owners have this long to store their entries, before the WAL writes them again.
+/// How long owners have to store their entries before the WAL rewrites them.
 const PATIENCE: Duration = Duration::from_secs(2);
 const IDLE_AFTER: Duration = Duration::from_secs(1);
-/// Batches for which no owner waits are at least so far apart. With 1 ms, their threads and
+/// Minimum interval between batches that no owner is waiting for. At 1 ms, their threads and
 /// interrupts cost a waiting client a quarter of its rate on two cores.
 const FLUSH_EVERY: Duration = Duration::from_millis(5);
 
@@ -39,7 +40,7 @@ impl<O: Copy + Ord> Wal<O> {
         times.into_iter().fold(Now::NEVER, Now::min)
     }
 
-    /// When the next erasure begins.
+    /// When the next erasure starts.
     fn erase_at(&self) -> Now {
         let members = &self.members;
         let write_behind = &self.write_behind;
@@ -70,7 +71,7 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Does all that is possible now.
+    /// Does everything that is possible now.
     pub(super) fn advance(&mut self) {
         self.early.write(
             self.next_number(),
@@ -91,8 +92,8 @@ impl<O: Copy + Ord> Wal<O> {
         {
             self.outputs.push(Output::Write(write));
         }
-        // A pass that writes nothing may have found out that it needs a file, or may have emptied
-        // a queue. The next one acts on that.
+        // A pass that writes nothing may have discovered that it needs a file, or may have emptied
+        // a queue. The next pass acts on that.
         let mut passes = 3;
         while passes > 0 {
             self.maintain_files();
@@ -115,7 +116,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.note_fault();
     }
 
-    /// Whether the early log has all records that wait for a batch.
+    /// Whether the early log has all records that are waiting for a batch.
     fn can_wait(&self) -> bool {
         self.early.has_unflushed()
             && !self.early.is_closing()
@@ -123,7 +124,7 @@ impl<O: Copy + Ord> Wal<O> {
             && self.write_behind.can_wait()
     }
 
-    /// The last batch of the early log whose records wait for no batch of the WAL.
+    /// The last early log batch whose records are all in WAL batches.
     fn last_early_in_batches(&self) -> u64 {
         let mut last = self.early.last();
         if self.early.has_unflushed() {
@@ -215,7 +216,7 @@ impl<O: Copy + Ord> Wal<O> {
         };
     }
 
-    /// The oldest batch that is needed beside those that are written or being filled.
+    /// The oldest batch that is still needed, apart from those being written or filled.
     fn oldest_needed(&mut self) -> u64 {
         let Retirement {
             before, blocking, ..
@@ -235,7 +236,7 @@ impl<O: Copy + Ord> Wal<O> {
         self.retirement.before.max(self.ring.first())
     }
 
-    /// Whether durable batches have all the members of earlier runs.
+    /// Whether all members of earlier runs are in durable batches.
     fn supersedes(&mut self) -> bool {
         let EarlierRuns::Counting(unwritten) = &mut self.earlier else {
             return self.durable.supersedes;
@@ -263,9 +264,10 @@ impl<O: Copy + Ord> Wal<O> {
             self.ring.spares_with(oldest)
         };
         let must_supersede = supersedes != self.durable.supersedes;
-        // A further batch proves that the last one was durable, also after a power cut.
+        // An additional batch proves that the last one was durable, even after a power loss.
         let is_wanted = must_supersede || is_idle && !self.keys.is_empty();
-        // Early answers need a first batch, and bursts bring no record for one.
+        // Early acknowledgements need a first batch, and bursts produce no record that would cause
+        // one.
         let is_wanted = is_wanted || number == 1 && self.write_behind.has_bursts;
         let is_due = match room {
             None => false,
@@ -327,7 +329,7 @@ impl<O: Copy + Ord> Wal<O> {
         let room = room.unwrap_or(0).min(BATCH_BYTES_MAX.max(for_unfit));
         let mut batch = self.begin_batch(number, room);
         self.members.fill(&mut batch, true);
-        // Neither kind keeps the other one out of full batches.
+        // Alternate the order, so that neither members nor streams starve when batches are full.
         if number.is_multiple_of(2) {
             self.members.fill(&mut batch, false);
         }
@@ -359,8 +361,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.write_behind.step_waiting(&view, &mut self.outputs);
     }
 
-    /// The batch is written again unchanged: at once after the first failure, and in another file
-    /// if there is one.
+    /// Handles a failed write. The batch is rewritten unchanged, in another file if there is one,
+    /// and immediately after the first failure.
     pub(super) fn batch_has_failed(&mut self, mut write: Write, error: FileError) {
         let in_flight = self.in_flight.as_mut().expect("a batch is out");
         let number = in_flight.head.number;

@@ -1,4 +1,4 @@
-//! The WAL of one shard, as its shard sees it. *Hot path.*
+//! The interface between a shard and its WAL. *Hot path.*
 
 mod group_commit;
 
@@ -16,10 +16,11 @@ use crate::write_behind::{Deferral, WriteBehind};
 use trunkline_base::clock::Now;
 use trunkline_log::{FileError, FileOp, FileResult, Ticket};
 
-/// Takes the Raft updates and all file orders of a shard. `O` names who gets results and news.
+/// Receives a shard's Raft updates and all of its file operations. `O` identifies the owner that
+/// gets results and events.
 ///
-/// No call but [`Wal::take_outputs`] begins a batch. Call that at the end of each turn, so that
-/// all updates of the turn share a write.
+/// Only [`Wal::take_outputs`] starts a batch. Call it at the end of each turn, so that all updates
+/// of the turn share one write.
 #[derive(Debug)]
 pub struct Wal<O> {
     settings: Settings,
@@ -27,23 +28,23 @@ pub struct Wal<O> {
     members: MemberTable<O>,
     write_behind: WriteBehind<O>,
     early: EarlyLog,
-    /// An erasure waits until the early log is closed.
+    /// An erasure is waiting for the early log to close.
     erases_early_log: bool,
-    /// When the last batch has begun, and when the next one does if no owner waits for it.
+    /// When the last batch started, and when the next one starts if no owner is waiting for it.
     begun_at: Now,
     flush_at: Now,
     outputs: OutputQueue<O>,
     /// The head of the newest durable batch.
     durable: Head,
     in_flight: Option<BatchInFlight>,
-    /// The keys of the newest batch, durable or not.
+    /// The keys of the newest batch, whether durable or not.
     keys: Vec<Key>,
     buffer: Vec<u8>,
     retirement: Retirement,
     earlier: EarlierRuns,
-    /// When an empty batch marks the end, and the buffers are freed.
+    /// When to write an empty batch that marks the end, and to free the buffers.
     idle_at: Now,
-    /// Records wait for another file.
+    /// Records are waiting for another file.
     is_blocked: bool,
     fault: Option<FileError>,
     erasure_fault: Option<FileError>,
@@ -58,29 +59,29 @@ pub struct Wal<O> {
 #[derive(Debug)]
 struct BatchInFlight {
     head: Head,
-    /// With it, the batches of the early log up to this one are flushed.
+    /// Once this batch is durable, the early log's batches up to this one count as synced.
     flushes_early: u64,
-    /// The last failure of its write.
+    /// The error of its last failed write.
     error: Option<FileError>,
-    /// The write, while it waits for the time of its next attempt.
+    /// The write and the time of its next attempt, while it is waiting to be retried.
     retry: Option<(Write, Now)>,
 }
 
-/// The work to make all independent of the oldest files.
+/// The work of making all data independent of the oldest files.
 #[derive(Debug)]
 struct Retirement {
-    /// The first batch that stays.
+    /// The first batch that is kept.
     before: u64,
-    /// The streams that needed an earlier batch when it began.
+    /// The streams that depended on an earlier batch when the retirement started.
     blocking: Vec<Key>,
-    /// When it stops waiting for owners and segments. It is [`Now::NEVER`] afterwards.
+    /// When to stop waiting for owners and segments. [`Now::NEVER`] after that.
     urgent_at: Now,
 }
 
 /// The state of the files of earlier runs.
 #[derive(Debug, PartialEq, Eq)]
 enum EarlierRuns {
-    /// They count until these members have been written anew, and a batch says so.
+    /// The files remain valid until these members have been rewritten, and a batch records that.
     Counting(Vec<u64>),
     RemoveAt(Now),
     BeingRemoved,
@@ -88,7 +89,7 @@ enum EarlierRuns {
 }
 
 impl<O: Copy + Ord> Wal<O> {
-    /// Shard 0 gets [`crate::Replay::inheritance`], and all others the default.
+    /// Pass [`crate::Replay::inheritance`] for shard 0, and the default for all other shards.
     pub fn new(settings: Settings, inheritance: Inheritance) -> Wal<O> {
         let Inheritance {
             members,
@@ -131,8 +132,8 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Takes an update of a member, whose news go to `owner` from now on. All shards have one
-    /// clock.
+    /// Submits a member's update. The member's events go to `owner` from now on. All shards must
+    /// use the same clock.
     pub fn update(&mut self, owner: O, update: Update, now: Now) {
         self.wake(now);
         self.ring.own_rotations = 0;
@@ -142,7 +143,7 @@ impl<O: Copy + Ord> Wal<O> {
             .update(owner, update, state, early, self.now, &mut self.outputs);
     }
 
-    /// Takes a file order of any log. Linked orders follow each other.
+    /// Submits a file operation of any log. Linked operations must be consecutive.
     pub fn submit(&mut self, owner: O, order: FileOp, deferral: Deferral, now: Now) {
         self.set_time(now);
         self.ring.own_rotations = 0;
@@ -153,7 +154,8 @@ impl<O: Copy + Ord> Wal<O> {
                 .submit((owner, order), deferral, early, &view, &mut self.outputs);
     }
 
-    /// Whether a flush would follow. A replay also needs a batch of the WAL to begin with.
+    /// Whether early writes are allowed: an fsync must be able to follow, and a replay needs a WAL
+    /// batch to start from.
     fn may_write_early(&self) -> bool {
         self.durable.number > 0 && self.fault.is_none() && !self.is_stopping
     }
@@ -162,8 +164,8 @@ impl<O: Copy + Ord> Wal<O> {
         self.ring.is_erasing() || self.erases_early_log
     }
 
-    /// Takes note of the result of an [`Output::File`], before the owner gets it. It may become
-    /// [`trunkline_log::WRITTEN_EARLY`].
+    /// Observes the result of an [`Output::File`] before the owner gets it. The result may be
+    /// changed to [`trunkline_log::WRITTEN_EARLY`].
     pub fn file_done(&mut self, owner: O, ticket: Ticket, result: &mut FileResult, now: Now) {
         self.set_time(now);
         let view = self.view();
@@ -171,7 +173,7 @@ impl<O: Copy + Ord> Wal<O> {
         let write_behind = &mut self.write_behind;
         self.has_news |=
             write_behind.file_done((owner, ticket), result, early, &view, &mut self.outputs);
-        // An erasure waits for the removal of the marks, and that for this flush.
+        // An erasure waits for the removal of the marks, which waits for this fsync.
         if result.is_err() && self.erases_early_log {
             self.write_behind
                 .step_waiting(&self.view(), &mut self.outputs);
@@ -230,19 +232,20 @@ impl<O: Copy + Ord> Wal<O> {
         self.members.hear(note, self.now, &mut self.outputs);
     }
 
-    /// A stream with no order out wants to move to another shard. Returns `true` if it may do so
-    /// at once. Otherwise [`Output::Left`] follows when its segments have all its commit batches,
-    /// and the WAL has forgotten them. A further commit batch calls that off. A member needs no
-    /// such call.
+    /// Releases a stream that wants to move to another shard, and has no file operation in flight.
+    /// Returns `true` if it may move immediately. Otherwise [`Output::Left`] follows once its
+    /// segments have all of its commit batches, and the WAL has forgotten them. Another commit
+    /// batch cancels the request. A member needs no such call.
     pub fn leave(&mut self, owner: O, stream: u64, now: Now) -> bool {
         self.wake(now);
         self.write_behind
             .leave((owner, stream), &self.view(), &mut self.outputs)
     }
 
-    /// The server stops. The WAL still takes everything, but defers no commit batch. It brings
-    /// the segments up to date and marks its end. If it has no member, it removes its files.
-    /// Call it when the owners have given their last orders, and go on until [`Wal::is_stopped`].
+    /// Starts shutting down. The WAL still accepts everything, but defers no more commit batches.
+    /// It brings the segments up to date and marks its end. If it has no members, it removes its
+    /// files. Call this after the owners have submitted their last operations, and keep driving the
+    /// WAL until [`Wal::is_stopped`].
     pub fn stop(&mut self, now: Now) {
         self.wake(now);
         if !std::mem::replace(&mut self.is_stopping, true) {
@@ -255,15 +258,16 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Whether a stop is complete, or has been given up after a failure. It waits for no timer and
-    /// for no other shard.
+    /// Whether the shutdown is complete, or was abandoned after a failure. It never waits for a
+    /// timer or for another shard.
     pub fn is_stopped(&self) -> bool {
         let is_writing = self.in_flight.as_ref().is_some_and(|it| it.retry.is_none());
         let has_work = self.has_news || self.early.is_writing() || !self.outputs.due.is_empty();
         self.is_stopping && !has_work && !is_writing && self.outputs.chores.is_empty()
     }
 
-    /// Does what is due, and appends all that the shard has to do. It is cheap if that is nothing.
+    /// Does the work that is due, and appends all outputs for the shard. Cheap if there is nothing
+    /// to do.
     pub fn take_outputs(&mut self, now: Now, outputs: &mut Vec<Output<O>>) {
         self.set_time(now);
         if self.has_news || self.timer() <= self.now {
@@ -273,14 +277,14 @@ impl<O: Copy + Ord> Wal<O> {
         outputs.append(&mut self.outputs.due);
     }
 
-    /// Appends the outputs that a result has caused, and begins no batch. So the owners can go on
-    /// at once, and the next batch still gets what they do in this turn.
+    /// Appends the outputs caused by results, without starting a batch. The owners can thus
+    /// continue immediately, and the next batch still includes what they do in this turn.
     pub fn take_results(&mut self, outputs: &mut Vec<Output<O>>) {
         outputs.append(&mut self.outputs.due);
     }
 
-    /// When [`Wal::take_outputs`] has something to do. It is [`Now::ZERO`] after a call that has
-    /// left work, and [`Now::NEVER`] for an idle WAL.
+    /// The next time at which [`Wal::take_outputs`] has work. It is [`Now::ZERO`] after a call that
+    /// has left work pending, and [`Now::NEVER`] for an idle WAL.
     pub fn next_time(&self) -> Now {
         if self.has_news || !self.outputs.due.is_empty() {
             Now::ZERO
@@ -289,14 +293,14 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Lowers the limit of its files on a disk with little room. Files that are only nice to have
-    /// must not take the space of segments, so all WALs together keep to a quarter of it.
+    /// Lowers the size limit of the files on a nearly full disk. Optional files must not take space
+    /// from segments, so all WALs together use at most a quarter of the free space.
     pub fn set_disk_room(&mut self, bytes: u64) {
         let share = bytes / (4 * u64::from(self.settings.wals.max(1)));
         self.ring.bytes_max = self.settings.bytes_max.min(share);
     }
 
-    /// Why it cannot write at present.
+    /// Why the WAL currently cannot write.
     pub fn fault(&self) -> Option<FileError> {
         self.fault
     }
@@ -312,7 +316,8 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Owners that stop pass [`Now::NEVER`], which would leave no room for later stamps.
+    /// Ignores [`Now::NEVER`], which stopping owners pass, because it would leave no room for later
+    /// stamps.
     fn set_time(&mut self, now: Now) {
         if now != Now::NEVER {
             self.now = self.now.max(now);
@@ -345,7 +350,7 @@ impl<O: Copy + Ord> Wal<O> {
         }
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the WAL's state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             ring,
@@ -354,7 +359,7 @@ impl<O: Copy + Ord> Wal<O> {
             early,
             durable,
             in_flight,
-            // These have no rule here.
+            // No invariants to check.
             settings: _,
             erases_early_log: _,
             begun_at: _,
