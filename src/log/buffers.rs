@@ -1,22 +1,22 @@
-//! When buffers and tables of a stream give memory back. *Both paths.*
+//! When a stream's buffers and tables release memory. *Both paths.*
 //!
-//! A client can have very many streams, and no limit counts the unused part of a buffer. So none
-//! keeps the size that it once needed.
+//! A client can have very many streams, and no limit accounts for unused buffer capacity. Buffers
+//! therefore do not keep their peak size.
 
 use std::collections::VecDeque;
 
-/// The memory that a buffer of an idle stream keeps.
+/// The capacity that an idle stream's buffer retains.
 pub const KEPT_BYTES: usize = 2 << 10;
 
-/// Gives back the memory of a queue if it is empty.
+/// Releases a queue's excess capacity if it is empty.
 pub fn shrink<T>(queue: &mut VecDeque<T>) {
     if queue.is_empty() {
         queue.shrink_to(KEPT_BYTES / size_of::<T>());
     }
 }
 
-/// Whether a list or a table should shrink to twice its length. It does so seldom enough that each
-/// removal pays for a few moves.
+/// Whether a list or table should shrink to twice its length. This happens rarely enough that the
+/// cost amortises to a few moves per removal.
 pub fn is_oversized(len: usize, capacity: usize) -> bool {
     capacity > 8 * len + 8
 }

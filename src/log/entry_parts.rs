@@ -1,9 +1,10 @@
-//! The changes that a leader has recorded for its next entry. *Hot path* of replicated streams.
+//! The changes that a leader has recorded for its next Raft entry. *Hot path* of replicated
+//! streams.
 //!
-//! They are encoded once, into the buffers that the group then sends and writes.
+//! Changes are encoded once, directly into the buffers that the group then sends and writes.
 //!
-//! Invariant: a part begins with one byte for the group, and has whole changes behind it. Only a
-//! part with one change is longer than [`EntryParts::PART_BYTES`].
+//! Invariant: a part starts with one byte reserved for the group, followed by whole changes. Only a
+//! part with a single change may exceed [`EntryParts::PART_BYTES`].
 
 use crate::format::changes::Change;
 
@@ -11,12 +12,12 @@ use crate::format::changes::Change;
 pub struct EntryParts {
     full: Vec<Vec<u8>>,
     last: Vec<u8>,
-    /// Of the changes alone.
+    /// The total size of the changes, excluding each part's first byte.
     bytes: usize,
 }
 
 impl EntryParts {
-    /// Bytes of changes in a part.
+    /// Maximum bytes of changes in a part.
     pub const PART_BYTES: usize = 256 << 10;
 
     pub fn len(&self) -> usize {
@@ -27,7 +28,7 @@ impl EntryParts {
         self.bytes == 0
     }
 
-    /// Adds a change. `expected` estimates the bytes of the whole entry.
+    /// Adds a change. `expected` estimates the size of the whole entry.
     #[inline]
     pub(crate) fn push(&mut self, change: &Change<'_>, expected: impl FnOnce() -> usize) {
         let needed = change.bytes_max();
@@ -49,7 +50,8 @@ impl EntryParts {
         }
     }
 
-    /// The parts in their order. None has much more room than bytes, as only those are counted.
+    /// Returns the parts in order. Excess capacity is trimmed, because only their lengths are
+    /// accounted for.
     pub fn into_parts(self) -> impl Iterator<Item = Vec<u8>> {
         let last = Some(self.last).filter(|part| !part.is_empty());
         self.full.into_iter().chain(last).map(|mut part| {

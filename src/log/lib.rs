@@ -1,66 +1,67 @@
-//! The log of a stream: its messages in the order of their sequences, by subject, counted. *Hot
-//! path.*
+//! A stream's log: its messages in sequence order, indexed and counted by subject. *Hot path.*
 //!
-//! The log knows records, not what a message means. It enforces no limit, and it does not know
-//! consumers. It does no I/O: it reads no clock, and work for files goes out as values.
+//! The log deals in records, and does not interpret messages. It enforces no limits, and knows
+//! nothing about consumers. It is sans-IO: it reads no clock, and emits file operations as values.
 //!
-//! Each module uses only those in the rows below its own.
+//! Each module uses only the modules listed below it.
 //!
-//! | module | what it does |
+//! | module | purpose |
 //! |---|---|
-//! | [`testing`] | simulates a disk, and has a model of the log |
-//! | `recovery` | makes a log of its files: [`Opening`] |
-//! | `log` | passes each change to the parts below: [`Log`] |
+//! | [`testing`] | a simulated disk, and a model of the log |
+//! | `recovery` | opens a log from its files: [`Opening`] |
+//! | `log` | dispatches each change to the components below: [`Log`] |
 //! | `files` | writes, reads, caches, compacts, erases, and takes checkpoints |
-//! | [`tap`] | notes changes for the archive |
-//! | `replication` | knows which changes of a replica are committed: [`Replication`] |
-//! | `entry_parts` | has the changes of a leader's next entry: [`EntryParts`] |
-//! | `messages` | indexes the messages by sequence and subject, and searches: [`Messages`] |
-//! | `states` | keeps the values of the states |
+//! | [`tap`] | records changes for the archive |
+//! | `replication` | tracks which of a replica's changes are committed: [`Replication`] |
+//! | `entry_parts` | the changes of a leader's next Raft entry: [`EntryParts`] |
+//! | `messages` | indexes and searches messages by sequence and subject: [`Messages`] |
+//! | `states` | holds the values of the states |
 //! | `losses` | lists what the stream has lost: [`Losses`] |
 //! | `report` | describes damage: [`Report`] |
-//! | `format` | encodes records, checkpoints, changes, and work on files |
-//! | [`buffers`] | says when buffers give memory back |
+//! | `format` | encodes records, checkpoints, changes and file operations |
+//! | [`buffers`] | decides when buffers release memory |
 //!
-//! How to use a [`Log`]
-//! - [`Log::append`] stores a message and returns its sequence. Whether it may be stored is for the
-//!   stream to say. Then the stream removes what its limits do not allow, with
-//!   [`Log::remove`].
-//! - [`Messages::next`] finds messages by filter, [`Log::get`] reads one. The bytes may not be in
-//!   memory: then the answer is [`Lookup::Reading`], and the caller asks again in a later turn.
-//! - [`Log::read_from`] and [`Log::read_matching`] give a range of the messages in memory, with one
-//!   look-up for all of them.
-//! - Whatever the stream says to the outside rests on a [`Position`]: the end of the log after the
-//!   change that it states. It leaves when [`Log::durable`] has reached this position.
-//! - Long work is done in slices. [`Found::More`], or `None` where it says so, means: call again in
-//!   a later slice, with the same value.
-//! - Searches count their work in [`Messages::meter`]. A loop over searches ends at
+//! Using a [`Log`]:
+//!
+//! - [`Log::append`] stores a message and returns its sequence. The stream decides beforehand
+//!   whether to accept it, and afterwards enforces its limits with [`Log::remove`].
+//! - [`Messages::next`] finds messages by filter, and [`Log::get`] reads one. If its bytes are not
+//!   in memory, the result is [`Lookup::Reading`], and the caller retries in a later turn.
+//! - [`Log::read_from`] and [`Log::read_matching`] iterate over a range of in-memory messages with
+//!   a single lookup.
+//! - Every response of the stream depends on a [`Position`]: the end of the log after the change
+//!   that it reports. The response is sent once [`Log::durable`] has reached that position.
+//! - Long-running work is done in slices. [`Found::More`], or `None` where documented, means that
+//!   the caller must call again in a later slice with the same value.
+//! - Searches count their work in [`Messages::meter`]. A loop over searches stops at
 //!   [`Messages::slice`].
-//! - A log in files needs [`Log::flush`] at the end of a turn in which something rests on it. Then
-//!   [`Log::take_orders`] gives the work for files, and [`Log::completed`] takes the results.
-//!   [`Opening`] makes a log of the files that are there.
-//! - Work on files that has failed is tried again after [`Log::retry`]. The owner calls that once a
-//!   second while [`Log::wants_retry`].
-//! - A log may be one of several replicas: `replication.rs`.
-//! - [`LogViews::open`] gives the messages of one moment, whatever is removed meanwhile.
-//! - Records of files stay in memory until [`LogCache::free`] frees them.
+//! - A file log needs [`Log::flush`] at the end of any turn in which something depends on it.
+//!   [`Log::take_orders`] then yields the file operations, and [`Log::completed`] accepts their
+//!   results. [`Opening`] opens a log from existing files.
+//! - Failed file operations are retried after [`Log::retry`], which the owner calls once per second
+//!   while [`Log::wants_retry`].
+//! - A log may be one of several replicas. See `replication.rs`.
+//! - [`LogViews::open`] gives a point-in-time view of the messages, unaffected by later removals.
+//! - Records stay cached until [`LogCache::free`] evicts them.
 //!
-//! Choices that shape it
-//! - Changes are written in *commit batches*. A commit record ends each batch, and its absence
-//!   makes the batch invalid. See `files/writer.rs`.
-//! - Files have a number as their name, not the first sequence: after a failed write, two files can
-//!   begin with the same sequence.
-//! - Consumers, configuration and sources are *states* under a name. The log does not look into
-//!   them.
-//! - The place, size, time and subject of a message are its *entry*, 24 bytes. Those of a closed
-//!   segment may be on the disk only, so a search or a removal may have to wait:
+//! Design decisions:
+//!
+//! - Changes are written in *commit batches*. A commit record ends each batch, and a batch without
+//!   one is invalid. See `files/writer.rs`.
+//! - Files are named by a counter rather than by their first sequence, because after a failed
+//!   write, two files can start with the same sequence.
+//! - Consumers, configuration and sources are stored as named *states*, which are opaque to the
+//!   log.
+//! - A message's offset, size, time and subject form its 24-byte *entry*. A closed segment's
+//!   entries may be only on disk, so a search or removal may have to wait. See
 //!   `files/indexing/mod.rs`.
 //!
-//! Invariants
-//! - No sequence is used twice, and the sequences of messages ascend.
-//! - Counts, first and last messages are exact at any time, in all and by subject.
+//! Invariants:
 //!
-//! Its items are the inside of the Trunkline broker, not an interface: any release may change them.
+//! - No sequence is used twice, and message sequences increase.
+//! - Counts and first and last messages are always exact, both overall and per subject.
+//!
+//! This crate is internal to the Trunkline broker. Any release may change its API.
 #![forbid(unsafe_code)]
 
 pub mod buffers;
@@ -116,17 +117,18 @@ pub use states::CONFIG_STATE;
 
 use trunkline_base::subject::Subject;
 
-/// The number of a message in its stream. The first one is 1.
+/// A message's sequence number in its stream, starting at 1.
 pub type Sequence = u64;
 
-/// The highest sequence that a client can choose for the next message. No stream lives long enough
-/// to count from there to the end of the type.
+/// The highest sequence that a client may choose for the next message. No stream lives long enough
+/// to overflow from there.
 pub const CHOSEN_SEQUENCE_MAX: Sequence = (1 << 63) - 1;
 
 /// A file with a higher sequence is damaged.
 const SEQUENCE_MAX: Sequence = CHOSEN_SEQUENCE_MAX + (1 << 62);
 
-/// Subject, headers and payload of one message together. Streams refuse larger ones.
+/// Maximum combined size of a message's subject, headers and payload. Streams reject larger
+/// messages.
 pub const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Where messages are kept.
@@ -140,11 +142,11 @@ pub enum Storage {
 #[derive(Clone, Copy, Debug)]
 pub struct NewMessage<'a> {
     pub subject: Subject<'a>,
-    /// As the protocol sends them, with the empty line at the end. Empty: no headers.
+    /// In wire format, including the final empty line. Empty if there are no headers.
     pub headers: &'a [u8],
     pub payload: &'a [u8],
-    /// Nanoseconds since the Unix epoch. Not before the previous message's, or searches by time
-    /// become inexact.
+    /// Nanoseconds since the Unix epoch. Must not precede the previous message's time, or searches
+    /// by time become inexact.
     pub time: u64,
 }
 
@@ -168,94 +170,94 @@ impl<'a> Stored<'a> {
         self.body.get(self.headers_length..end).unwrap_or_default()
     }
 
-    /// Headers, payload and CR LF in one piece, as a delivery has them.
+    /// The headers, payload and CR LF as one slice, ready for delivery.
     pub fn body(&self) -> &'a [u8] {
         self.body
     }
 }
 
-/// The answer of [`Log::get`].
+/// The result of [`Log::get`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lookup<'a> {
     Ready(Stored<'a>),
-    /// The message is on its way into memory: ask again in a later turn. If reads fail, this is the
-    /// answer until one succeeds. A caller that cannot wait asks [`FileStatus::is_unreadable`].
+    /// The message is being loaded, so retry in a later turn. If reads fail, this remains the
+    /// result until one succeeds. A caller that cannot wait checks [`FileStatus::is_unreadable`].
     Reading,
-    /// Its bytes were read, and are not what was written. It is kept, so that an operator can look
-    /// at the file. [`Log::damage`] names it. A replica that repairs itself says `Reading` instead.
+    /// The message was read, and is corrupt. It is kept so that an operator can inspect the file,
+    /// and [`Log::damage`] lists it. A replica that repairs itself returns `Reading` instead.
     Damaged,
-    /// It was never stored, or it is removed.
+    /// The message was never stored, or was removed.
     Gone,
 }
 
-/// The answer of a search.
+/// The result of a search.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Found {
     Message(Sequence),
-    /// None before this sequence: search on from there in a later slice.
+    /// No match before this sequence. Resume from there in a later slice.
     More(Sequence),
-    /// None up to the end of the log.
+    /// No match up to the end of the log.
     End,
 }
 
-/// A message that is gone. The name of its subject can be read until the next change of the log.
+/// A removed message. Its subject's name remains readable until the log's next change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Removed {
     pub sequence: Sequence,
     pub subject: SubjectId,
-    /// By what [`LogState::bytes`] has become smaller.
+    /// The amount by which [`LogState::bytes`] decreased.
     pub bytes: u64,
 }
 
 /// How a message is removed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Removal {
-    /// Its bytes may stay on the disk until their place is needed.
+    /// The bytes may remain on disk until their space is reclaimed.
     Plain,
-    /// Its bytes are overwritten, as soon as a crash cannot bring the message back.
+    /// The bytes are overwritten as soon as the removal is durable.
     Erase,
 }
 
-/// About the bytes of memory that a log takes beside its records.
+/// The approximate memory that a log uses besides its records, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogMemory {
-    /// For the places and the subjects of messages.
+    /// For the locations and subjects of messages.
     pub index: u64,
-    /// For states that were removed in another file than their first one.
+    /// For states that were removed in a later file than the one that created them.
     pub removed_states: u64,
 }
 
-/// What streams show as their state.
+/// The state that a stream reports.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct LogState {
-    /// The sequence of the first message. In an empty log the one after `last`.
+    /// The sequence of the first message, or `last + 1` in an empty log.
     pub first: Sequence,
-    /// Its time; 0 in an empty log.
+    /// The first message's time, or 0 in an empty log.
     pub first_time: u64,
-    /// The last sequence that was used, also when its message is gone.
+    /// The last sequence used, even if its message was removed.
     pub last: Sequence,
-    /// The time of the last message, also when it is gone; 0 before the first one.
+    /// The last message's time, even if it was removed. 0 before the first message.
     pub last_time: u64,
     pub messages: u64,
-    /// As nats-server counts them, for limits and accounts.
+    /// The size as nats-server counts it, for stream and account limits.
     pub bytes: u64,
     pub subjects: u64,
 }
 
 impl LogState {
-    /// Sequences between first and last without a message.
+    /// The number of sequences between `first` and `last` that have no message.
     pub fn deleted(&self) -> u64 {
         (self.last + 1 - self.first).saturating_sub(self.messages)
     }
 }
 
-/// A point in the history of a log. What happened before it is durable together.
+/// A point in a log's history. A position is durable once all changes before it are.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Position(u64);
 
 impl Storage {
-    /// The size of a message by nats-server's rules (`filestore.go`, `memstore.go`). Limits and
-    /// accounts count with it.
+    /// A message's size by nats-server's rules (`filestore.go`, `memstore.go`), which stream and
+    /// account limits use.
     pub fn message_bytes(self, message: &NewMessage<'_>) -> u64 {
         let subject = message.subject.as_bytes().len();
         let content = subject + message.headers.len() + message.payload.len();

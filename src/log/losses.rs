@@ -1,10 +1,10 @@
 //! The list of a stream's losses. *Control path.*
 //!
-//! It is the state [`LOSSES_STATE`], so it is stored and replicated with the messages. Every cause
-//! of a loss writes into it, and all that tells of a loss reads from it.
+//! The list is the state [`LOSSES_STATE`], so it is stored and replicated with the messages. Every
+//! cause of a loss writes to it, and every report of a loss reads from it.
 //!
 //! ```text
-//! sequences of the entries that have left the list, then for each loss:
+//! number of sequences in entries that were dropped from the list, then for each loss:
 //! cause | first sequence | last sequence | when it was found | time of the last message then
 //! ```
 
@@ -14,29 +14,29 @@ use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use trunkline_base::codec::{Put, Take};
 
-/// The name of the state with the list.
+/// The name of the state that holds the list.
 pub const LOSSES_STATE: &[u8] = b".losses";
 
-/// The name of a state which says that the last messages may be lost. The next leader skips their
+/// The name of a state which marks that the last messages may be lost. The next leader skips their
 /// sequences, adds the loss to the list, and removes this state. Its value is
 /// [`LossCause::as_state`].
 pub const LOSS_STATE: &[u8] = b".loss";
 
-/// The name of a state that a mirror has while it copies lost messages from its origin again.
+/// The name of a state that a mirror has while it recopies lost messages from its origin.
 pub const RECOPY_STATE: &[u8] = b".work.mirror";
 
-/// The list keeps the newest losses, and only counts the others.
+/// Maximum length of the list. Older losses are only counted.
 const LOSSES_MAX: usize = 256;
 
 const RECENT_NANOS: u64 = 24 * 3600 * 1_000_000_000;
 
-/// Messages that a stream may have acknowledged, and does not have.
+/// Messages that a stream may have acknowledged but no longer has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Loss {
     pub cause: LossCause,
-    /// The lost messages are among these.
+    /// A range that includes all lost messages.
     pub sequences: RangeInclusive<Sequence>,
-    /// In nanoseconds since the Unix epoch, as is the next field.
+    /// Nanoseconds since the Unix epoch, as is `last_time`.
     pub found_at: u64,
     /// The time of the stream's last message when the loss was found.
     pub last_time: u64,
@@ -44,18 +44,18 @@ pub struct Loss {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LossCause {
-    /// A power cut came before the flush, with `durability: written`.
+    /// A power cut came before the fsync, with `durability: written`.
     PowerCut = 1,
-    /// The files were damaged or missing, and no replica had a sound copy.
+    /// The files were damaged or missing, and no replica had an intact copy.
     Damage = 2,
-    /// The stream went on although a majority of its replicas could not vouch for their logs.
+    /// The stream continued although a majority of its replicas could not vouch for their logs.
     LostMajority = 3,
-    /// A replica had another history, so these sequences have named two messages.
+    /// A replica's history diverged, so these sequences were each used for two messages.
     Fork = 4,
 }
 
 impl LossCause {
-    /// The word for it in metrics and advisories.
+    /// The name used in metrics and advisories.
     pub fn name(self) -> &'static str {
         match self {
             LossCause::PowerCut => "power_cut",
@@ -71,7 +71,7 @@ impl LossCause {
         matches!(self, LossCause::PowerCut | LossCause::LostMajority)
     }
 
-    /// The value of [`LOSS_STATE`]. Release 0.5 writes an empty one, for a power cut.
+    /// The value for [`LOSS_STATE`]. Release 0.5 writes an empty value, which means a power cut.
     pub fn as_state(self) -> &'static [u8] {
         match self {
             LossCause::PowerCut => b"",
@@ -79,7 +79,7 @@ impl LossCause {
         }
     }
 
-    /// The same for a stream that is known to have reached the sequence `floor`.
+    /// Like `as_state`, for a stream that is known to have reached the sequence `floor`.
     pub fn as_state_beyond(self, floor: Sequence) -> Vec<u8> {
         let mut value = self.as_state().to_vec();
         if self != LossCause::PowerCut && floor > 0 {
@@ -88,7 +88,7 @@ impl LossCause {
         value
     }
 
-    /// That sequence, or 0.
+    /// Decodes the floor from a state value, or returns 0 if it has none.
     pub fn floor_in_state(value: &[u8]) -> Sequence {
         let rest = value.strip_prefix(LossCause::LostMajority.as_state());
         rest.and_then(|mut rest| rest.number()).unwrap_or(0)
@@ -112,27 +112,27 @@ impl LossCause {
 }
 
 impl Loss {
-    /// Whether it was found in the day before the time of day `wall`.
+    /// Whether the loss was found within one day before the wall-clock time `wall`.
     pub fn is_recent(&self, wall: u64) -> bool {
         wall.saturating_sub(self.found_at) < RECENT_NANOS
     }
 
-    /// How many sequences it has.
+    /// The number of sequences in the loss.
     pub fn count(&self) -> u64 {
         self.sequences.end() - self.sequences.start() + 1
     }
 }
 
-/// The losses of a stream, the oldest first.
+/// A stream's losses, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Losses {
     list: Vec<Loss>,
-    /// The sequences of the losses for which the list has no room any more.
+    /// Number of sequences in losses that were dropped from the list.
     forgotten: u64,
 }
 
 impl Losses {
-    /// The list among the states of a log.
+    /// Decodes the list from a log's states.
     pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Losses {
         let mut rest = states.get(LOSSES_STATE).map_or(&[][..], |it| &it.value);
         let forgotten = rest.number().unwrap_or(0);
@@ -151,7 +151,7 @@ impl Losses {
         }
     }
 
-    /// The value of [`LOSSES_STATE`].
+    /// Encodes the list as the value of [`LOSSES_STATE`].
     pub fn to_state(&self) -> Vec<u8> {
         let mut out = Vec::new();
         out.number(self.forgotten);
@@ -167,7 +167,7 @@ impl Losses {
         &self.list
     }
 
-    /// The sequences of all losses since the stream was created.
+    /// The total number of lost sequences since the stream was created.
     pub fn count(&self) -> u64 {
         let counts = self.list.iter().map(Loss::count);
         counts.fold(self.forgotten, u64::saturating_add)
@@ -182,18 +182,19 @@ impl Losses {
         }
     }
 
-    /// Takes back the losses that are none any more.
+    /// Keeps only the losses for which `is_lost` still holds.
     pub fn retain(&mut self, is_lost: impl FnMut(&Loss) -> bool) {
         self.list.retain(is_lost);
     }
 
-    /// The ranges in which the stream has no message. Those of a fork name other messages now.
+    /// The ranges in which the stream has no messages. Forks are excluded, because their sequences
+    /// now refer to other messages.
     pub fn gaps(&self) -> impl Iterator<Item = &RangeInclusive<Sequence>> + Clone {
         let losses = self.list.iter().filter(|it| it.cause != LossCause::Fork);
         losses.map(|loss| &loss.sequences)
     }
 
-    /// The first sequence from `from` on that is in no gap.
+    /// The first sequence at or after `from` that is not in a gap.
     pub fn first_unlisted(&self, mut from: Sequence) -> Sequence {
         while let Some(gap) = self.gaps().find(|gap| gap.contains(&from)) {
             from = gap.end() + 1;
@@ -201,7 +202,7 @@ impl Losses {
         from
     }
 
-    /// The parts of a range that are in no gap, ascending.
+    /// The parts of `range` that are not in a gap, ascending.
     pub fn unlisted(&self, range: &RangeInclusive<Sequence>) -> Vec<RangeInclusive<Sequence>> {
         let mut parts = Vec::new();
         let mut first = self.first_unlisted(*range.start());

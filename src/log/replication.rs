@@ -1,14 +1,22 @@
-//! What a log needs to be one of several replicas. *Hot path* of replicated streams.
+//! The state that a log needs as one of several replicas. *Hot path* of replicated streams.
 //!
-//! The log of a leader changes at once, and *records* each change. The owner closes the recorded
-//! changes as an *entry*, and says when that is committed. `Log::durable` then means committed.
-//! With `durability: written`, it also covers the entries that are *released* before their commit.
-//! The log of a follower gets committed entries only (`Log::apply`).
+//! A leader's log applies each change immediately, and *records* it. The owner closes the recorded
+//! changes into a Raft *entry*, and reports when that is committed. `Log::durable` then means
+//! committed. With `durability: written`, it also covers entries that are *released* before their
+//! commit. A follower's log receives only committed entries (`Log::apply`).
 //!
-//! Invariants
-//! - Files have committed changes only: a batch ends with an entry, and its orders are held until
-//!   that entry is committed. So a leader that is deposed opens its files again, as after a crash.
-//! - Each batch says which entries the files have then: the state [`MARK_STATE`].
+//! ```text
+//!             record            close_entry            release             commit
+//! change ───────────► open ───────────────► closed ─────────► released ─────────► committed
+//!                                              └───────────────── commit ────────────▲
+//! ```
+//!
+//! Invariants:
+//!
+//! - Files contain only committed changes. A batch ends at an entry boundary, and its file
+//!   operations are held until that entry is committed. A deposed leader therefore just reopens its
+//!   files, as after a crash.
+//! - Each batch records which entries the files then contain, in the state [`MARK_STATE`].
 
 use crate::entry_parts::EntryParts;
 use crate::format::changes::Change;
@@ -20,67 +28,67 @@ use crate::{Position, Sequence, Storage};
 use std::collections::{BTreeMap, VecDeque};
 use trunkline_base::codec::{Put, Take};
 
-/// The name of the state with the [`Applied`] of the files. It is not replicated.
+/// The name of the state that holds the files' [`Applied`]. It is not replicated.
 pub const MARK_STATE: &[u8] = b".mark";
 
-/// Released entries have at most so many sequences beyond the committed ones.
+/// Maximum number of sequences in released entries beyond the committed ones.
 pub const EARLY_SEQUENCES_MAX: u64 = 1 << 16;
 
-/// Which entries a log has.
+/// The Raft entries that a log has applied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Applied {
     /// The number of the Raft group. A stream gets a new one when a majority has lost its data.
     pub group: u64,
-    /// All entries up to this one. 0: the log waits for its first copy.
+    /// The last applied index. 0 means that the log is waiting for its first Raft snapshot.
     pub index: u64,
-    /// The last entry that has erased a message.
+    /// The index of the last entry that erased a message.
     pub erased_at: u64,
 }
 
-/// The state of a log that is a replica.
+/// The replication state of a log.
 #[derive(Debug)]
 pub struct Replication {
     pub(crate) applied: Applied,
-    /// That of the last batch that has begun, and of the last one that is durable.
+    /// `applied` as of the last submitted batch. `stored` is the same for the last durable one.
     submitted: Applied,
     stored: Applied,
-    /// Counts recorded changes and reads. The log's own housekeeping does not move it.
+    /// Counts recorded changes and reads. The log's own housekeeping does not advance it.
     position: u64,
     pub(crate) lead: Option<Box<Lead>>,
-    /// The orders of a batch whose last entry is not committed.
+    /// The file operations of a batch whose last entry is not yet committed.
     held: Vec<FileOp>,
-    /// When the last complete pass of the scrub began, in seconds since 1970. 0 if none has.
+    /// When the last complete scrub pass started, in Unix seconds. 0 if there was none.
     pub(crate) scrubbed_at: u64,
-    /// A follower has applied a part of an entry.
+    /// Whether a follower has applied only part of an entry.
     is_amid_entry: bool,
-    /// The states of a log in memory.
+    /// The states of a memory log.
     pub(crate) states: StateValues,
 }
 
-/// What a leader has not committed.
+/// A leader's uncommitted changes.
 #[derive(Debug)]
 pub(crate) struct Lead {
     open: EntryParts,
     has_erased: bool,
     closed: VecDeque<Boundary>,
     closed_bytes: usize,
-    /// So many of these are released.
+    /// How many of the `closed` boundaries are released.
     released: usize,
-    /// The open entry must not be released.
+    /// Whether the open entry must not be released before its commit.
     needs_commit: bool,
     pub(crate) committed: Boundary,
-    /// For a log in memory, by the position of the change.
+    /// Undo data for a memory log, with the position of each change.
     pub(crate) undo: VecDeque<(u64, Undo)>,
 }
 
-/// The log at the end of an entry, or at a read.
+/// The state of the log at the end of an entry, or at a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Boundary {
     position: u64,
     pub(crate) next: Sequence,
     pub(crate) last_time: u64,
     pub(crate) applied: Applied,
-    /// The number of the read that must be confirmed; 0 for an entry.
+    /// The number of the read to be confirmed, or 0 for an entry.
     read: u64,
     bytes: usize,
     needs_commit: bool,
@@ -96,19 +104,19 @@ impl Lead {
     }
 }
 
-/// What a change has taken away.
+/// What a change removed or replaced.
 #[derive(Debug)]
 pub(crate) enum Undo {
-    /// A message, as the change that stores it.
+    /// A message, encoded as the change that appends it.
     Message(Sequence, Vec<u8>),
-    /// The state of this name as it was.
+    /// The previous value of the named state.
     State(Box<[u8]>, Option<SavedState>),
-    /// The state of this name had one change less.
+    /// The named state had one change fewer.
     Change(Box<[u8]>),
 }
 
 impl Applied {
-    /// What the states of a log say. `None` for a log that has never been a replica.
+    /// Reads the mark from a log's states. `None` if the log has never been a replica.
     pub fn among(states: &BTreeMap<Box<[u8]>, SavedState>) -> Option<Applied> {
         let mut rest = &states.get(MARK_STATE)?.value[..];
         let [group, index, erased_at] = rest.numbers().unwrap_or_default();
@@ -121,7 +129,7 @@ impl Applied {
 }
 
 impl Replication {
-    /// The state of a follower. It goes on from `before`, or else from the log's `changes`.
+    /// Creates a follower's state, continuing from `before`, or else from the log's `changes`.
     pub(crate) fn new(
         before: Option<Box<Replication>>,
         applied: Applied,
@@ -156,13 +164,13 @@ impl Replication {
         Position(lead.map_or(self.position, |lead| lead.answered().position))
     }
 
-    /// Whether the changes up to this position are committed. It is not enough to release them.
+    /// Whether the changes up to `position` are committed, not merely released.
     pub fn is_committed(&self, position: Position) -> bool {
         let lead = self.lead.as_ref();
         lead.is_none_or(|lead| position.0 <= lead.committed.position)
     }
 
-    /// Whether an entry is closed, and not committed.
+    /// Whether any entry is closed but not committed.
     pub fn has_closed_entries(&self) -> bool {
         let mut closed = self.lead.iter().flat_map(|lead| &lead.closed);
         closed.any(|it| it.read == 0)
@@ -178,7 +186,7 @@ impl Replication {
         first.map_or_else(|| self.end(), |boundary| Position(boundary.position))
     }
 
-    /// Whether the log has changes that no entry has.
+    /// Whether the log has changes that are not part of a complete entry.
     pub fn has_open_changes(&self) -> bool {
         self.is_amid_entry || self.lead.as_ref().is_some_and(|lead| !lead.open.is_empty())
     }
@@ -192,7 +200,7 @@ impl Replication {
         self.stored = self.submitted;
     }
 
-    /// The entries that the log would have after a crash. For a log in memory: after a rollback.
+    /// The entries that would survive a crash or, for a memory log, a rollback.
     pub(crate) fn stored(&self, storage: Storage) -> Applied {
         match (storage, &self.lead) {
             (Storage::File, _) => self.stored,
@@ -201,7 +209,7 @@ impl Replication {
         }
     }
 
-    /// Whether the log has entries of which no batch tells.
+    /// Whether the log has applied entries that no batch records yet.
     pub(crate) fn has_unsubmitted(&self) -> bool {
         self.submitted != self.applied
     }
@@ -211,15 +219,14 @@ impl Replication {
         self.uncommitted_bytes() > 0
     }
 
-    /// The bytes of the changes that no entry has. `None` if no read waits for a boundary either.
+    /// The size of the open entry. `None` if it is empty and no read is waiting for a boundary.
     pub fn open_bytes(&self) -> Option<usize> {
         let lead = self.lead.as_ref()?;
         let last = lead.closed.back().unwrap_or(&lead.committed);
         (last.position < self.position).then_some(lead.open.len())
     }
 
-    /// The entries that are closed, and neither committed nor released, each with its end and
-    /// its index.
+    /// The end position and index of each closed entry that is neither committed nor released.
     pub fn unanswered_entries(&self) -> Vec<(Position, u64)> {
         let closed = self
             .lead
@@ -231,19 +238,19 @@ impl Replication {
             .collect()
     }
 
-    /// Entries and reads that are closed, and not committed.
+    /// The number of entries and reads that are closed but not committed.
     pub fn closed_count(&self) -> usize {
         self.lead.as_ref().map_or(0, |lead| lead.closed.len())
     }
 
-    /// Those of them that are not released either.
+    /// The number of closed entries and reads that are neither committed nor released.
     pub fn unanswered_count(&self) -> usize {
         self.lead
             .as_ref()
             .map_or(0, |lead| lead.closed.len() - lead.released)
     }
 
-    /// Lets the end of a leader's log become durable only with a commit.
+    /// Makes the end of a leader's log durable only once it is committed.
     pub(crate) fn require_commit(&mut self) {
         if self.has_uncommitted()
             && let Some(lead) = &mut self.lead
@@ -253,18 +260,18 @@ impl Replication {
         }
     }
 
-    /// Moves the position of a leader, so that it becomes durable only with a confirmed read.
+    /// Advances a leader's position, so that it becomes durable only after a confirmed read.
     pub(crate) fn confirm_lead(&mut self) {
         self.position += u64::from(self.lead.is_some());
     }
 
-    /// Adds a change of a leader to the open entry. `undo` takes it back in a log in memory.
+    /// Adds a leader's change to the open entry. `undo` reverts it in a memory log.
     #[inline]
     pub(crate) fn record(&mut self, change: &Change<'_>, undo: Option<Undo>) {
         let lead = self.lead.as_mut().expect("it leads");
         self.position += 1;
         lead.open.push(change, || {
-            // Entries of a busy stream are alike.
+            // Estimate the size from recent entries, which are similar in a busy stream.
             let before = lead
                 .closed
                 .range(lead.released.saturating_sub(1)..)
@@ -275,7 +282,7 @@ impl Replication {
         lead.undo.extend(undo.map(|undo| (self.position, undo)));
     }
 
-    /// A batch begins. Returns the value of [`MARK_STATE`] for it.
+    /// Records that a batch is starting, and returns its value for [`MARK_STATE`].
     pub(crate) fn submit_mark(&mut self) -> Vec<u8> {
         self.submitted = self.applied;
         let Applied {
@@ -288,7 +295,7 @@ impl Replication {
         value
     }
 
-    /// Holds the orders of a batch, among those from `from` on, until its last entry is committed.
+    /// Withholds a batch's operations, among `orders[from..]`, until its last entry is committed.
     pub(crate) fn hold_uncommitted(&mut self, orders: &mut Vec<FileOp>, from: usize) {
         let lead = self.lead.as_ref();
         if lead.is_some_and(|lead| lead.committed.applied.index < self.submitted.index) {
@@ -299,7 +306,7 @@ impl Replication {
         }
     }
 
-    /// The first of the orders that are held.
+    /// The ticket of the first held operation.
     pub(crate) fn first_held(&self) -> Option<Ticket> {
         self.held.first().map(|order| order.ticket)
     }
@@ -310,7 +317,7 @@ impl Replication {
             stored: own_stored,
             position: own_position,
             lead: own_lead,
-            // These have no rule here.
+            // No invariants are checked for these.
             submitted: _,
             held: _,
             scrubbed_at: _,
@@ -349,7 +356,7 @@ impl Replication {
     }
 }
 
-/// Leads or follows with a log that is a replica: the side of the log that its group works on.
+/// The interface through which a Raft group drives its log, as leader or follower.
 #[derive(Debug)]
 pub struct Replicator<'a> {
     pub(crate) own: &'a mut Replication,
@@ -357,24 +364,24 @@ pub struct Replicator<'a> {
 }
 
 impl Replicator<'_> {
-    /// A follower has applied all of an entry, or of a copy.
+    /// Records that a follower has applied a whole entry or Raft snapshot.
     pub fn set_applied(&mut self, applied: Applied) {
         assert!(self.own.lead.is_none(), "a leader applies nothing");
         self.own.applied = applied;
     }
 
-    /// While a follower has applied only a part of an entry, no batch begins.
+    /// Sets whether a follower has applied only part of an entry, during which no batch starts.
     pub fn set_amid_entry(&mut self, is_amid: bool) {
         self.own.is_amid_entry = is_amid;
     }
 
-    /// Ceases to record. All that the log has is committed.
+    /// Stops recording changes. Everything in the log must be committed.
     pub fn follow(&mut self) {
         assert!(!self.own.has_uncommitted(), "such a log is rolled back");
         self.own.lead = None;
     }
 
-    /// Begins to record. All that the log has is committed.
+    /// Starts recording changes. Everything in the log must be committed.
     pub fn lead(&mut self) {
         let own = &mut *self.own;
         let committed = Boundary {
@@ -398,8 +405,8 @@ impl Replicator<'_> {
         }));
     }
 
-    /// Ends the open entry. `propose` gets its changes, and returns its index. Without changes it
-    /// returns the number of a read.
+    /// Closes the open entry. `propose` receives its changes and returns its index or, if there are
+    /// no changes, the number of a read.
     pub fn close_entry(&mut self, propose: impl FnOnce(EntryParts) -> u64) {
         let own = &mut *self.own;
         let lead = own.lead.as_mut().expect("it leads");
@@ -425,8 +432,8 @@ impl Replicator<'_> {
         });
     }
 
-    /// The entries up to `index` are committed, and the reads up to `read` are confirmed. Returns
-    /// whether that is news.
+    /// Marks the entries up to `index` as committed, and the reads up to `read` as confirmed.
+    /// Returns whether anything changed.
     pub fn commit(&mut self, index: u64, read: u64) -> bool {
         let lead = self.own.lead.as_mut().expect("it leads");
         let before = lead.closed.len();
@@ -446,7 +453,7 @@ impl Replicator<'_> {
         lead.closed.len() < before
     }
 
-    /// As [`Replicator::commit`], for entries that a majority has only written.
+    /// Like [`Replicator::commit`], for entries that a majority has written but not fsynced.
     pub fn release(&mut self, index: u64, read: u64) -> bool {
         let lead = self.own.lead.as_mut().expect("it leads");
         let may_leave = |it: &&Boundary| {
@@ -462,8 +469,8 @@ impl Replicator<'_> {
         count > 0
     }
 
-    /// Begins to lead, with all that the log has as an entry that is not committed. Only what lies
-    /// before `durable` and the sequence `next` counts as committed.
+    /// Starts leading, with the log's entire content as one uncommitted entry. Only what precedes
+    /// `durable` and the sequence `next` counts as committed.
     pub(crate) fn lead_with_first_entry(&mut self, durable: Position, next: Sequence) {
         self.lead();
         let position = self.own.position;
@@ -476,7 +483,7 @@ impl Replicator<'_> {
         lead.committed.next = next;
     }
 
-    /// Makes the changes so far a part of entry 1.
+    /// Adds the changes so far to entry 1.
     pub(crate) fn widen_first_entry(&mut self) {
         let lead = self.own.lead.as_mut().expect("it leads");
         assert_eq!(lead.closed.len(), 1, "the group has not begun");

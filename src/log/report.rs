@@ -8,40 +8,40 @@ use std::ops::RangeInclusive;
 /// What an operator should know about the files.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Report {
-    /// Messages that were durable and are lost, or sequences that had none.
+    /// Ranges of durable messages that were lost. They may include sequences that had no message.
     pub lost: Vec<RangeInclusive<Sequence>>,
-    /// Files with bytes that should be records and are none, and how many.
+    /// Files with bytes that should be valid records but are not, with the number of such bytes.
     pub damaged: Vec<(FileNumber, u64)>,
-    /// Records of messages whose sequence was used before them. They are ignored.
+    /// Number of message records whose sequence had already been used. They are ignored.
     pub misplaced: u64,
-    /// Files that belong to no log, or are damaged as a whole.
+    /// Files that belong to no log, or are entirely damaged.
     pub quarantined: Vec<FileNumber>,
-    /// Segments that the log needs, and that are not there.
+    /// Segments that the log needs but that do not exist.
     pub missing: Vec<FileNumber>,
-    /// Segments that the log had given up. They are set aside when no state rests on them.
+    /// Segments that the log had already dropped. They are set aside once no state depends on them.
     pub unexpected: Vec<FileNumber>,
-    /// Where records are lost of which nothing is known. Ascending.
+    /// The locations where records of unknown kind were lost, ascending.
     pub gaps: Vec<FileOffset>,
-    /// The states that may not be as they were written last.
+    /// The states that may differ from what was last written.
     pub doubts: BTreeMap<Box<[u8]>, Doubt>,
 }
 
-/// A file, and an offset in it.
+/// A file number, and an offset in that file.
 pub type FileOffset = (u32, u32);
 
-/// Why a state may not be the one that was written last.
+/// Why a state may differ from what was last written.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Doubt {
-    /// A record of it is lost, and no later value replaces that.
+    /// One of its records was lost, and no later value replaces it.
     Lost,
-    /// There are gaps after its value. So many changes come before the first one, and before the
-    /// last one.
+    /// There are gaps after its value. Holds the number of changes before the first gap, and before
+    /// the last.
     Gaps { first: usize, last: usize },
 }
 
 impl Report {
-    /// Whether it has nothing but files in quarantine, which a crash in the first commit batch of a
-    /// segment may leave.
+    /// Whether the report lists nothing but quarantined files, which a crash during a segment's
+    /// first commit batch can leave.
     pub fn is_sound(&self) -> bool {
         let others = Report {
             quarantined: Vec::new(),
@@ -50,18 +50,18 @@ impl Report {
         others == Report::default()
     }
 
-    /// Whether a message or a state may be missing. A torn erasure damages only what is gone.
+    /// Whether a message or state may be missing. A torn erasure damages only removed data.
     pub fn has_losses(&self) -> bool {
         !self.lost.is_empty() || self.has_lost_structure()
     }
 
-    /// Whether a file or a record of a state may be missing.
+    /// Whether a file or a state record may be missing.
     pub(crate) fn has_lost_structure(&self) -> bool {
         let has_files = !self.missing.is_empty() || !self.unexpected.is_empty();
         has_files || !self.gaps.is_empty() || !self.doubts.is_empty() || self.misplaced > 0
     }
 
-    /// So many damaged bytes of a file are records again.
+    /// Records that `bytes` damaged bytes of `file` have been repaired.
     pub(crate) fn remove_damaged(&mut self, file: FileNumber, mut bytes: u64) {
         self.damaged.retain_mut(|(own, sum)| {
             let mended = if *own == file { bytes.min(*sum) } else { 0 };
@@ -71,20 +71,20 @@ impl Report {
         });
     }
 
-    /// Whether the next start would find something of it again. Files in quarantine are out of its
-    /// way, and any crash during the first batch of a segment can leave one.
+    /// Whether the next start would find some of this damage again. Quarantined files do not count:
+    /// they are out of the way, and any crash during a segment's first batch can leave one.
     pub(crate) fn is_lasting(&self) -> bool {
         self.has_losses() || !self.damaged.is_empty()
     }
 
-    /// The sequences from `from` up to `next` may be lost.
+    /// Records that the sequences in `from..next` may be lost.
     pub(crate) fn add_lost(&mut self, from: Sequence, next: Sequence) {
         if from < next {
             self.lost.push(from..=next - 1);
         }
     }
 
-    /// These messages were removed, so they are not lost.
+    /// Clears a range of messages that were removed, and so are not lost.
     pub(crate) fn remove_lost(&mut self, removed: &RangeInclusive<Sequence>) {
         let lost = std::mem::take(&mut self.lost);
         for range in lost {

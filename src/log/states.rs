@@ -1,28 +1,28 @@
-//! The values of the *states*: named byte strings that a log keeps beside its messages. *Both
+//! The values of the *states*: named byte strings that a log stores alongside its messages. *Both
 //! paths.*
 //!
-//! Invariant: the count of bytes is that of all values and their changes.
+//! Invariant: the byte count covers all values and their changes.
 
 use crate::format::checkpoint::SavedState;
 use crate::format::record::Record;
 use std::collections::BTreeMap;
 
-/// The name of the state that is the configuration of the log's owner.
+/// The name of the state that holds the configuration of the log's owner.
 pub const CONFIG_STATE: &[u8] = b".";
 
-/// The states, as the records so far have them.
+/// The states after all records so far.
 #[derive(Debug, Default)]
 pub(crate) struct StateValues {
     values: BTreeMap<Box<[u8]>, SavedState>,
     values_bytes: usize,
-    /// States with so many changes that a new value would be shorter.
+    /// States with so many changes that a new value would be smaller.
     overgrown: Vec<Box<[u8]>>,
 }
 
-/// After so many changes, a state is written anew if they are longer than its value.
+/// Number of changes between checks of whether a state's changes outweigh its value.
 const CHANGES_STEP: usize = 128;
 
-/// The memory of a value or a change beside its bytes.
+/// Memory overhead per value or change.
 const VALUE_EXTRA_BYTES: usize = 40;
 
 fn memory_of(state: &SavedState) -> usize {
@@ -39,7 +39,7 @@ impl StateValues {
         self.values
     }
 
-    /// The memory of all values and changes.
+    /// The memory used by all values and changes.
     pub(crate) fn bytes(&self) -> u64 {
         self.values_bytes as u64
     }
@@ -48,13 +48,13 @@ impl StateValues {
         self.overgrown.pop()
     }
 
-    /// The states that an opening has found.
+    /// Replaces all states with those found while opening the log.
     pub(crate) fn set(&mut self, values: &BTreeMap<Box<[u8]>, SavedState>) {
         self.values.clone_from(values);
         self.values_bytes = values.values().map(memory_of).sum();
     }
 
-    /// Follows a record of a state.
+    /// Applies a state record.
     pub(crate) fn note(&mut self, record: &Record<'_>) {
         let replaced = match *record {
             Record::PutState { name, value } => {

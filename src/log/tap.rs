@@ -1,5 +1,5 @@
-//! A *tap* lets a reader on another thread copy a log that goes on changing. The archive is that
-//! reader. *Control path*, but for two notes.
+//! A *tap* lets a reader on another thread copy a log while it keeps changing. The archive is that
+//! reader. *Control path*, except for recording removals and state changes.
 //!
 //! ```text
 //! Attach ──► Scan, Read ──► Follow, Follow, … ──► a cut ──► Confirm ──► Stored
@@ -7,96 +7,98 @@
 //!                             └───────────────────────────────────────────┘
 //! ```
 //!
-//! The tap notes which states change, and which of the messages that the reader has got are
-//! removed. It keeps no message, so a slow reader costs the log nothing else.
+//! The tap records which states change, and which of the messages already sent to the reader are
+//! removed. It retains no messages, so a slow reader costs the log nothing else.
 //!
-//! Invariant: a reader that has applied all chunks up to a [`Cut`] has the log of that moment.
+//! Invariant: a reader that has applied all chunks up to a [`Cut`] has the log as of that moment.
 
 use crate::replication::MARK_STATE;
 use crate::{Position, Sequence};
 use std::collections::BTreeSet;
 
-/// The name of a state with the erased sequences whose bytes the archive may still refer to. Each
-/// has eight bytes, the lowest first.
+/// The name of the state that lists erased sequences whose bytes the archive may still hold. Each
+/// is a little-endian `u64`.
 pub const ERASED_STATE: &[u8] = b".erased";
 
-/// A tap that has noted so many ranges detaches itself.
+/// Number of recorded ranges at which a tap detaches itself.
 const REMOVED_RANGES_MAX: usize = 1 << 18;
 
-/// The notes of a log for its reader.
+/// The changes that a log has recorded for its reader.
 #[derive(Debug, Default)]
 pub struct Tap {
-    /// The reader has no message from this sequence on.
+    /// The reader has received no message from this sequence on.
     pub(crate) horizon: Sequence,
     pub(crate) removed: Vec<(Sequence, Sequence)>,
-    /// The names of the states that the reader must get again.
+    /// The names of the states that must be resent to the reader.
     pub changed_states: BTreeSet<Box<[u8]>>,
     /// The end of the log at the last cut.
     pub(crate) cut_at: Position,
-    /// The last message that had to be read from the disk.
+    /// The last message that had to be read from disk.
     pub(crate) awaited: Option<Sequence>,
     pub archived: Option<Archived>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TapRequest {
-    /// Asks a stream that is not loaded for its states and its cut, and leaves it so.
+    /// Requests the states and cut of an unloaded stream, without loading it.
     Peek,
-    /// Begins anew, as a reader that has nothing.
+    /// Starts over, as a reader that has nothing.
     Attach,
-    /// Asks which sequences from `from` on and before `end` have a message.
+    /// Requests the sequences in `from..end` that have a message.
     Scan { from: Sequence, end: Sequence },
-    /// Asks for these messages, until they have `bytes`.
+    /// Requests the messages in `from..end`, up to about `bytes`.
     Read {
         from: Sequence,
         end: Sequence,
         bytes: usize,
     },
-    /// Lets all states count as changed.
+    /// Marks all states as changed.
     AllStates,
-    /// Asks for the messages from `from` on, then for the changed states, and then for a cut.
+    /// Requests the messages from `from` on, then the changed states, and then a cut.
     Follow { from: Sequence, bytes: usize },
-    /// Asks whether all of the last cut is committed, and whether the log still led at that time.
+    /// Checks that the last cut is fully committed, and that the log was still the leader at that
+    /// time.
     Confirm,
-    /// The last cut is in the archive, which no longer refers to so many of its first erasures.
+    /// Reports that the last cut is archived, and that the archive has purged its first `erasures`
+    /// erasures.
     Stored {
         archived: Option<Archived>,
         erasures: usize,
     },
 }
 
-/// Why a request has got no chunk.
+/// Why a request yielded no chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TapRefusal {
-    /// The disk or the other replicas must do their work first.
+    /// The request must wait for the disk or the other replicas.
     Wait,
-    /// The stream does not serve on this shard.
+    /// The stream is not being served on this shard.
     Elsewhere,
-    /// The log has no tap, so changes may have gone unnoted.
+    /// The log has no tap, so changes may have been missed.
     Detached,
     Damaged(Sequence),
 }
 
-/// The answer to a request.
+/// The response to a request.
 #[derive(Debug, Default)]
 pub struct Chunk {
-    /// Messages, as `Change`s.
+    /// Messages, encoded as `Change`s.
     pub messages: Vec<u8>,
-    /// The ranges of their sequences, or of those that a scan has found.
+    /// The sequence ranges of `messages`, or of the messages that a scan found.
     pub present: Vec<(Sequence, Sequence)>,
     /// The `from` of the next request.
     pub next: Sequence,
-    /// Ranges of earlier chunks that have no messages any more.
+    /// Ranges from earlier chunks whose messages have since been removed.
     pub removed: Vec<(Sequence, Sequence)>,
-    /// Whole states and their removals, as `Change`s.
+    /// Whole states and state removals, encoded as `Change`s.
     pub states: Vec<u8>,
     pub cut: Option<Cut>,
 }
 
-/// The reader has caught up.
+/// A consistent point at which the reader has caught up with the log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cut {
-    /// The time of day, in nanoseconds since the Unix epoch.
+    /// Wall-clock time, in nanoseconds since the Unix epoch.
     pub time: u64,
     pub next: Sequence,
     pub last_time: u64,
@@ -112,13 +114,13 @@ pub struct Cut {
 pub struct Archived {
     pub last: Sequence,
     pub time: u64,
-    /// The time of its first restore point.
+    /// The time of the stream's first restore point.
     pub since: u64,
-    /// The nanoseconds for which a point is kept.
+    /// How long a point is retained, in nanoseconds.
     pub history: u64,
 }
 
-/// A stream for which this server answers to the archive.
+/// A stream that this server is responsible for archiving.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TappedStream {
     pub number: u64,
@@ -127,14 +129,14 @@ pub struct TappedStream {
     /// Nanoseconds since the Unix epoch.
     pub created: u64,
     pub state: TapState,
-    /// The content of [`ERASED_STATE`], if it is excluded or deleted, and so gets no cut.
+    /// The content of [`ERASED_STATE`], for an excluded or deleted stream, which gets no cut.
     pub erasures: Vec<Sequence>,
 }
 
 /// The streams that a deployment should have, wherever they run.
 #[derive(Clone, Debug, Default)]
 pub struct Catalog {
-    /// A later catalog of a cluster has a higher one.
+    /// Increases with each change to a cluster's catalog.
     pub revision: u64,
     pub streams: Vec<CatalogStream>,
 }
@@ -144,29 +146,29 @@ pub struct CatalogStream {
     pub number: u64,
     pub account: String,
     pub name: String,
-    /// Nanoseconds since the Unix epoch. 0 if a server has yet to bring it into the catalog.
+    /// Nanoseconds since the Unix epoch. 0 if a server has yet to add the stream to the catalog.
     pub created: u64,
     pub is_excluded: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TapState {
-    /// No client has needed it since the start.
+    /// No client has used the stream since startup.
     Unloaded,
-    /// Its files cannot be opened.
+    /// The stream's files cannot be opened.
     Offline,
     Detached,
     Unchanged,
-    /// With an estimate of the bytes of its new messages.
+    /// Holds the estimated size of the new messages.
     Changed(u64),
-    /// Its metadata keeps it out of the archive.
+    /// The stream's metadata excludes it from the archive.
     Excluded,
-    /// Its host lists it only once.
+    /// The stream was deleted. Its host lists it only once.
     Deleted,
 }
 
 impl TappedStream {
-    /// A deleted stream of which no host tells.
+    /// Describes a deleted stream that no host reports.
     pub fn deleted(number: u64, erasures: Vec<Sequence>) -> TappedStream {
         let (account, name) = Default::default();
         TappedStream {
@@ -181,7 +183,7 @@ impl TappedStream {
 }
 
 impl Tap {
-    /// Returns whether it has room for further notes.
+    /// Records a removal. Returns whether there is capacity for more.
     #[inline(never)]
     pub(crate) fn note_removal(&mut self, first: Sequence, last: Sequence) -> bool {
         if first < self.horizon {
@@ -190,7 +192,8 @@ impl Tap {
         self.removed.len() < REMOVED_RANGES_MAX
     }
 
-    /// Returns whether it has room for further notes. `count` is the number of the log's states.
+    /// Records a state change. Returns whether there is capacity for more. `count` is the number of
+    /// the log's states.
     #[inline(never)]
     pub(crate) fn note_state(&mut self, name: &[u8], count: usize) -> bool {
         if is_tapped(name) && !self.changed_states.contains(name) {
@@ -200,7 +203,7 @@ impl Tap {
     }
 }
 
-/// Whether a state belongs to the stream, and not to one replica or to the tap.
+/// Whether a state belongs to the stream, rather than to one replica or to the tap.
 pub(crate) fn is_tapped(state: &[u8]) -> bool {
     state != MARK_STATE && state != ERASED_STATE
 }

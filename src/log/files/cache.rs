@@ -1,20 +1,22 @@
-//! Which pieces of a log's files are in memory, and which of them go next. *Both paths.*
+//! Tracks which chunks (`pieces`) of a log's files are cached in memory, and which to evict next.
+//! *Both paths.*
 //!
-//! A log has no limit of its own. Its owner counts `FileStatus::cache_bytes`, and calls
+//! A log has no limit of its own. Its owner sums `FileStatus::cache_bytes`, and calls
 //! [`LogCache::free`] when all logs together hold too much.
 //!
-//! This is CLOCK. A *lap* visits each piece once, in the order in which the pieces came. A piece
-//! that was used since the last visit stays for another lap. At the end of a lap, the tail of the
-//! open segment becomes a piece, so that it can go too.
+//! Eviction uses CLOCK. A *sweep* visits each chunk once, in insertion order. A chunk that was used
+//! since its last visit survives another sweep. At the end of a sweep, the open segment's tail is
+//! closed into a chunk, so that it can be evicted too.
 //!
-//! What was written does not wait for a lap. The newest pieces stay for readers that follow the end
-//! of the log, and few of them if there is no reader. A follower without readers keeps none, so its
-//! next pieces take the same memory again.
+//! Written chunks are evicted without waiting for a sweep. The newest ones are kept for readers
+//! that tail the log, and fewer if there is no reader. A follower without readers keeps none, so
+//! its next chunks reuse the same memory.
 //!
-//! Invariants
-//! - A piece stays until it is durable.
-//! - A piece that was read for a client stays until the client has got it, or until a lap for
-//!   [`Shortage::None`]. So readers make progress with a cache of any size.
+//! Invariants:
+//!
+//! - A chunk is not evicted before it is durable.
+//! - A chunk that was read for a client stays until the client has received it, or until a sweep
+//!   for [`Shortage::None`]. Readers therefore make progress with a cache of any size.
 
 use super::Files;
 use super::indexing::Pinned;
@@ -33,33 +35,33 @@ use std::ops::Range;
 pub(crate) struct Cache {
     pieces: VecDeque<(FileNumber, Range<u32>)>,
     bytes: u64,
-    /// Pieces that the present lap has not visited. 0: no lap has begun.
+    /// Number of chunks that the current sweep has yet to visit. 0 if no sweep is in progress.
     unvisited: usize,
-    /// The present lap has begun for [`Shortage::None`].
+    /// Whether the current sweep was started for [`Shortage::None`].
     is_round: bool,
-    /// What the next reads may take together, beyond the messages that are asked for.
+    /// The read-ahead allowance: bytes that the next reads may use beyond the requested messages.
     pub(crate) room: usize,
-    /// Reads that have ended, and whose messages were not looked up again.
+    /// Number of completed reads whose messages have not been looked up again yet.
     misses: Cell<u64>,
     hits: Cell<u64>,
-    /// The newest pieces that were written, and their bytes. Some may be gone.
+    /// The most recently written chunks, and their total size. Some may already be evicted.
     written: VecDeque<(FileNumber, Range<u32>)>,
     written_bytes: u64,
-    /// Bytes that were written since a message was looked up.
+    /// Bytes written since the last message lookup.
     unread_bytes: Cell<u64>,
-    /// A message was looked up at some time.
+    /// Whether any message was ever looked up.
     was_read: Cell<bool>,
     pub(super) replays: Option<Box<Replays>>,
 }
 
-/// Written bytes that stay in memory while messages are read, and while none is.
+/// Recently written bytes that stay cached, with and without active readers.
 const WRITTEN_FOR_READERS: u64 = 32 << 20;
 const WRITTEN_WITHOUT_READERS: u64 = 4 << 20;
 
-/// What a piece takes beside its records: its entries in two lists, and the allocator's share.
+/// Overhead per chunk: its entries in two lists, and the allocator's share.
 const PIECE_EXTRA_BYTES: u64 = 128;
 
-/// Pieces that one slice visits, and frees.
+/// Maximum number of chunks that one slice of a sweep visits, and evicts.
 const VISITS_A_SLICE: usize = 1024;
 const FREES_A_SLICE: usize = 64;
 
@@ -87,7 +89,7 @@ fn bytes_of(piece: &Range<u32>) -> u64 {
 }
 
 impl Cache {
-    /// Notes a piece that was written.
+    /// Registers a chunk that was written.
     pub(crate) fn add(&mut self, file: FileNumber, range: Range<u32>) {
         self.written_bytes += bytes_of(&range);
         *self.unread_bytes.get_mut() += bytes_of(&range);
@@ -95,7 +97,7 @@ impl Cache {
         self.add_read(file, range);
     }
 
-    /// Notes a piece that was read.
+    /// Registers a chunk that was read.
     pub(super) fn add_read(&mut self, file: FileNumber, range: Range<u32>) {
         self.bytes += bytes_of(&range);
         self.pieces.push_back((file, range));
@@ -107,7 +109,7 @@ impl Cache {
         self.bytes -= bytes_of(&range);
     }
 
-    /// The piece that begins at `start` is not in memory any more.
+    /// Unregisters the chunk that starts at `start`.
     pub(super) fn forget_piece(&mut self, file: FileNumber, start: u32) {
         let mut pieces = self.pieces.iter();
         if let Some(place) = pieces.position(|(own, range)| (*own, range.start) == (file, start)) {
@@ -115,7 +117,7 @@ impl Cache {
         }
     }
 
-    /// Nothing of these files is in memory any more.
+    /// Unregisters all chunks of the files selected by `is_gone`.
     pub(crate) fn forget(&mut self, is_gone: impl Fn(FileNumber) -> bool) {
         let mut place = 0;
         let unvisited = self.unvisited;
@@ -130,12 +132,13 @@ impl Cache {
         });
     }
 
-    /// A read has ended. Its client looks the message up again, which is no hit.
+    /// Records a completed read. Its client will look the message up again, which must not count as
+    /// a hit.
     pub(super) fn note_miss(&mut self) {
         *self.misses.get_mut() += 1;
     }
 
-    /// A message was looked up, and is in memory.
+    /// Records a lookup that found its message in memory.
     #[inline]
     pub(crate) fn note_found(&self) {
         self.unread_bytes.set(0);
@@ -146,7 +149,7 @@ impl Cache {
         }
     }
 
-    /// Gives back the memory of its lists if it has no piece.
+    /// Releases the lists' memory if the cache is empty.
     fn shrink(&mut self) {
         if self.pieces.is_empty() {
             self.pieces = VecDeque::new();
@@ -156,7 +159,7 @@ impl Cache {
         }
     }
 
-    /// Frees a durable piece, if it is there and was not needed since it was last visited.
+    /// Evicts a durable chunk, if it is cached and was not used since its last visit.
     pub(super) fn free_if_unused(
         &mut self,
         piece: &(FileNumber, Range<u32>),
@@ -174,14 +177,14 @@ impl Cache {
         }
     }
 
-    /// Goes on with the lap until `wanted` bytes are free. `free` frees one piece and returns
-    /// `true`, or `false` if the piece stays. Returns whether the lap is over.
+    /// Continues the sweep until `wanted` bytes are freed. `free` tries to evict one chunk, and
+    /// returns whether it did. Returns whether the sweep is complete.
     fn visit(
         &mut self,
         wanted: u64,
         mut free: impl FnMut(FileNumber, &Range<u32>) -> bool,
     ) -> bool {
-        // A round visits all pieces, not just the rest of a lap that has freed enough.
+        // A full sweep visits all chunks, not just those left over from a sweep that stopped early.
         let is_round = wanted == u64::MAX;
         if self.unvisited == 0 || is_round && !self.is_round {
             self.unvisited = self.pieces.len();
@@ -208,7 +211,7 @@ impl Cache {
         self.unvisited == 0
     }
 
-    /// The memory of the pieces, with the reads that are out.
+    /// The memory used by cached chunks and in-flight reads.
     pub(super) fn bytes_with_reads(&self, orders: &Orders) -> u64 {
         let reads = orders.purposes().map(|purpose| match purpose {
             Purpose::Read(_, range) => bytes_of(range),
@@ -217,7 +220,7 @@ impl Cache {
         self.bytes + reads.sum::<u64>()
     }
 
-    /// Frees the durable pieces that the end of the log has left behind.
+    /// Evicts the durable written chunks that have fallen behind the end of the log.
     pub(super) fn free_written(&mut self, segments: &mut Segments) {
         let kept = if self.unread_bytes.get() > WRITTEN_FOR_READERS {
             WRITTEN_WITHOUT_READERS
@@ -227,7 +230,7 @@ impl Cache {
         self.keep_written(kept, segments);
     }
 
-    /// Frees all that a follower has written durably, unless it has readers.
+    /// Evicts everything that a follower has written durably, unless it has readers.
     pub(crate) fn free_unread(&mut self, segments: &mut Segments) {
         if self.was_read.get() && self.unread_bytes.get() <= WRITTEN_FOR_READERS {
             return;
@@ -243,7 +246,7 @@ impl Cache {
         self.shrink();
     }
 
-    /// Frees durable pieces, the oldest first, until at most so many written bytes are left.
+    /// Evicts durable chunks, oldest first, until at most `kept` written bytes remain.
     fn keep_written(&mut self, kept: u64, segments: &mut Segments) {
         while self.written_bytes > kept
             && let Some(piece) = self.written.front().cloned()
@@ -259,7 +262,7 @@ impl Cache {
                 {
                     return;
                 }
-                // The first visit only takes back that it was used.
+                // The first attempt may only clear the reference bit.
                 if (0..2).any(|_| segment.content.free(range.start, Shortage::Bytes(1))) {
                     self.remove(place);
                 }
@@ -270,8 +273,8 @@ impl Cache {
     }
 }
 
-/// The records and entries of a log's files that are in memory, for the owner that limits them. It
-/// does nothing for a log in memory.
+/// The owner's handle for limiting the records and entries that a log caches. A no-op for a memory
+/// log.
 #[derive(Debug)]
 pub struct LogCache<'a> {
     pub(crate) files: Option<&'a mut Files>,
@@ -279,7 +282,7 @@ pub struct LogCache<'a> {
 }
 
 impl LogCache<'_> {
-    /// Says which entries must stay in memory. Until this is called, all do.
+    /// Sets which entries must stay in memory. By default, all do.
     pub fn pin_index(&mut self, pinned: Pinned) {
         if let Some(files) = &mut self.files
             && files.index.pinned != pinned
@@ -289,8 +292,8 @@ impl LogCache<'_> {
         }
     }
 
-    /// For tests: segments of any size get an index, and entries go as soon as they may. Most
-    /// segments become cold.
+    /// For tests: segments of any size get an index, entries are evicted as early as possible, and
+    /// most segments become cold.
     pub fn evict_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
             files.index.is_eager = true;
@@ -305,21 +308,21 @@ impl LogCache<'_> {
         }
     }
 
-    /// Says how much room the cache has. The log reads no further ahead.
+    /// Sets the free space in the cache, which limits read-ahead.
     pub fn set_room(&mut self, bytes: u64) {
         if let Some(files) = &mut self.files {
             files.cache.room = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
     }
 
-    /// How often a message was found in memory since the last call.
+    /// Returns the number of cache hits since the last call.
     pub fn take_hits(&mut self) -> u64 {
         let files = self.files.as_mut();
         files.map_or(0, |files| files.cache.hits.take())
     }
 
-    /// Frees the piece of a message, which was read for a reader that will not come back. So a
-    /// backup neither grows the cache nor pushes out what others use.
+    /// Evicts the chunk of a message whose reader will not come back. This keeps a backup from
+    /// growing the cache or displacing what others use.
     pub fn free_passed(&mut self, sequence: Sequence) {
         let (Some(files), Some(index)) =
             (&mut self.files, self.messages.segments.index_of(sequence))
@@ -341,7 +344,7 @@ impl LogCache<'_> {
         }
     }
 
-    /// Does a slice of a lap. Returns whether the lap is over.
+    /// Runs one slice of a sweep. Returns whether the sweep is complete.
     pub fn free(&mut self, shortage: Shortage) -> bool {
         let (Some(files), segments) = (&mut self.files, &mut self.messages.segments) else {
             return true;
@@ -394,7 +397,7 @@ mod tests {
             goes
         });
         assert_eq!((gone, cache.bytes, is_over), (vec![2, 3], 2 * PIECE, false));
-        // The lap goes on where it was, and does not count a piece that is gone.
+        // The sweep resumes where it stopped, and skips a chunk that is gone.
         cache.forget(|file| file.0 == 4);
         assert_eq!((cache.unvisited, cache.bytes), (0, PIECE));
         assert!(cache.visit(u64::MAX, |_, _| false));

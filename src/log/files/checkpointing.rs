@@ -1,16 +1,16 @@
-//! When a log writes its checkpoint. *Control path.*
+//! Decides when a log writes its checkpoint. *Control path.*
 //!
-//! | when | what |
+//! | trigger | what is written |
 //! |---|---|
-//! | a clean stop | all; of a small log the head, as its segments are as quick to read as a body |
-//! | so much was written that a checkpoint is small beside it | all |
-//! | a log becomes large, or the configuration of a large one changes | the head at least |
-//! | damage is found | a head that fits no files, so that each start finds the damage again |
+//! | a clean stop | everything; for a small log, whose segments are quick to read, the head |
+//! | enough was written to make a checkpoint comparatively small | everything |
+//! | a log becomes large, or a large log's configuration changes | at least the head |
+//! | damage is found | a head that matches no files, so that every start finds the damage again |
 //!
-//! A checkpoint begins when batches have all changes (`draft.rs`). It takes the place of the last
-//! one when all that it says is durable.
+//! A checkpoint starts when all changes are in batches (`draft.rs`). It replaces the previous one
+//! when everything that it describes is durable.
 //!
-//! Invariant: a checkpoint never says more than the segments do.
+//! Invariant: a checkpoint is never ahead of the segments.
 
 use super::Files;
 use super::draft::Draft;
@@ -28,48 +28,49 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use trunkline_base::budget::price;
 
-/// What a log keeps for its checkpoints.
+/// A log's checkpoint state.
 #[derive(Debug, Default)]
 pub(crate) struct Checkpoints {
     pub(crate) values: StateValues,
     draft: Option<Box<Draft>>,
-    /// The file of the draft may exist.
+    /// Whether the draft's file may exist.
     pub(crate) has_draft_file: bool,
-    /// One is due, and waits for the copy of a segment.
+    /// Whether a checkpoint is due, but waiting for a segment's compaction.
     is_waiting: bool,
-    /// The changes and the length of all segments at the last one, if a stop can leave it.
+    /// The change count and total segment length at the last checkpoint, if that one is good enough
+    /// for a stop.
     pub(crate) last: Option<(u64, u64)>,
-    /// The length of the last one, if it has a body.
+    /// The size of the last checkpoint, if it has a body.
     pub(crate) last_bytes: u64,
-    /// Bytes that were written to segments since.
+    /// Bytes written to segments since the last checkpoint.
     pub(crate) written_since: u64,
     /// See [`Checkpoint::is_large`].
     pub(crate) is_large: bool,
-    /// The last one has another configuration, or a body that does not fit the segments and could
-    /// seem to later.
+    /// Whether the last checkpoint has an old configuration, or a body that does not match the
+    /// segments but could later appear to.
     pub(crate) is_outdated: bool,
     is_void: bool,
     out: Option<Out>,
-    /// Writes that have failed one after the other.
+    /// Number of consecutive failed writes.
     failures: u32,
-    /// The open segment is being cut to its length, so no batch may begin.
+    /// Whether the open segment is being truncated to its length, during which no batch may start.
     pub(crate) is_cutting: bool,
     is_eager: bool,
-    /// What the owner has put into the checkpoint from which the log was opened.
+    /// The owner's memo from the checkpoint that the log was opened from.
     pub(crate) memo: Option<Memo>,
 }
 
-/// What the owner of a log has derived from the messages before `next`.
+/// Data that a log's owner has derived from the messages before `next`.
 #[derive(Debug)]
 pub struct Memo {
     pub next: Sequence,
     pub parts: VecDeque<Bytes>,
 }
 
-/// How far the owner has written its memo. The log only keeps the last two fields.
+/// The owner's cursor while it writes a memo. The log only stores `section` and `from`.
 #[derive(Clone, Copy, Debug)]
 pub struct MemoPlace {
-    /// The memo is about the messages before this one.
+    /// The memo covers the messages before this sequence.
     pub next: Sequence,
     pub section: u8,
     pub from: Sequence,
@@ -85,18 +86,18 @@ impl MemoPlace {
     }
 }
 
-/// Appends the next part of a memo, and moves the place behind it. No bytes end the memo.
+/// Appends the next part of a memo, and advances the cursor. Appending nothing ends the memo.
 pub type MemoSource<'a> = dyn FnMut(&mut MemoPlace, &mut Vec<u8>) + 'a;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// It names no files, and only tells the last known states.
+    /// Lists no files, and holds only the last known states.
     Void,
     Head,
     Whole,
 }
 
-/// What the orders that are out do.
+/// The checkpoint operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Out {
     Slice,
@@ -104,29 +105,29 @@ enum Out {
     Removal,
 }
 
-/// Segments that are as long as this together get no body.
+/// A log whose segments total at most this size gets no checkpoint body.
 pub const SMALL_LOG_BYTES: u64 = 4 << 20;
 
-/// Between two checkpoints in the background, segments get so many bytes at least, and this
-/// multiple of a checkpoint.
+/// Minimum bytes written to segments between two background checkpoints. The gap is also at least
+/// `BETWEEN_FACTOR` times a checkpoint's size.
 const BETWEEN_BYTES_MIN: u64 = 32 << 20;
 const BETWEEN_FACTOR: u64 = 16;
 
-/// The index in memory is about this multiple of a checkpoint.
+/// The in-memory index is about this many times the size of a checkpoint.
 const INDEX_FACTOR: u64 = 2;
 
-/// One turn adds parts until it has so many bytes.
+/// Bytes of a checkpoint that one turn produces.
 const SLICE_BYTES: usize = 128 << 10;
 
-/// An outdated checkpoint is replaced again at once after so many failures at most.
+/// Number of consecutive failures after which a checkpoint is no longer retried immediately.
 const ATTEMPTS: u32 = 3;
 
 impl Checkpoints {
-    /// Whether the file has a checkpoint that makes the next opening read all segments.
+    /// Whether the checkpoint on disk forces the next open to read all segments.
     pub(crate) fn is_voided(&self) -> bool {
         self.is_void && !self.is_outdated && self.draft.is_none() && self.out.is_none()
     }
-    /// Follows a record of a state.
+    /// Applies a state record.
     pub(crate) fn note_state(&mut self, record: &Record<'_>) {
         if let Record::PutState { name, value } = *record
             && self.is_large
@@ -138,7 +139,7 @@ impl Checkpoints {
         self.values.note(record);
     }
 
-    /// Work on files is done. A checkpoint that could not be written costs only time.
+    /// Handles a completed file operation. A failed checkpoint costs only time.
     pub(super) fn note_result(&mut self, purpose: &Purpose, error: Option<FileError>) {
         match (purpose, error) {
             (Purpose::CommitBatch(batch), None) => self.written_since += batch.bytes(),
@@ -162,12 +163,12 @@ impl Checkpoints {
         }
     }
 
-    /// Whether the copy of a segment must not begin.
+    /// Whether a checkpoint is in progress or waiting, in which case no compaction may start.
     pub(super) fn is_pending(&self) -> bool {
         self.draft.is_some() || self.is_waiting
     }
 
-    /// Ends the draft. The reason for it may still hold, so another one follows.
+    /// Abandons the draft. Its trigger may still apply, so another one follows.
     fn give_up(&mut self) {
         self.is_waiting = false;
         if self.draft.take().is_some() {
@@ -176,18 +177,18 @@ impl Checkpoints {
     }
 }
 
-/// A log in files, as a checkpoint reads it.
+/// A read-only view of a file log, from which a checkpoint is built.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CheckpointSource<'a> {
     pub(crate) files: &'a Files,
     pub(crate) messages: &'a Messages,
     pub(crate) views: &'a Views,
-    /// How many changes the log has had.
+    /// The log's total number of changes.
     pub(crate) changes: u64,
 }
 
 impl CheckpointSource<'_> {
-    /// Whether a checkpoint is due or unfinished, and none of its orders is out.
+    /// Whether a checkpoint is due or unfinished, and none of its operations is in flight.
     #[inline]
     pub(crate) fn has_work(&self) -> bool {
         let own = &self.files.checkpoints;
@@ -224,7 +225,7 @@ impl CheckpointSource<'_> {
         let index = self.messages.index_bytes(files.index.in_files) + self.views.bytes();
         let expected = index / INDEX_FACTOR;
         let between = BETWEEN_BYTES_MIN.max(BETWEEN_FACTOR * own.last_bytes.max(expected));
-        // A start reads all of a log that is no longer than that.
+        // Startup simply reads all of a log that is no larger than this.
         if self.messages.bytes() > between {
             (must_replace || own.written_since > between).then_some(Kind::Whole)
         } else {
@@ -233,30 +234,30 @@ impl CheckpointSource<'_> {
     }
 }
 
-/// Writes the checkpoints of a log. It does nothing for a log in memory.
+/// Writes a log's checkpoints. A no-op for a memory log.
 #[derive(Debug)]
 pub struct Checkpointer<'a> {
     pub(crate) files: Option<&'a mut Files>,
     pub(crate) messages: &'a mut Messages,
     pub(crate) views: &'a Views,
-    /// How many changes the log has had.
+    /// The log's total number of changes.
     pub(crate) changes: u64,
 }
 
 impl Checkpointer<'_> {
-    /// Lets even a small log take whole checkpoints, often, and in small slices. For tests.
+    /// For tests: makes even a small log write full checkpoints, often and in small slices.
     pub fn write_eagerly(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.is_eager = true;
         }
     }
 
-    /// What the owner has given to the checkpoint from which the log was opened.
+    /// Takes the owner's memo from the checkpoint that the log was opened from.
     pub fn take_memo(&mut self) -> Option<Memo> {
         self.files.as_mut()?.checkpoints.memo.take()
     }
 
-    /// The owner has no memo yet, or the disk is full.
+    /// Postpones the checkpoint, because the owner has no memo yet or the disk is full.
     pub fn put_off(&mut self) {
         if let Some(files) = &mut self.files {
             files.checkpoints.give_up();
@@ -264,7 +265,7 @@ impl Checkpointer<'_> {
         self.remove_draft_file();
     }
 
-    /// Does a slice of the checkpoint that is due. The result of its order leads to the next one.
+    /// Writes one slice of the due checkpoint. The completion of its write triggers the next.
     pub fn write(&mut self, memo: &mut MemoSource<'_>) {
         if self.files.is_none() || !self.source().has_work() {
             return;
@@ -297,13 +298,13 @@ impl Checkpointer<'_> {
             self.order_slice(&mut draft, is_finished);
         }
         if let Some(files) = self.files.as_mut().filter(|_| !is_finished) {
-            // Without an order, a draft with more parts has become too long.
+            // If more parts remain but no write was submitted, the draft has grown too large.
             files.checkpoints.draft =
                 (!has_more || files.checkpoints.out.is_some()).then_some(draft);
         }
     }
 
-    /// `None` if no checkpoint is due, or if this is not the moment for it.
+    /// Starts a draft. Returns `None` if no checkpoint is due, or one cannot start yet.
     fn begin_draft(&mut self) -> Option<Box<Draft>> {
         let open = self.messages.segments.back()?;
         let is_written = open.file.as_ref()?.durable > 0 && !open.must_stay_open();
@@ -345,7 +346,7 @@ impl Checkpointer<'_> {
             draft = draft.with_body(self.source());
         }
         let own = &mut self.files.as_mut()?.checkpoints;
-        // One in the background leaves the reserved space, so the stop needs another.
+        // A background checkpoint leaves the preallocated space in place, so a stop needs another.
         own.last = is_stopping.then_some((self.changes, bytes));
         own.last_bytes = 0;
         own.is_large = head.is_large;
@@ -359,7 +360,7 @@ impl Checkpointer<'_> {
         Some(Box::new(draft))
     }
 
-    /// Orders what the draft has, unless it has become too long.
+    /// Submits a write of the draft's pending bytes, unless it has grown too large.
     fn order_slice(&mut self, draft: &mut Draft, is_last: bool) {
         let Some(files) = &mut self.files else {
             return;
@@ -381,13 +382,13 @@ impl Checkpointer<'_> {
             && file.durable > 0
             && file.allocated > file.durable
         {
-            // Without reserved space, any further batch changes the length of the file.
+            // Without preallocated space, any further batch changes the file's length.
             let bytes = file.durable;
             file.allocated = bytes;
             works.push((file.number, Work::Truncate { bytes }));
             own.is_cutting = true;
         }
-        // That of a large log takes the last one's place in one step, and is durable then.
+        // A large log's checkpoint replaces the previous one atomically and durably.
         let file = if own.is_large {
             FileNumber::CHECKPOINT_DRAFT
         } else {
@@ -404,7 +405,7 @@ impl Checkpointer<'_> {
         files.orders.add(Purpose::Checkpoint, works);
     }
 
-    /// Frees the space of a draft that was given up.
+    /// Removes the file of an abandoned draft.
     fn remove_draft_file(&mut self) {
         if let Some(files) = &mut self.files
             && files.checkpoints.out.is_none()

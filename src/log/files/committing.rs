@@ -1,5 +1,5 @@
-//! The share that the other parts of the files have in a batch: the records that they add to it,
-//! and what its result means for them. *Hot path.*
+//! Connects the other components of `Files` to commit batches: adds their records to a batch, and
+//! applies its result to them. *Hot path.*
 
 use super::Files;
 use super::writer::{BatchKind, CommitBatch};
@@ -14,7 +14,7 @@ use crate::messages::segments::Segments;
 use std::ops::RangeInclusive;
 
 impl Files {
-    /// Adds the records of all parts to the batch that has begun, and orders its write.
+    /// Adds every component's records to the current batch, and submits its write.
     pub(crate) fn write_batch(
         &mut self,
         kind: BatchKind,
@@ -35,7 +35,7 @@ impl Files {
             self.append_record(segments, &Record::Removed(&bytes));
             segments.note_removed(removed);
         }
-        // Files are removed on the strength of a manifest, so it belongs in a synced batch.
+        // Files are removed on the strength of a manifest, so it must be in a synced batch.
         if kind == BatchKind::Synced
             && let Some(change) =
                 &self
@@ -50,7 +50,7 @@ impl Files {
             .submit(kind, messages, first, &mut self.cache, &mut self.orders);
     }
 
-    /// Adds a record to the open segment.
+    /// Appends a record to the open segment.
     fn append_record(&mut self, segments: &mut Segments, record: &Record<'_>) {
         let segment = segments.back_mut().expect("one segment is open");
         if let Some(closed) = segment.append_record(record) {
@@ -65,7 +65,8 @@ impl Files {
         self.cache.free_written(segments);
     }
 
-    /// The file of a failed batch gets nothing more. All that is not durable goes to a new one.
+    /// Handles a failed batch. Its file is not written again, and everything that is not durable
+    /// moves to a new file.
     pub(super) fn batch_has_failed(
         &mut self,
         batch: CommitBatch,
@@ -94,7 +95,7 @@ impl Files {
                         }
                     }
                     Some(Record::Commit(_)) | None => {}
-                    // The next batch has its own.
+                    // The next batch writes its own manifest.
                     Some(record) if record.state_name() == Some(manifest::NAME) => {}
                     Some(record) => {
                         if let Record::Removed(ranges) = record {
@@ -106,7 +107,7 @@ impl Files {
                 }
             }
         }
-        // Its head alone may be the only record of the sequence that comes next.
+        // Keep a file with durable bytes: its header may be the only record of the next sequence.
         if later[0].file.as_ref().is_some_and(|file| file.durable > 0) {
             let mut old = later.swap_remove_front(0);
             if let Some(old) = &mut old {

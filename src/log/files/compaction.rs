@@ -1,30 +1,40 @@
-//! Copies what is left of a closed segment to a smaller file, which then takes its place. *Control
-//! path.*
+//! Compaction: copies the live records of a closed segment to a smaller file, which then replaces
+//! it. *Control path.*
 //!
-//! One slice of the old file is read, checked and copied at a time, and other streams' work on
-//! files goes first. The copy has a number of its own until it is complete and synced. Then it gets
-//! the name of the old file, in one step. So a crash leaves the old file or the new one, and
-//! perhaps a copy without a use, which the next start removes.
+//! The old file is read, verified and copied one slice at a time, at a lower priority than other
+//! streams' I/O. The copy has its own file number until it is complete and synced, and is then
+//! atomically renamed over the old file. A crash therefore leaves the old file or the new one, and
+//! possibly an unused copy, which the next start removes.
 //!
-//! What is copied
-//! - messages that are left
+//! ```text
+//! Copying ──last slice──▶ Complete ──changes durable──▶ Replacing ──rename──▶ Replaced
+//!                                                                     directory synced: done
+//! ```
+//!
+//! What is copied:
+//!
+//! - live messages
 //! - removals of messages in older segments, as far as those still need them
-//! - states of which no later file has a newer value
+//! - states that have no newer value in a later file
 //!
-//! When it is worth it
-//! - More than half of the bytes are of removed messages. So each byte that is copied frees one at
-//!   least, and the files take twice what is in them.
-//! - The gain is [`GAIN_PART`] of a full segment: 64 KiB. A segment shrinks to half each time, so
-//!   it is copied ten times at most.
-//! - The newest closed segment stays as it is. In a work queue, its messages will go soon.
-//! - So does the oldest one until little is left: limits and work queues take messages from there.
-//! - When the disk gets full, much less is worth it, and the stream leaves room for the copy.
+//! When a segment is compacted:
 //!
-//! Invariants
-//! - The new file takes the old one's place when everything is durable that made records needless.
-//! - A damaged record ends the copying: the file stays as it is, for an operator.
-//! - Messages that clients have deleted are overwritten before the copying or after it. Blocks of
-//!   the disk that no file has any more may still hold them.
+//! - More than half of its bytes belong to removed messages. Each byte copied thus frees at least
+//!   one, and the files take at most twice their live size.
+//! - The gain is at least one [`GAIN_PART`]th of a full segment, or 64 KiB. A segment at least
+//!   halves each time, so it is copied at most ten times.
+//! - The newest closed segment is skipped, because a work queue will soon remove its messages.
+//! - So is the oldest, until little is left, because limits and work queues remove messages there.
+//! - When the disk is nearly full, a much smaller gain suffices, and the stream leaves space for
+//!   the copy.
+//!
+//! Invariants:
+//!
+//! - The new file replaces the old one only when every change that made records obsolete is
+//!   durable.
+//! - A damaged record aborts the compaction, leaving the file untouched for an operator.
+//! - Messages that clients have deleted are overwritten either before or after the compaction.
+//!   Freed disk blocks may still hold them.
 
 use super::leftovers::Leftovers;
 use super::names::FileNames;
@@ -44,45 +54,45 @@ use bytes::Bytes;
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-/// Decides what is copied, one segment at a time.
+/// Schedules compactions, one segment at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Compactor {
-    /// Closed segments of which more than half was removed.
+    /// Closed segments of which more than half has been removed.
     sparse: BTreeSet<FileNumber>,
     present: Option<Box<Compaction>>,
-    /// The segment that is being compressed. No other is copied meanwhile.
+    /// The segment being compressed. No compaction runs meanwhile.
     pub(crate) packed: Option<FileNumber>,
-    /// Copies that have failed, one after the other.
+    /// Number of consecutive failed compactions.
     failures: u32,
-    /// After a failure, the work goes on after so many calls of `Log::retry`.
+    /// Number of `Log::retry` calls to wait for after a failure.
     rests: u32,
-    /// The room on the disk, if that is little.
+    /// The free disk space, if it is scarce.
     scarce_room: Option<u64>,
-    /// What new messages must leave of it, while copies make more.
+    /// The space that new messages must leave free, so that compactions can reclaim more.
     room_wanted: u64,
 }
 
-/// A segment that is being copied.
+/// A compaction in progress.
 #[derive(Debug)]
 struct Compaction {
     old: FileNumber,
     new: FileNumber,
     salt: Salt,
-    /// Where the next slice of the old file begins, and where the last one ends.
+    /// The offset of the next slice in the old file. `end` is where the last slice ends.
     from: u32,
     end: u32,
     /// The length of the new file.
     to: u32,
     copied: Copied,
-    /// Bytes of the values of states and their changes that were copied.
+    /// Bytes of state values and state changes copied so far.
     state_bytes: u32,
-    /// What the commit records say that were read.
+    /// The values from the commit records read so far.
     commit: Commit,
-    /// Sequences of older segments of which the old file says what is removed.
+    /// The sequence ranges of older segments whose removals are recorded in the old file.
     older: Vec<RangeInclusive<Sequence>>,
-    /// The last segment at the beginning. Later removals are there, or in a later one.
+    /// The open segment when the compaction started. Later removals are recorded there or after it.
     open: FileNumber,
-    /// The changes that must be durable before the new file takes the old one's place.
+    /// The number of changes that must be durable before the new file replaces the old one.
     due: u64,
     slice_bytes: u32,
     stage: Stage,
@@ -92,22 +102,22 @@ struct Compaction {
 enum Stage {
     Copying,
     Complete,
-    /// Reads of the old file wait until the new one has its place.
+    /// Reads of the old file wait until the rename is done.
     Replacing,
-    /// The new file has its place, and a crash may still bring the old one back.
+    /// The rename is done but not durable, so a crash may still bring the old file back.
     Replaced,
 }
 
-/// What has become of a part of the work.
+/// The compaction operation in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Copying {
-    /// A slice is copied, and the next one is read.
+    /// Writes one slice, and reads the next.
     Slice,
     Replace,
     SyncNames,
 }
 
-/// The step that follows the copy of a slice.
+/// The next step after copying a slice.
 #[derive(Debug)]
 pub(crate) enum AfterSlice {
     Order(Vec<(FileNumber, Work)>),
@@ -116,43 +126,43 @@ pub(crate) enum AfterSlice {
     GiveUp,
 }
 
-/// Parts of a full segment: what a copy must free at least, what is read at once, and the length
-/// at which a segment is closed early if most of it was removed.
+/// Divisors of the full segment size. They give the minimum gain of a compaction, the size of a
+/// slice, and the length at which a mostly removed segment is closed early.
 const GAIN_PART: usize = 1024;
 const SLICE_PART: usize = 64;
 const EARLY_PART: usize = 8;
 
-/// How much less than the removed messages must be left of the oldest segment.
+/// Factor by which removed bytes must exceed live bytes before the oldest segment is compacted.
 const OLDEST_FACTOR: u64 = 16;
 
-/// Room on the disk is scarce below this part of what the log holds. Then a copy is worth it if it
-/// frees [`SCARCE_GAIN_PART`] of what it writes.
+/// Disk space is scarce when it is below the log's size divided by this. A compaction then only
+/// needs to free one [`SCARCE_GAIN_PART`]th of what it writes.
 const SCARCE_PART: u64 = 3;
 const SCARCE_GAIN_PART: u64 = 8;
 
-/// So much is free at least on a disk that counts as full.
+/// The space that is still free on a disk that counts as full.
 const FULL_DISK_ROOM: u64 = 1 << 20;
 
-/// The rest after a failure is doubled with each further one, so many times at most.
+/// Maximum number of times that the backoff doubles on consecutive failures.
 const REST_DOUBLINGS_MAX: u32 = 6;
 
 impl Segment {
-    /// Whether a copy of what is left would free enough. What is left must be less than the removed
-    /// messages by `factor`.
+    /// Whether compaction would free enough. The removed bytes must exceed the live ones by
+    /// `factor`.
     fn is_sparse(&self, bytes_max: usize, factor: u64) -> bool {
         let removed = u64::from(self.removed_bytes());
         let gain_min = (bytes_max / GAIN_PART) as u64;
         removed > gain_min && removed > factor * u64::from(self.alive_bytes())
     }
 
-    /// Whether to close it early: then its space comes back sooner.
+    /// Whether to close the segment early, so that its space is reclaimed sooner.
     pub(crate) fn is_worn(&self, bytes_max: usize) -> bool {
         self.content.end() as usize > bytes_max / EARLY_PART && self.is_sparse(bytes_max, 1)
     }
 }
 
 impl Compactor {
-    /// Looks whether a segment has become sparse.
+    /// Queues a segment for compaction if it has become sparse.
     #[inline]
     pub(crate) fn look_at(&mut self, segment: &Segment, bytes_max: usize) {
         if segment.is_sparse(bytes_max, 1) {
@@ -160,7 +170,7 @@ impl Compactor {
         }
     }
 
-    /// Whether this file is being copied, or was replaced just now.
+    /// Whether `file` is being compacted or compressed, or was just replaced.
     pub(crate) fn has(&self, file: FileNumber) -> bool {
         self.packed == Some(file)
             || self
@@ -169,35 +179,36 @@ impl Compactor {
                 .is_some_and(|present| present.old == file)
     }
 
-    /// Whether a file of so many bytes may be written beside its segment now.
+    /// Whether a compressed file of up to `bytes` may be written next to its segment now.
     pub(super) fn can_pack(&self, bytes: u32) -> bool {
         let has_room = self.scarce_room.is_none_or(|room| room > u64::from(bytes));
         self.packed.is_none() && self.present.is_none() && !self.is_resting() && has_room
     }
 
-    /// Whether messages of this file cannot be read at the moment.
+    /// Whether `file` is being replaced, and so cannot be read right now.
     pub(super) fn is_replacing(&self, file: FileNumber) -> bool {
         let present = self.present.as_ref().filter(|present| present.old == file);
         present.is_some_and(|present| present.stage == Stage::Replacing)
     }
 
-    /// The file that is being copied.
+    /// The file being compacted.
     pub(super) fn copied_file(&self) -> Option<FileNumber> {
         self.present.as_ref().map(|present| present.old)
     }
 
-    /// Notes the room on the disk, for a log that holds `bytes`.
+    /// Sets the free disk space, for a log that holds `bytes`.
     pub(super) fn set_disk_room(&mut self, room: u64, bytes: u64) {
         self.scarce_room = (room < bytes / SCARCE_PART).then_some(room);
     }
 
-    /// The room on the disk that new messages must leave, so that copies can free more.
+    /// The disk space that new messages must leave free, so that compactions can reclaim more.
     #[inline]
     pub(super) fn room_wanted(&self) -> u64 {
         self.scarce_room.map_or(0, |_| self.room_wanted)
     }
 
-    /// Goes on with the present copy. Returns `true` if there is none, and one may be worth it.
+    /// Advances the current compaction. Returns `true` if there is none, and one may be worth
+    /// starting.
     pub(crate) fn advance(
         &mut self,
         durable: u64,
@@ -216,7 +227,7 @@ impl Compactor {
             && present.stage == Stage::Complete
             && viewed.has(present.old)
         {
-            // The copy may lack a message that a view keeps.
+            // The copy may lack a message that a view still needs.
             self.sparse.insert(present.old);
             self.give_up(false, leftovers);
             return false;
@@ -248,7 +259,7 @@ impl Compactor {
         false
     }
 
-    /// The segment to copy next. None begins while a checkpoint is pending.
+    /// Chooses the next segment to compact. None starts while a checkpoint is pending.
     pub(super) fn choose(
         &mut self,
         segments: &Segments,
@@ -260,7 +271,7 @@ impl Compactor {
         if self.is_resting() || is_checkpoint_pending || self.packed.is_some() {
             return None;
         }
-        // Not the last segment, and not the last closed one.
+        // Skip the open segment and the newest closed one.
         let newest = segments.len().checked_sub(2)?;
         let is_followed = segments.iter().skip(newest).all(|segment| {
             let file = segment.file.as_ref();
@@ -297,7 +308,7 @@ impl Compactor {
         index.or_else(|| self.sparsest(segments, newest, bytes_max, is_settled))
     }
 
-    /// While room is scarce: the segment before `end` whose copy frees most for what it writes.
+    /// While space is scarce, finds the segment before `end` that frees the most per byte written.
     fn sparsest(
         &self,
         segments: &Segments,
@@ -312,7 +323,7 @@ impl Compactor {
             .filter_map(|(index, segment)| {
                 let removed = u64::from(segment.removed_bytes());
                 let alive = u64::from(segment.alive_bytes());
-                // Limits and work queues empty the oldest one by themselves.
+                // Limits and work queues empty the oldest segment anyway.
                 let part = if index == 0 { 1 } else { SCARCE_GAIN_PART };
                 let is_worth = removed > (bytes_max / GAIN_PART) as u64 && removed * part > alive;
                 let can_begin = (1..=room).contains(&alive) && is_settled(segment);
@@ -321,7 +332,7 @@ impl Compactor {
         gains.max().map(|(_, index)| index)
     }
 
-    /// Begins to copy the segment at `index`, or asks for its entries.
+    /// Starts compacting the segment at `index`, or requests its entries if they are evicted.
     pub(crate) fn begin(
         &mut self,
         messages: &Messages,
@@ -352,7 +363,7 @@ impl Compactor {
             number: old,
             salt,
             base: segments[index].base,
-            // The commit records have the times.
+            // The timestamps are in the commit records.
             last_time: 0,
             previous: segments.previous_of(index),
             is_copy: true,
@@ -380,8 +391,8 @@ impl Compactor {
             stage: Stage::Copying,
         };
         let pieces = vec![Bytes::from(head.to_bytes())];
-        // The head first: it tells a recovery what the file is. Its name is durable before it
-        // replaces another one, or a crash could leave neither.
+        // Write the header first, since recovery identifies the file by it. The name must be
+        // durable before the rename, or a crash could leave neither file.
         let works = vec![
             (new, Work::Make),
             (new, Work::SyncDirectory),
@@ -393,8 +404,8 @@ impl Compactor {
         self.present = Some(Box::new(compaction));
     }
 
-    /// A slice was copied, and the next one was read. `changes` and `first` are the log's. Returns
-    /// the work that follows.
+    /// Handles the completion of one slice's write and the next slice's read. `changes` and `first`
+    /// are the log's. Returns the next step.
     pub(super) fn finish_slice(
         &mut self,
         segment: &mut Segment,
@@ -404,7 +415,8 @@ impl Compactor {
         first: Sequence,
     ) -> AfterSlice {
         let present = self.present.as_mut().expect("its work was out");
-        // A checkpoint tells a copy from its file by the length.
+        // A checkpoint distinguishes a copy from its original by length, so the copy must be
+        // shorter.
         if present.to >= present.end {
             segment.keep_file();
             return AfterSlice::GiveUp;
@@ -430,7 +442,7 @@ impl Compactor {
         }
     }
 
-    /// The copy has taken the place of the segment's file. Returns where the messages are now.
+    /// Handles the completed rename. Returns the messages' new offsets.
     pub(super) fn finish_replacing(
         &mut self,
         segment: &mut Segment,
@@ -445,7 +457,7 @@ impl Compactor {
         copied
     }
 
-    /// No crash can bring the segment's old file back.
+    /// Completes the compaction, once no crash can bring the old file back.
     pub(crate) fn finish(&mut self, segment: &mut Segment) {
         let open = self.present.take().expect("its work was out").open;
         if let Some(file) = &mut segment.file {
@@ -454,7 +466,7 @@ impl Compactor {
         self.failures = 0;
     }
 
-    /// Removes the copy. After a failure, it is tried again later.
+    /// Aborts the compaction and removes the copy. After a failure, it is retried later.
     pub(super) fn give_up(&mut self, has_failed: bool, leftovers: &mut Leftovers) {
         let Some(present) = self.present.take() else {
             return;
@@ -487,7 +499,7 @@ impl Compaction {
         (self.old, Work::Read { offset, bytes })
     }
 
-    /// Copies the records of a slice. Returns what is to be done next; `None` if a record is
+    /// Copies the records of a slice. Returns the next file operations, or `None` if a record is
     /// damaged.
     fn copy(
         &mut self,
@@ -525,8 +537,8 @@ impl Compaction {
                     }
                     false
                 }
-                // The log can forget a removed state between two slices. If its value were copied
-                // before that, the copy would lack the removal, and bring the state back.
+                // The log can forget a removed state between two slices. If its value had been
+                // copied before that, the copy would lack the removal and resurrect the state.
                 Record::PutState { name, .. } | Record::ChangeState { name, .. } => {
                     let latest = states.latest(name).filter(|_| !states.is_removed(name));
                     let is_in_use = latest.is_some_and(|latest| latest <= self.old);
@@ -547,7 +559,7 @@ impl Compaction {
             self.from += length(bytes.len());
         }
         if slice.len() == rest.len() {
-            // One record is longer than a slice.
+            // The next record is longer than a slice.
             let whole = record::u32_at(rest, 0)?;
             let is_possible = whole > length(slice.len()) && whole <= self.end - self.from;
             return is_possible.then(|| vec![self.read_next(whole)]);
@@ -576,14 +588,14 @@ impl Compaction {
         Some(works)
     }
 
-    /// Adds a record with its checksum. `out` will stand at `start` of the new file.
+    /// Appends a record and its checksum. `out` will be written at offset `start` of the new file.
     fn append(&self, out: &mut Vec<u8>, start: u32, write: impl FnOnce(&mut Vec<u8>)) {
         let place = out.len();
         write(out);
         record::seal(&mut out[place..], self.salt, start + length(place));
     }
 
-    /// The removed sequences that older segments have, from `first` on.
+    /// Returns the removed sequences, from `first` on, that lie in older segments.
     fn still_needed(&self, removed: &[u8], first: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut needed = Vec::new();
         for removed in ranges::read(removed) {

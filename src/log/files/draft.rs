@@ -1,19 +1,20 @@
-//! A checkpoint that is being written, a slice in each turn. *Control path.*
+//! A checkpoint in progress, which is written one slice per turn. *Control path.*
 //!
-//! It describes the log at the moment of its beginning: the head, the states and the open segment
-//! are noted then. The closed segments and the owner's memo follow while the log goes on, so they
-//! may lack messages that were removed meanwhile. A start replays these removals anyway. The last
-//! part says how far the segments must reach for that.
+//! It describes the log at the moment when it started. The head, the states and the open segment
+//! are captured then. The closed segments and the owner's memo are written while the log keeps
+//! running, so they may lack messages that were removed in the meantime. Startup replays those
+//! removals anyway, and the last part records how far the segments must extend for that.
 //!
 //! ```text
-//! parts with the names of the cold subjects, each behind an empty field |
+//! parts with the names of the cold subjects, each after an empty field |
 //! for each segment: a field with base u64, salt u32, other bytes u32, and the files with its
 //!                   removals, u32 each; then its messages, unless it has none
-//! | where the states are | the last manifest, behind its file's number u32
+//! | the locations of the states | the last manifest, after its file's number u32
 //! | the parts of the memo | an empty part | the newest file u32, and its length u32
 //! ```
 //!
-//! Invariant: meanwhile no segment is copied or becomes cold. A batch that fails ends the draft.
+//! Invariant: no segment is compacted or becomes cold during a draft. A failed batch aborts the
+//! draft.
 
 use super::checkpointing::{CheckpointSource, MemoPlace, MemoSource};
 use crate::format::body::{BodyWriter, add_field};
@@ -28,16 +29,16 @@ use std::ops::Range;
 pub(crate) struct Draft {
     pub(crate) file: BodyWriter,
     pub(super) has_body: bool,
-    /// The numbers of the cold subjects that are still to come.
+    /// The numbers of the cold subjects that remain to be written.
     cold: Range<u32>,
-    /// Closed segments that are still to come, each with its length and its field.
+    /// The closed segments that remain to be written, each with its length and encoded field.
     closed: VecDeque<(FileNumber, u32, Vec<u8>)>,
     names: NamesWritten,
-    /// The parts that follow them.
+    /// The parts captured at the start, which follow the closed segments.
     noted: VecDeque<Vec<u8>>,
     /// `None` when the memo is complete.
     memo: Option<MemoPlace>,
-    /// What it says rests on so many changes.
+    /// The number of changes that must be durable for the checkpoint to be valid.
     changes: u64,
 }
 
@@ -63,7 +64,8 @@ impl Draft {
         self.closed = log.messages.segments.iter().map(note).collect();
         self.cold = 0..log.messages.cold.bound();
         let (.., mut open) = self.closed.pop_back().expect("a log has a segment");
-        // Its subjects may be gone by its turn, so it has names of its own.
+        // The open segment's subjects may be gone by the time it is written, so it carries its own
+        // names.
         save_messages(
             log,
             self.closed.len(),
@@ -83,7 +85,7 @@ impl Draft {
         self
     }
 
-    /// Adds the next part. Returns `false` if only the last one is left.
+    /// Adds the next part. Returns `false` if only the final part remains.
     pub(super) fn add_part(
         &mut self,
         log: CheckpointSource<'_>,
@@ -119,9 +121,10 @@ impl Draft {
         true
     }
 
-    /// Adds the last part, if all that the others say is durable. Returns whether it is.
+    /// Adds the final part, provided that everything in the checkpoint is durable. Returns whether
+    /// it did.
     pub(crate) fn finish(&mut self, log: CheckpointSource<'_>) -> bool {
-        // A start from this checkpoint would not know what is still to be overwritten.
+        // A start from this checkpoint would not know about pending erasures.
         if log.files.writer.durable() < self.changes
             || log
                 .files

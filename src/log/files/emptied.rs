@@ -1,5 +1,5 @@
-//! Removes files without messages, as soon as nothing rests on them: no removal of a message in an
-//! older file, and no state. *Control path.*
+//! Removes files without messages once nothing depends on them: neither the removal of a message in
+//! an older file, nor a state. *Control path.*
 
 use super::Files;
 use super::orders::{Orders, Purpose};
@@ -11,23 +11,23 @@ use crate::messages::segments::Segments;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-/// Files without a message.
+/// The files without live messages.
 #[derive(Debug, Default)]
 pub(crate) struct Emptied {
-    /// With the changes that must be durable before they go, as soon as that is known.
+    /// For each file, the number of changes that must be durable before its removal, once known.
     due: BTreeMap<FileNumber, Option<u64>>,
-    /// Their removal has failed. They may be gone, and a crash may bring them back. So they go
-    /// before any other.
+    /// Files whose removal failed. They may be gone, yet reappear after a crash, so they are
+    /// retried before any other removal.
     failed: Vec<FileNumber>,
-    /// The next sequence at the last `Log::retry` that found the open segment spent.
+    /// The next sequence at the last `Log::retry` that found the open segment large and empty.
     spent_at: Option<Sequence>,
-    /// How often a segment has lost its last message.
+    /// Number of times that a segment has lost its last message.
     pub(crate) count: u64,
-    /// Files that the log had given up, and that are in its directory again. They are set aside.
+    /// Files that the log had dropped, but that reappeared in its directory. They are set aside.
     pub(crate) unexpected: BTreeSet<FileNumber>,
 }
 
-/// An open segment without messages is worth a new file if it has so many bytes.
+/// Size at which an open segment without messages is replaced by a new file.
 const SPENT_BYTES: u32 = 256 << 10;
 
 impl Emptied {
@@ -35,7 +35,7 @@ impl Emptied {
         self.failed = files;
     }
 
-    /// Notes that a segment has lost its last message.
+    /// Records that a segment has lost its last message.
     pub(crate) fn add(&mut self, file: FileNumber) {
         self.due.entry(file).or_default();
         self.count += 1;
@@ -45,21 +45,22 @@ impl Emptied {
         self.due.range(files).map(|(file, _)| *file)
     }
 
-    /// The newest one before `file`.
+    /// The newest empty file before `file`.
     pub(super) fn newest_before(&self, file: FileNumber) -> Option<FileNumber> {
         self.due.range(..file).next_back().map(|(file, _)| *file)
     }
 
-    /// Whether the open segment was spent at the last call too, and no message has come since. A
-    /// work queue that keeps up would otherwise get a new file again and again.
+    /// Whether the open segment was also spent at the previous call, with no message since. Without
+    /// this delay, a work queue that keeps up would constantly get new files.
     pub(crate) fn stays_spent(&mut self, messages: &Messages) -> bool {
         let spent_at = messages.segments.is_spent().then_some(messages.next);
         let before = std::mem::replace(&mut self.spent_at, spent_at);
         spent_at.is_some() && before == spent_at
     }
 
-    /// The closed files that may go next, each with the changes that must be durable first. `None`
-    /// if there are none, or if another removal is out. A removal that has failed is ordered again.
+    /// Returns the closed files that may be removed next, each with the changes that must be
+    /// durable first. Returns `None` if there are none, or another removal is in flight. Resubmits
+    /// a failed removal.
     pub(crate) fn candidates(
         &mut self,
         segments: &Segments,
@@ -83,7 +84,7 @@ impl Emptied {
         )
     }
 
-    /// The file can go when so many changes are durable.
+    /// Allows `file` to be removed once `changes` changes are durable.
     pub(crate) fn schedule(&mut self, file: FileNumber, changes: u64) {
         self.due.insert(file, Some(changes));
     }
@@ -113,7 +114,7 @@ impl Emptied {
 }
 
 impl Segments {
-    /// Whether the open segment takes much space, and has no message.
+    /// Whether the open segment is large but has no live messages.
     pub(crate) fn is_spent(&self) -> bool {
         let open = self.back();
         open.is_some_and(|open| open.alive() == 0 && open.removed_bytes() > SPENT_BYTES)
@@ -121,8 +122,8 @@ impl Segments {
 }
 
 impl Files {
-    /// Whether the file of the segment at `index` must stay until leftovers are cleared away. Only
-    /// its head says where the one before ends, and that no file lies between.
+    /// Whether the file of the segment at `index` must stay until leftovers are cleaned up. Only
+    /// its header records where the previous segment ends, and that no file lies in between.
     pub(crate) fn has_leftovers_at(&self, segments: &Segments, index: usize) -> bool {
         let number = segments[index].number();
         let before = index.checked_sub(1).and_then(|before| segments.get(before));
@@ -133,7 +134,7 @@ impl Files {
             || self.leftovers.has_tail(number)
     }
 
-    /// Whether a batch, an erasure, a view or a copy needs a file.
+    /// Whether a batch, erasure, view or compaction is using `file`.
     pub(crate) fn is_in_use(&self, file: FileNumber) -> bool {
         self.orders.batch().is_some_and(|batch| batch.file == file)
             || self.eraser.has_any_in(file, &self.orders)

@@ -1,14 +1,13 @@
-//! The *end mark*: a small file that says how far the log had come at a clean stop. *Control path.*
+//! The *end mark*: a small file that records where the log ended at a clean stop. *Control path.*
 //!
-//! Only a later batch or segment proves that a batch was durable. So without the mark, damage at
-//! the end of the newest segment looks like a write that a crash has torn, and the sequences there
-//! would be given again.
+//! Only a later batch or segment proves that a batch was durable. Without the mark, damage at the
+//! end of the newest segment would look like a torn write, and its sequences would be reused.
 //!
-//! The mark has the form of the head of a next segment: it names the newest file with its length,
-//! and the next sequence. It stays true when the log goes on, as the least that must be there. It
-//! is not synced: without a valid mark, a start does what it does after a crash.
+//! The mark has the format of a next segment's header. It names the newest file, its length and the
+//! next sequence. It remains valid as a lower bound when the log continues. It is not fsynced,
+//! because without a valid mark, startup simply recovers as after a crash.
 //!
-//! A start writes a mark that lies beyond the log if the end of that may be lost.
+//! If the end of a log may have been lost, startup writes a mark that lies beyond it.
 
 use super::orders::{Orders, Purpose};
 use super::writer::CommitWriter;
@@ -20,21 +19,22 @@ use crate::messages::segments::Segments;
 
 #[derive(Debug, Default)]
 pub(crate) struct EndMark {
-    /// What the file has, or is about to get.
+    /// The mark that is on disk or being written.
     written: Option<Head>,
-    /// The server stops.
+    /// Whether the server is stopping.
     pub(crate) is_wanted: bool,
-    /// Writes that have failed.
+    /// Number of failed writes.
     failures: u32,
 }
 
-/// In place of the salt: only messages that were not flushed may be missing, so that is no damage.
+/// A value in the salt field which means that only unsynced messages may be missing, so that the
+/// gap is not damage.
 pub(crate) const UNFLUSHED_END: Salt = Salt(1);
 
-/// The server is about to end, so a write that fails is repeated at once, and not for long.
+/// Maximum write attempts. The server is about to exit, so they follow each other immediately.
 const ATTEMPTS: u32 = 3;
 
-/// Whether the segments among `files` end just where the end mark with these bytes says. Then the
+/// Whether the segments in `files` end exactly at the encoded end mark `mark`, which means that the
 /// log has not been written since a clean stop.
 pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
     let newest = files.iter().filter(|(file, _)| file.is_segment()).max();
@@ -42,8 +42,8 @@ pub fn ends_at_mark(mark: &[u8], files: &[(FileNumber, u64)]) -> bool {
     marked.is_some_and(|it| newest == Some(&(it.number, it.length.into())))
 }
 
-/// The mark for these segments, with the next sequence and the time of the last message. `None` if
-/// none of them is written.
+/// Builds the mark for `segments`, given the next sequence and the last message's time. `None` if
+/// no segment has been written.
 pub(crate) fn mark_of(
     stream: u64,
     segments: &Segments,
@@ -75,7 +75,7 @@ impl EndMark {
         self.failures += 1;
     }
 
-    /// Orders the mark if it is wanted, as soon as no batch is in flight.
+    /// Submits the mark's write if it is wanted and no batch is in flight.
     pub(crate) fn write(
         &mut self,
         segments: &Segments,
@@ -89,14 +89,14 @@ impl EndMark {
         if is_marking || orders.batch().is_some() || self.failures >= ATTEMPTS {
             return;
         }
-        // The mark would say that nothing was answered behind it.
+        // The mark would wrongly claim that nothing beyond it was acknowledged.
         if writer.has_unflushed_answers() {
             return;
         }
         let Some(mark) = mark_of(orders.directory.number, segments, writer.durable_end()) else {
             return;
         };
-        // Until the log has skipped the lost sequences on the disk, only the mark tells of them.
+        // Until the log has durably skipped the lost sequences, the old mark is their only record.
         if self
             .written
             .is_some_and(|it| it.salt == UNFLUSHED_END && it.base > mark.base)

@@ -1,15 +1,16 @@
 //! Overwrites the bytes of messages that clients have deleted, and the holes that a replica
-//! repairs.
-//! *Control path.*
+//! repairs. *Control path.*
 //!
-//! A record without content takes the place of the message, so the records around it stay valid.
+//! An empty record replaces the message, so the surrounding records stay valid.
 //!
-//! Invariants
-//! - The removal is durable first. If a crash tears the new record, the message is not missed.
-//! - No record of the last batch is overwritten: a damaged last batch looks torn, and a recovery
-//!   would cut it off. If no other batch comes, an empty one is written.
-//! - The batch of the removal says that the message is to be overwritten, and no checkpoint passes
-//!   that batch before it is. So the next start does what a crash has left undone.
+//! Invariants:
+//!
+//! - The removal is durable first. If a crash tears the new record, the message is not reported as
+//!   lost.
+//! - No record of the last batch is overwritten, because a damaged last batch looks torn and
+//!   recovery would truncate it. If no other batch follows, an empty one is written.
+//! - The removal's batch records the pending erasure, and no checkpoint passes that batch until it
+//!   is done. The next start thus completes any erasure that a crash interrupted.
 
 use super::holes::{Patch, ShortSegment};
 use super::orders::{Orders, Purpose};
@@ -22,35 +23,35 @@ use crate::messages::segments::Segments;
 use std::ops::{Range, RangeInclusive};
 use trunkline_base::cold::SortCold;
 
-/// What is to be overwritten.
+/// The pending overwrites.
 #[derive(Debug, Default)]
 pub(crate) struct Eraser {
     waiting: Vec<Erasure>,
-    /// Those since the last batch.
+    /// The sequences added since the last batch.
     unrecorded: Ranges,
-    /// Where the last batch begins that is durable.
+    /// The start of the last durable batch.
     last_batch: (FileNumber, u32),
 }
 
-/// The record of a removed message, or a place of a hole.
+/// A byte range to overwrite: a removed message's record, or part of a hole.
 #[derive(Clone, Debug)]
 pub(crate) struct Erasure {
     pub(crate) file: FileNumber,
     range: Range<u32>,
-    /// The changes that must be durable first.
+    /// The number of changes that must be durable first.
     due: u64,
-    /// What a repair writes there.
+    /// The bytes to write, for a repair.
     patch: Option<Box<Patch>>,
 }
 
 impl Eraser {
-    /// Notes that a message is to be overwritten when `due` changes are durable.
+    /// Schedules a message to be overwritten once `due` changes are durable.
     pub(crate) fn add(&mut self, sequence: Sequence, place: (FileNumber, Range<u32>), due: u64) {
         self.unrecorded.add(sequence, sequence);
         self.add_recorded(place, due);
     }
 
-    /// Notes a record that is to be overwritten, and of which the files say so already.
+    /// Schedules an erasure that is already recorded in the files.
     pub(crate) fn add_recorded(&mut self, (file, range): (FileNumber, Range<u32>), due: u64) {
         self.waiting.push(Erasure {
             file,
@@ -60,7 +61,7 @@ impl Eraser {
         });
     }
 
-    /// Notes that a patch is to be written when `due` changes are durable.
+    /// Schedules a patch to be written once `due` changes are durable.
     pub(crate) fn add_patch(&mut self, file: FileNumber, patch: Patch, due: u64) {
         let range = patch.place();
         let patch = Some(Box::new(patch));
@@ -72,11 +73,12 @@ impl Eraser {
         });
     }
 
-    /// Orders a last byte for each of these segments. It counts as a patch.
+    /// Extends each of `segments` to its former length by writing its last byte. This counts as a
+    /// patch.
     pub(crate) fn pad(&self, segments: &[ShortSegment], orders: &mut Orders) {
         for segment in segments {
             let offset = segment.length - 1;
-            // An opening removes a file that has nothing but zeros.
+            // Not zero, because opening a log removes a file that holds only zeros.
             let rest = vec![u8::MAX];
             let pieces = vec![rest.clone().into()];
             let make = segment.is_missing.then_some(Work::Make);
@@ -104,30 +106,30 @@ impl Eraser {
         }
     }
 
-    /// Whether a patch is still to be written.
+    /// Whether any patch is pending or in flight.
     pub(crate) fn has_patches(&self, orders: &Orders) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.patch.is_some())
     }
 
-    /// The messages of which the next batch must say that they are to be overwritten.
+    /// Takes the pending erasures that the next batch must record.
     pub(super) fn take_unrecorded(&mut self) -> Vec<RangeInclusive<Sequence>> {
         self.unrecorded.take(0)
     }
 
-    /// Whether a message that the first so many changes have removed is still to be overwritten.
+    /// Whether a message removed by the first `changes` changes still has to be overwritten.
     pub(super) fn has_any_up_to(&self, changes: u64, orders: &Orders) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.due <= changes)
     }
 
-    /// Whether something in this file is to be overwritten, or is just now.
+    /// Whether an overwrite in `file` is pending or in flight.
     pub(super) fn has_any_in(&self, file: FileNumber, orders: &Orders) -> bool {
         let mut all = self.waiting.iter().chain(orders.erasures());
         all.any(|erasure| erasure.file == file)
     }
 
-    /// Whether a message in the last batch is to be overwritten, and no further batch is in flight.
+    /// Whether an erasure in the last batch needs a further batch, and none is in flight.
     #[inline]
     pub(crate) fn needs_batch(&self, durable: u64, orders: &Orders) -> bool {
         let is_in_last = |erasure: &Erasure| {
@@ -141,11 +143,11 @@ impl Eraser {
     }
 
     pub(super) fn retry_later(&mut self, erasures: Vec<Erasure>) {
-        // A patch stays before a later erasure of its message.
+        // Keep the order, so that a patch precedes a later erasure of its message.
         self.waiting.splice(..0, erasures);
     }
 
-    /// The messages of a file have other places now.
+    /// Updates the offsets after `file` was compacted.
     pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
         self.waiting.retain_mut(|erasure| {
             if erasure.file != file {
@@ -159,7 +161,7 @@ impl Eraser {
         });
     }
 
-    /// Takes out what is due, but for files that are busy.
+    /// Takes the erasures that are due, except those in busy files.
     fn take_due(&mut self, durable: u64, is_busy: impl Fn(FileNumber) -> bool) -> Vec<Erasure> {
         let last_batch = self.last_batch;
         let is_due = |erasure: &mut Erasure| {
@@ -170,7 +172,8 @@ impl Eraser {
         self.waiting.extract_if(.., is_due).collect()
     }
 
-    /// Orders what is due when `durable` changes are, but for files that are busy.
+    /// Submits the erasures that are due once `durable` changes are durable, except those in busy
+    /// files.
     pub(crate) fn order(
         &mut self,
         segments: &Segments,
@@ -186,7 +189,7 @@ impl Eraser {
             let segment = &segments[segments.with_file(erasure.file)?];
             segment.file.as_ref()
         };
-        // What a failed batch had written is gone already.
+        // The data of a failed batch is already gone.
         due.retain(|erasure| {
             file_of(erasure).is_some_and(|file| erasure.range.end <= file.durable)
         });
@@ -197,7 +200,7 @@ impl Eraser {
             let Some(salt) = file_of(&of_file[0]).map(|file| file.salt) else {
                 continue;
             };
-            // The void checkpoint must outlast a crash that the patch outlasts.
+            // The void checkpoint must survive any crash that the patch survives.
             if of_file.iter().any(|erasure| erasure.patch.is_some()) {
                 works.push((number, Work::SyncDirectory));
             }

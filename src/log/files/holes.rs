@@ -1,11 +1,11 @@
-//! The *holes* of a log: damaged bytes of a segment, with the messages that stood there. *Control
+//! A log's *holes*: damaged bytes in a segment, and the messages that were stored there. *Control
 //! path.*
 //!
-//! A replica fills a hole in its place, with the messages that another replica still has. They have
-//! fitted there before, so no other record moves. `log/repairing.rs` has the steps.
+//! A replica fills a hole in place with messages fetched from another replica. They fitted there
+//! before, so no other record moves. The steps are in `log/repairing.rs`.
 //!
-//! Invariant: a filled hole hides no loss from the next start. If a message or a record of a state
-//! is still missing, the rest of the hole stays damaged in a way that says so.
+//! Invariant: filling a hole never hides a loss from the next start. If a message or state record
+//! is still missing, the rest of the hole is left damaged in a way that shows it.
 
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
@@ -16,21 +16,21 @@ use std::ops::Range;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Hole {
     pub(crate) file: FileNumber,
-    /// Ascending. Only records that are no messages stand between two of them.
+    /// The damaged byte ranges, ascending. Only non-message records lie between them.
     pub(crate) places: Vec<Range<u32>>,
-    /// The messages that stood there are among these.
+    /// A range that includes all messages that were stored there.
     pub(crate) sequences: Range<Sequence>,
     pub(crate) content: HoleContent,
 }
 
-/// What a hole is known to have had.
+/// What a hole is known to have contained.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HoleContent {
-    /// A read has found it: one message of this time, which the index still has.
+    /// Found by a read: one message with this timestamp, which is still in the index.
     Indexed { time: u64 },
-    /// The opening has found it: messages, and records that nothing depends on.
+    /// Found while opening the log: messages, and records that nothing depends on.
     Messages,
-    /// The opening has found it, and it may have had a removal or the record of a state.
+    /// Found while opening the log: it may have held a removal or a state record.
     Unknown,
 }
 
@@ -38,7 +38,8 @@ pub(crate) enum HoleContent {
 pub(crate) enum Refill {
     /// A record without its checksum.
     Message(Vec<u8>),
-    /// A damaged record for lost messages. An opening would take a gap without one for a removal.
+    /// A damaged record that stands for lost messages. Without it, opening the log would mistake
+    /// the gap for a removal.
     Lost,
 }
 
@@ -51,47 +52,48 @@ impl Refill {
     }
 }
 
-/// What fills the rest of a hole, behind the messages that are back.
+/// What fills the rest of a hole after the restored messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Filler {
-    /// A valid record without content: nothing is missing.
+    /// A valid empty record: nothing is missing.
     Empty,
     /// A message with a wrong checksum.
     DamagedMessage,
-    /// Bytes that are no record.
+    /// Bytes that are not a record.
     Gap,
 }
 
-/// The holes of a log, and how far their repair is.
+/// A log's holes, and the progress of their repair.
 #[derive(Debug, Default)]
 pub(crate) struct Holes {
-    /// The first one is being repaired.
+    /// The holes to repair. The first is in progress.
     pub(crate) open: VecDeque<Hole>,
-    /// The sequences of that hole before this one have their answers.
+    /// The current hole's sequences below this one have been answered.
     pub(crate) next: Sequence,
-    /// What it gets for these sequences, in their order.
+    /// The replacement records for those sequences, in order.
     pub(crate) refills: Vec<Refill>,
-    /// A message was given up since the last of them.
+    /// Whether a message was given up on since the last refill.
     pub(crate) follows_loss: bool,
-    /// Its patches are ordered. It leaves when they are durable.
+    /// Whether the current hole's patches have been submitted. The hole is dequeued when they are
+    /// durable.
     pub(crate) is_being_written: bool,
-    /// Holes that no replica can fill. They wait for the removal of their messages, or for an entry
-    /// in the list of losses.
+    /// Holes that no replica can fill. They wait until their messages are removed or added to the
+    /// list of losses.
     pub(crate) parked: Vec<Hole>,
     pub(crate) short: Vec<ShortSegment>,
-    /// The first sequence by the last commit record.
+    /// The first sequence according to the last commit record.
     pub(crate) committed_first: Sequence,
-    /// The files have messages that the index lacks, or the reverse.
+    /// Whether the files and the index disagree about which messages exist.
     pub(crate) needs_reopening: bool,
-    /// The owner has put all lost messages into its list.
+    /// Whether the owner has added all lost messages to its list.
     pub(crate) are_listed: bool,
-    /// The owner repairs holes, so a reader waits for a damaged message.
+    /// Whether the owner repairs holes, in which case a reader waits for a damaged message.
     pub(crate) has_repairer: bool,
-    /// The repair waits for a server that is away.
+    /// Whether the repair is waiting for an unavailable server.
     pub(crate) is_stalled: bool,
 }
 
-/// A segment whose file is cut or missing, and whose former length another file says.
+/// A truncated or missing segment file whose former length is recorded in another file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ShortSegment {
     pub(crate) file: FileNumber,
@@ -99,13 +101,13 @@ pub(crate) struct ShortSegment {
     pub(crate) is_missing: bool,
 }
 
-/// Bytes that take the place of damaged ones.
+/// Bytes that replace damaged ones.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Patch {
     pub(crate) offset: u32,
     /// Whole records without their checksums.
     pub(crate) records: Vec<u8>,
-    /// What follows them as it is.
+    /// Raw bytes that follow the records.
     pub(crate) rest: Vec<u8>,
 }
 
@@ -118,14 +120,14 @@ impl Hole {
         matches!(self.content, HoleContent::Indexed { .. })
     }
 
-    /// Lays the records into its places, in their order. `None` if they do not fit.
+    /// Lays out `records` in order across the hole's ranges. `None` if they do not fit.
     pub(crate) fn patches(&self, records: &[Refill], filler: Filler) -> Option<Vec<Patch>> {
         let mut records = records.iter().peekable();
         let mut patches = Vec::new();
         for place in &self.places {
             let mut patch = Patch::at(place.start);
             let mut left = place.len();
-            // A rest that is too short for a record could never be filled.
+            // A remainder too short for a record could never be filled.
             let fits =
                 |bytes: usize, left: usize| left == bytes || left >= bytes + record::HEAD_BYTES;
             while let Some(refill) = records.next_if(|it| fits(it.bytes(), left)) {
@@ -173,14 +175,14 @@ impl Holes {
         self.is_being_written = false;
     }
 
-    /// Leaves all holes to the next opening.
+    /// Drops all holes, to be found again when the log is reopened.
     pub(crate) fn forget_all(&mut self) {
         self.forget_answers();
         self.open.clear();
         self.parked.clear();
         self.needs_reopening = true;
     }
-    /// Goes on to the next hole, and returns the one that was being repaired.
+    /// Moves on to the next hole, and returns the current one.
     pub(crate) fn advance(&mut self) -> Hole {
         self.forget_answers();
         self.open.pop_front().expect("a hole is being repaired")

@@ -1,12 +1,12 @@
-//! Clears away what is on the disk and no part of the log. *Control path.*
+//! Cleans up data on disk that is not part of the log. *Control path.*
 //!
-//! - The *tail* of a closed segment: space that was reserved, or the records of a failed batch.
-//! - A *stray*: a file whose first batch has failed, or a copy that was given up.
+//! - The *tail* of a closed segment: preallocated space, or the records of a failed batch.
+//! - A *stray*: a file whose first batch failed, or the copy of an aborted compaction.
 //!
-//! Work that fails is tried again until it succeeds.
+//! Failed work is retried until it succeeds.
 //!
-//! Invariant: the segment after the records of a failed batch stays until these are gone for good.
-//! Only its head tells a recovery that they are not valid.
+//! Invariant: the segment that follows a failed batch is kept until that batch's records are
+//! durably gone. Only its header tells recovery that they are invalid.
 
 use super::orders::{Orders, Purpose};
 use crate::format::file_op::{FileNumber, Work};
@@ -20,7 +20,7 @@ pub(crate) struct Leftovers {
     strays: BTreeSet<FileNumber>,
 }
 
-/// Strays that are removed with one sync of their directory.
+/// Maximum number of strays removed per directory fsync.
 const STRAYS_AT_ONCE: usize = 64;
 
 impl Leftovers {
@@ -32,7 +32,7 @@ impl Leftovers {
         self.strays.insert(file);
     }
 
-    /// Whether the file is still to be cut. It must not be replaced or removed meanwhile.
+    /// Whether `file` still has to be truncated. It must not be replaced or removed until then.
     pub(crate) fn has_tail(&self, file: FileNumber) -> bool {
         self.tails.contains(&file)
     }
@@ -54,7 +54,7 @@ impl Leftovers {
         }
     }
 
-    /// Orders what is due.
+    /// Submits the operations that are due.
     pub(crate) fn clear(&mut self, segments: &Segments, orders: &mut Orders) {
         if !self.tails.is_empty() {
             self.cut_tail(segments, orders);
@@ -79,7 +79,7 @@ impl Leftovers {
         while let Some(number) = self.tails.first().copied() {
             let segment = segments.with_file(number).map(|index| &segments[index]);
             let Some(file) = segment.and_then(|segment| segment.file.as_ref()) else {
-                // Its first batch has failed.
+                // The file's first batch failed.
                 self.tails.remove(&number);
                 continue;
             };
@@ -88,7 +88,8 @@ impl Leftovers {
             }
             let bytes = file.durable;
             let mut works = vec![(number, Work::Truncate { bytes })];
-            // Reserved space does no harm if a crash brings it back.
+            // No fsync is needed for preallocated space, which is harmless if a crash brings it
+            // back.
             works.extend(file.has_leftovers.then_some((number, Work::Sync)));
             return orders.add(Purpose::CutOff(number), works);
         }

@@ -1,6 +1,6 @@
 //! Decides when a batch needs a new manifest. *Both paths.*
 //!
-//! Invariant: a file is removed only after a manifest is durable in which it is not needed.
+//! Invariant: a file is removed only after a manifest that does not need it is durable.
 
 use super::emptied::Emptied;
 use super::states::StateLocations;
@@ -9,14 +9,14 @@ use crate::format::manifest::{Manifest, SegmentStatus};
 use crate::messages::segments::Segments;
 use std::collections::BTreeMap;
 
-/// What a log knows of its manifest.
+/// A log's manifest state.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
-    /// The last one that a batch has taken.
+    /// The last manifest that was added to a batch.
     pub(crate) written: Option<Manifest>,
-    /// The files that are missing, each with the one after it.
+    /// The missing files, each with its successor.
     pub(crate) missing: Vec<(FileNumber, FileNumber)>,
-    /// While this stays the same, the manifest does.
+    /// The inputs of the last manifest. While they are unchanged, so is the manifest.
     basis: Option<Basis>,
 }
 
@@ -29,7 +29,7 @@ struct Basis {
 }
 
 impl Manifests {
-    /// Whether the removal of a file must wait for a further manifest. The next batch has one then.
+    /// Whether removing `file` must wait for a new manifest. If so, the next batch includes one.
     pub(crate) fn must_release(&mut self, file: FileNumber) -> bool {
         let status = self
             .written
@@ -42,7 +42,8 @@ impl Manifests {
         is_needed
     }
 
-    /// The manifest for the batch that begins. `None` if the open segment has it.
+    /// Returns the manifest for the batch that is starting, or `None` if the open segment already
+    /// has it.
     pub(super) fn take_changed(
         &mut self,
         segments: &Segments,

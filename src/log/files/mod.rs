@@ -1,30 +1,30 @@
-//! The parts that keep a log in files. Each has its own state, and gives out its own orders. *Hot
-//! path.*
+//! The components that store a log in files. Each has its own state, and submits its own file
+//! operations. *Hot path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `orders.rs` | knows the work that is out |
+//! | `orders.rs` | tracks the file operations in flight |
 //! | `names.rs` | numbers new files |
-//! | `writer.rs`, `committing.rs` | write what has happened to the log, in commit batches |
-//! | `reading.rs`, `read_ahead.rs` | read messages: those that are asked for, and the next ones |
-//! | `cache.rs` | keeps some of them in memory |
-//! | `views.rs` | reads the messages of one moment |
-//! | `indexing` | moves the entries of closed segments to files and back |
+//! | `writer.rs`, `committing.rs` | write the log's changes in commit batches |
+//! | `reading.rs`, `read_ahead.rs` | read requested messages, and read ahead |
+//! | `cache.rs` | caches records in memory |
+//! | `views.rs` | reads the messages of a point-in-time view |
+//! | `indexing` | moves the entries of closed segments to index files and back |
 //! | `emptied.rs` | removes files without messages |
-//! | `compaction.rs` | copies what is left of others |
-//! | `packing.rs` | has closed segments compressed |
+//! | `compaction.rs` | compacts sparse segments |
+//! | `packing.rs` | schedules the compression of closed segments |
 //! | `erasing.rs` | overwrites deleted messages |
-//! | `rewriting.rs` | keeps the last three apart |
-//! | `holes.rs` | knows the damaged bytes that a replica can repair |
-//! | `leftovers.rs` | clears away reserved space, and what failed work has left |
-//! | `states.rs` | knows where the states beside the messages are |
-//! | `manifests.rs` | writes down which files there are |
+//! | `rewriting.rs` | keeps the last three from interfering with each other |
+//! | `holes.rs` | tracks the damaged bytes that a replica can repair |
+//! | `leftovers.rs` | cleans up preallocated space, and after failed work |
+//! | `states.rs` | tracks where the state records are |
+//! | `manifests.rs` | records which files exist |
 //! | `end.rs` | marks the end of the log at a clean stop |
-//! | `checkpointing.rs`, `draft.rs` | write what a start would have to read all segments for |
-//! | `status.rs`, `upkeep.rs` | answer the owner of the log, and take its settings |
-//! | `space.rs` | counts the room on the disk, for all logs |
+//! | `checkpointing.rs`, `draft.rs` | write checkpoints, which spare startup a full scan |
+//! | `status.rs`, `upkeep.rs` | report to the log's owner, and apply its settings |
+//! | `space.rs` | tracks the free disk space for all logs |
 //!
-//! Invariant: work that has failed is tried again, at the latest after [`Files::retry`].
+//! Invariant: failed work is retried, at the latest after [`Files::retry`].
 
 pub(crate) mod cache;
 pub(crate) mod checkpointing;
@@ -75,7 +75,8 @@ use std::sync::Arc;
 use views::{Viewed, Views};
 use writer::CommitWriter;
 
-/// The parts that keep a log in files. Its methods are the work that spans several of them.
+/// The components that store a log in files. Its methods coordinate work that spans several of
+/// them.
 #[derive(Debug)]
 pub(crate) struct Files {
     pub(crate) names: FileNames,
@@ -92,16 +93,16 @@ pub(crate) struct Files {
     pub(crate) end_mark: EndMark,
     pub(crate) manifests: Manifests,
     pub(crate) checkpoints: Checkpoints,
-    /// The damage that was found when the log was opened, and by reads since.
+    /// The damage found when the log was opened, and by later reads.
     pub(crate) report: Option<Box<Report>>,
     pub(crate) holes: Holes,
-    /// Cutting, removing or overwriting has failed. Such work waits for `Log::retry`.
+    /// Whether a truncation, removal or overwrite failed. Such work then waits for `Log::retry`.
     pub(crate) is_resting: bool,
     pub(crate) eraser: Eraser,
     pub(crate) viewed: Viewed,
-    /// The stream is deleted, and its directory goes.
+    /// Whether the stream was deleted, and its directory is to be removed.
     pub(crate) is_deleted: bool,
-    /// The deletion leaves the files for an operator.
+    /// Whether the deletion keeps the files for an operator.
     pub(crate) is_set_aside: bool,
 }
 
@@ -132,7 +133,7 @@ impl Files {
         }
     }
 
-    /// The log is as its files have it, and these are durable.
+    /// Completes opening. The log now matches its files, which are durable.
     pub(crate) fn mark_opened(
         &mut self,
         next_ticket: u64,
@@ -159,8 +160,8 @@ impl Files {
         }
     }
 
-    /// Passes the result of an order to the parts that it concerns. `changes` are the log's.
-    /// Returns whether a batch has become durable.
+    /// Dispatches the result of a file operation to the components concerned. `changes` is the
+    /// log's change count. Returns whether a batch became durable.
     pub(crate) fn completed(
         &mut self,
         ticket: Ticket,
@@ -236,8 +237,8 @@ impl Files {
         false
     }
 
-    /// Orders the removal of the stream's directory, once no other order is out: a late one could
-    /// create it again.
+    /// Submits the removal of the stream's directory once nothing else is in flight, since a late
+    /// operation could recreate it.
     pub(crate) fn remove_stream(&mut self) {
         if self.orders.is_idle() && self.writer.fault().is_none() {
             let first = self.is_set_aside.then_some(Work::SetAside);
@@ -247,7 +248,7 @@ impl Files {
         }
     }
 
-    /// Whether work has failed, and waits for [`Files::retry`].
+    /// Whether failed work is waiting for [`Files::retry`].
     pub(crate) fn wants_retry(&self) -> bool {
         self.writer.fault().is_some()
             || self.is_resting

@@ -1,6 +1,6 @@
-//! Gives each new file of a log its number, and a segment its salt. *Control path.*
+//! Assigns a number to each new file of a log, and a salt to each segment. *Control path.*
 //!
-//! Invariant: no number is given twice.
+//! Invariant: no number is assigned twice.
 
 use crate::format::file_op::FileNumber;
 use crate::format::record::Salt;
@@ -21,12 +21,12 @@ impl FileNames {
         }
     }
 
-    /// All files that exist have smaller numbers.
+    /// `number` must exceed the numbers of all existing files.
     pub(crate) fn set_next_number(&mut self, number: u32) {
         self.next_number = number;
     }
 
-    /// A new file, of which nothing is on the disk yet.
+    /// Allocates a segment file that does not exist on disk yet.
     pub(crate) fn next_file(&mut self) -> SegmentFile {
         let salt = self.salts.next_u64() >> 32;
         let salt = Salt(u32::try_from(salt).unwrap_or(0));

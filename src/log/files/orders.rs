@@ -1,8 +1,9 @@
-//! The work on files that is out, and what each piece of it is for. *Hot path.*
+//! Tracks a log's in-flight file operations, and the purpose of each. *Hot path.*
 //!
-//! Invariants
-//! - Tickets ascend.
-//! - Each order has one result, and the results of linked orders come in turn.
+//! Invariants:
+//!
+//! - Tickets increase monotonically.
+//! - Each operation has exactly one result, and linked operations complete in order.
 
 use super::compaction::Copying;
 use super::erasing::Erasure;
@@ -15,7 +16,7 @@ use crate::format::file_op::{
 use std::ops::{Range, RangeInclusive};
 use std::sync::Arc;
 
-/// The work that is out, and what it is for.
+/// The file operations that are queued or in flight.
 #[derive(Debug)]
 pub(crate) struct Orders {
     pub(crate) directory: Arc<StreamDirectory>,
@@ -24,10 +25,10 @@ pub(crate) struct Orders {
     jobs: Vec<Job>,
 }
 
-/// Orders that are out and belong together.
+/// A chain of linked operations in flight.
 #[derive(Debug)]
 struct Job {
-    /// Those without a result.
+    /// The operations that have not completed yet.
     tickets: RangeInclusive<Ticket>,
     purpose: Purpose,
     /// The first error.
@@ -44,13 +45,13 @@ pub(crate) enum Purpose {
     Index(FileNumber, Indexing),
     /// Remove these files.
     Remove(Vec<FileNumber>),
-    /// Cut off the tail of a closed segment.
+    /// Truncate the tail of a closed segment.
     CutOff(FileNumber),
-    /// Remove files that are no segments.
+    /// Remove files that are not segments.
     RemoveStrays(Vec<FileNumber>),
     /// Overwrite messages that clients have deleted.
     Erase(Vec<Erasure>),
-    /// Copy what is left of a segment.
+    /// Compact a segment.
     Copy(Copying),
     /// Compress a closed segment.
     Pack(FileNumber),
@@ -83,7 +84,7 @@ impl Orders {
         self.jobs.is_empty()
     }
 
-    /// Gives back the memory of its lists, for a log that seldom has orders.
+    /// Releases the lists' memory, for a log that rarely does I/O.
     pub(crate) fn shrink(&mut self) {
         self.due.shrink_to_fit();
         self.jobs.shrink_to_fit();
@@ -94,7 +95,7 @@ impl Orders {
         self.purposes().find_map(Purpose::batch)
     }
 
-    /// The batch in flight whose next result is that of this ticket.
+    /// The in-flight batch whose next result belongs to `ticket`.
     pub(super) fn batch_with(&self, ticket: Ticket) -> Option<&CommitBatch> {
         let mut jobs = self.jobs.iter();
         let job = jobs.find(|job| *job.tickets.start() == ticket)?;
@@ -106,13 +107,13 @@ impl Orders {
         self.add(purpose, vec![(file, work)]);
     }
 
-    /// Earlier tickets are those of a recovery.
+    /// Continues after the tickets that recovery used.
     pub(crate) fn set_next_ticket(&mut self, ticket: u64) {
         assert!(self.next_ticket <= ticket, "tickets ascend");
         self.next_ticket = ticket;
     }
 
-    /// Gives out linked orders.
+    /// Queues a chain of linked operations.
     pub(crate) fn add(&mut self, purpose: Purpose, works: Vec<(FileNumber, Work)>) {
         let first = Ticket(self.next_ticket);
         let last = Ticket(self.next_ticket + works.len() as u64 - 1);
@@ -149,18 +150,17 @@ impl Orders {
         orders.append(&mut self.due);
     }
 
-    /// Forgets the linked orders from this one on, which were never given out.
+    /// Forgets the chain that starts at `first`, which was never submitted.
     pub(crate) fn cancel(&mut self, first: Ticket) {
         self.jobs.retain(|job| *job.tickets.start() != first);
     }
 
-    /// What the work that is out is for.
+    /// The purposes of all chains in flight.
     pub(super) fn purposes(&self) -> impl Iterator<Item = &Purpose> {
         self.jobs.iter().map(|job| &job.purpose)
     }
 
-    /// Notes a result. Returns what the work was for, and its first error, if this was the last
-    /// order of it.
+    /// Records a result. If it completes its chain, returns the chain's purpose and first error.
     pub(crate) fn completed(
         &mut self,
         ticket: Ticket,

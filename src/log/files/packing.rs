@@ -1,9 +1,11 @@
-//! Has the closed segments of a compressed stream packed, the oldest first. *Control path.*
+//! Schedules the compression of a compressed stream's closed segments, oldest first. *Control
+//! path.*
 //!
-//! A packed file has the same content for all work, so the log does not know which ones are packed.
-//! It asks for each segment once after it is opened, and again when the segment was written.
+//! Compression is transparent to all file operations, so the log does not know which files are
+//! compressed. It requests compression once per segment after opening, and again after a segment
+//! was written to.
 //!
-//! Invariant: nothing but reads works on a file while it is packed.
+//! Invariant: only reads may access a file while it is being compressed.
 
 use super::compaction::Compactor;
 use super::orders::{Orders, Purpose};
@@ -19,12 +21,12 @@ pub(crate) struct Packer {
 }
 
 impl Packer {
-    /// The file was written, and so is plain.
+    /// Requeues a file that was written to, and so is no longer compressed.
     pub(super) fn look_again(&mut self, file: FileNumber) {
         self.next = self.next.min(file);
     }
 
-    /// The next closed segment with messages that was not packed.
+    /// The next closed segment with messages that has not been compressed.
     pub(super) fn next_due<'a>(&self, segments: &'a Segments) -> Option<&'a Segment> {
         let from = segments.partition_point(|segment| segment.number() < self.next);
         let mut closed = segments.range(from.min(segments.len() - 1)..segments.len() - 1);

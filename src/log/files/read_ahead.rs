@@ -1,17 +1,17 @@
-//! Reads ahead of the readers that go through the files, and frees what they have passed. *Hot
-//! path.*
+//! Reads ahead of sequential readers, and evicts what they have passed. *Hot path.*
 //!
-//! A cursor tells when it is the first to *enter* a piece of such a replay. Then the next pieces
-//! are ordered, so that they come while it delivers this one. The piece before it is *passed*. Only
-//! the last few of those stay, unless another reader has used them since. So a long replay takes
-//! the same memory again and again, and does not push out what others use.
+//! A cursor reports when it is the first to *enter* a chunk during such a replay. The following
+//! chunks are then read, so that they arrive while it delivers this one. The preceding chunk is
+//! *passed*. Only the last few passed chunks stay cached, unless another reader has used them
+//! since. A long replay thus keeps reusing the same memory, and does not displace what others use.
 //!
-//! Gain: a replay from the disk takes about 20 % longer without it.
+//! Gain: a replay from disk takes about 20 % longer without read-ahead.
 //!
-//! Invariants
-//! - Nothing rests on a read ahead. If it fails, or if its piece is freed, the reader orders its
+//! Invariants:
+//!
+//! - Nothing depends on a read-ahead. If it fails or its chunk is evicted, the reader submits its
 //!   own read.
-//! - A read ahead takes only room that the cache has, and pins no piece.
+//! - A read-ahead uses only free cache space, and pins no chunk.
 
 use super::Files;
 use crate::format::file_op::FileNumber;
@@ -23,31 +23,31 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::ops::Range;
 
-/// Bytes of one read ahead. Its checksums take some 50 µs.
+/// Size of one read-ahead. Verifying its checksums takes about 50 µs.
 const READ_BYTES: usize = 512 << 10;
 
-/// A further read is ordered while less than this lies ready behind the piece of a reader.
+/// Read-ahead continues until this many bytes are ready beyond the reader's chunk.
 const AHEAD_BYTES: usize = READ_BYTES / 2 * 3;
 
-/// Pieces and segments that are looked at for one reader.
+/// Maximum number of chunks and segments examined for one reader.
 const STEPS_MAX: usize = 8;
 
-/// One read ahead takes at most this part of the room in the cache.
+/// One read-ahead may use at most the cache's free space divided by this.
 const ROOM_PART: usize = 4;
 
-/// Passed bytes that stay for readers that follow closely.
+/// Passed bytes that stay cached for readers close behind.
 const PASSED_BYTES_KEPT: usize = 8 << 20;
 
-/// Entered pieces that are noted between two calls of [`Files::read_ahead`].
+/// Maximum number of entered chunks recorded between two calls of [`Files::read_ahead`].
 const ENTERED_MAX: usize = 64;
 
-/// The replays of one log. A log has none until a reader seems to go through a file.
+/// The state of a log's sequential reads. Allocated only once a reader appears to be sequential.
 #[derive(Debug, Default)]
 pub(super) struct Replays {
-    /// Their reads that are out, by file and place.
+    /// The reads in flight, by file and offset.
     out: Vec<(FileNumber, u32, Origin)>,
     entered: RefCell<Vec<(FileNumber, u32)>>,
-    /// The oldest first. Some may be gone.
+    /// Oldest first. Some may already be evicted.
     passed: VecDeque<(FileNumber, Range<u32>)>,
     passed_bytes: usize,
 }
@@ -61,14 +61,14 @@ impl Replays {
         self.out.push((file, start, origin));
     }
 
-    /// A reader has caught up with a read, and waits for it.
+    /// Records that a reader has caught up with an in-flight read, and is waiting for it.
     pub(super) fn note_awaited(&mut self, file: FileNumber, start: u32) {
         if let Some(place) = self.place_of(file, start) {
             self.out[place].2 = Origin::Replay;
         }
     }
 
-    /// A read has ended. `None` if it was not for a replay.
+    /// Records a completed read. Returns `None` if it was not part of a replay.
     pub(super) fn finish_read(&mut self, file: FileNumber, start: u32) -> Option<Origin> {
         let place = self.place_of(file, start)?;
         Some(self.out.swap_remove(place).2)
@@ -89,7 +89,7 @@ impl Replays {
 }
 
 impl Files {
-    /// A cursor has entered the piece that begins at `start`.
+    /// Records that a cursor has entered the chunk that starts at `start`.
     pub(crate) fn note_entered(&self, file: FileNumber, start: u32) {
         if let Some(replays) = &self.cache.replays {
             let mut entered = replays.entered.borrow_mut();
@@ -99,7 +99,7 @@ impl Files {
         }
     }
 
-    /// Orders the reads that cursors will soon need, and frees the pieces that they have left.
+    /// Submits the reads that cursors will soon need, and evicts the chunks that they have passed.
     #[inline]
     pub(crate) fn read_ahead(&mut self, messages: &mut Messages) {
         while let Some(replays) = &mut self.cache.replays
@@ -127,7 +127,7 @@ impl Files {
         }
     }
 
-    /// Goes on behind the piece at `start` of the segment at `index`.
+    /// Reads ahead from the chunk at `start` in the segment at `index`.
     fn order_ahead(&mut self, messages: &Messages, mut index: usize, start: u32) -> Option<()> {
         let mut place = messages.segments[index].content.end_of_piece(start)?;
         let mut ahead = 0;

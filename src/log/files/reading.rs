@@ -1,7 +1,7 @@
 //! Reads records from the files. *Hot path.*
 //!
-//! Invariant: a read that fails says nothing about a message. Only bytes that were read and have a
-//! wrong checksum are damage.
+//! Invariant: a failed read proves nothing about a message. Only bytes that were read and have a
+//! wrong checksum count as damage.
 
 use super::Files;
 use super::cache::Cache;
@@ -21,19 +21,19 @@ use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{Range, RangeInclusive};
 
-/// What earlier reads have shown.
+/// What is known from earlier reads.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
-    /// Where the last one has ended.
+    /// Where the last read ended.
     last: Option<(FileNumber, u32)>,
-    /// How often reads from these places have failed since the last `Log::retry`.
+    /// Number of failed reads per file and offset since the last `Log::retry`.
     failed: BTreeMap<(FileNumber, u32), u32>,
     damaged: BTreeSet<Sequence>,
-    /// From the first to the last damaged message of which the owner has not heard.
+    /// The range of damaged messages not yet reported to the owner.
     untold: Option<RangeInclusive<Sequence>>,
 }
 
-/// Reads of a message that fail before the next one waits for `Log::retry`.
+/// Number of failed reads of a message after which the next waits for `Log::retry`.
 pub(crate) const READ_ATTEMPTS: u32 = 3;
 
 impl Reads {
@@ -53,7 +53,7 @@ impl Reads {
         self.failed.get(&(file, offset)).copied().unwrap_or(0)
     }
 
-    /// Whether the next read from this place waits for `Log::retry`.
+    /// Whether the next read at this offset must wait for `Log::retry`.
     pub(super) fn has_given_up(&self, file: FileNumber, offset: u32) -> bool {
         self.failures(file, offset) >= READ_ATTEMPTS
     }
@@ -63,11 +63,12 @@ impl Reads {
     }
 }
 
-/// What is read for a message at a random place, such as the value of a key. Each byte that is read
-/// is verified, and takes the place of another one in the cache.
+/// Read size for random access, such as the value of a key. It is small because every byte read is
+/// verified, and displaces another in the cache.
 const RANDOM_READ_BYTES: usize = 4 << 10;
 
-/// Reads a message, or orders what that needs. If it `is_counted`, it is a hit of the cache.
+/// Returns a message, or submits the read that it needs. With `is_counted`, a message found in
+/// memory counts as a cache hit.
 #[inline]
 pub(crate) fn look_up<'a>(
     messages: &'a Messages,
@@ -106,8 +107,8 @@ pub(crate) fn look_up<'a>(
     }
 }
 
-/// The result of a read, with zeros for what the file lacks. A complete one is not made a `Vec`:
-/// its buffer may be lent, and would be copied.
+/// Pads a short read with zeros. A complete read is not converted to a `Vec`, which would copy a
+/// pooled buffer.
 pub(super) fn filled_up(read: Bytes, wanted: usize) -> Bytes {
     if read.len() == wanted {
         return read;
@@ -117,7 +118,7 @@ pub(super) fn filled_up(read: Bytes, wanted: usize) -> Bytes {
     bytes.into()
 }
 
-/// The parts of the files that the read of a record concerns.
+/// The components of `Files` that reading a record involves.
 #[derive(Debug)]
 pub(crate) struct Reader<'a> {
     reads: &'a mut Reads,
@@ -140,7 +141,7 @@ impl Files {
         }
     }
 
-    /// The place of a damaged message has a sound record again.
+    /// Clears the damage of a message whose record was repaired.
     pub(crate) fn forget_damaged(&mut self, hole: &Hole, segments: &mut Segments) {
         self.reads.damaged.remove(&hole.sequences.start);
         let Some(index) = segments.with_file(hole.file) else {
@@ -153,11 +154,11 @@ impl Files {
 }
 
 impl Reader<'_> {
-    /// How much to read from `offset` on: a whole piece if a reader seems to go through the file.
-    /// It does if it comes from a piece in memory, or has skipped little since the last read.
+    /// Chooses how much to read from `offset`: a whole chunk if the reader appears sequential,
+    /// meaning that the preceding chunk is cached, or that little was skipped since the last read.
     fn extent(&self, segment: &Segment, offset: u32) -> (usize, Origin) {
         if self.reads.failures(segment.number(), offset) > 0 {
-            // A bad block may lie behind the message.
+            // A bad block may follow the message, so read only the message.
             return (0, Origin::Random);
         }
         let last = self
@@ -176,7 +177,7 @@ impl Reader<'_> {
         }
     }
 
-    /// The answer for a message of which the segment has no record.
+    /// Handles a lookup of a message whose record is missing from the segment.
     pub(super) fn read_lost(
         &mut self,
         file: FileNumber,
@@ -195,7 +196,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Orders what is missing to read a message.
+    /// Submits the read needed for a message.
     pub(crate) fn read(
         &mut self,
         segment: &Segment,
@@ -210,8 +211,8 @@ impl Reader<'_> {
         Lookup::Reading
     }
 
-    /// Orders the read of a range, or of its beginning, unless one is out that has its first
-    /// record. Returns the range of that read. `None` if there can be none at the moment.
+    /// Submits a read of `range` or a prefix of it, unless an in-flight read covers its first
+    /// record. Returns the range of that read, or `None` if no read is possible now.
     pub(super) fn order(
         &mut self,
         segment: &Segment,
@@ -276,7 +277,7 @@ impl Reader<'_> {
         let wanted = (range.end - range.start) as usize;
         let messages = segment.messages_in(range.start, wanted);
         let Ok(bytes) = result else {
-            // The caller asks again.
+            // The caller will retry.
             if origin != Origin::Ahead {
                 *self.reads.failed.entry((number, range.start)).or_default() += 1;
             }
@@ -290,7 +291,7 @@ impl Reader<'_> {
             if let Some(rest) = bytes.get(start..)
                 && !segment.is_intact(entry, rest)
             {
-                // Without a head it is no record, so it is never read as one.
+                // Zero the header, so that the bytes are never parsed as a record.
                 let marked = marked.get_or_insert_with(|| bytes.to_vec());
                 marked[start..]
                     .iter_mut()
@@ -314,7 +315,7 @@ impl Reader<'_> {
         }
         let bytes = entry.record_bytes();
         self.holes.are_listed = false;
-        // Only an opening finds out where the record of a lost entry has stood.
+        // Only reopening the log can find where a lost entry's record was.
         self.holes.needs_reopening |= entry.is_lost();
         self.holes.open.extend((!entry.is_lost()).then(|| Hole {
             file,

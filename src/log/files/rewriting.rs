@@ -1,8 +1,8 @@
-//! Lets closed segments be overwritten, copied and packed without getting in each other's way.
-//! *Control path.*
+//! Keeps the erasure, compaction and compression of closed segments from interfering with each
+//! other. *Control path.*
 //!
-//! Invariant: no copy and no packing begins on a file that other work is still to change, or that a
-//! view needs.
+//! Invariant: neither compaction nor compression starts on a file that other work will still
+//! change, or that a view needs.
 
 use super::Files;
 use super::compaction::{AfterSlice, Compactor, Copying};
@@ -15,7 +15,7 @@ use crate::messages::Messages;
 use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 
-/// The work that may still need the file of a closed segment.
+/// The components that may still need a closed segment's file.
 #[derive(Clone, Copy)]
 struct FileUsers<'a> {
     leftovers: &'a Leftovers,
@@ -25,7 +25,7 @@ struct FileUsers<'a> {
 }
 
 impl FileUsers<'_> {
-    /// Whether nothing else is to be done to the file of a closed segment.
+    /// Whether no other work is pending on a closed segment's file.
     fn is_settled(self, segment: &Segment) -> bool {
         segment.file.as_ref().is_some_and(|file| {
             file.durable == segment.content.end()
@@ -37,7 +37,7 @@ impl FileUsers<'_> {
 }
 
 impl Files {
-    /// The compactor, and the other work that it must wait for.
+    /// Borrows the compactor together with the components that it must wait for.
     fn compactor_and_users(&mut self) -> (&mut Compactor, FileUsers<'_>) {
         let users = FileUsers {
             leftovers: &self.leftovers,
@@ -48,7 +48,7 @@ impl Files {
         (&mut self.compactor, users)
     }
 
-    /// Orders the erasures that are due.
+    /// Submits the erasures that are due.
     pub(crate) fn erase(&mut self, segments: &Segments) {
         let is_busy = |file: FileNumber| self.compactor.has(file) || self.viewed.has(file);
         let durable = self.writer.durable();
@@ -56,7 +56,7 @@ impl Files {
             .order(segments, durable, is_busy, &mut self.orders);
     }
 
-    /// Goes on with the copy of a segment, or begins one.
+    /// Continues the current compaction, or starts one.
     pub(crate) fn compact(&mut self, messages: &Messages, bytes_max: usize) {
         let durable = self.writer.durable();
         let leftovers = &mut self.leftovers;
@@ -78,7 +78,7 @@ impl Files {
         }
     }
 
-    /// A part of the copy of a segment is done. `changes` are the log's.
+    /// Handles a completed compaction operation. `changes` is the log's change count.
     pub(super) fn finish_copying(
         &mut self,
         messages: &mut Messages,
@@ -121,7 +121,7 @@ impl Files {
         }
     }
 
-    /// Has the next closed segment packed, if that is due.
+    /// Starts compressing the next closed segment, if one is due.
     #[inline]
     pub(crate) fn pack(&mut self, segments: &Segments) {
         if !self.packer.is_on || self.end_mark.is_wanted || self.checkpoints.is_pending() {

@@ -1,25 +1,26 @@
-//! The space that the disk has left for new messages. *Hot path*, but seldom written.
+//! The disk space available for new messages. *Hot path*, but rarely written.
 //!
-//! The threads that work on files say what is free. Hosts say what they have taken in and not
-//! written yet. A message is refused unless the difference has room for it, so a batch does not
-//! meet a full disk, and no publisher waits for space.
+//! The I/O threads publish the free space, and hosts publish how much they have accepted but not
+//! yet written. A message is rejected unless it fits in the difference, so batches never hit a full
+//! disk and no publisher waits for space.
 //!
-//! A replica's message needs space twice for a while: the write-ahead log (WAL) lets go of it only
-//! when its segment has it. A WAL that had taken the space of those segments would never shrink.
+//! A replica's message temporarily needs space twice, because the write-ahead log (WAL) releases it
+//! only once it is in its segment. A WAL that had used up the space for those segments could never
+//! shrink.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// Shared by all hosts and the threads that work on files.
+/// Shared by all hosts and I/O threads.
 #[derive(Debug)]
 pub struct DiskSpace {
     free: AtomicU64,
-    /// Bytes of WAL files that are removed when segments have their entries.
+    /// Bytes of WAL files that will be removed once their entries are in segments.
     wal_surplus: AtomicU64,
-    /// Bytes of all logs that wait to be written.
+    /// Bytes waiting to be written, across all logs.
     waiting: AtomicU64,
-    /// The memory that they may take.
+    /// The memory limit for `waiting`.
     waiting_max: AtomicU64,
-    /// How many batches the disk was given, and how many of them have ended.
+    /// Number of batches submitted to the disk. `batches_ended` counts the completed ones.
     batches_begun: AtomicU64,
     batches_ended: AtomicU64,
 }
@@ -38,10 +39,10 @@ impl Default for DiskSpace {
 }
 
 impl DiskSpace {
-    /// Says what new messages may take. 0: the disk is full, and what is left of it is for changes
-    /// that free space.
+    /// Sets the space available to new messages. 0 means that the disk is full, and the remainder
+    /// is kept for changes that free space.
     pub fn set_free(&self, bytes: u64) {
-        // Shards read it for each message.
+        // Avoid needless stores, since shards read this for every message.
         if self.free.load(Relaxed) != bytes {
             self.free.store(bytes, Relaxed);
         }
@@ -51,18 +52,18 @@ impl DiskSpace {
         self.free.load(Relaxed) == 0
     }
 
-    /// What is left when all that waits is written.
+    /// The space left after all pending bytes are written.
     #[inline]
     pub fn room(&self) -> u64 {
         let waiting = self.waiting.load(Relaxed);
         self.free.load(Relaxed).saturating_sub(waiting)
     }
 
-    /// The further bytes that replicas may have on their way to segments at one time.
+    /// The additional bytes that replicas may have in flight to their segments.
     ///
-    /// With its spare and the unused ends of its files, a WAL takes up to three bytes for two of
-    /// entries, so these get two fifths of the space. Their segments must also fit before any file
-    /// of a WAL is gone, with a margin, because they grow in steps.
+    /// Including its spare and the unused ends of its files, a WAL takes up to three bytes per two
+    /// bytes of entries, so entries get two fifths of the space. Their segments must also fit
+    /// before any WAL file is removed, with a margin because they grow in steps.
     #[inline]
     pub fn room_for_entries(&self) -> u64 {
         let free = self.free.load(Relaxed);
@@ -71,7 +72,7 @@ impl DiskSpace {
         of_segments.saturating_sub(self.waiting.load(Relaxed))
     }
 
-    /// A WAL that had a surplus of `before` bytes has one of `now` bytes.
+    /// Updates one WAL's surplus from `before` to `now` bytes.
     pub fn recount_wal_surplus(&self, before: u64, now: u64) {
         if before != now {
             (self.wal_surplus).fetch_add(now.wrapping_sub(before), Relaxed);
@@ -86,7 +87,7 @@ impl DiskSpace {
         self.batches_ended.fetch_add(1, Relaxed);
     }
 
-    /// A number that changes with each batch that ends, or `None` if the disk has none to write.
+    /// A counter that advances with each completed batch, or `None` if no batch is in flight.
     pub fn progress(&self) -> Option<u64> {
         let ended = self.batches_ended.load(Relaxed);
         (self.batches_begun.load(Relaxed) > ended).then_some(ended)
@@ -100,13 +101,13 @@ impl DiskSpace {
         self.waiting_max.load(Relaxed)
     }
 
-    /// Bytes that wait in all logs.
+    /// Bytes waiting to be written, across all logs.
     #[inline]
     pub fn waiting(&self) -> u64 {
         self.waiting.load(Relaxed)
     }
 
-    /// A log in which `before` bytes waited has `now` bytes waiting.
+    /// Updates one log's pending bytes from `before` to `now`.
     pub fn recount_waiting(&self, before: u64, now: u64) {
         self.waiting.fetch_add(now.wrapping_sub(before), Relaxed);
     }

@@ -1,14 +1,16 @@
-//! Where the states beside the messages stand in the files. *Both paths.*
+//! Tracks where the states that are stored alongside the messages are in the files. *Both paths.*
 //!
-//! The log notes which file has the latest complete value of each. That file, and all after it,
-//! cannot go. The values themselves are `StateValues`.
+//! The log records which file has each state's latest complete value. Neither that file nor any
+//! later one can be removed. The values themselves are in `StateValues`.
 //!
-//! A state that was removed stays noted too, as long as older files may have a value of it: without
-//! the record of its removal, it would come back with the next start. Beyond a few, such
-//! removals are *folded*: only their file is noted, and it is read again if it is to go first.
+//! A removed state is tracked too, as long as older files may have a value for it. Without its
+//! removal record, it would reappear at the next start. Beyond the first few, such removals are
+//! *folded*: only their file is tracked, and it is rescanned if it is to be removed before the
+//! older ones.
 //!
-//! The copy of a file has the states that were in use then. When copies have much more of them than
-//! is in use now, the oldest one is given up as their place, and may be copied again.
+//! A compacted file holds the states that were in use at the time. When compacted files hold far
+//! more state than is in use now, the states in the oldest one are moved out, so that it can be
+//! compacted again.
 
 use super::compaction::Compactor;
 use super::emptied::Emptied;
@@ -24,56 +26,57 @@ use trunkline_base::keyed::Keyed;
 #[derive(Debug, Default)]
 pub(crate) struct StateLocations {
     by_name: HashMap<Box<[u8]>, State, Keyed>,
-    /// By the file with the latest value.
+    /// The live states, ordered by the file with their latest value.
     values: BTreeSet<(FileNumber, Box<[u8]>)>,
-    /// Those that were removed, by the file that says so.
+    /// The removed states, ordered by the file with their removal record.
     removals: BTreeSet<(FileNumber, Box<[u8]>)>,
-    /// The files with folded removals, each with the oldest file that has a value of one.
+    /// The files with folded removals, each with the oldest file that has a value for one of them.
     folded: BTreeMap<FileNumber, FileNumber>,
-    /// What it takes to write all of them anew.
+    /// The bytes needed to rewrite all states.
     bytes: u64,
-    /// Removals that are not durable yet, each with the number of its change.
+    /// Removals that are not yet durable, each with its change number.
     fresh_removals: VecDeque<(u64, Box<[u8]>)>,
-    /// Bytes of values and their changes in each copy of a file, and the sum.
+    /// Bytes of state values and changes in each compacted file, and their total.
     in_copies: BTreeMap<FileNumber, u32>,
     in_copies_bytes: u64,
 }
 
-/// The memory for a removed state, with a name of the greatest length.
+/// The memory for a removed state whose name has the maximum length.
 const REMOVAL_BYTES: u64 = 640;
 
-/// Further removals are folded.
+/// Number of individually tracked removals. Further ones are folded.
 const REMOVALS_MAX: usize = if cfg!(test) { 1 } else { 16 };
 
-/// What a state takes at most beside its name and value: the head of its record, and perhaps a
-/// batch and a file of its own.
+/// Maximum overhead of a state beyond its name and value: its record header, and possibly a batch
+/// and file of its own.
 const STATE_EXTRA_BYTES: usize = 160;
 
 #[derive(Clone, Copy, Debug)]
 struct State {
     /// The file with the latest value, or with its removal.
     latest: FileNumber,
-    /// No older file has a record of it.
+    /// No older file has a record of this state.
     oldest: FileNumber,
     is_removed: bool,
-    /// The number of the change that has removed it; 0 if that is not known.
+    /// The number of the change that removed the state, or 0 if unknown.
     removed_by: u64,
     bytes: u64,
 }
 
-/// What keeps a file from being removed.
+/// Why a file cannot be removed.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Hold {
-    /// A state has its latest value there, or earlier. Its owner must write it anew.
+    /// A state's latest value is in this file or an earlier one. Its owner must rewrite it.
     Value,
-    /// The removal of this state must be written anew.
+    /// The removal of this state must be rewritten.
     Removal(Box<[u8]>),
-    /// The file must be read for [`StateLocations::unfold`].
+    /// The file must be scanned for [`StateLocations::unfold`].
     Folded,
 }
 
 impl StateLocations {
-    /// Appends the part of a checkpoint. All removals are durable when that is written.
+    /// Appends the state locations to a checkpoint. All removals are durable by the time it is
+    /// written.
     pub(super) fn save(&self, out: &mut Vec<u8>) {
         add_field(out, |out| {
             for (file, bytes) in &self.in_copies {
@@ -97,7 +100,7 @@ impl StateLocations {
         }
     }
 
-    /// The reverse of [`StateLocations::save`].
+    /// The inverse of [`StateLocations::save`].
     pub(crate) fn restore(
         mut rest: &[u8],
         exists: impl Fn(FileNumber) -> bool,
@@ -141,7 +144,7 @@ impl StateLocations {
         self.values.iter().map(|(file, _)| *file)
     }
 
-    /// Notes in which file a record of a state is.
+    /// Records which file a state record is in.
     pub(crate) fn note(&mut self, record: &Record<'_>, file: FileNumber) {
         match record {
             Record::PutState { name, value } => self.put(name, value, file),
@@ -150,12 +153,12 @@ impl StateLocations {
         }
     }
 
-    /// Notes a record with the complete value of a state.
+    /// Registers a record with a state's complete value.
     fn put(&mut self, name: &[u8], value: &[u8], file: FileNumber) {
         self.set(name, Some(value), file);
     }
 
-    /// Notes a record that removes a state.
+    /// Registers a record that removes a state.
     fn remove(&mut self, name: &[u8], file: FileNumber) {
         if self.by_name.contains_key(name) {
             self.set(name, None, file);
@@ -176,8 +179,8 @@ impl StateLocations {
         self.values.first().map(|(file, _)| *file)
     }
 
-    /// Notes that only damage in `file` tells of a state. So the file stays until the owner has
-    /// dealt with it.
+    /// Registers a state that is known only from damage in `file`, which keeps the file until the
+    /// owner has handled it.
     pub(crate) fn note_lost(&mut self, name: &[u8], file: FileNumber) {
         if self.latest(name).is_none() || self.is_removed(name) {
             self.put(name, b"", file);
@@ -188,8 +191,8 @@ impl StateLocations {
         self.removals.len() as u64 * REMOVAL_BYTES
     }
 
-    /// What keeps `file` from being removed. `has_any` says whether a file exists
-    /// whose number is in a range.
+    /// Returns what prevents `file` from being removed. `has_any` checks whether any file in a
+    /// range of numbers exists.
     pub(crate) fn hold(
         &mut self,
         file: FileNumber,
@@ -224,7 +227,7 @@ impl StateLocations {
         first.map(|(_, name)| &**name)
     }
 
-    /// So many changes are durable.
+    /// Records that the first `changes` changes are durable.
     pub(super) fn mark_durable(&mut self, changes: u64) {
         while let Some((change, _)) = self.fresh_removals.front()
             && *change <= changes
@@ -240,7 +243,8 @@ impl StateLocations {
         }
     }
 
-    /// Forgets a removed state if it has begun and ended in one file, or folds it.
+    /// Forgets a removed state that was created and removed within one file. Otherwise folds it, if
+    /// too many removals are tracked.
     pub(crate) fn removal_is_durable(&mut self, name: &[u8]) {
         let Some(state) = self.by_name.get(name).copied().filter(|it| it.is_removed) else {
             return;
@@ -255,12 +259,12 @@ impl StateLocations {
         self.forget(name);
     }
 
-    /// Whether the copy of `file` needs its record that removes this state.
+    /// Whether compacting `file` must keep its removal record for this state.
     pub(super) fn needs_removal(&self, name: &[u8], file: FileNumber) -> bool {
         self.folded.contains_key(&file) || self.latest(name).is_some_and(|latest| latest <= file)
     }
 
-    /// A file with folded removals has a record that removes this state.
+    /// Registers a removal record found in a file with folded removals.
     pub(super) fn unfold(&mut self, name: &[u8], file: FileNumber) {
         let Some(oldest) = self.folded.get(&file).copied() else {
             return;
@@ -272,31 +276,31 @@ impl StateLocations {
         state.oldest = state.oldest.min(oldest);
     }
 
-    /// All records of the file are read.
+    /// Completes the scan of `file`.
     pub(super) fn end_unfolding(&mut self, file: FileNumber) {
         self.folded.remove(&file);
     }
 
-    /// Notes that the copy of a file has these further bytes of values and their changes.
+    /// Adds `bytes` of state values and changes to a compacted file's count.
     pub(crate) fn add_copied(&mut self, file: FileNumber, bytes: u32) {
         *self.in_copies.entry(file).or_default() += bytes;
         self.in_copies_bytes += u64::from(bytes);
     }
 
-    /// Takes back all that was noted for the copy of a file, and returns it.
+    /// Clears and returns a compacted file's count.
     pub(crate) fn take_copied(&mut self, file: FileNumber) -> u32 {
         let bytes = self.in_copies.remove(&file).unwrap_or(0);
         self.in_copies_bytes -= u64::from(bytes);
         bytes
     }
 
-    /// The oldest copy with states, if most of those in copies are not in use.
+    /// The oldest compacted file with states, if most state bytes in compacted files are obsolete.
     fn outdated_copy(&self) -> Option<FileNumber> {
         let oldest = self.in_copies.keys().next().copied();
         oldest.filter(|_| self.in_copies_bytes > 2 * self.bytes)
     }
 
-    /// Without a value, the state is removed.
+    /// Sets a state's location. A `value` of `None` means that it was removed.
     fn set(&mut self, name: &[u8], value: Option<&[u8]>, file: FileNumber) {
         let state = State {
             latest: file,
@@ -317,7 +321,7 @@ impl StateLocations {
         Some(state)
     }
 
-    /// The values or the removals.
+    /// Returns the set that `state` belongs in: `values` or `removals`.
     fn like(&mut self, state: State) -> &mut BTreeSet<(FileNumber, Box<[u8]>)> {
         if state.is_removed {
             &mut self.removals
@@ -326,7 +330,7 @@ impl StateLocations {
         }
     }
 
-    /// Notes that the change with this number has removed a state.
+    /// Records that change number `change` removed a state.
     pub(crate) fn note_removed_by(&mut self, name: &[u8], change: u64) {
         if let Some(state) = self.by_name.get_mut(name) {
             state.removed_by = change;
@@ -334,8 +338,8 @@ impl StateLocations {
         }
     }
 
-    /// A state that keeps a copy from losing the states that it has. Copies that no state keeps are
-    /// looked at for being copied again.
+    /// Returns a state that must be rewritten before an outdated compacted file can drop its
+    /// states. Files that no state pins are reconsidered for compaction.
     pub(super) fn in_outdated_copy(
         &mut self,
         segments: &mut Segments,
@@ -355,11 +359,12 @@ impl StateLocations {
         }
     }
 
-    /// A state that keeps a file without messages.
+    /// Returns a state that pins a file without messages.
     ///
-    /// There is none while such files take less than twice the bytes of all states. Otherwise
-    /// states that fill a file would be written anew without end: the new file has no messages
-    /// either. A follower writes a state anew with its changes, so `bytes_with_changes` counts too.
+    /// Returns `None` while such files take less than twice the size of all states. Otherwise,
+    /// states that fill a file would be rewritten endlessly, since the new file has no messages
+    /// either. A follower rewrites a state along with its changes, so `bytes_with_changes` counts
+    /// too.
     pub(super) fn in_empty_file(
         &self,
         segments: &Segments,
@@ -401,7 +406,7 @@ mod tests {
         let mut states = StateLocations::default();
         states.put(b"a", b"", FileNumber(1));
         assert_eq!(held(&mut states, 0, &[]), None);
-        // A file between the value and now may have changes of it.
+        // Any file after the value may hold changes to it.
         assert_eq!(held(&mut states, 2, &[1, 2]), Some(Hold::Value));
         states.put(b"a", b"", FileNumber(3));
         assert_eq!(held(&mut states, 2, &[1, 2]), None);

@@ -1,4 +1,4 @@
-//! Tells the owner of a log how its files are doing. *Both paths.*
+//! Reports the status of a log's files to its owner. *Both paths.*
 
 use super::Files;
 use crate::Sequence;
@@ -8,7 +8,7 @@ use crate::messages::segments::Segments;
 use crate::report::Report;
 use std::sync::Arc;
 
-/// The condition of a log's files. A log in memory has nothing to report.
+/// The status of a log's files. A memory log has nothing to report.
 #[derive(Clone, Copy, Debug)]
 pub struct FileStatus<'a> {
     pub(crate) files: Option<&'a Files>,
@@ -16,17 +16,17 @@ pub struct FileStatus<'a> {
 }
 
 impl FileStatus<'_> {
-    /// `None` in memory.
+    /// `None` for a memory log.
     pub fn directory(self) -> Option<Arc<StreamDirectory>> {
         Some(Arc::clone(&self.files?.orders.directory))
     }
 
-    /// Whether the last commit batch is done when the kernel has it.
+    /// Whether the last commit batch is acknowledged as soon as it is in the page cache.
     pub fn is_batch_early(self) -> bool {
         self.files.is_some_and(|files| files.writer.is_batch_early)
     }
 
-    /// Whether a commit batch was answered and is not synced yet.
+    /// Whether a commit batch was acknowledged but not yet fsynced.
     pub fn has_unflushed_answers(self) -> bool {
         self.files
             .is_some_and(|files| files.writer.has_unflushed_answers())
@@ -37,7 +37,7 @@ impl FileStatus<'_> {
             .is_some_and(|files| files.orders.batch().is_some())
     }
 
-    /// Whether reads of this message have failed just now, and the next one is some time away.
+    /// Whether reads of this message have just failed, and will not be retried immediately.
     pub fn is_unreadable(self, sequence: Sequence) -> bool {
         if self
             .files
@@ -71,7 +71,7 @@ impl FileStatus<'_> {
             .is_some_and(|files| files.reads.have_failed() || files.index.has_failed_reads())
     }
 
-    /// Whether entries that are needed cannot be read at the moment.
+    /// Whether any needed entries are currently unreadable.
     pub fn index_has_failed(self) -> bool {
         self.files.is_some_and(|files| files.index.has_failed())
     }
@@ -82,26 +82,26 @@ impl FileStatus<'_> {
         report.is_some_and(Report::is_lasting)
     }
 
-    /// Whether removed messages are still to be overwritten.
+    /// Whether any removed messages still have to be overwritten.
     pub fn has_erasures(self) -> bool {
         self.files
             .is_some_and(|files| files.eraser.has_any_up_to(u64::MAX, &files.orders))
     }
 
-    /// Whether there are closed files without a message.
+    /// Whether any closed file has no messages.
     pub fn has_empty_files(self) -> bool {
         let open = self.segments.back().map_or(FileNumber(0), Segment::number);
         self.files
             .is_some_and(|files| files.emptied.newest_before(open).is_some())
     }
 
-    /// The room on the disk that new messages must leave, so that the log can free more.
+    /// The disk space that new messages must leave free, so that compaction can reclaim more.
     #[inline]
     pub fn room_for_copies(self) -> u64 {
         self.files.map_or(0, |files| files.compactor.room_wanted())
     }
 
-    /// The memory that records and entries of the files take, with the reads that are out.
+    /// The memory used by cached records and entries, including in-flight reads.
     pub fn cache_bytes(self) -> u64 {
         let (Some(files), Some(open)) = (self.files, self.segments.back()) else {
             return 0;
@@ -111,7 +111,7 @@ impl FileStatus<'_> {
             + open.content.tail_bytes() as u64
     }
 
-    /// The memory of the states, which the log keeps for checkpoints.
+    /// The memory used by the state values that the log keeps for checkpoints.
     pub fn states_bytes(self) -> u64 {
         self.files
             .map_or(0, |files| files.checkpoints.values.bytes())

@@ -1,11 +1,12 @@
-//! Lets the owner of a log steer the work that keeps its files small and sound. *Control path.*
+//! Lets a log's owner control the maintenance that keeps its files small and intact. *Control
+//! path.*
 
 use super::Files;
 use crate::Sequence;
 use crate::messages::Messages;
 use std::ops::RangeInclusive;
 
-/// The upkeep of a log's files. It does nothing for a log in memory.
+/// The maintenance interface of a log's files. A no-op for a memory log.
 #[derive(Debug)]
 pub struct Upkeep<'a> {
     pub(crate) files: Option<&'a mut Files>,
@@ -14,22 +15,22 @@ pub struct Upkeep<'a> {
 }
 
 impl Upkeep<'_> {
-    /// Says how much room the disk has for new messages.
+    /// Sets the disk space available for new messages.
     pub fn set_disk_room(&mut self, room: u64) {
         if let Some(files) = &mut self.files {
             files.compactor.set_disk_room(room, self.messages.bytes());
         }
     }
 
-    /// Says whether closed segments are compressed. Those that are stay so.
+    /// Enables or disables compressing closed segments. Those already compressed stay compressed.
     pub fn set_packing(&mut self, is_on: bool) {
         if let Some(files) = &mut self.files {
             files.packer.is_on = is_on;
         }
     }
 
-    /// A state of which the value keeps space on the disk from being freed, until its owner puts it
-    /// anew.
+    /// Returns a state whose value prevents disk space from being freed until its owner rewrites
+    /// it.
     pub fn outdated_state(&mut self) -> Option<Box<[u8]>> {
         let files = self.files.as_mut()?;
         let segments = &mut self.messages.segments;
@@ -41,20 +42,20 @@ impl Upkeep<'_> {
             .or_else(|| states.in_outdated_copy(segments, compactor, self.segment_bytes_max))
     }
 
-    /// The first and the last message that reads have found to be damaged since the last call.
+    /// Returns the range of messages that reads have found damaged since the last call.
     pub fn take_new_damage(&mut self) -> Option<RangeInclusive<Sequence>> {
         self.files.as_mut()?.reads.take_untold()
     }
 
-    /// The server stops: the end of the log is marked as soon as no batch is in flight.
+    /// At shutdown, requests the end mark, which is written once no batch is in flight.
     pub fn mark_end(&mut self) {
         if let Some(files) = &mut self.files {
             files.end_mark.is_wanted = true;
         }
     }
 
-    /// The server stops: tries again at once to remove what a failure has left behind. The next
-    /// start could not tell it from damage.
+    /// At shutdown, immediately retries removing what a failure left behind, which the next start
+    /// could not distinguish from damage.
     pub fn retry_removals(&mut self) {
         if let Some(files) = &mut self.files {
             files.is_resting = false;

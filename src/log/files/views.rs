@@ -1,16 +1,17 @@
-//! A *view* gives the messages that a log had at one moment, in order, while the log goes on.
-//! *Control path*; without a view, a removal pays one comparison.
+//! A *view* yields the messages that a log had at one moment, in order, while the log keeps
+//! changing. *Control path.* Without a view, a removal costs one extra comparison.
 //!
-//! A view reads the log itself, and *keeps* each message that is removed before its turn. Of one in
-//! a file it keeps the place, and neighbours share a *run*: so a work queue that is emptied
-//! meanwhile takes next to no memory. Of any other it keeps a copy.
+//! A view reads from the log itself, and *retains* each message that is removed before the view
+//! reaches it. For a message in a file it retains only the location, and neighbours share a *run*,
+//! so a work queue that is drained meanwhile costs almost no memory. Any other message is copied.
 //!
-//! Invariants
-//! - While there is a view, messages are removed one by one.
-//! - A file with a run is not removed, copied or overwritten. A copy that is taking its place just
-//!   then has the messages of the run.
-//! - A view that would keep more than [`KEPT_BYTES_MAX`] is lost, and says so. It never leaves out
-//!   a message. The views of chosen messages, which may be many, share one such limit.
+//! Invariants:
+//!
+//! - While a view exists, messages are removed one by one.
+//! - A file with a run is not removed, compacted or overwritten. A compacted copy that is already
+//!   replacing it contains the run's messages.
+//! - A view that would retain more than [`KEPT_BYTES_MAX`] is lost, and reports that. It never
+//!   skips a message. Views of chosen messages, of which there may be many, share one such limit.
 
 use super::Files;
 use super::orders::Purpose;
@@ -24,75 +25,75 @@ use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Names a view of one log.
+/// Identifies a view within one log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ViewId(u64);
 
-/// What comes next in a view.
+/// The next item of a view.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum InView {
     Message(Sequence),
     End,
-    /// Too much was removed before its turn.
+    /// Too many messages were removed before the view reached them.
     Lost,
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Views {
     open: BTreeMap<ViewId, View>,
-    /// How many there have been.
+    /// Number of views ever opened.
     count: u64,
 }
 
 #[derive(Debug, Default)]
 struct View {
-    /// The messages before this one have had their turn.
+    /// The view has passed all messages before this one.
     next: Sequence,
     last: Sequence,
-    /// If it has only these messages, in ascending order.
+    /// If set, the view covers only these messages, in ascending order.
     chosen: Option<Box<[Sequence]>>,
-    /// Whole records.
+    /// Copies of whole records.
     copies: BTreeMap<Sequence, Box<[u8]>>,
-    /// By file and first sequence.
+    /// Keyed by file and first sequence.
     runs: BTreeMap<(FileNumber, Sequence), Run>,
     kept_bytes: usize,
     window: Window,
 }
 
-/// Messages of one file with consecutive sequences.
+/// Messages with consecutive sequences in one file.
 #[derive(Debug)]
 struct Run {
     last: Sequence,
-    /// Of a record at or before the next message.
+    /// The offset of a record at or before the next message.
     offset: u32,
 }
 
-/// What a view has last read for its runs.
+/// The bytes that a view last read for its runs.
 #[derive(Debug, Default)]
 struct Window {
     file: FileNumber,
     start: u32,
     bytes: Bytes,
     is_read_out: bool,
-    /// The next read waits for `Log::retry`.
+    /// Whether the next read must wait for `Log::retry`.
     has_failed: bool,
 }
 
-/// How far the search for the record of a message has come.
+/// The result of searching a window for a message's record.
 enum Search {
-    /// It is at the offset of the run.
+    /// The record is at the run's offset.
     Found,
-    /// So many bytes are needed from the offset of the run on.
+    /// This many bytes must be read from the run's offset.
     Unread(u32),
     Damaged,
 }
 
 const KEPT_BYTES_MAX: usize = 64 << 20;
-/// The memory of a run, and of a copy beside its record.
+/// Memory overhead per run, and per copied record.
 const KEPT_EXTRA_BYTES: usize = 64;
 const WINDOW_BYTES: u32 = 64 << 10;
 
-/// The views of a log, with the parts of the log from which they read.
+/// A log's views, together with the parts of the log that they read.
 #[derive(Debug)]
 pub struct LogViews<'a> {
     pub(crate) views: &'a mut Views,
@@ -101,7 +102,7 @@ pub struct LogViews<'a> {
 }
 
 impl<'a> LogViews<'a> {
-    /// Begins a view of the messages that there are now. It lasts until `Self::close`.
+    /// Opens a view of the current messages. It lasts until `Self::close`.
     pub fn open(&mut self) -> ViewId {
         let state = self.messages.state();
         self.add(View {
@@ -111,7 +112,8 @@ impl<'a> LogViews<'a> {
         })
     }
 
-    /// Begins a view of some of the messages. Its user knows them, and needs no `Self::next`.
+    /// Opens a view of the `chosen` messages. The caller knows their sequences, so needs no
+    /// `Self::next`.
     pub fn open_for(&mut self, mut chosen: Vec<Sequence>) -> ViewId {
         assert!(chosen.is_sorted(), "a view goes forward");
         chosen.retain(|sequence| self.messages.contains(*sequence));
@@ -138,24 +140,24 @@ impl<'a> LogViews<'a> {
         self.views.open.retain(|_, view| view.chosen.is_none());
     }
 
-    /// Whether too much was removed before its turn.
+    /// Whether the view was dropped because it retained too much.
     pub fn is_lost(&self, id: ViewId) -> bool {
         !self.views.open.contains_key(&id)
     }
 
-    /// Whether the view has kept this message in a file, and reads of that fail.
+    /// Whether the view retains this message in a file whose reads are failing.
     pub fn is_unreadable(&self, id: ViewId, sequence: Sequence) -> bool {
         let view = self.views.open.get(&id);
         view.is_some_and(|view| view.window.has_failed && !view.copies.contains_key(&sequence))
             && !self.messages.contains(sequence)
     }
 
-    /// The memory of what a view keeps.
+    /// The memory that a view retains.
     pub fn kept_bytes(&self, id: ViewId) -> usize {
         self.views.open.get(&id).map_or(0, |view| view.kept_bytes)
     }
 
-    /// The first message of a view that has not had its turn.
+    /// The first message that the view has not passed yet.
     pub fn next(&self, id: ViewId) -> InView {
         let Some(view) = self.views.open.get(&id) else {
             return InView::Lost;
@@ -169,7 +171,7 @@ impl<'a> LogViews<'a> {
         next.map_or(InView::End, InView::Message)
     }
 
-    /// Reads the message whose turn it is.
+    /// Reads the view's next message.
     pub fn get(self, id: ViewId, sequence: Sequence) -> Lookup<'a> {
         if self.messages.contains(sequence) {
             return look_up(self.messages, self.files, sequence, true);
@@ -209,7 +211,7 @@ impl<'a> LogViews<'a> {
         }
     }
 
-    /// That message has had its turn.
+    /// Advances the view past `sequence`.
     pub fn pass(&mut self, id: ViewId, sequence: Sequence) {
         let view = self.views.open.get_mut(&id).expect("it has a next message");
         assert!(view.next <= sequence, "a view goes forward");
@@ -242,13 +244,13 @@ impl Views {
         self.open.len()
     }
 
-    /// The memory of what all views keep.
+    /// The memory that all views retain.
     #[inline]
     pub(crate) fn bytes(&self) -> u64 {
         self.open.values().map(|view| view.kept_bytes as u64).sum()
     }
 
-    /// A message of this segment is about to be removed.
+    /// Lets the views retain a message of `segment` that is about to be removed.
     #[inline(never)]
     pub(crate) fn keep(&mut self, segment: &Segment, sequence: Sequence) {
         let mut shared = 0;
@@ -265,7 +267,7 @@ impl Views {
         });
     }
 
-    /// For each view, the files from its first run to its last one.
+    /// For each view, the range of files from its first run to its last.
     fn files(&self) -> impl Iterator<Item = RangeInclusive<FileNumber>> {
         self.open.values().filter_map(|view| {
             let first = view.runs.keys().next()?;
@@ -274,7 +276,7 @@ impl Views {
         })
     }
 
-    /// The messages of a file have other places now.
+    /// Updates the offsets after `file` was compacted.
     pub(super) fn file_is_replaced(&mut self, file: FileNumber, copied: &Copied) {
         for view in self.open.values_mut() {
             for (_, run) in view.runs.range_mut((file, 0)..=(file, Sequence::MAX)) {
@@ -300,7 +302,7 @@ impl Views {
         window.is_read_out = false;
         window.has_failed = result.is_err();
         if let Ok(bytes) = result {
-            // What a file lacks is damaged.
+            // Bytes missing from the file count as damaged.
             let bytes = filled_up(bytes, range.len());
             window.file = file;
             window.start = range.start;
@@ -320,7 +322,7 @@ impl Views {
 }
 
 impl View {
-    /// Whether this message has yet to have its turn.
+    /// Whether the view includes this message and has not passed it yet.
     fn awaits(&self, sequence: Sequence) -> bool {
         let is_chosen = |chosen: &[Sequence]| chosen.binary_search(&sequence).is_ok();
         (self.next..=self.last).contains(&sequence) && self.chosen.as_deref().is_none_or(is_chosen)
@@ -333,7 +335,8 @@ impl View {
         let offset = entry.offset;
         let bytes = entry.record_bytes();
         let file = segment.file.as_ref().filter(|_| !entry.is_lost());
-        // A batch that fails moves the records that are not durable, and leaves removed ones out.
+        // Copy a record that is not durable, because a failed batch moves such records and drops
+        // removed ones.
         let Some(file) = file.filter(|file| offset + length(bytes) <= file.durable) else {
             let copy = segment.content.get(offset, bytes);
             let copy = copy.filter(|_| !entry.is_lost()).unwrap_or_default();
@@ -354,7 +357,7 @@ impl View {
 }
 
 impl Window {
-    /// Moves a run to the record of its message `sequence`. The records of the file go up to `end`.
+    /// Advances `run` to the record of message `sequence`. The file's records end at `end`.
     fn search(&self, file: FileNumber, end: u32, run: &mut Run, sequence: Sequence) -> Search {
         let head_bytes = length(record::HEAD_BYTES);
         loop {
@@ -389,7 +392,7 @@ impl Window {
     }
 }
 
-/// The files that views need, as of the last time that the log gave out orders.
+/// The files that views need, as of the last time that the log submitted file operations.
 #[derive(Debug, Default)]
 pub(crate) struct Viewed(Vec<RangeInclusive<FileNumber>>);
 

@@ -1,15 +1,15 @@
-//! Writes the changes of a log to its open segment, in commit batches. *Hot path.*
+//! Writes a log's changes to its open segment in commit batches (group commit). *Hot path.*
 //!
-//! Changes since the last *commit batch* are in memory, at the end of the open segment. A batch
-//! writes all of them and syncs the file, as linked orders. At most one sync is in flight, so
+//! Changes since the last *commit batch* are buffered at the end of the open segment. A batch
+//! writes all of them and fsyncs the file, as linked operations. At most one fsync is in flight, so
 //! batches grow while the disk is busy.
 //!
 //! A batch ends with a commit record, because a record at its start would need the batch's length
-//! in advance. A batch without a valid commit record does not count, which makes it atomic. The
-//! record names the offset up to which the segment was durable when the batch began.
+//! in advance. A batch without a valid commit record is ignored, which makes it atomic. The record
+//! holds the offset up to which the segment was durable when the batch started.
 //!
-//! With `durability: written`, a batch is answered as soon as it is in the page cache. Further
-//! batches need not wait for its sync either. They are *unsynced*: each is only written, and the
+//! With `durability: written`, a batch is acknowledged as soon as it is in the page cache. Later
+//! batches need not wait for its fsync either. They are *unsynced*: each is only written, and the
 //! next synced batch covers them.
 //!
 //! ```text
@@ -18,12 +18,14 @@
 //! commit record names:      a          a          a                   b
 //! ```
 //!
-//! Invariants
-//! - Everything before the offset in a commit record was durable when the record was written. So
-//!   recovery can tell a torn batch from damage.
+//! Invariants:
+//!
+//! - Everything before the offset in a commit record was durable when the record was written, so
+//!   recovery can distinguish a torn batch from damage.
 //! - At most one write is in flight, so a killed process leaves no hole.
-//! - A file whose sync has failed is not written again. What was not durable goes to a new file.
-//! - The bytes of an answered batch stay in memory until they, or their copy, are durable.
+//! - A file whose fsync failed is never written again. Data that was not durable moves to a new
+//!   file.
+//! - An acknowledged batch stays in memory until it, or its copy, is durable.
 
 use super::cache::Cache;
 use super::orders::{Orders, Purpose};
@@ -38,48 +40,49 @@ use crate::messages::segments::Segments;
 use bytes::Bytes;
 use std::ops::RangeInclusive;
 
-/// A batch with more sequences waits for its flush, because a loss skips only so many.
+/// Maximum number of sequences that may be acknowledged before their fsync, because only a bounded
+/// number is skipped after a loss.
 pub const EARLY_BATCH_SEQUENCES_MAX: u64 = 1 << 15;
 
-/// Writes the changes of a log in commit batches, and knows how far the files have come.
+/// Writes a log's changes in commit batches, and tracks how much is written and durable.
 #[derive(Debug, Default)]
 pub(crate) struct CommitWriter {
     is_flush_wanted: bool,
-    /// The owner is in the middle of a change that must be in one batch.
+    /// Whether the owner is in the middle of a change that must go into a single batch.
     is_held_back: bool,
-    /// Batches may count as durable when the kernel has them.
+    /// Whether batches may be acknowledged once they are in the page cache.
     pub(crate) is_early: bool,
-    /// That holds for the last batch, and does not for the next one.
+    /// Whether the last batch may be acknowledged early. `needs_flush` forbids it for the next one.
     pub(crate) is_batch_early: bool,
     needs_flush: bool,
-    /// The last write was answered, so an unsynced batch may follow it.
+    /// Whether the last write was acknowledged, so that an unsynced batch may follow it.
     is_write_answered: bool,
-    /// The changes that synced batches have taken.
+    /// Number of changes in synced batches.
     submitted: u64,
-    /// The changes that batches of either kind have taken.
+    /// Number of changes in batches of either kind.
     taken: u64,
-    /// The end of the unsynced batches that the kernel has and no synced batch covers.
+    /// The end offset of the written unsynced batches that no synced batch covers yet.
     unsynced_end: Option<u32>,
-    /// The changes that are durable, and what the log was like after them.
+    /// Number of durable changes. The next two fields describe the log after them.
     durable: u64,
     durable_next: Sequence,
     durable_last_time: u64,
-    /// The changes and the next sequence of a batch that is answered and not durable.
+    /// The change count and next sequence of a batch that is acknowledged but not durable.
     answered: Option<(u64, Sequence)>,
-    /// Batches since the log was opened.
+    /// Number of batches since the log was opened.
     batches: u32,
-    /// Batches that failed, one after the other.
+    /// Number of consecutive failed batches.
     failures: u32,
     fault: Option<FileError>,
-    /// Messages that were removed since the last batch.
+    /// Messages removed since the last batch.
     pub(crate) removed: Ranges,
 }
 
-/// Whether a batch ends with a sync.
+/// Whether a batch ends with an fsync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum BatchKind {
     Synced,
-    /// A batch that is written while the sync of an earlier batch is in flight.
+    /// A batch that is written while an earlier batch's fsync is in flight.
     Unsynced,
 }
 
@@ -87,7 +90,7 @@ pub(crate) enum BatchKind {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct CommitBatch {
     pub(crate) file: FileNumber,
-    /// The segment was durable up to here when the batch began.
+    /// The segment was durable up to this offset when the batch started.
     pub(crate) start: u32,
     end: u32,
     pub(crate) changes: u64,
@@ -95,13 +98,13 @@ pub(crate) struct CommitBatch {
     last_time: u64,
 }
 
-/// A file that grows reserves this part of its length in addition, and ends at a multiple of
-/// [`ALLOCATED_UNIT`]. No limit counts that space, so it is little.
+/// A growing file preallocates at least its length divided by this, rounded up to
+/// [`ALLOCATED_UNIT`]. No limit accounts for that space, so it is kept small.
 const ALLOCATED_PART: u32 = 16;
 const ALLOCATED_UNIT: u32 = 16 << 10;
-/// A batch that reserves space passes the WAL by, and waits for the journal of the file system. So
-/// a log that has had so many batches reserves enough for as many again, within limits. If the
-/// others wait for no flush, it doubles its file.
+/// A batch that preallocates bypasses the WAL, and waits for the file system's journal. After this
+/// many batches, a log therefore preallocates enough for as many again, within limits. If its
+/// batches are acknowledged early, it doubles the file instead.
 const ALLOCATED_BATCHES: u32 = 32;
 const ALLOCATED_AHEAD_MAX: u32 = 1 << 20;
 
@@ -112,12 +115,13 @@ impl CommitBatch {
 }
 
 impl CommitWriter {
-    /// The changes that are durable.
+    /// The number of durable changes.
     pub(crate) fn durable(&self) -> u64 {
         self.durable
     }
 
-    /// The changes that may be answered: the durable ones, or those of a batch that is early.
+    /// The number of changes that may be acknowledged: the durable ones, plus those of an early
+    /// batch.
     #[inline]
     pub(crate) fn answered(&self) -> u64 {
         self.answered.map_or(self.durable, |(changes, _)| changes)
@@ -127,7 +131,7 @@ impl CommitWriter {
         self.answered.is_some()
     }
 
-    /// Whether the open segment's file has batches that no sync covers.
+    /// Whether the open segment's file has batches that no fsync covers.
     pub(crate) fn has_unsynced(&self) -> bool {
         self.unsynced_end.is_some()
     }
@@ -144,18 +148,18 @@ impl CommitWriter {
         self.is_flush_wanted |= self.fault.take().is_some();
     }
 
-    /// The next sequence and the time of the last message, as far as they are durable.
+    /// The next sequence and the last message's time, as of the durable changes.
     pub(crate) fn durable_end(&self) -> (Sequence, u64) {
         (self.durable_next, self.durable_last_time)
     }
 
-    /// The files have all sequences before `next`.
+    /// Starts from files that contain all sequences before `next`.
     pub(super) fn begin_after(&mut self, next: Sequence, last_time: u64) {
         self.durable_next = next;
         self.durable_last_time = last_time;
     }
 
-    /// The stream's directory is gone, or could not be removed.
+    /// Handles the result of removing the stream's directory.
     pub(super) fn stream_is_removed(&mut self, error: Option<FileError>, changes: u64) {
         self.fault = error;
         if error.is_none() {
@@ -168,7 +172,8 @@ impl CommitWriter {
         self.is_flush_wanted = true;
     }
 
-    /// Lets the next batch wait for its flush. Returns whether one is needed without any change.
+    /// Makes the next batch wait for its fsync. Returns whether a batch is needed even without new
+    /// changes.
     pub(crate) fn require_flush(&mut self, changes: u64) -> bool {
         self.needs_flush = true;
         self.is_batch_early && self.taken == changes
@@ -178,12 +183,12 @@ impl CommitWriter {
         self.is_held_back = is_held_back;
     }
 
-    /// Whether all `changes` so far are durable, or in the batch in flight.
+    /// Whether all `changes` so far are durable or in the in-flight batch.
     pub(crate) fn has_all(&self, changes: u64) -> bool {
         self.submitted == changes && !self.is_held_back
     }
 
-    /// The changes that make a message durable. `None` if no batch has taken the message.
+    /// The change count at which a message is durable. `None` if it is not in any batch yet.
     pub(crate) fn changes_for(&self, sequence: Sequence, orders: &Orders) -> Option<u64> {
         match (self.answered, orders.batch()) {
             _ if sequence < self.durable_next => Some(self.durable),
@@ -193,8 +198,8 @@ impl CommitWriter {
         }
     }
 
-    /// The kind of batch that should begin now, if any. While `is_cutting`, a checkpoint cuts the
-    /// open segment to its length.
+    /// Returns the kind of batch to start now, if any. `is_cutting` means that a checkpoint is
+    /// truncating the open segment.
     pub(crate) fn next_batch(
         &mut self,
         changes: u64,
@@ -210,7 +215,7 @@ impl CommitWriter {
             self.is_flush_wanted = false;
             return (self.submitted < changes).then_some(BatchKind::Synced);
         };
-        // The flush stays wanted, so a synced batch follows as soon as it can.
+        // Leave the flush requested, so that a synced batch follows as soon as possible.
         let can_answer = self.is_write_answered
             && self.is_early
             && !self.needs_flush
@@ -219,7 +224,7 @@ impl CommitWriter {
         (can_answer && self.taken < changes).then_some(BatchKind::Unsynced)
     }
 
-    /// Begins a batch that takes the log up to `changes`. Returns the removals from `first` on that
+    /// Starts a batch with all changes up to `changes`. Returns the removals, from `first` on, that
     /// it must record.
     pub(crate) fn begin(
         &mut self,
@@ -236,7 +241,8 @@ impl CommitWriter {
         self.removed.take(first)
     }
 
-    /// Ends the batch with its commit record, and orders its write. `first` is the first message.
+    /// Appends the batch's commit record, and submits its write. `first` is the log's first
+    /// message.
     pub(crate) fn submit(
         &mut self,
         kind: BatchKind,
@@ -321,9 +327,9 @@ impl CommitWriter {
         orders.add(purpose, works);
     }
 
-    /// The kernel has a batch, which may be answered before its sync.
+    /// Records that a batch is in the page cache, and may be acknowledged before its fsync.
     pub(super) fn mark_written_early(&mut self, batch: &CommitBatch) {
-        // An unsynced batch can finish after the sync before it has failed.
+        // An unsynced batch can complete after the preceding fsync has failed.
         if self.failures > 0 {
             return;
         }
@@ -332,7 +338,7 @@ impl CommitWriter {
         self.is_write_answered = true;
     }
 
-    /// The write of an unsynced batch has ended. After a failure, the next synced batch repeats it.
+    /// Handles a completed unsynced write. After a failure, the next synced batch repeats it.
     pub(super) fn end_unsynced(&mut self, batch: &CommitBatch, is_written: bool) {
         if is_written && self.failures == 0 {
             self.unsynced_end = Some(batch.end);
@@ -362,10 +368,10 @@ impl CommitWriter {
         file.durable = batch.end;
     }
 
-    /// The batch in flight has failed. The next one takes its changes again.
+    /// Records that the in-flight batch failed. The next batch includes its changes again.
     pub(super) fn mark_failed(&mut self, error: FileError) {
         self.failures += 1;
-        // The first failure may be that of one file.
+        // A first failure may be specific to one file, so it is not a fault yet.
         self.fault = (self.failures > 1).then_some(error);
         self.is_flush_wanted = true;
         self.needs_flush = true;
@@ -382,7 +388,7 @@ impl CommitWriter {
             durable,
             durable_next,
             answered,
-            // These have no rule here.
+            // No invariants are checked for these.
             is_flush_wanted: _,
             is_held_back: _,
             is_early: _,

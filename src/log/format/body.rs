@@ -1,12 +1,12 @@
-//! The body of a checkpoint: a row of parts that are written and read one at a time. *Control
+//! The body of a checkpoint: a sequence of parts that are written and read one at a time. *Control
 //! path.*
 //!
 //! ```text
 //! length u32 | crc u32 | bytes
 //! ```
 //!
-//! Each checksum begins with the one before it, and the first with that of the head. So a part is
-//! valid only in its place, and in its own checkpoint.
+//! Each checksum is seeded with the previous one, and the first with the head's. A part is
+//! therefore valid only at its position in its own checkpoint.
 
 use crate::format::checkpoint::Checkpoint;
 use crate::format::record::{length, u32_at};
@@ -14,13 +14,13 @@ use bytes::{Buf, Bytes};
 
 const FRAME_BYTES: usize = 8;
 
-/// The longest checkpoint. Offsets in files have 32 bits.
+/// Maximum size of a checkpoint, since file offsets have 32 bits.
 pub(crate) const CHECKPOINT_BYTES_MAX: u64 = 1 << 31;
 
-/// Bytes of one read, unless a part is longer.
+/// Size of one read, unless a part is longer.
 const READ_BYTES: u32 = 1 << 20;
 
-/// The bytes of a checkpoint that are not ordered yet.
+/// Buffers the bytes of a checkpoint until they are submitted for writing.
 #[derive(Debug)]
 pub(crate) struct BodyWriter {
     waiting: Vec<u8>,
@@ -59,7 +59,7 @@ impl BodyWriter {
         self.taken_bytes + self.waiting.len() as u64
     }
 
-    /// Takes out what waits, with its offset. `None` if the file would be too long.
+    /// Takes the buffered bytes, with their file offset. `None` if the file would be too long.
     pub(crate) fn take(&mut self) -> Option<(u32, Bytes)> {
         let offset = u32::try_from(self.taken_bytes).ok()?;
         self.taken_bytes = Some(self.bytes()).filter(|bytes| *bytes <= CHECKPOINT_BYTES_MAX)?;
@@ -71,7 +71,7 @@ fn checksum(before: u32, length: &[u8], part: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c_append(before, length), part)
 }
 
-/// The bytes of a checkpoint that are read, and not used yet.
+/// Buffers the bytes of a checkpoint that were read but not yet consumed.
 #[derive(Debug)]
 pub(crate) struct BodyReader {
     unused: Bytes,
@@ -80,12 +80,12 @@ pub(crate) struct BodyReader {
     crc: u32,
 }
 
-/// Why a reader has nothing to give.
+/// Why a reader cannot return the next item.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Lack {
     /// This range of the file must be read first.
     Unread { offset: u32, bytes: u32 },
-    /// The file has ended, or is not what was written.
+    /// The file is truncated or corrupt.
     Invalid,
 }
 
@@ -103,7 +103,8 @@ impl BodyReader {
         self.file_bytes
     }
 
-    /// Takes in the result of the read that [`Lack::Unread`] has named. No bytes end the file.
+    /// Supplies the result of the read that [`Lack::Unread`] requested. An empty result means end
+    /// of file.
     pub(crate) fn feed(&mut self, bytes: Bytes) {
         self.read_bytes = if bytes.is_empty() {
             self.file_bytes
@@ -117,7 +118,7 @@ impl BodyReader {
         };
     }
 
-    /// The head, with which the file begins. `stream` is the number of the stream.
+    /// Reads the head at the start of the file. `stream` is the stream's number.
     pub(crate) fn head(&mut self, stream: u64) -> Result<Checkpoint, Lack> {
         let start = self.peek(Checkpoint::START_BYTES)?;
         let bytes = Checkpoint::head_bytes(start).min(self.file_bytes.into());
@@ -130,7 +131,7 @@ impl BodyReader {
         Ok(head)
     }
 
-    /// Whether all of the file is used.
+    /// Whether the whole file has been consumed.
     pub(crate) fn is_over(&self) -> bool {
         self.unused.is_empty() && self.read_bytes == self.file_bytes
     }
@@ -160,7 +161,7 @@ impl BodyReader {
     }
 }
 
-/// Appends what `write` appends, behind its length. A part may have several such fields.
+/// Appends a length-prefixed field with the output of `write`. A part may have several fields.
 pub(crate) fn add_field(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
     out.extend([0; 4]);
@@ -169,7 +170,7 @@ pub(crate) fn add_field(out: &mut Vec<u8>, write: impl FnOnce(&mut Vec<u8>)) {
     out[start..start + 4].copy_from_slice(&bytes.to_le_bytes());
 }
 
-/// Takes what [`add_field`] has appended.
+/// Reads a field written by [`add_field`].
 pub(crate) fn next_field<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
     let (bytes, after) = rest.split_first_chunk()?;
     let (field, after) = after.split_at_checked(u32::from_le_bytes(*bytes) as usize)?;

@@ -1,24 +1,29 @@
-//! The changes of a log, as one replica tells them to another. *Hot path* of replicated streams.
+//! The encoding of a log's changes for replication. *Hot path* of replicated streams.
 //!
 //! ```text
-//! 1 sequence, time u64, subject, headers, payload | 2 next, last time | 3 first, count - 1
-//! | 4 sequence | 5 name, value | 6 name, change | 7 name
+//! 1 append:       sequence, time u64, subject, headers, payload
+//! 2 skip to:      next, last time
+//! 3 remove:       first, count - 1
+//! 4 erase:        sequence
+//! 5 put state:    name, value
+//! 6 change state: name, change
+//! 7 remove state: name
 //! ```
 //!
-//! Invariant: a change of messages may be applied twice. A message below the next sequence is
-//! skipped, and so is the removal of an absent one.
+//! Invariant: changes to messages are idempotent. A message below the next sequence is skipped, as
+//! is the removal of an absent one.
 
 use crate::{MESSAGE_BYTES_MAX, NewMessage, SEQUENCE_MAX, Sequence, Stored};
 use trunkline_base::codec::{Put, Take};
 use trunkline_base::subject::Subject;
 
-/// One change.
+/// One change to a log.
 #[derive(Clone, Copy, Debug)]
 pub enum Change<'a> {
     Append(Sequence, NewMessage<'a>),
     /// The next sequence, and the time of the last message.
     SkipTo(Sequence, u64),
-    /// All messages from the first to the last one.
+    /// Removes an inclusive range of messages.
     Remove(Sequence, Sequence),
     Erase(Sequence),
     PutState(&'a [u8], &'a [u8]),
@@ -35,7 +40,7 @@ const CHANGE_STATE: u8 = 6;
 const REMOVE_STATE: u8 = 7;
 
 impl<'a> Change<'a> {
-    /// The change that stores a message again. `None` if its subject is none.
+    /// Builds the change that appends `stored`. `None` if its subject is invalid.
     pub(crate) fn of(stored: &Stored<'a>) -> Option<Change<'a>> {
         let message = NewMessage {
             subject: Subject::new(stored.subject)?,
@@ -46,7 +51,7 @@ impl<'a> Change<'a> {
         Some(Change::Append(stored.sequence, message))
     }
 
-    /// [`Change::write`] appends no more than this.
+    /// An upper bound on the bytes that [`Change::write`] appends.
     #[inline]
     pub(crate) fn bytes_max(&self) -> usize {
         let strings = match *self {
@@ -87,7 +92,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Takes the first change of `rest`. `None` if it is none that a log could take.
+    /// Decodes the first change in `rest`. `None` if it is malformed or out of range.
     #[inline]
     pub fn read(rest: &mut &'a [u8]) -> Option<Change<'a>> {
         let sequence = |rest: &mut &[u8]| rest.number().filter(|at| *at < SEQUENCE_MAX);

@@ -1,9 +1,9 @@
-//! What is known of a log whose files were not read yet. *Control path.*
+//! Checkpoints, which describe a log without reading its segments. *Control path.*
 //!
-//! The *head* of a checkpoint names the segments with their lengths, and has the log's figures and
-//! states. It is right as long as the lengths are. This is enough: each change makes a file longer,
-//! or adds or removes one. Messages are overwritten only after a record of their removal, and a
-//! copy is shorter than its file.
+//! A checkpoint's *head* lists the segments with their lengths, and holds the log's statistics and
+//! states. It is valid as long as the lengths match. That suffices, because every change extends,
+//! adds or removes a file. Messages are overwritten only after their removal is recorded, and a
+//! compacted copy is shorter than its original.
 //!
 //! ```text
 //! magic and version [8] | stream u64 | first, first time, last, last time, messages, bytes,
@@ -11,7 +11,8 @@
 //! states, each with name length u16, name, values u32, each with length u32, value | crc u32
 //! ```
 //!
-//! A large log has another form, which may add a *body* from which the log is opened: `body.rs`.
+//! A large log uses a different layout, which may add a *body* from which the log is opened (see
+//! `body.rs`).
 //!
 //! ```text
 //! magic and version [8] | length of the head u32 | head | body
@@ -23,36 +24,37 @@ use super::record::{length, sequence_at, u32_at, u64_at};
 use crate::LogState;
 use std::collections::BTreeMap;
 
-/// The last byte is the version of the format.
+/// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLCHK\x01";
 const MAGIC_OF_LARGE: [u8; 8] = *b"TRKLCHK\x02";
 
-/// A state as `Log::put_state` and `Log::change_state` have left it.
+/// A state as written by `Log::put_state` and `Log::change_state`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SavedState {
     pub value: Vec<u8>,
     pub changes: Vec<Vec<u8>>,
 }
 
-/// A log as its files have it.
+/// The head of a checkpoint, which summarises a log's files.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checkpoint {
     /// Ascending.
     pub files: Vec<(FileNumber, u64)>,
     pub state: LogState,
-    /// It has the form for a large log, which replaces it as soon as the configuration changes.
+    /// Whether it uses the layout for a large log, which replaces its checkpoint whenever the
+    /// configuration changes.
     pub is_large: bool,
-    /// As they are written: there can be many, and few are asked for.
+    /// Kept encoded, because there can be many and few are needed.
     states: Box<[u8]>,
 }
 
-/// How the segments of a log compare with its checkpoint.
+/// How a log's segments compare with its checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fit {
     Exact,
-    /// The log has gone on, or there is no checkpoint.
+    /// The log has advanced, or there is no checkpoint.
     Behind,
-    /// They have its lengths, but another program has changed them later.
+    /// The lengths match, but another program modified the segments later.
     Touched,
 }
 
@@ -80,7 +82,7 @@ impl Checkpoint {
         }
     }
 
-    /// The file up to its body. `stream` is the number of the stream.
+    /// Encodes the file up to its body. `stream` is the stream's number.
     pub fn to_bytes(&self, stream: u64) -> Vec<u8> {
         let mut bytes = MAGIC.to_vec();
         bytes.extend(stream.to_le_bytes());
@@ -110,8 +112,7 @@ impl Checkpoint {
         large
     }
 
-    /// Reads the checkpoint of a stream. `None` if it is of another one, or if a byte is not what
-    /// was written.
+    /// Decodes a stream's checkpoint. `None` if it is corrupt or belongs to another stream.
     pub fn from_bytes(bytes: &[u8], stream: u64) -> Option<Checkpoint> {
         let (bytes, is_large) = match bytes.strip_prefix(&MAGIC_OF_LARGE) {
             Some(mut rest) => (next_field(&mut rest)?, true),
@@ -146,24 +147,24 @@ impl Checkpoint {
         })
     }
 
-    /// Bytes at the beginning of the file that tell how far its head reaches.
+    /// Number of leading bytes needed to determine the head's length.
     pub const START_BYTES: u64 = 12;
 
-    /// How much of a file that begins with `start` [`Checkpoint::from_bytes`] needs.
+    /// Returns how many bytes [`Checkpoint::from_bytes`] needs of a file that begins with `start`.
     pub fn head_bytes(start: &[u8]) -> u64 {
         let head = start.strip_prefix(&MAGIC_OF_LARGE);
         let head = head.and_then(|rest| u32_at(rest, 0));
         head.map_or(u64::MAX, |head| Checkpoint::START_BYTES + u64::from(head))
     }
 
-    /// Whether it tells of a log that has just these files.
+    /// Whether the checkpoint describes a log with exactly these files.
     pub fn fits(&self, listed: &[(FileNumber, u64)]) -> bool {
         let is_segment = |file: &&(FileNumber, u64)| file.0.is_segment();
         let mut own = self.files.iter().filter(is_segment).peekable();
         own.peek().is_some() && own.eq(listed.iter().filter(is_segment))
     }
 
-    /// The states beside the messages.
+    /// Decodes the states.
     pub fn states(&self) -> BTreeMap<Box<[u8]>, SavedState> {
         let mut rest = &self.states[..];
         let mut states = BTreeMap::new();
@@ -184,7 +185,7 @@ fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
         take(rest, 4, length).map(<[u8]>::to_vec)
     };
     let first = value()?;
-    // The checksum has vouched for the count.
+    // The count is covered by the checksum, so it can be trusted.
     let changes = (1..count).map(|_| value()).collect::<Option<_>>()?;
     let state = SavedState {
         value: first,
@@ -193,7 +194,7 @@ fn next_state(rest: &mut &[u8]) -> Option<(Box<[u8]>, SavedState)> {
     Some((name.into(), state))
 }
 
-/// Takes so many bytes that follow `skipped` others.
+/// Skips `skipped` bytes, and takes the next `length`.
 fn take<'a>(rest: &mut &'a [u8], skipped: usize, length: usize) -> Option<&'a [u8]> {
     let (taken, left) = rest.get(skipped..)?.split_at_checked(length)?;
     *rest = left;

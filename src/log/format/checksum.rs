@@ -1,8 +1,8 @@
 //! The CRC-32C of records. *Hot path.*
 //!
-//! The library is fast for long inputs, but for a short one its preparations take longer than the
-//! sum. The instructions of the processor cannot be called from this crate, so a program may lend
-//! it a function for short inputs. The results are the same with and without it.
+//! The `crc32c` crate is fast for long inputs, but for short ones its setup costs more than the
+//! checksum. This crate cannot use the CPU's instructions directly, so a program may install a
+//! function for short inputs. The results are the same either way.
 
 use std::sync::OnceLock;
 
@@ -11,10 +11,11 @@ pub type Crc32c = fn(u32, &[u8]) -> u32;
 
 static FOR_SHORT: OnceLock<Crc32c> = OnceLock::new();
 
-/// From this length on, the library sums three parts at once.
+/// From this length on, the library processes three parts in parallel.
 const LONG_BYTES: usize = 768;
 
-/// Lets all logs of the process use `function` for short records. Only the first call counts.
+/// Installs `function` for the short records of all logs in the process. Only the first call has an
+/// effect.
 pub fn lend_crc32c(function: Crc32c) {
     FOR_SHORT.get_or_init(|| function);
 }

@@ -1,14 +1,14 @@
-//! Work on files, as values. The owner of the log has it done and reports each result. *Hot path.*
+//! File operations as values. The log's owner executes them, and reports each result. *Hot path.*
 
 use crate::format::record::{u32_at, u64_at};
 use bytes::Bytes;
 use std::sync::Arc;
 
-/// Names an order in the report of its result.
+/// Matches an operation with its result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub(crate) u64);
 
-/// The number of a file in the stream's directory. It is never used again.
+/// The number of a file in the stream's directory. Numbers are never reused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileNumber(pub(crate) u32);
 
@@ -21,93 +21,93 @@ const CHECKPOINT_DRAFT_NAME: &str = "checkpoint.new";
 pub struct StreamDirectory {
     pub account: String,
     pub stream: String,
-    /// A random number, which no other stream ever has. A new stream with the name of an old one
-    /// gets another directory, so it does not matter whether the old one is gone already.
+    /// A random number that is unique to this stream. A recreated stream thus gets a new directory,
+    /// whether or not the old one has been removed yet.
     pub number: u64,
 }
 
-/// One piece of work on one file.
+/// One operation on one file.
 #[derive(Clone, Debug)]
 pub struct FileOp {
     pub ticket: Ticket,
     pub directory: Arc<StreamDirectory>,
     pub file: FileNumber,
     pub work: Work,
-    /// The next order begins when this one has succeeded. If this one fails, the next one fails
-    /// too, without being tried.
+    /// Whether the next operation starts only after this one succeeds. If this one fails, the next
+    /// fails too, without being attempted.
     pub is_linked: bool,
-    /// Work of other streams goes first.
+    /// Whether other streams' work takes priority.
     pub can_wait: bool,
-    /// The order is part of a batch: it adds to the end of a segment, behind a commit record.
+    /// Whether the operation is part of a batch, which appends to a segment after a commit record.
     pub is_append: bool,
-    /// Its result is reported at once, and does not wait for the orders that are linked to it.
+    /// Whether the result is reported immediately, without waiting for the rest of the chain.
     pub is_early: bool,
 }
 
-/// The result of the [`Work::Write`] of a commit batch that may be answered before its flush.
+/// The result of a commit batch's [`Work::Write`] when the batch may be acknowledged before its
+/// fsync.
 pub const WRITTEN_EARLY: Bytes = Bytes::from_static(b"early");
 
 #[derive(Clone, Debug)]
 pub enum Work {
-    /// Create the file, and the stream's directory if that is not there. The file may exist, if a
-    /// crash came in between: then empty it.
+    /// Create the file, and the stream's directory if necessary. If a crash left the file behind,
+    /// truncate it.
     Make,
-    /// Make the names in the directory durable, and the removal of names. The file does not matter.
+    /// Fsync the directory. The file number is ignored.
     SyncDirectory,
-    /// Reserve space up to this length.
+    /// Preallocate space up to this length.
     Allocate { bytes: u32 },
-    /// Write the pieces one after the other.
+    /// Write `pieces` consecutively.
     Write { offset: u32, pieces: Vec<Bytes> },
-    /// Make the content durable, and the length.
+    /// Make the content and length durable.
     Sync,
-    /// Cut the file off at this length.
+    /// Truncate the file to this length.
     Truncate { bytes: u32 },
-    /// Read this range. At the end of the file the result is shorter.
+    /// Read this range. The result is shorter at the end of the file.
     Read { offset: u32, bytes: u32 },
-    /// Find the files of the log. [`FileNumber::listing`] makes the result. The file does not
-    /// matter.
+    /// List the log's files, encoded with [`FileNumber::listing`]. The file number is ignored.
     List,
-    /// Remove the file, if it is there. This and the next two remove a segment's index file first.
+    /// Remove the file if it exists. `Remove`, `Replace` and `Quarantine` remove a segment's index
+    /// file first.
     Remove,
-    /// Make the content of the file `by` durable, and give it the name of this one, whose content
-    /// goes.
+    /// Fsync the file `by`, and rename it over this one.
     Replace { by: FileNumber },
-    /// Move the file out of the way, where an operator finds it.
+    /// Move the file aside for an operator.
     Quarantine,
-    /// Compress a closed segment, unless it is compressed. All other work sees the same content.
+    /// Compress a closed segment, unless it already is. All other operations see the same content.
     Pack,
-    /// Write the index file of this segment anew, and do not sync it.
+    /// Rewrite this segment's index file, without an fsync.
     WriteIndex { bytes: Bytes },
-    /// Read a range of the index file. If there is none, the result is empty.
+    /// Read a range of the index file. The result is empty if the file does not exist.
     ReadIndex { offset: u32, bytes: u32 },
-    /// Remove the directory with all files. It is done when no crash can bring the stream back. The
-    /// file does not matter.
+    /// Remove the directory and all its files. Completes once no crash can bring the stream back.
+    /// The file number is ignored.
     RemoveStream,
-    /// Give the directory a name that no start takes for a stream's, if it is there. It is linked
-    /// to a [`Work::RemoveStream`], which makes that durable.
+    /// Rename the directory, if it exists, so that startup ignores it. Linked to a
+    /// [`Work::RemoveStream`], which makes the rename durable.
     SetAside,
 }
 
-/// What has become of an order: the bytes that were read, or nothing.
+/// The result of an operation. The bytes are empty unless it returns data.
 pub type FileResult = Result<Bytes, FileError>;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FileError {
     /// No space is left, or a quota is used up.
     Full,
-    /// The file takes no further batch, and nothing is wrong with the disk.
+    /// The file accepts no more batches, but the disk is healthy.
     Closed,
     Failed,
 }
 
 impl FileNumber {
-    /// The file that says where the log ended at the last clean stop.
+    /// The file that records where the log ended at the last clean stop.
     pub const END_MARK: FileNumber = FileNumber(0);
 
-    /// The segment with which a new log begins.
+    /// A new log's first segment.
     pub const FIRST: FileNumber = FileNumber(1);
 
-    /// The checkpoint, and the next one while it is written.
+    /// The checkpoint. `CHECKPOINT_DRAFT` is its successor while being written.
     pub const CHECKPOINT: FileNumber = FileNumber(u32::MAX);
     pub const CHECKPOINT_DRAFT: FileNumber = FileNumber(u32::MAX - 1);
 
@@ -130,12 +130,12 @@ impl FileNumber {
         format!("{:08x}.idx", self.0)
     }
 
-    /// The segment of a name that [`FileNumber::index_name`] has made.
+    /// Parses a name produced by [`FileNumber::index_name`].
     pub fn parse_index(name: &str) -> Option<FileNumber> {
         FileNumber::parse(&format!("{}.seg", name.strip_suffix(".idx")?))
     }
 
-    /// The result of [`Work::List`] for these files with their lengths.
+    /// Encodes files and their lengths as the result of [`Work::List`].
     pub fn listing(files: &[(FileNumber, u64)]) -> Bytes {
         let mut bytes = Vec::new();
         for (number, length) in files {
@@ -145,13 +145,13 @@ impl FileNumber {
         bytes.into()
     }
 
-    /// The reverse of [`FileNumber::listing`].
+    /// The inverse of [`FileNumber::listing`].
     pub(crate) fn listed(listing: &[u8]) -> Vec<(FileNumber, u64)> {
         let file = |file| Some((FileNumber(u32_at(file, 0)?), u64_at(file, 4)?));
         listing.chunks_exact(12).filter_map(file).collect()
     }
 
-    /// The number in a name that [`FileNumber::name`] has made.
+    /// Parses a name produced by [`FileNumber::name`].
     pub fn parse(name: &str) -> Option<FileNumber> {
         match name {
             END_MARK_NAME => return Some(FileNumber::END_MARK),

@@ -1,13 +1,13 @@
-//! The first 64 bytes of a segment's file. *Control path.*
+//! The 64-byte header of a segment file. *Control path.*
 //!
 //! ```text
 //! magic and version [8] | stream u64 | number u32 | salt u32 | base u64 | last time u64 |
 //! previous: number u32, length u32, salt u32 | 1 for a copy | 0 [7] | crc u32
 //! ```
 //!
-//! A segment says how long the one before it is, and repeats its salt. So a recovery knows what
-//! must be there, and can read the records behind a damaged head. A copy was complete before it
-//! took the place of the segment, so its own length counts.
+//! A segment records the previous segment's length and salt. Recovery therefore knows what must
+//! exist, and can read the records after a damaged header. A compacted copy was complete before it
+//! replaced the segment, so its own length takes precedence.
 
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
@@ -16,25 +16,25 @@ use crate::format::record::{Salt, sequence_at, u32_at, u64_at};
 pub(crate) const HEAD_BYTES: u32 = 64;
 const BYTES: usize = HEAD_BYTES as usize;
 
-/// The last byte is the version of the format.
+/// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLSEG\x01";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Head {
-    /// The stream's number, which is never used again.
+    /// The stream's number, which is never reused.
     pub(crate) stream: u64,
     pub(crate) number: FileNumber,
     pub(crate) salt: Salt,
-    /// All sequences of the segment are at or above.
+    /// A lower bound on the segment's sequences.
     pub(crate) base: Sequence,
     /// The time of the last message before the segment.
     pub(crate) last_time: u64,
     pub(crate) previous: Option<Previous>,
-    /// The file is a copy of what was left of the segment.
+    /// Whether the file is a compacted copy of the segment.
     pub(crate) is_copy: bool,
 }
 
-/// The segment before, if it was there when this one began.
+/// The preceding segment, if it existed when this one was started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Previous {
     pub(crate) number: FileNumber,
@@ -60,7 +60,7 @@ impl Head {
         bytes
     }
 
-    /// `None` if a byte is not what was written.
+    /// Decodes a header. `None` if it is corrupt.
     pub(crate) fn from_bytes(bytes: &[u8]) -> Option<Head> {
         let bytes: &[u8; BYTES] = bytes.first_chunk()?;
         let is_valid = bytes.starts_with(&MAGIC)

@@ -1,12 +1,12 @@
-//! The *manifest*: a record that says which closed segments there are. *Both paths.*
+//! The *manifest*: a record that lists the closed segments. *Both paths.*
 //!
-//! Segments without messages are removed, so a hole among the numbers of the files says nothing.
-//! With the manifest, a start can tell a file that is missing from one that was removed, and a file
-//! that was copied into the directory from one that is still to be removed.
+//! Segments without messages are removed, so a gap in the file numbers means nothing. The manifest
+//! lets startup distinguish a missing file from a removed one, and a file copied into the directory
+//! from one whose removal is pending.
 //!
-//! It rides in the first batch of each segment, and in each batch before which it has changed. It
-//! has the form of a change of the state with the empty name, which has no value. So copies drop
-//! it.
+//! It is written in each segment's first batch, and in the next batch after any change. It is
+//! encoded as a change to the state with the empty name. That state has no value, so compaction
+//! drops the record.
 //!
 //! ```text
 //! each file: number u32 | 1 needed, 2 spare, 3 missing | if missing: the file after it u32
@@ -16,23 +16,24 @@ use super::file_op::FileNumber;
 use super::record::u32_at;
 use std::collections::BTreeMap;
 
-/// The name in its record.
+/// The state name in a manifest's record.
 pub(crate) const NAME: &[u8] = b"";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Manifest {
-    /// The segment that has the record.
+    /// The segment that contains the record.
     pub(crate) file: FileNumber,
     pub(crate) closed: BTreeMap<FileNumber, SegmentStatus>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SegmentStatus {
-    /// It has messages, or states rest on it.
+    /// The segment has messages, or states depend on it.
     Needed,
-    /// It may be removed at any time.
+    /// The segment may be removed at any time.
     Spare,
-    /// A start has missed it. That is told as long as the log reaches back to the file `before`.
+    /// Startup found the segment missing. This is reported for as long as the log still reaches
+    /// back to the file `before`.
     Missing { before: FileNumber },
 }
 

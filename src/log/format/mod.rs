@@ -1,15 +1,15 @@
-//! The forms in which a log writes: to its files, to other replicas, and to the threads that work
-//! on files. Nothing here knows a log. *Both paths.*
+//! The formats that a log writes: to its files, to other replicas, and to the I/O threads. Nothing
+//! here depends on `Log`. *Both paths.*
 //!
-//! | file | what it has |
+//! | file | contents |
 //! |---|---|
-//! | `file_op.rs` | the names of files, and work on files as values |
-//! | `head.rs` | the first bytes of a segment |
+//! | `file_op.rs` | file names, and file operations as values |
+//! | `head.rs` | the header of a segment |
 //! | `record.rs`, `checksum.rs` | the records that follow, and their CRC-32C |
-//! | `ranges.rs`, `manifest.rs` | the records about removed messages, and about files |
-//! | `scan.rs` | the search for the valid records of a segment |
-//! | `checkpoint.rs`, `body.rs` | the head and the body of a checkpoint |
-//! | `changes.rs` | the changes that one replica tells another |
+//! | `ranges.rs`, `manifest.rs` | the records that list removed messages, and files |
+//! | `scan.rs` | the scan for a segment's valid records |
+//! | `checkpoint.rs`, `body.rs` | the head and body of a checkpoint |
+//! | `changes.rs` | the changes that one replica sends to another |
 
 pub(crate) mod body;
 pub(crate) mod changes;

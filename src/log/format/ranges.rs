@@ -1,14 +1,14 @@
-//! Sequences of removed messages, as ranges. *Hot path.*
+//! Encodes the sequences of removed messages as ranges. *Hot path.*
 //!
-//! A record of them is sorted. Each range is two numbers of variable length: the distance from the
-//! range before, and its length. So an acknowledged message of a work queue takes two bytes at most
-//! times, and a purge takes a few in all.
+//! The ranges in a record are sorted. Each is two varints: the distance from the previous range,
+//! and its length. An acknowledged work queue message thus usually takes two bytes, and a whole
+//! purge only a few.
 
 use crate::Sequence;
 use std::ops::RangeInclusive;
 use trunkline_base::codec::{Put, Take};
 
-/// Removed sequences since the last batch.
+/// The sequences removed since the last batch.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges(Vec<(Sequence, Sequence)>);
 
@@ -20,7 +20,7 @@ impl Ranges {
         }
     }
 
-    /// Takes out all ranges, sorted, without what lies below `from`.
+    /// Takes all ranges, sorted and merged, omitting sequences below `from`.
     pub(crate) fn take(&mut self, from: Sequence) -> Vec<RangeInclusive<Sequence>> {
         let mut ranges = std::mem::take(&mut self.0);
         ranges.sort_unstable();
@@ -48,7 +48,7 @@ pub(crate) fn write(ranges: &[RangeInclusive<Sequence>], out: &mut Vec<u8>) {
     }
 }
 
-/// The ranges that [`write`] has written. Ends at the first thing that is none.
+/// Decodes the output of [`write`], stopping at the first invalid range.
 pub(crate) fn read(mut bytes: &[u8]) -> impl Iterator<Item = RangeInclusive<Sequence>> {
     let mut before: Sequence = 0;
     std::iter::from_fn(move || {

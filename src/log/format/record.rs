@@ -1,27 +1,26 @@
-//! How one entry of a log is written. *Hot path.*
+//! The encoding of a log record. *Hot path.*
 //!
-//! Little endian, 32 bytes of head, then the content:
+//! A record has a 32-byte little-endian header, followed by its content:
 //!
 //! ```text
 //! length u32 | crc u32 | kind u8 | 0 | name length u16 | headers length u32 |
 //! sequence u64 | time u64 | name, content
 //! ```
 //!
-//! The name of a message is its subject. Its headers, its payload and CR LF stand together as the
-//! protocol sends them, so a delivery copies them in one piece.
+//! A message's name is its subject. Its headers, payload and CR LF are stored contiguously as on
+//! the wire, so a delivery copies them in one go.
 //!
-//! The checksum is a CRC-32C. It begins with the salt of the segment and the record's place, so
-//! that a record fits only where it was written: not in another segment, and not in a block of the
-//! disk that had another use before.
+//! The checksum is a CRC-32C seeded with the segment's salt and the record's offset. A record is
+//! thus valid only where it was written: not in another segment, and not in a reused disk block.
 //!
-//! Invariant: no length from a file is used before it has been compared with what is left.
+//! Invariant: a length from a file is checked against the remaining bytes before it is used.
 
 use crate::{NewMessage, SEQUENCE_MAX, Sequence, Stored};
 
 pub(crate) const HEAD_BYTES: usize = 32;
 const LINE_END: &[u8] = b"\r\n";
 
-/// What all records of a message have beside subject, headers and payload.
+/// The overhead of a message record beyond its subject, headers and payload.
 pub(crate) const MESSAGE_EXTRA_BYTES: usize = HEAD_BYTES + LINE_END.len();
 
 /// The length of a commit record.
@@ -35,17 +34,18 @@ const REMOVE_STATE: u8 = 5;
 const COMMIT: u8 = 6;
 const ERASED: u8 = 7;
 
-/// The name of a record of removed messages that are to be overwritten. Earlier versions do not
-/// look at the name, and so take it for any removal.
+/// The name in a record of removed messages that must be overwritten. Earlier versions ignore the
+/// name, and treat the record as an ordinary removal.
 const TO_ERASE: &[u8] = b"erase";
 
-/// One entry of a log.
+/// A decoded log record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Record<'a> {
     Message(Stored<'a>),
-    /// Messages that are gone, as [`crate::format::ranges`] writes them.
+    /// Removed messages, encoded by [`crate::format::ranges`].
     Removed(&'a [u8]),
-    /// The same for messages whose bytes have to go. The next record removes them too.
+    /// Like `Removed`, for messages whose bytes must be overwritten. The next record also removes
+    /// them.
     ToErase(&'a [u8]),
     PutState {
         name: &'a [u8],
@@ -59,12 +59,12 @@ pub(crate) enum Record<'a> {
         name: &'a [u8],
     },
     Commit(Commit),
-    /// Stands where a message was whose bytes had to go.
+    /// Takes the place of an erased message.
     Erased,
 }
 
 impl<'a> Record<'a> {
-    /// The state that it is about.
+    /// The name of the state that the record concerns.
     pub(crate) fn state_name(&self) -> Option<&'a [u8]> {
         match *self {
             Record::PutState { name, .. }
@@ -75,25 +75,25 @@ impl<'a> Record<'a> {
     }
 }
 
-/// Ends a batch. Without it, the batch is not valid.
+/// The record that ends a batch. A batch without one is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Commit {
-    /// Everything before this offset is durable. The batch begins here, unless it follows one that
-    /// was not synced yet.
+    /// Everything before this offset is durable. The batch starts here, unless it follows one that
+    /// was not yet synced.
     pub(crate) start: u32,
-    /// No message is left before this sequence.
+    /// All messages before this sequence are removed.
     pub(crate) first: Sequence,
-    /// The sequence that comes next.
+    /// The next sequence to be assigned.
     pub(crate) next: Sequence,
     /// The time of the last message.
     pub(crate) last_time: u64,
 }
 
-/// What checksums of a segment begin with.
+/// The seed of a segment's checksums.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Salt(pub(crate) u32);
 
-/// The record's length.
+/// The length of the record for `message`.
 #[inline]
 pub(crate) fn message_bytes(message: &NewMessage<'_>) -> usize {
     let subject = message.subject.as_bytes().len();
@@ -117,7 +117,7 @@ pub(crate) fn write_message(out: &mut Vec<u8>, message: &NewMessage<'_>, sequenc
     out.extend_from_slice(LINE_END);
 }
 
-/// Appends a record that is no message, without its checksum.
+/// Appends a record other than a message, without its checksum.
 pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
     let numbers: [u8; 12];
     let (kind, name, content): (u8, &[u8], &[u8]) = match record {
@@ -143,33 +143,33 @@ pub(crate) fn write(out: &mut Vec<u8>, record: &Record<'_>) {
     }
 }
 
-/// A record that takes the place of one with `bytes` bytes.
+/// Builds a sealed `Erased` record to replace one of length `bytes`.
 pub(crate) fn erased(bytes: usize, salt: Salt, offset: u32) -> Vec<u8> {
     let mut record = empty(bytes);
     seal(&mut record, salt, offset);
     record
 }
 
-/// Such a record without its checksum.
+/// Builds an `Erased` record without its checksum.
 pub(crate) fn empty(bytes: usize) -> Vec<u8> {
     let mut record = head(ERASED, b"", bytes).to_vec();
     record.resize(bytes, 0);
     record
 }
 
-/// The head of a message of so many bytes that has no checksum, and so counts as damaged.
+/// Builds the header of a message of length `bytes` with no checksum, so that it counts as damaged.
 pub(crate) fn damaged_message(bytes: usize) -> Vec<u8> {
     head(MESSAGE, b"", bytes).to_vec()
 }
 
-/// If `bytes` are one such record for `offset`, lets `fill` replace its zeros. A stream cipher must
-/// not cover known bytes where it has covered a message.
+/// If `bytes` is a single `Erased` record for `offset`, calls `fill` to replace its zeros.
+/// Encrypting known bytes with the keystream that covered a message would reveal that message.
 pub fn refill_erased(bytes: &mut [u8], offset: u32, fill: impl FnOnce(&mut [u8])) {
     let is_one = first(bytes).is_some_and(|record| record.len() == bytes.len());
     if is_one && bytes[8] == ERASED {
         let before = checksum(bytes, Salt(0), offset);
         fill(&mut bytes[HEAD_BYTES..]);
-        // A checksum changes by the same bits with any salt.
+        // CRC is linear, so the checksum changes by the same bits regardless of the salt.
         let crc = u32_at(bytes, 4).unwrap_or(0) ^ before ^ checksum(bytes, Salt(0), offset);
         bytes[4..8].copy_from_slice(&crc.to_le_bytes());
     }
@@ -184,7 +184,7 @@ fn head(kind: u8, name: &[u8], bytes: usize) -> [u8; HEAD_BYTES] {
     head
 }
 
-/// Sets the checksum of a record that stands at `offset` of its segment.
+/// Sets the checksum of a record located at `offset` in its segment.
 pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
     let crc = checksum(record, salt, offset);
     if let Some(place) = record.get_mut(4..8) {
@@ -192,7 +192,7 @@ pub(crate) fn seal(record: &mut [u8], salt: Salt, offset: u32) {
     }
 }
 
-/// Sets the checksums of records that follow each other from `offset` on.
+/// Sets the checksums of consecutive records starting at `offset`.
 pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
     while !records.is_empty() {
         let bytes = first(records).expect("records are whole").len();
@@ -203,22 +203,22 @@ pub(crate) fn seal_all(mut records: &mut [u8], salt: Salt, mut offset: u32) {
     }
 }
 
-/// The first record of `bytes`, which stands at `offset` of its segment. `None` if there is none,
-/// or if a byte of it is not what was written.
+/// Returns the first record in `bytes`, located at `offset` in its segment. `None` if there is none
+/// or it is corrupt.
 pub(crate) fn verified(bytes: &[u8], salt: Salt, offset: u32) -> Option<&[u8]> {
     let record = first(bytes)?;
     let crc = u32_at(record, 4)?;
     (crc == checksum(record, salt, offset)).then_some(record)
 }
 
-/// The first record of `bytes`, without a look at its checksum.
+/// Returns the first record in `bytes`, without verifying its checksum.
 pub(crate) fn first(bytes: &[u8]) -> Option<&[u8]> {
     let length = u32_at(bytes, 0)? as usize;
     bytes.get(..length).filter(|_| length >= HEAD_BYTES)
 }
 
-/// The length of the record that `bytes` begin with, and its sequence if it is a message, without a
-/// look at its checksum. `None` if they do not have its whole head.
+/// Returns the first record's length, and its sequence if it is a message, without verifying the
+/// checksum. `None` if the header is incomplete.
 pub(crate) fn peek(bytes: &[u8]) -> Option<(u32, Option<Sequence>)> {
     let head = bytes.first_chunk::<HEAD_BYTES>()?;
     let sequence = u64_at(head, 16).filter(|_| head[8] == MESSAGE);
@@ -230,17 +230,17 @@ pub(crate) fn has_kind(record: &[u8]) -> bool {
     matches!(record.get(8..10), Some([MESSAGE..=ERASED, 0]))
 }
 
-/// Whether a record, which may be damaged, is of a kind that is not about a state.
+/// Whether a possibly damaged record is of a kind that does not concern a state.
 pub(crate) fn is_without_state(record: &[u8]) -> bool {
     matches!(record.get(8), Some(&(MESSAGE | REMOVED | COMMIT | ERASED)))
 }
 
-/// Whether a record, which may be damaged, removes messages.
+/// Whether a possibly damaged record removes messages.
 pub(crate) fn is_removal(record: &[u8]) -> bool {
     record.get(8) == Some(&REMOVED)
 }
 
-/// Whether a record, which may be damaged, is a message or has taken the place of one.
+/// Whether a possibly damaged record is a message or has replaced one.
 pub(crate) fn is_message_or_erased(record: &[u8]) -> bool {
     matches!(record.get(8), Some(&(MESSAGE | ERASED)))
 }
@@ -251,17 +251,17 @@ fn checksum(record: &[u8], salt: Salt, offset: u32) -> u32 {
 }
 
 fn place(record: &[u8], offset: u32) -> u32 {
-    // An odd factor keeps all offsets different.
+    // An odd multiplier keeps distinct offsets distinct.
     offset.wrapping_mul(0x9e37_79b1) ^ length(record.len()).rotate_left(16)
 }
 
-/// Of CRC-32C, with the lowest bit first.
+/// The CRC-32C polynomial, in reflected form.
 const POLYNOMIAL: u32 = 0x82f6_3b78;
 
-/// The longest record in which a wrong bit is looked for: that takes about a millisecond.
+/// Maximum record length for single-bit correction, which then takes about 1 ms.
 const MENDED_BYTES_MAX: usize = 64 << 10;
 
-/// The first record of `bytes` as it was written, if only its length or one bit is wrong. A record
+/// Reconstructs the first record in `bytes`, if only its length or a single bit is wrong. A record
 /// with a wrong length must fill `bytes`.
 pub(crate) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     let difference = |record: &[u8]| Some(u32_at(record, 4)? ^ checksum(record, salt, offset));
@@ -274,7 +274,7 @@ pub(crate) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     if difference.is_power_of_two() {
         return Some(record);
     }
-    // What a wrong bit does to the checksum depends only on its distance from the end.
+    // A flipped bit's effect on the checksum depends only on its distance from the end.
     let mut effect = 1;
     for bit in (8 * 8..8 * record.len()).rev() {
         effect = (effect >> 1) ^ (POLYNOMIAL * (effect & 1));
@@ -286,8 +286,8 @@ pub(crate) fn mended(bytes: &[u8], salt: Salt, offset: u32) -> Option<Vec<u8>> {
     None
 }
 
-/// The salt with which a short record at `offset` is good. There is one for any bytes, so only a
-/// second record can confirm it.
+/// Computes the salt that makes a short record at `offset` valid. Such a salt exists for any bytes,
+/// so only a second record can confirm it.
 pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
     let mut register = !u32_at(record, 4)?;
     for byte in record.get(8..)?.iter().rev() {
@@ -300,7 +300,7 @@ pub(crate) fn salt_of(record: &[u8], offset: u32) -> Option<Salt> {
     Some(Salt(!register ^ place(record, offset)))
 }
 
-/// What a record says. `None` if the lengths in its head do not fit, or if its kind is unknown.
+/// Decodes a record. `None` if the lengths in its header are inconsistent, or its kind is unknown.
 pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
     let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
     let name_length = u16::from_le_bytes([head[10], head[11]]);
@@ -329,7 +329,7 @@ pub(crate) fn parse(record: &[u8]) -> Option<Record<'_>> {
     })
 }
 
-/// The message in a record. `None` if it is another kind.
+/// Decodes a message record. `None` for any other kind.
 #[inline]
 pub(crate) fn parse_message(record: &[u8]) -> Option<Stored<'_>> {
     let (head, content) = record.split_first_chunk::<HEAD_BYTES>()?;
@@ -367,7 +367,7 @@ pub(crate) fn sequence_at(bytes: &[u8], at: usize) -> Option<Sequence> {
     u64_at(bytes, at).filter(|sequence| *sequence <= SEQUENCE_MAX)
 }
 
-/// A length as records have it. [`crate::MESSAGE_BYTES_MAX`] is far below the limit.
+/// Narrows a length to its on-disk width. [`crate::MESSAGE_BYTES_MAX`] is far below the limit.
 pub(crate) fn length(bytes: usize) -> u32 {
     u32::try_from(bytes).unwrap_or(u32::MAX)
 }

@@ -1,56 +1,58 @@
-//! Finds the valid records of a segment's file, batch by batch. *Control path.*
+//! Finds the valid records in a segment file, batch by batch. *Control path.*
 //!
-//! A batch that is not whole is either *torn* or *damaged*. A torn one was in flight when the
-//! server died. No client was told of it, so the segment ends before it. A damaged one was durable:
-//! its other records are still good, and all that follows is.
+//! An incomplete batch is either *torn* or *damaged*. A torn batch was in flight when the server
+//! died. It was never acknowledged, so the segment ends before it. A damaged batch was durable, so
+//! its other records and everything after it are still valid.
 //!
-//! A batch was durable if a later commit record names an offset behind it, or if the next segment
-//! began. For the very last batch of a log, only the end mark of a clean stop does (`end.rs`).
-//! After a crash, damage there looks like a torn batch, unless it is a single wrong bit.
+//! A batch is known to have been durable if a later commit record names an offset after it, or if
+//! the next segment was started. For a log's very last batch, the only proof is the end mark of a
+//! clean stop (`end.rs`). After a crash, damage there looks like a torn batch, unless it is a
+//! single flipped bit.
 //!
-//! A scan holds the file from the last batch on, as far as it is read. Only a batch that is not
-//! whole makes it ask for all the rest.
+//! A scan buffers the file only from the last batch on. It requests the entire rest only when it
+//! meets an incomplete batch.
 
 use crate::format::head::HEAD_BYTES;
 use crate::format::record::{self, COMMIT_BYTES, Commit, Record, Salt, length};
 use memchr::memmem;
 use std::ops::Range;
 
-/// A disk writes so many bytes whole or not at all.
+/// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
 
 #[derive(Debug)]
 pub(crate) struct Scan {
-    /// The file from `skipped` on, as far as it is read.
+    /// The bytes read so far, starting at offset `skipped`.
     data: Vec<u8>,
     skipped: usize,
-    /// What is to be read ends here.
+    /// The offset at which reading stops.
     limit: usize,
-    /// The length of the segment, if the next one says it.
+    /// The segment's length, if the next segment records it.
     length: Option<u32>,
-    /// The least length of the last segment.
+    /// The minimum length of the last segment.
     least: u32,
-    /// The offset that the last commit record names; 0 for the first batch, which has the head.
+    /// The offset named by the last commit record, or 0 for the first batch, which includes the
+    /// header.
     last_batch: usize,
-    /// Up to here the records of the next batch are good.
+    /// The next batch's records are verified up to this offset.
     checked: usize,
     salt: Salt,
-    /// Up to here the segment was durable, says the next one or the end mark.
+    /// The segment was durable up to this offset, according to the next segment or the end mark.
     known: usize,
-    /// There is a later segment, so all batches were durable.
+    /// Whether a later segment exists, in which case all batches were durable.
     is_followed: bool,
-    /// Where the next batch begins.
+    /// The offset of the next batch.
     at: usize,
-    /// Bytes that should be records, and are none.
+    /// Number of bytes that should be valid records but are not.
     pub(crate) damaged: usize,
-    /// The file is shorter than it was.
+    /// Whether the file was truncated.
     pub(crate) is_cut: bool,
 }
 
-/// The salt of a segment whose head is lost, if the file ends with the commit record of a batch
-/// that was not its first. Then the head was durable, and no crash has torn it.
+/// Recovers the salt of a segment whose header is lost, if the file ends with the commit record of
+/// a batch other than its first. The header was then durable, so it cannot be a torn write.
 pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
-    // A commit record ends with a sequence, whose highest bytes are zero like reserved space.
+    // A commit record ends with a sequence, whose high bytes are zero like preallocated space.
     let written = data.iter().rposition(|byte| *byte != 0)? + 1;
     (written..written + 8).find_map(|end| {
         let at = end.checked_sub(COMMIT_BYTES)?;
@@ -67,13 +69,13 @@ pub(crate) fn salt_at_end(data: &[u8]) -> Option<Salt> {
 }
 
 impl Scan {
-    /// Looks at the records of a file of `bytes` bytes from `start` on. It is read from `from` on.
-    /// `known`: the length of the segment, if another file says it.
+    /// Scans a file of `bytes` bytes for records from `start` on, reading from offset `from`.
+    /// `known` is the segment's length, if another file records it.
     pub(crate) fn new([from, start, bytes]: [u32; 3], salt: Salt, known: Option<u32>) -> Scan {
         Scan {
             data: Vec::new(),
             skipped: from as usize,
-            // What follows the known length was never valid.
+            // Anything beyond the known length was never valid.
             limit: bytes.min(known.unwrap_or(bytes)) as usize,
             length: known,
             least: 0,
@@ -88,24 +90,25 @@ impl Scan {
         }
     }
 
-    /// Notes that there is a later segment, which may not say how long this one is.
+    /// Records that a later segment exists, even if it does not record this one's length.
     pub(crate) fn followed(mut self, is_followed: bool) -> Scan {
         self.is_followed |= is_followed;
         self
     }
 
-    /// Notes that the last segment was durable up to `length`. More batches may follow there.
+    /// Records that the last segment was durable up to `length`. More batches may follow.
     pub(crate) fn durable_up_to(mut self, length: u32) -> Scan {
         self.least = if self.is_followed { 0 } else { length };
         self
     }
 
-    /// What is not read yet.
+    /// The range that has not been read yet.
     pub(crate) fn unread(&self) -> Range<u32> {
         length(self.read_end())..length(self.limit)
     }
 
-    /// How far the file of a closed segment was read, with its reserved space. 0 for the last one.
+    /// How much of a closed segment's file was read, including preallocated space. 0 for the last
+    /// segment.
     pub(crate) fn closed_bytes(&self) -> u32 {
         if self.is_followed {
             length(self.limit)
@@ -118,14 +121,14 @@ impl Scan {
         self.skipped + self.data.len()
     }
 
-    /// Takes the next bytes of the file. Fewer than `asked` are its last ones.
+    /// Supplies the next bytes of the file. Fewer than `asked` means end of file.
     pub(crate) fn feed(&mut self, bytes: &[u8], asked: u32) {
         self.data.drain(..self.last_batch - self.skipped);
         self.skipped = self.last_batch;
         let left = self.limit.saturating_sub(self.read_end());
         self.data.extend_from_slice(&bytes[..bytes.len().min(left)]);
         if bytes.len() < asked as usize || self.read_end() >= self.limit {
-            // What is missing is damaged.
+            // Missing bytes count as damaged.
             self.limit = self.read_end();
             let durable = self.length.unwrap_or(self.least) as usize;
             self.known = durable.min(self.limit);
@@ -134,7 +137,7 @@ impl Scan {
         }
     }
 
-    /// The commit record that ends where the next batch begins.
+    /// The commit record that ends where the next batch starts.
     pub(crate) fn commit_before(&self) -> Option<Commit> {
         match record::parse(self.verified(self.at.checked_sub(COMMIT_BYTES)?, self.at)?)? {
             Record::Commit(commit) => Some(commit),
@@ -147,12 +150,12 @@ impl Scan {
         self.data.get(start..range.end.checked_sub(self.skipped)?)
     }
 
-    /// The end of the valid part, as far as the scan has come.
+    /// The end of the valid data scanned so far.
     pub(crate) fn end(&self) -> u32 {
         length(self.at)
     }
 
-    /// Bytes of the file, which may be damaged.
+    /// Returns raw bytes of the file, which may be damaged.
     pub(crate) fn bytes(&self, range: Range<usize>) -> &[u8] {
         self.get(range).unwrap_or_default()
     }
@@ -161,7 +164,7 @@ impl Scan {
         self.salt
     }
 
-    /// The first offset whose bytes it still holds.
+    /// The first offset that is still buffered.
     pub(crate) fn first_held(&self) -> u32 {
         length(self.skipped)
     }
@@ -171,12 +174,13 @@ impl Scan {
         self.get(offset..self.at).unwrap_or_default()
     }
 
-    /// The record at `offset`, which is in a range that [`Scan::next_batch`] has found.
+    /// The record at `offset`, which must be in a range returned by [`Scan::next_batch`].
     pub(crate) fn record(&self, offset: usize) -> Option<&[u8]> {
         record::first(self.get(offset..self.read_end())?)
     }
 
-    /// Where the valid records of the next batch are. `None` at the end of what is read.
+    /// Returns the ranges of the next batch's valid records, or `None` at the end of the data read
+    /// so far.
     pub(crate) fn next_batch(&mut self) -> Option<Vec<Range<usize>>> {
         let start = self.at;
         let mut at = start.max(self.checked);
@@ -197,7 +201,7 @@ impl Scan {
             return None;
         }
         self.checked = 0;
-        // The batch is not whole.
+        // The batch is incomplete.
         let flipped = self.with_wrong_bit(at);
         let mut from = at;
         while let Some((commit, end)) = self.next_commit(from) {
@@ -217,7 +221,7 @@ impl Scan {
             return Some(self.salvage(at + record.len()));
         }
         let end = if self.is_followed && self.known == 0 {
-            // Space that was reserved and not used is zero.
+            // Unused preallocated space is zero.
             self.skipped + self.data.iter().rposition(|byte| *byte != 0)? + 1
         } else {
             self.known
@@ -225,8 +229,9 @@ impl Scan {
         (start < end).then(|| self.salvage(end))
     }
 
-    /// The record at `at` as it was written, if one of its bits is wrong. A torn write leaves a
-    /// zero where a sector or its rest is missing, so a byte that is zero now is no such sign.
+    /// Reconstructs the record at `at` if a single bit is flipped. A torn write leaves zeros for a
+    /// missing sector or its remainder, so a byte that now reads zero there does not count as a
+    /// flip.
     fn with_wrong_bit(&self, at: usize) -> Option<Vec<u8>> {
         let bytes = self.get(at..self.read_end())?;
         let written = record::mended(bytes, self.salt, length(at))?;
@@ -242,7 +247,7 @@ impl Scan {
         (!wrong.is_some_and(is_cut)).then_some(written)
     }
 
-    /// Whether a valid commit record says that the segment was durable up to `start`.
+    /// Whether a valid commit record shows that the segment was durable up to `start`.
     fn has_batch_from(&self, start: usize) -> bool {
         let mut from = start;
         while let Some((commit, end)) = self.next_commit(from) {
@@ -267,12 +272,13 @@ impl Scan {
         })
     }
 
-    /// The ranges of good records that begin before `end`, where the next batch begins. A repair
-    /// packs messages without the lost commit records, so one may reach into that batch.
+    /// Returns the ranges of the valid records that start before `end`, where the next batch
+    /// starts. A repair packs messages without the lost commit records, so a record may extend into
+    /// that batch.
     fn salvage(&mut self, end: usize) -> Vec<Range<usize>> {
         let mut found: Vec<Range<usize>> = Vec::new();
         let mut at = self.at;
-        // Each byte may look like the beginning of a long record, so the search has a limit.
+        // Any byte may look like the start of a long record, so bound the search.
         let mut work = 16 * (end - at) + 4096;
         while at < end {
             if let Some(record) = self.verified(at, self.read_end()) {
@@ -292,9 +298,9 @@ impl Scan {
         found
     }
 
-    /// The first good record after a damaged one, or `end`.
+    /// The offset of the first valid record after a damaged one, or `end`.
     fn next_record(&self, damaged: usize, end: usize, work: &mut usize) -> usize {
-        // The damage may have spared the length.
+        // The length field may have survived the damage.
         let rest = self.get(damaged..end).unwrap_or_default();
         if let Some(record) = record::first(rest) {
             let next = damaged + record.len();
@@ -317,7 +323,7 @@ impl Scan {
         end
     }
 
-    /// The record at `at`, if it is good and ends before `end`.
+    /// The record at `at`, if it is valid and ends before `end`.
     fn verified(&self, at: usize, end: usize) -> Option<&[u8]> {
         let bytes = self.get(at..end)?;
         let record = record::verified(bytes, self.salt, length(at))?;

@@ -1,4 +1,4 @@
-//! Makes the changes that another replica has made. *Hot path* of replicated streams.
+//! Applies changes that another replica has made. *Hot path* of replicated streams.
 
 use super::Log;
 use super::dropping::Forgotten;
@@ -6,7 +6,7 @@ use crate::format::changes::Change;
 use crate::{Removal, Sequence};
 
 impl Log {
-    /// Makes a change that another log has made. A removal may need further calls.
+    /// Applies a change from another log. A removal may need further calls.
     #[inline]
     pub fn apply(&mut self, change: &Change<'_>) -> Forgotten {
         match *change {
@@ -41,7 +41,8 @@ impl Log {
         Forgotten::All
     }
 
-    /// The files hear only of what is gone, so a batch may begin between two calls.
+    /// Records in the files only what has been removed so far, so that a batch may start between
+    /// two calls.
     fn apply_range(&mut self, first: Sequence, last: Sequence) -> Forgotten {
         let Some(from) = self.first_in(first, last) else {
             return Forgotten::All;

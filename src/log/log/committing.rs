@@ -1,5 +1,5 @@
-//! Makes the changes of a log durable: gives out the orders of its files, and takes their results.
-//! *Hot path.*
+//! Makes a log's changes durable, by emitting file operations and handling their results. *Hot
+//! path.*
 
 use super::Log;
 use crate::files::checkpointing::CheckpointSource;
@@ -24,12 +24,13 @@ impl Log {
             .map_or(Position(self.changes), |own| own.end())
     }
 
-    /// The same for the files. Only a replica counts them apart.
+    /// The position after all changes to the files. It differs from `end` only on a replica.
     pub fn changed(&self) -> Position {
         Position(self.changes)
     }
 
-    /// Sets whether changes count as durable when the kernel has them: `durability: written`.
+    /// Sets whether changes count as durable once they are in the page cache (`durability:
+    /// written`).
     pub fn set_early(&mut self, is_early: bool) {
         if let Some(files) = &mut self.files {
             files.writer.is_early = is_early;
@@ -41,7 +42,7 @@ impl Log {
         self.files.as_ref().is_some_and(|it| it.writer.is_early)
     }
 
-    /// Lets [`Log::end`] become durable only when all changes so far are flushed. It may move that.
+    /// Makes [`Log::end`] durable only once all changes so far are fsynced. This may advance `end`.
     pub fn require_flush(&mut self) {
         match (&mut self.replication, &mut self.files) {
             (Some(own), Some(files))
@@ -56,8 +57,8 @@ impl Log {
         }
     }
 
-    /// A crash takes back nothing that happened before this position. A power cut may, if the log
-    /// [is early](Log::is_early).
+    /// The position before which a crash loses nothing. A power cut may, if the log [is
+    /// early](Log::is_early).
     #[inline]
     pub fn durable(&self) -> Position {
         match (&self.replication, &self.files) {
@@ -74,7 +75,7 @@ impl Log {
         Position(files.map_or(self.changes, |files| files.writer.durable()))
     }
 
-    /// The position that makes a message durable. Until then it must not be shown.
+    /// The position at which a message is durable. It must not be exposed before then.
     #[inline]
     pub fn position_of(&self, sequence: Sequence) -> Position {
         if let Some(own) = &self.replication {
@@ -87,7 +88,7 @@ impl Log {
         changes.map_or_else(|| self.end(), Position)
     }
 
-    /// The bytes of new messages that it may take on this disk.
+    /// The bytes of new messages that the log may accept on `disk`.
     #[inline]
     pub fn room_on(&self, disk: &DiskSpace) -> u64 {
         let room = disk.room().saturating_sub(self.files().room_for_copies());
@@ -98,8 +99,8 @@ impl Log {
         }
     }
 
-    /// Bytes of changes that are not durable. The stream slows its publishers down if there are
-    /// many.
+    /// Bytes of changes that are not yet durable. If there are many, the stream applies
+    /// backpressure to its publishers.
     pub fn waiting_bytes(&self) -> u64 {
         if let (Some(own), None) = (&self.replication, &self.files) {
             return own.uncommitted_bytes();
@@ -112,22 +113,21 @@ impl Log {
         self.messages.segments.iter().rev().map_while(waiting).sum()
     }
 
-    /// Why the log can store nothing at the moment. Messages that are stored meanwhile wait in
-    /// memory.
+    /// Why the log currently cannot write. Messages appended meanwhile wait in memory.
     pub fn fault(&self) -> Option<FileError> {
         self.files.as_ref()?.writer.fault()
     }
 
-    /// Lets all changes so far become durable. The owner calls this at the end of a turn in which
-    /// something rests on them. Smaller changes can wait for others.
+    /// Requests that all changes so far become durable. The owner calls this at the end of a turn
+    /// in which something depends on them. Less important changes can wait for a later flush.
     pub fn flush(&mut self) {
         if let Some(files) = &mut self.files {
             files.writer.flush();
         }
     }
 
-    /// While batches are held back, none begins. So all changes meanwhile are durable together, or
-    /// not at all.
+    /// While batches are held back, none starts, so all changes made meanwhile become durable
+    /// atomically.
     pub fn hold_back_commit_batches(&mut self, is_held_back: bool) {
         if let Some(files) = &mut self.files {
             files.writer.hold_back(is_held_back);
@@ -135,9 +135,9 @@ impl Log {
     }
 }
 
-/// Orders and their results.
+/// File operations and their results.
 impl Log {
-    /// Takes out the orders that are due.
+    /// Appends the file operations that are due to `orders`.
     pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         if self.files.as_ref().is_some_and(|files| files.is_deleted) {
             let is_removed = self.durable() == self.end();
@@ -156,7 +156,7 @@ impl Log {
             self.submit();
             if let Some(files) = self.files.as_mut().filter(|files| !files.is_resting) {
                 files.erase(&self.messages.segments);
-                // After a failed flush, a tail may be the only copy of answered messages.
+                // After a failed fsync, a tail may hold the only copy of acknowledged messages.
                 if !files.writer.has_unflushed_answers() {
                     let segments = &self.messages.segments;
                     files.leftovers.clear(segments, &mut files.orders);
@@ -183,7 +183,8 @@ impl Log {
         }
     }
 
-    /// An order is done. Those that were linked to a failed one must be reported too, as failed.
+    /// Reports the result of a file operation. Operations linked to a failed one must also be
+    /// reported, as failed.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
         let files = self.files.as_mut().expect("it has given the order");
         let messages = &mut self.messages;
@@ -200,7 +201,7 @@ impl Log {
     }
 
     /// Whether the owner must call `Checkpointer::write` or `Checkpointer::put_off`, and then take
-    /// orders again. To be asked after [`Log::take_orders`].
+    /// the file operations again. Check this after [`Log::take_orders`].
     #[inline]
     pub fn wants_checkpoint(&self) -> bool {
         self.files.as_deref().is_some_and(|files| {
@@ -214,7 +215,7 @@ impl Log {
         })
     }
 
-    /// Whether the log waits for [`Log::retry`].
+    /// Whether the log is waiting for [`Log::retry`].
     pub fn wants_retry(&self) -> bool {
         self.files.as_ref().is_some_and(|files| {
             files.wants_retry()
@@ -223,8 +224,8 @@ impl Log {
         })
     }
 
-    /// Some time has passed: tries again what has failed, and gives up an open segment that is of
-    /// no use any more.
+    /// Retries failed work, and replaces an open segment that is large but empty. Called
+    /// periodically.
     pub fn retry(&mut self) {
         if let Some(files) = &mut self.files {
             files.retry();
@@ -240,8 +241,8 @@ impl Log {
         self.files.as_ref()?.report.as_deref()
     }
 
-    /// The bytes of an end mark which says that the log has had `count` further messages. Unless
-    /// it `is_damage`, the next opening reports nothing, and finds [`crate::LOSS_STATE`].
+    /// Encodes an end mark which claims that the log had `count` more messages. Unless `is_damage`,
+    /// the next open reports no damage, and finds [`crate::LOSS_STATE`] instead.
     pub fn end_mark_beyond(&self, count: u64, is_damage: bool) -> Option<Vec<u8>> {
         let stream = self.files.as_ref()?.orders.directory.number;
         let messages = &self.messages;
@@ -253,8 +254,8 @@ impl Log {
         Some(mark.to_bytes())
     }
 
-    /// Deletes the stream with all its files. The log can only be dropped after this, when
-    /// [`Log::durable`] has reached [`Log::end`]: then no restart brings the stream back.
+    /// Deletes the stream and all its files. The log may be dropped only once [`Log::durable`] has
+    /// reached [`Log::end`], after which no restart brings the stream back.
     pub fn delete(&mut self) {
         self.end_replication();
         self.changes += 1;
@@ -264,14 +265,14 @@ impl Log {
         }
     }
 
-    /// Lets [`Log::delete`] set the files aside, and not remove them.
+    /// Makes [`Log::delete`] set the files aside instead of removing them.
     pub fn keep_files(&mut self) {
         if let Some(files) = &mut self.files {
             files.is_set_aside = true;
         }
     }
 
-    /// Begins a batch, if one is wanted and can begin now.
+    /// Starts a batch, if one is requested and can start now.
     pub(crate) fn submit(&mut self) {
         if self
             .replication
@@ -305,7 +306,8 @@ impl Log {
                 || last.is_worn(self.segment_bytes_max)
         };
         if kind == BatchKind::Synced && self.messages.segments.back().is_some_and(is_done) {
-            // Batches with nothing but removals and skipped sequences would let it grow for ever.
+            // Otherwise, batches with only removals and skipped sequences would grow the segment
+            // forever.
             self.open_segment(0);
         }
         let files = self.files.as_mut().expect("the log is in files");

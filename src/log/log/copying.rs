@@ -1,4 +1,5 @@
-//! Reads a log as changes, for a replica that is too far behind for entries. *Control path.*
+//! Reads a log as a series of changes, for a Raft snapshot to a replica that is too far behind.
+//! *Control path.*
 
 use super::Log;
 use super::tapping::write_state;
@@ -7,22 +8,22 @@ use crate::replication::MARK_STATE;
 use crate::{Lookup, Sequence};
 use trunkline_base::budget::price;
 
-/// Why [`Log::copy_messages`] has ended.
+/// Why [`Log::copy_messages`] returned.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Copied {
     All,
     More,
-    /// The next message is on its way into memory.
+    /// The next message is being loaded.
     Reading,
     /// The next message is damaged.
     Damaged,
 }
 
-/// Messages that one search for holes passes.
+/// Number of messages that one search for gaps scans.
 const PASSED_A_SLICE: usize = 8192;
 
 impl Log {
-    /// Appends the messages from `from` on and before `end`, until `out` has `bytes`. Moves `from`.
+    /// Appends the messages in `from..end` to `out`, until it holds `bytes`. Advances `from`.
     pub fn copy_messages(
         &mut self,
         from: &mut Sequence,
@@ -55,8 +56,8 @@ impl Log {
         Copied::More
     }
 
-    /// Appends some removals of the sequences from `from` on and before `end` that have no message.
-    /// Moves `from`.
+    /// Appends removals for some of the sequences in `from..end` that have no message. Advances
+    /// `from`.
     pub fn copy_holes(&self, from: &mut Sequence, end: Sequence, out: &mut Vec<u8>) {
         for _ in 0..PASSED_A_SLICE {
             if *from >= end {
@@ -84,7 +85,7 @@ impl Log {
         self.messages.meter.count(price::SLICE);
     }
 
-    /// Appends all replicated states, and where the log ends.
+    /// Appends the log's next sequence, and all replicated states.
     pub fn copy_states(&self, out: &mut Vec<u8>) {
         Change::SkipTo(self.messages.next, self.messages.last_time).write(out);
         for (name, state) in self

@@ -1,6 +1,6 @@
-//! Reads a range of messages, as far as they are in memory. *Hot path.*
+//! Iterates over a range of messages, as far as they are in memory. *Hot path.*
 //!
-//! A cursor looks a segment up once and a piece once. From there it steps from entry to entry.
+//! A cursor looks up each segment and each chunk once, and then steps from entry to entry.
 
 use super::Log;
 use crate::files::Files;
@@ -11,15 +11,15 @@ use crate::messages::segment::{Entry, Segment};
 use crate::messages::sieve::Sieve;
 use crate::{Filter, Found, Sequence, Stored, Verdicts};
 
-/// Gives messages in the order of their sequences, and passes over those that are gone.
+/// Yields messages in sequence order, skipping removed ones.
 ///
-/// It ends at the end of the log, at a message that is damaged or not in memory, where a search has
-/// used up its slice, or where matches are rare among many subjects. Then `Messages::next` from
-/// [`Cursor::next_sequence`] and [`Log::get`] tell which it was, and order the read. It also gives
-/// messages that are not durable.
+/// Iteration stops at the end of the log, at a message that is damaged or not in memory, when a
+/// search has used up its slice, or when matches are rare among many subjects. Calling
+/// `Messages::next` from [`Cursor::next_sequence`], and then [`Log::get`], reveals the cause and
+/// submits the read. A cursor also yields messages that are not yet durable.
 ///
-/// Each message that it gives is a hit of the cache. If it goes through a file, the log reads ahead
-/// with its next orders.
+/// Each message counts as a cache hit. If the cursor moves sequentially through a file, the log's
+/// next file operations include a read-ahead.
 #[derive(Debug)]
 pub struct Cursor<'a> {
     messages: &'a Messages,
@@ -28,16 +28,16 @@ pub struct Cursor<'a> {
     next: Sequence,
     /// No later message matches.
     last: Sequence,
-    /// The segment that it is in, and the entries there that it has not looked at.
+    /// The current segment, and its entries that have not been visited yet.
     segment: Option<&'a Segment>,
     entries: &'a [Entry],
     window: Window<'a>,
-    /// Its messages were looked up just before.
+    /// Whether these messages were just looked up already.
     is_again: bool,
 }
 
 impl Log {
-    /// The messages at or after `sequence`.
+    /// Returns a cursor over the messages at or after `sequence`.
     #[inline]
     pub fn read_from(&self, sequence: Sequence) -> Cursor<'_> {
         Cursor {
@@ -53,8 +53,8 @@ impl Log {
         }
     }
 
-    /// As [`Log::read_from`], for messages that were looked up just before. They are no further
-    /// hits of the cache, and no further use of their pieces.
+    /// Like [`Log::read_from`], for messages that were just looked up. They count neither as cache
+    /// hits nor as another use of their chunks.
     #[inline]
     pub fn read_again(&self, sequence: Sequence) -> Cursor<'_> {
         Cursor {
@@ -63,7 +63,7 @@ impl Log {
         }
     }
 
-    /// The messages at or after `sequence` whose subjects match.
+    /// Returns a cursor over the messages at or after `sequence` whose subjects match `filter`.
     #[inline]
     pub fn read_matching<'a>(&'a self, sequence: Sequence, filter: &'a Filter) -> Cursor<'a> {
         let mut cursor = self.read_from(sequence);
@@ -78,13 +78,13 @@ impl Log {
 }
 
 impl<'a> Cursor<'a> {
-    /// Where to go on. Each matching message between the start and this sequence has been given.
+    /// The sequence at which to resume. Every matching message before it has been yielded.
     #[inline]
     pub fn next_sequence(&self) -> Sequence {
         self.next
     }
 
-    /// Goes on at this sequence. A short step forward needs no look-up.
+    /// Moves the cursor to `sequence`. A short step forward needs no lookup.
     #[inline]
     pub fn seek(&mut self, sequence: Sequence) {
         let step = usize::try_from(sequence.wrapping_sub(self.next)).unwrap_or(usize::MAX);
@@ -95,7 +95,8 @@ impl<'a> Cursor<'a> {
         self.entries = if is_there { later } else { &[] };
     }
 
-    /// Lets it compare each subject once, also across cursors. `verdicts` must be of its filter.
+    /// Caches match results in `verdicts`, so that each subject is compared only once, even across
+    /// cursors. `verdicts` must belong to the same filter.
     #[inline]
     pub fn remember_in(&mut self, verdicts: &'a mut Verdicts) {
         if let Some(sieve) = &mut self.sieve {
@@ -103,8 +104,8 @@ impl<'a> Cursor<'a> {
         }
     }
 
-    /// Finds the next entries. Of an evicted segment it takes one at a time, because the block with
-    /// the next one may be missing, and because they have no subjects.
+    /// Finds the next entries. From an evicted segment it takes one at a time, because the next
+    /// block may not be loaded, and because these entries have no subjects.
     fn find_entries(&mut self) -> Option<()> {
         let messages = self.messages;
         let from = self.next;
@@ -134,7 +135,7 @@ impl<'a> Cursor<'a> {
         Some(())
     }
 
-    /// Moves the window to the piece with the record of an entry, if that is in memory.
+    /// Moves the window to the chunk with `entry`'s record, if it is in memory.
     fn enter(&mut self, segment: &'a Segment, entry: &Entry) -> Option<&'a [u8]> {
         let (window, is_first) = segment.content.enter(entry.offset, self.is_again)?;
         if let Some(files) = self.files.filter(|_| is_first) {
@@ -144,7 +145,7 @@ impl<'a> Cursor<'a> {
         window.get(entry.offset, entry.record_bytes())
     }
 
-    /// Whether the message of an entry is one to give.
+    /// Whether the cursor should yield `entry`'s message.
     #[inline]
     fn wants(&mut self, segment: &'a Segment, entry: &Entry) -> bool {
         let in_record = || {

@@ -1,9 +1,9 @@
 //! Removes all messages of a segment at once. *Control path.*
 //!
-//! The work grows with the subjects of the segment. Nothing is written for its messages: the next
-//! commit record names the first sequence that is left.
+//! The cost is proportional to the segment's subjects. Nothing is written per message, because the
+//! next commit record names the first remaining sequence.
 //!
-//! Gain: a purge of 700,000 messages takes 17 times as long without it.
+//! Gain: purging 700,000 messages takes 17 times as long without this.
 
 use super::Log;
 use crate::Sequence;
@@ -13,7 +13,7 @@ use crate::messages::segment::Segment;
 use crate::messages::segments::Segments;
 use std::ops::RangeInclusive;
 
-/// How far [`Log::forget_some`] has come.
+/// The progress of [`Log::forget_some`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Forgotten {
     All,
@@ -23,12 +23,12 @@ pub enum Forgotten {
     Waiting,
 }
 
-/// Messages that [`Log::forget_some`] removes one by one in a slice.
+/// Number of messages that [`Log::forget_some`] removes individually per slice.
 const FORGOTTEN_A_SLICE: usize = 512;
 
 impl Log {
-    /// Removes the messages of `Messages::leading_segment`. `each` gets their subjects, each with
-    /// its number of messages. Returns `false`, and does nothing, if the subjects are too many.
+    /// Removes the messages of `Messages::leading_segment`, calling `each` with every subject and
+    /// its message count. Does nothing and returns `false` if there are too many subjects.
     pub fn drop_leading_segment(&mut self, each: impl FnMut(&[u8], u64)) -> bool {
         assert!(
             !self.needs_single_removals(),
@@ -48,7 +48,7 @@ impl Log {
         is_dropped
     }
 
-    /// Removes all messages, however many subjects they have. The numbers of the subjects are void.
+    /// Removes all messages, regardless of the number of subjects. Invalidates all subject ids.
     pub fn drop_all(&mut self) -> Dropped {
         assert!(
             !self.needs_single_removals(),
@@ -70,8 +70,8 @@ impl Log {
         self.messages.forget_all(segments)
     }
 
-    /// Removes some messages of `range` from memory, and moves its start past them. The files know
-    /// of the removal already.
+    /// Removes some messages in `range` from memory, and advances its start past them. The removal
+    /// must already be recorded in the files.
     pub fn forget_some(&mut self, range: &mut RangeInclusive<Sequence>) -> Forgotten {
         let end = *range.end();
         for _ in 0..FORGOTTEN_A_SLICE {

@@ -1,21 +1,21 @@
-//! One log: it passes each change to its messages, its files, its replication and its views. *Hot
+//! The `Log`, which dispatches each change to its messages, files, replication and views. *Hot
 //! path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `mod.rs` | appends, removes and reads messages, and gives access to the parts |
+//! | `mod.rs` | appends, removes and reads messages, and gives access to the components |
 //! | `cursor.rs` | reads a range of messages |
 //! | `states.rs` | changes the states |
-//! | `removing.rs` | removes the messages of a range |
-//! | `dropping.rs` | removes many messages at once |
+//! | `removing.rs` | removes a range of messages |
+//! | `dropping.rs` | removes whole segments' messages at once |
 //! | `segmenting.rs` | closes segments |
 //! | `committing.rs` | makes changes durable |
 //! | `retiring.rs` | prepares the removal of files without messages |
-//! | `replicating.rs`, `applying.rs` | record the changes of a leader, and apply them |
+//! | `replicating.rs`, `applying.rs` | record a leader's changes, and apply them |
 //! | `copying.rs` | reads the log as changes, for a follower that is far behind |
 //! | `tapping.rs` | reads the log for the archive |
-//! | `rollback.rs` | takes back the changes of a deposed leader in memory |
-//! | `rest.rs` | says why a slice of work has ended |
+//! | `rollback.rs` | rolls back the changes of a deposed leader's memory log |
+//! | `rest.rs` | the reason why a slice of work ended |
 
 mod applying;
 mod committing;
@@ -51,35 +51,35 @@ use std::ops::Deref;
 use std::sync::Arc;
 use trunkline_base::budget::price;
 
-/// The messages of one stream. It dereferences to its [`Messages`], which answer searches and
-/// counts.
+/// The messages of one stream. Dereferences to [`Messages`] for searches and counts.
 #[derive(Debug)]
 pub struct Log {
     pub(crate) messages: Messages,
-    /// How many changes there were.
+    /// The total number of changes.
     changes: u64,
-    /// How many of them were messages.
+    /// How many of those changes appended a message.
     appended: u64,
     pub(crate) segment_bytes_max: usize,
-    /// What [`Log::fit_segments`] has chosen.
+    /// The segment size chosen by [`Log::fit_segments`].
     segment_bytes_fitting: usize,
-    /// `None` in memory.
+    /// `None` for a memory log.
     pub(crate) files: Option<Box<Files>>,
-    /// `None` unless it is one of several replicas.
+    /// `None` unless the log is one of several replicas.
     replication: Option<Box<Replication>>,
     views: Views,
-    /// `None` unless the archive reads it.
+    /// `None` unless the archive reads the log.
     tap: Option<Box<Tap>>,
 }
 
 impl Log {
-    /// An empty log in memory. The first message gets the sequence `first`. `seed` is a secret.
+    /// Creates an empty memory log whose first message gets the sequence `first`. `seed` must be
+    /// secret.
     pub fn in_memory(first: Sequence, seed: u64) -> Log {
         let first = first.max(1);
         Log::new(Segment::new(first, None), seed, None)
     }
 
-    /// An empty log in files, in a new directory. `seed` is a secret.
+    /// Creates an empty file log in a new directory. `seed` must be secret.
     pub fn in_files(directory: Arc<StreamDirectory>, first: Sequence, seed: u64) -> Log {
         let first = first.max(1);
         let mut files = Files::new(directory, seed);
@@ -101,8 +101,8 @@ impl Log {
         }
     }
 
-    /// Frees a part of a log that nothing uses any more. Returns whether it was the last one. To
-    /// drop a large log at once takes long.
+    /// Frees part of a log that is no longer used, since dropping a large one at once would stall
+    /// the shard. Returns `true` when nothing is left.
     pub fn free_some(&mut self) -> bool {
         self.messages.segments.pop_front();
         self.messages.subjects.free_some() && self.messages.segments.is_empty()
@@ -118,7 +118,7 @@ impl Log {
         }
     }
 
-    /// Stores a message.
+    /// Appends a message, and returns its sequence.
     pub fn append(&mut self, message: &NewMessage<'_>) -> Sequence {
         let sequence = self.messages.next;
         if self.is_leading() {
@@ -134,18 +134,18 @@ impl Log {
         sequence
     }
 
-    /// The number of messages that it has stored since it was opened.
+    /// The number of messages appended since the log was opened.
     pub fn appended(&self) -> u64 {
         self.appended
     }
 
-    /// Uses up a sequence without storing a message.
+    /// Consumes a sequence without storing a message.
     pub fn skip(&mut self) -> Sequence {
         self.skip_to(self.messages.next + 1);
         self.messages.next - 1
     }
 
-    /// The same for a message that has come at this time, which is the last one from now on.
+    /// Like `skip`, but also sets the last message's time to `time`.
     pub fn skip_at(&mut self, time: u64) -> Sequence {
         self.record(&Change::SkipTo(self.messages.next + 1, time));
         self.messages.next += 1;
@@ -154,14 +154,15 @@ impl Log {
         self.messages.next - 1
     }
 
-    /// Lets the next message have the sequence `next`. Those before it are used up.
+    /// Skips sequences so that the next message gets `next`.
     pub fn skip_to(&mut self, next: Sequence) {
         self.record(&Change::SkipTo(next, self.messages.last_time));
         self.messages.next = self.messages.next.max(next);
         self.changes += 1;
     }
 
-    /// Removes a message, which must be indexed. `None` if there is none with this sequence.
+    /// Removes a message, whose entry must be in memory. Returns `None` if there is no such
+    /// message.
     pub fn remove(&mut self, sequence: Sequence, how: Removal) -> Option<Removed> {
         if self.is_leading() && self.contains(sequence) {
             self.record(&match how {
@@ -189,12 +190,12 @@ impl Log {
         look_up(&self.messages, self.files.as_deref_mut(), sequence, true)
     }
 
-    /// The same for a message that was looked up just before. It is no further hit of the cache.
+    /// Like `get`, for a message that was just looked up. It does not count as another cache hit.
     pub fn get_again(&mut self, sequence: Sequence) -> Lookup<'_> {
         look_up(&self.messages, self.files.as_deref_mut(), sequence, false)
     }
 
-    /// Removes a message from what is in memory.
+    /// Removes a message from the in-memory index.
     pub(crate) fn forget(&mut self, sequence: Sequence) -> Option<Removed> {
         let index = self.messages.segments.index_of(sequence)?;
         if !self.views.is_empty() {
@@ -206,7 +207,7 @@ impl Log {
         Some(removed)
     }
 
-    /// Panics if its parts contradict each other. The simulators call it after each step.
+    /// Panics if the state is inconsistent. The simulators call this after each step.
     pub fn check_invariants(&self) {
         let Self {
             messages,
@@ -214,7 +215,7 @@ impl Log {
             appended,
             files: own_files,
             replication: own_replication,
-            // These have no rule here.
+            // No invariants are checked for these.
             segment_bytes_max: _,
             segment_bytes_fitting: _,
             views: _,
@@ -232,7 +233,7 @@ impl Log {
     }
 }
 
-/// The parts.
+/// Access to the components.
 impl Log {
     #[inline]
     pub fn files(&self) -> FileStatus<'_> {
@@ -292,7 +293,7 @@ impl Log {
     }
 }
 
-/// There is no `DerefMut`: each change of the messages concerns the other parts too.
+/// There is no `DerefMut`, because every change to the messages also affects the other components.
 impl Deref for Log {
     type Target = Messages;
 

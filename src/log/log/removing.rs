@@ -1,18 +1,18 @@
-//! Removes the messages of a range, as a work queue does after their acks. *Hot path.*
+//! Removes a range of messages, as a work queue does after their acks. *Hot path.*
 //!
-//! The replicas and the files hear of the range once, and so does a subject of its consecutive
-//! messages.
+//! The range is recorded once for the replicas and the files, and each subject is updated once for
+//! its consecutive messages.
 //!
-//! Gain: `stream-queue-4` takes 4 % more processor time without it.
+//! Gain: `stream-queue-4` uses 4 % more CPU time without this.
 
 use super::Log;
 use crate::format::changes::Change;
 use crate::{Removal, Sequence};
 
 impl Log {
-    /// Removes the message `first`, which must be there and indexed, and any number of those behind
-    /// it up to `last`. Returns the sequence up to which none is left. Each one takes some work, so
-    /// the range must be short.
+    /// Removes the message `first`, which must exist and be indexed, and any number of its
+    /// successors up to `last`. Returns the sequence up to which none remain. The cost is per
+    /// message, so the range must be short.
     pub fn remove_range(&mut self, first: Sequence, last: Sequence) -> Sequence {
         let index = self.messages.segments.index_of(first);
         let index = index.expect("the message is there");

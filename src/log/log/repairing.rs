@@ -1,19 +1,22 @@
-//! Fills the holes of a replica with the messages of other replicas. *Control path.*
+//! Fills a replica's holes with messages from other replicas. *Control path.*
 //!
-//! The owner asks [`Log::wanted_message`] what the log lacks, and answers with
-//! [`Log::put_back`], [`Log::note_removed`] or [`Log::give_up`]. The log takes one hole at a time:
+//! The owner polls [`Log::wanted_message`] for the next missing message, and responds with
+//! [`Log::put_back`], [`Log::note_removed`] or [`Log::give_up`]. The log repairs one hole at a
+//! time:
 //!
 //! ```text
-//! open ──► all its sequences have answers ──► its patches are written ──► whole
-//!                        │                                 └──► the log is opened again
+//! open ──► all its sequences are answered ──► its patches are written ──► repaired
+//!                        │                                 └──► the log is reopened
 //!                        └──► parked ──► its loss is listed, or its message removed ──► open
 //! ```
 //!
-//! Invariants
-//! - A follower applies no entry while its index lacks a message that may come back. It would miss
-//!   the removal of that message.
-//! - No commit record and no removal of a file passes over a hole that may be filled.
-//! - A hole with a lost message is filled only when the files have that loss in their list.
+//! Invariants:
+//!
+//! - A follower applies no entry while its index lacks a message that may be restored, because it
+//!   would miss that message's removal.
+//! - Neither a commit record's first sequence nor a file removal advances past a hole that may be
+//!   filled.
+//! - A hole with a lost message is filled only once the files list that loss.
 
 use super::Log;
 use crate::files::Files;
@@ -24,12 +27,12 @@ use crate::report::Report;
 use crate::{Copied, NewMessage, Rest, Sequence};
 use std::ops::RangeInclusive;
 
-/// The bytes of messages that one slice verifies.
+/// Bytes of messages that one slice verifies.
 const VERIFIED_AT_ONCE: usize = 256 << 10;
 
 impl Log {
-    /// Does one slice of reading all messages from `next` on, so that their damage is found.
-    /// [`Rest::Idle`]: each is sound, repaired or given up.
+    /// Reads one slice of the messages from `next` on, to detect damage. [`Rest::Idle`] means that
+    /// every message is intact, repaired or given up on.
     pub fn verify_messages(&mut self, next: &mut Sequence) -> Rest {
         if self.files.is_none() {
             return Rest::Idle;
@@ -51,8 +54,8 @@ impl Log {
         }
     }
 
-    /// Gives segments that are cut or missing their former lengths. The next opening finds holes
-    /// there, which a repair can fill. Returns whether there are such segments.
+    /// Pads truncated or missing segments to their former lengths. The next open finds holes there,
+    /// which a repair can fill. Returns whether there were any such segments.
     pub fn pad_short_segments(&mut self) -> bool {
         let Some(files) = self.files.as_mut().filter(|it| !it.holes.short.is_empty()) else {
             return false;
@@ -62,36 +65,37 @@ impl Log {
         files.holes.forget_all();
         true
     }
-    /// The list of its losses.
+    /// The stream's list of losses.
     pub fn losses(&self) -> Losses {
         Losses::among(self.states())
     }
 
-    /// From now on, a reader waits for a damaged message.
+    /// Enables repairs. From now on, a reader waits for a damaged message.
     #[inline]
     pub fn begin_repairs(&mut self) {
         if let Some(files) = self.files.as_mut().filter(|it| !it.holes.has_repairer) {
             files.holes.has_repairer = true;
-            // The owner has gone on without the headers of such a message.
+            // The owner has continued without the headers of such a message.
             files.holes.needs_reopening |= files.holes.open.iter().any(Hole::is_indexed);
         }
     }
 
-    /// Says whether readers that cannot wait should give up a damaged message.
+    /// Sets whether readers that cannot wait should give up on a damaged message.
     pub fn set_repair_stalled(&mut self, is_stalled: bool) {
         if let Some(files) = &mut self.files {
             files.holes.is_stalled = is_stalled;
         }
     }
 
-    /// Whether a repair has steps left that need no decision of a leader.
+    /// Whether a repair has remaining steps that need no decision from a leader.
     #[inline]
     pub fn is_repairing(&self) -> bool {
         let holes = self.files.as_ref().map(|files| &files.holes);
         holes.is_some_and(|it| !it.open.is_empty() || it.needs_reopening)
     }
 
-    /// Whether its index lacks messages that may come back. It must not lead or follow then.
+    /// Whether the index lacks messages that may be restored. If so, the log must neither lead nor
+    /// follow.
     #[inline]
     pub fn awaits_messages(&self) -> bool {
         let is_missed = |hole: &Hole| !hole.is_indexed() && !hole.sequences.is_empty();
@@ -99,7 +103,8 @@ impl Log {
         holes.is_some_and(|it| it.needs_reopening || it.open.iter().any(is_missed))
     }
 
-    /// Whether its files have, or may get, messages that the index lacks. No file may go then.
+    /// Whether the files have, or may get, messages that the index lacks. If so, no file may be
+    /// removed.
     #[inline]
     pub(super) fn keeps_holes(&self) -> bool {
         let is_unlisted = |hole: &Hole| hole.content == HoleContent::Messages;
@@ -107,7 +112,7 @@ impl Log {
         self.is_replicated() && (self.awaits_messages() || parked.any(is_unlisted))
     }
 
-    /// The sequence before which a commit record says that all messages are removed.
+    /// The first sequence to put in a commit record, which declares all earlier messages removed.
     #[inline]
     pub(super) fn first_kept(&self) -> Sequence {
         let first = self.messages.state().first;
@@ -117,7 +122,7 @@ impl Log {
         }
     }
 
-    /// Whether the owner must open the files again, to find the messages that are back.
+    /// Whether the owner must reopen the files to pick up the restored messages.
     pub fn must_be_reopened(&self) -> bool {
         self.files.as_ref().is_some_and(|files| {
             files.holes.needs_reopening
@@ -127,7 +132,7 @@ impl Log {
         })
     }
 
-    /// Whether it has damage that only a whole copy mends.
+    /// Whether the log has damage that only a full Raft snapshot can repair.
     pub fn needs_copy(&self) -> bool {
         let Some((files, report)) = self.files.as_ref().zip(self.damage()) else {
             return false;
@@ -144,7 +149,8 @@ impl Log {
             || !files.holes.needs_reopening && unplaced.any(|it| !losses.unlisted(it).is_empty())
     }
 
-    /// The damaged or missing messages that no repair brings back, and that the list lacks.
+    /// The damaged or missing messages that cannot be repaired and are not yet in the list of
+    /// losses.
     pub fn unlisted_losses(&self) -> Vec<RangeInclusive<Sequence>> {
         let are_listed = self.files.as_ref().is_none_or(|it| it.holes.are_listed);
         let Some(report) = self
@@ -161,7 +167,8 @@ impl Log {
             .collect()
     }
 
-    /// The same for an owner that lists them now. It gets them once, even if its list is too short.
+    /// Like `unlisted_losses`, for an owner that lists them now. Each is returned only once, even
+    /// if the owner's list overflows.
     pub fn take_unlisted_losses(&mut self) -> Vec<RangeInclusive<Sequence>> {
         let unlisted = self.unlisted_losses();
         let are_known = self.are_losses_known();
@@ -175,7 +182,7 @@ impl Log {
         !self.is_replicated() || !self.is_repairing()
     }
 
-    /// The damaged messages that the index still has, and that no repair brings back.
+    /// The damaged messages that are still in the index and cannot be repaired.
     pub fn unrepairable_messages(&self) -> Vec<Sequence> {
         let parked = self.files.iter().flat_map(|files| &files.holes.parked);
         let sequences = parked
@@ -186,13 +193,13 @@ impl Log {
             .collect()
     }
 
-    /// Whether damage has taken this message here, or may have.
+    /// Whether this message was, or may have been, lost to damage on this replica.
     pub fn is_lost(&self, sequence: Sequence) -> bool {
         let mut lost = self.damage().into_iter().flat_map(|report| &report.lost);
         lost.any(|range| range.contains(&sequence))
     }
 
-    /// Takes the next steps of a repair. Returns the message that it needs from another replica.
+    /// Advances the repair. Returns the sequence of the message that it needs from another replica.
     pub fn wanted_message(&mut self) -> Option<Sequence> {
         self.damage()?;
         let losses = self.losses();
@@ -214,7 +221,7 @@ impl Log {
         }
     }
 
-    /// The first message of a hole from `from` on that is missing, and not known to be lost.
+    /// The first message of `hole` at or after `from` that is missing and not known to be lost.
     fn first_wanted(&self, hole: &Hole, from: Sequence, losses: &Losses) -> Option<Sequence> {
         let from = from.max(hole.sequences.start);
         if hole.is_indexed() && !self.contains(from) {
@@ -228,7 +235,7 @@ impl Log {
         firsts.min().filter(|first| *first < hole.sequences.end)
     }
 
-    /// Lets the parked holes go on that lack nothing any more.
+    /// Resumes the parked holes that no longer lack anything.
     fn reopen_parked_holes(&mut self, losses: &Losses) {
         let Some(files) = &mut self.files else {
             return;
@@ -248,7 +255,7 @@ impl Log {
         }
     }
 
-    /// Another replica has the wanted message. Returns whether it can be the one that stood here.
+    /// Supplies the wanted message from another replica. Returns whether it fits the hole.
     pub fn put_back(&mut self, sequence: Sequence, message: &NewMessage<'_>) -> bool {
         let holes = &mut self.files.as_mut().expect("it has a hole").holes;
         let hole = holes.open.front().expect("it has wanted a message");
@@ -272,7 +279,8 @@ impl Log {
         fits
     }
 
-    /// Another replica has removed the wanted message, and the following ones before `end`.
+    /// Reports that another replica has removed the wanted message, and its successors before
+    /// `end`.
     pub fn note_removed(&mut self, sequence: Sequence, end: Sequence) {
         let end = self.pass_wanted(end);
         let report = self.files.as_mut().and_then(|files| files.report.as_mut());
@@ -281,7 +289,7 @@ impl Log {
             .remove_lost(&(sequence..=end - 1));
     }
 
-    /// No replica has the wanted message, or the following ones before `end`.
+    /// Reports that no replica has the wanted message, or its successors before `end`.
     pub fn give_up(&mut self, end: Sequence) {
         self.pass_wanted(end);
         self.files
@@ -298,7 +306,8 @@ impl Log {
         holes.next
     }
 
-    /// All sequences of the first hole have their answers. Returns `false` if it must wait.
+    /// Schedules the patches of the first hole, once all its sequences are answered. Returns
+    /// `false` if it must wait.
     fn order_patches(&mut self, losses: &Losses) -> bool {
         let files = self.files.as_ref().expect("it has a hole");
         let hole = files.holes.open.front().expect("it is being repaired");
@@ -321,7 +330,7 @@ impl Log {
         let is_removed = hole.is_indexed() && !self.contains(hole.sequences.start);
         let records = if is_removed { &[] } else { &records[..] };
         let patches = hole.patches(records, filler).filter(|_| is_worth);
-        // A checkpoint from before the damage has other messages in these places.
+        // A checkpoint from before the damage expects different messages at these offsets.
         if patches.is_some() && !hole.is_indexed() && !files.checkpoints.is_voided() {
             return false;
         }
@@ -345,7 +354,7 @@ impl Log {
         true
     }
 
-    /// How many messages of a hole are neither removed nor listed as lost.
+    /// The number of a hole's messages that are neither removed nor listed as lost.
     fn wanted_count(&self, hole: &Hole, losses: &Losses) -> u64 {
         let lost = self.damage().into_iter().flat_map(|report| &report.lost);
         let unlisted = lost.flat_map(|range| losses.unlisted(range));
@@ -356,14 +365,14 @@ impl Log {
         within.sum()
     }
 
-    /// The patches of the first hole are durable.
+    /// Completes the first hole, once its patches are durable.
     fn finish_hole(&mut self) {
         let files: &mut Files = self.files.as_mut().expect("it has a hole");
         let hole = files.holes.advance();
         if hole.is_indexed() {
             files.forget_damaged(&hole, &mut self.messages.segments);
         }
-        // The next opening reports what is left.
+        // The next open reports any remaining damage.
         if files.holes.needs_reopening {
             return;
         }

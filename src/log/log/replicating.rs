@@ -8,7 +8,7 @@ use crate::{NewMessage, Sequence};
 use trunkline_base::codec::Take;
 
 impl Log {
-    /// Makes the log a replica that follows. `stored` is what its files say, if anything.
+    /// Makes the log a follower. `stored` is the applied position recorded in its files, if any.
     pub fn replicate(&mut self, applied: Applied, stored: Option<Applied>) {
         let mut own = Replication::new(self.replication.take(), applied, stored, self.changes);
         let mark = self.states().get(MARK_STATE);
@@ -19,7 +19,7 @@ impl Log {
         self.replication = Some(Box::new(own));
     }
 
-    /// The log is a replica no more. A batch that was held never begins.
+    /// Ends replication. A batch that was being held is never submitted.
     pub fn end_replication(&mut self) {
         let held = self.replication.take().and_then(|own| own.first_held());
         if let (Some(files), Some(first)) = (&mut self.files, held) {
@@ -27,8 +27,8 @@ impl Log {
         }
     }
 
-    /// Begins to lead a log that has just become a replica, with all that it has as entry 1. That
-    /// entry is committed when the group has begun. No batch may be out.
+    /// Starts leading a log that has just become a replica, with its entire content as entry 1.
+    /// That entry is committed once the group has started. No batch may be in flight.
     pub fn lead_new_group(&mut self) {
         let durable = self.written();
         let files = self.files.as_ref();
@@ -38,8 +38,8 @@ impl Log {
         self.widen_first_entry();
     }
 
-    /// Makes the changes so far a part of entry 1, unless the first batch is out. That batch may
-    /// have failed, and no group closes entries before it is durable.
+    /// Adds the changes so far to entry 1, unless the first batch is in flight. That batch may have
+    /// failed, and no group closes entries before it is durable.
     pub fn widen_first_entry(&mut self) {
         if self.files().has_batch_out() {
             return;
@@ -54,7 +54,7 @@ impl Log {
         self.replication.is_some()
     }
 
-    /// The entries that it has in memory.
+    /// The entries that are applied in memory.
     pub fn applied(&self) -> Applied {
         self.replication
             .as_ref()
@@ -62,31 +62,31 @@ impl Log {
             .unwrap_or_default()
     }
 
-    /// Whether it is a replica that records its changes.
+    /// Whether the log is a replica that leads, and so records its changes.
     #[inline]
     pub fn is_leading(&self) -> bool {
         self.replication().is_some_and(|own| own.lead.is_some())
     }
 
-    /// The entries that it would have after a crash. For a log in memory: after a rollback.
+    /// The entries that would survive a crash or, for a memory log, a rollback.
     pub fn stored(&self) -> Applied {
         let stored = self.replication().map(|own| own.stored(self.storage()));
         stored.unwrap_or_default()
     }
 
-    /// Lets a batch say which entries the log has, even if these have changed nothing.
+    /// Forces a batch that records the applied entries, even if they changed nothing.
     pub fn store_applied(&mut self) {
         let own = self.replication.as_ref().expect("it is a replica");
         self.changes += u64::from(own.has_unsubmitted());
         self.flush();
     }
 
-    /// When the last complete pass of the scrub began, in seconds since 1970. 0 if none has.
+    /// When the last complete scrub pass started, in Unix seconds. 0 if there was none.
     pub fn scrubbed_at(&self) -> u64 {
         self.replication().map_or(0, |own| own.scrubbed_at)
     }
 
-    /// Sets that time. The next commit batch stores it.
+    /// Sets `scrubbed_at`. The next commit batch persists it.
     pub fn set_scrubbed_at(&mut self, seconds: u64) {
         self.replication
             .as_mut()
@@ -95,14 +95,14 @@ impl Log {
         self.changes += 1;
     }
 
-    /// What is said from now on waits until the group has confirmed that this log still leads.
+    /// Holds all later responses until the group has confirmed that this log still leads.
     pub fn confirm_lead(&mut self) {
         if let Some(own) = &mut self.replication {
             own.confirm_lead();
         }
     }
 
-    /// Notes a change that is about to be made, if the log leads.
+    /// Records a change that is about to be made, if the log leads.
     #[inline]
     pub(crate) fn record(&mut self, change: &Change<'_>) {
         if self.is_leading() {
@@ -110,7 +110,7 @@ impl Log {
         }
     }
 
-    /// Notes a message that a leader is about to store. A rollback needs nothing to take it back.
+    /// Records a message that a leader is about to append. Rolling it back needs no undo data.
     #[inline(never)]
     pub(super) fn record_message(&mut self, sequence: Sequence, message: &NewMessage<'_>) {
         let own = self.replication.as_mut().expect("it is a replica");

@@ -2,20 +2,20 @@
 
 use crate::Log;
 
-/// Why a slice of work has ended.
+/// Why a slice of work ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Rest {
-    /// There is more to do: call again in a later turn.
+    /// More work remains. Call again in a later turn.
     More,
-    /// A message is being read from a file, or written to one: call again when that is done.
+    /// A message is being read from or written to a file. Call again when that completes.
     Reading,
-    /// Nothing to do before the next event, or before the time that the worker names.
+    /// Nothing to do until the next event, or the deadline that the caller's component reports.
     Idle,
 }
 
 impl Rest {
-    /// Why a search of the log has ended without a result.
+    /// Why a search of `log` ended without a result.
     pub fn of_search(log: &Log) -> Rest {
         if log.awaits_index() {
             Rest::Reading
@@ -24,7 +24,7 @@ impl Rest {
         }
     }
 
-    /// The more urgent of two.
+    /// Returns the more urgent of the two.
     pub fn or(self, other: Rest) -> Rest {
         match (self, other) {
             (Rest::More, _) | (_, Rest::More) => Rest::More,

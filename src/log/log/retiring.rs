@@ -1,7 +1,7 @@
 //! Prepares the removal of files without messages. *Control path.*
 //!
-//! Such a file may have the only record of the removal of older messages, or of a state. To write
-//! these anew is a change of the log, and the file goes when that change is durable.
+//! Such a file may hold the only record that older messages or a state were removed. Rewriting
+//! those records is a change to the log, and the file is removed once that change is durable.
 
 use super::Log;
 use crate::files::Files;
@@ -31,18 +31,18 @@ impl Log {
             let segments = &self.messages.segments;
             let index = segments.with_file(number);
             let Some(index) = index.filter(|index| segments[*index].alive() == 0) else {
-                // It was the open segment then, and got messages again. Or a failed batch has
+                // It was still the open segment and has received new messages, or a failed batch
                 // replaced it.
                 let files = self.files.as_mut().expect("the log is in files");
                 files.emptied.forget(number);
                 continue;
             };
-            // Commit records say that no message is left up to here. Otherwise a file may have the
-            // only record of the removal of earlier messages. Those go one at a time: if a crash
-            // brought back one of two files, it could be the wrong one.
+            // Commit records already declare all messages up to here removed. Any later file may
+            // hold the only record that earlier messages were removed. Such files are removed one
+            // at a time, because a crash could otherwise bring back the wrong one of two.
             let is_oldest = segments[index + 1].base <= first;
             let due = due.or_else(|| self.prepare_removal(index, is_oldest));
-            // The removal takes the index file along, so it must not overtake its write.
+            // The removal also deletes the index file, so it must not overtake that file's write.
             let is_indexed = |files: &Files| files.index.writing == Some(number);
             if self.files.as_deref().is_some_and(is_indexed) {
                 break;
@@ -59,8 +59,8 @@ impl Log {
         }
     }
 
-    /// Writes anew what only the segment's file says about others. Returns the changes that must be
-    /// durable before the file goes, or `None` if it is still needed.
+    /// Rewrites the records about other segments that exist only in this segment's file. Returns
+    /// the change count that must be durable before its removal, or `None` if it is still needed.
     fn prepare_removal(&mut self, index: usize, is_oldest: bool) -> Option<u64> {
         let number = self.messages.segments[index].number();
         if self.files.as_ref()?.index.is_unfolding(number) {
@@ -116,7 +116,7 @@ impl Log {
         }
         let last = segments.back().and_then(|segment| segment.file.as_ref());
         if last.is_none_or(|file| file.durable <= HEAD_BYTES) {
-            // It needs a commit record first, or this file has the only one.
+            // The open segment needs a commit record first, or this file would hold the only one.
             self.changes += 1;
         }
         self.changes += u64::from(files.manifests.must_release(number));

@@ -1,7 +1,7 @@
-//! Takes back what a deposed leader has changed in a log in memory. *Off the hot path.*
+//! Rolls back a deposed leader's uncommitted changes in a memory log. *Off the hot path.*
 //!
-//! Such a log has no files to open again. So its leader keeps what uncommitted changes have taken
-//! away, and a rollback builds a new log from the old one and from that.
+//! A memory log has no files to reopen. Its leader therefore keeps undo data for uncommitted
+//! changes, and a rollback builds a new log from the old one and that data.
 
 use super::Log;
 use crate::format::changes::Change;
@@ -12,7 +12,7 @@ use crate::{Lookup, Sequence};
 use std::collections::BTreeMap;
 use trunkline_base::budget::price;
 
-/// A log that is being built from another one.
+/// A rollback in progress, which builds a new log from the old one.
 #[derive(Debug)]
 pub struct Rollback {
     log: Log,
@@ -40,15 +40,15 @@ impl Log {
         }
     }
 
-    /// Whether messages must be removed one by one, so that a rollback can bring them back or a
-    /// view can keep them.
+    /// Whether messages must be removed one by one, so that a rollback can restore them or a view
+    /// can retain them.
     pub fn needs_single_removals(&self) -> bool {
         self.files.is_none() && self.is_leading() || !self.views.is_empty()
     }
 }
 
 impl Rollback {
-    /// Begins with a log in memory that leads. That log is of no other use afterwards.
+    /// Starts rolling back a memory log that leads. `old` is unusable for anything else afterwards.
     pub fn new(old: &mut Log, seed: u64) -> Rollback {
         assert!(old.files.is_none(), "files are opened again");
         let mut own = old.replication.take().expect("it is a replica");
@@ -73,7 +73,7 @@ impl Rollback {
         }
     }
 
-    /// Does one slice. Returns whether it was the last one.
+    /// Runs one slice. Returns `true` when done.
     pub fn step(&mut self, old: &mut Log) -> bool {
         let slice = old.slice();
         while !old.meter.has_reached(slice) {
@@ -100,7 +100,7 @@ impl Rollback {
         false
     }
 
-    /// The log with the committed changes, as a follower.
+    /// Returns the log with only the committed changes, as a follower.
     pub fn finish(mut self) -> Log {
         let Boundary {
             next, last_time, ..

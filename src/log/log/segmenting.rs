@@ -1,37 +1,39 @@
-//! Closes the open segment of a log, and tells the files what becomes of each segment. *Hot path.*
+//! Closes a log's open segment, and notifies the file components when a segment changes. *Hot
+//! path.*
 //!
-//! In memory, a closed segment without a message is dropped.
+//! In a memory log, a closed segment without messages is dropped.
 
 use super::Log;
 use crate::format::file_op::FileNumber;
 use crate::messages::segment::{self, Segment};
 use std::ops::Range;
 
-/// In memory, an open segment without messages is replaced when it has used this much.
+/// Size at which a memory log replaces an open segment that has no messages.
 const EMPTY_BYTES_KEPT: u32 = 4096;
 
-/// Space on the disk is freed by whole segments. So a segment is this part of what the log holds,
-/// or of what it may hold. But a new file costs some flushes, so there are least lengths.
+/// Disk space is freed in whole segments, so a segment's size is the log's current size or its
+/// limit divided by these factors. A new file costs several fsyncs, so there are minimum sizes.
 const HELD_PART: u64 = 8;
 const HELD_SEGMENT_BYTES_MIN: u64 = 8 << 20;
 const LIMIT_PART: u64 = 16;
 const LIMIT_SEGMENT_BYTES_MIN: u64 = 1 << 20;
 
-/// On a full disk, records of acks and removals live on its reserve, and must go soon.
+/// Segment size on a full disk, where records of acks and removals consume the reserve, and must be
+/// freed soon.
 const FULL_DISK_SEGMENT_BYTES: u64 = 64 << 10;
 
-/// How far a segment may grow beyond its usual length during a burst. Publishers are paused when
-/// this much is not durable, so a longer burst waits for the disk anyway.
+/// How far a segment may grow beyond its usual size during a burst. Publishers are paused when this
+/// much is not durable, so a longer burst waits for the disk anyway.
 const BURST_BYTES: usize = 16 << 20;
 
 impl Log {
-    /// Closes segments at `bytes`, if that is below the usual length. With small limits of a
-    /// stream, space becomes free sooner.
+    /// Closes segments at `bytes`, if that is below the usual size. For a stream with small limits,
+    /// this frees space sooner.
     pub fn set_segment_bytes_max(&mut self, bytes: usize) {
         self.segment_bytes_max = bytes.min(segment::BYTES_MAX);
     }
 
-    /// Chooses the length of segments for a log that can grow to `bytes_max`.
+    /// Chooses the segment size for a log that can grow to `bytes_max`.
     pub fn fit_segments(&mut self, bytes_max: u64, is_disk_full: bool) {
         let by_held = (self.bytes() / HELD_PART).max(HELD_SEGMENT_BYTES_MIN);
         let by_limit = if is_disk_full {
@@ -50,8 +52,9 @@ impl Log {
         self.segment_bytes_max.min(self.segment_bytes_fitting)
     }
 
-    /// The first batch of a new segment waits until all earlier ones are durable. So a segment may
-    /// grow further while its batches are answered before their sync.
+    /// The closing size during a burst. A new segment's first batch waits until all earlier ones
+    /// are durable, so a segment may grow further while its batches are acknowledged before their
+    /// fsync.
     #[cold]
     fn closing_bytes_in_burst(&self) -> usize {
         let usual = self.closing_bytes();
@@ -63,7 +66,7 @@ impl Log {
         }
     }
 
-    /// Counts a piece that was closed, so that its memory can be freed.
+    /// Registers a closed chunk with the cache, so that it can be evicted.
     #[inline]
     pub(super) fn note_closed(&mut self, number: FileNumber, closed: Option<Range<u32>>) {
         if let (Some(closed), Some(files)) = (closed, &mut self.files) {
@@ -71,7 +74,7 @@ impl Log {
         }
     }
 
-    /// The segment for the next message. Closes the open one if that is full.
+    /// Returns the segment for the next record, first closing the open one if it is full.
     #[inline]
     pub(super) fn open_segment(&mut self, record_bytes: usize) -> &mut Segment {
         let segment = &self.messages.segments[self.messages.segments.len() - 1];
@@ -91,7 +94,7 @@ impl Log {
         }
     }
 
-    /// Lets further records go to a new file. Returns `false` while the open one is not written.
+    /// Starts a new segment. Returns `false` if the open one has not been written yet.
     pub fn begin_segment(&mut self) -> bool {
         let can_close = self
             .messages
@@ -104,7 +107,7 @@ impl Log {
         can_close
     }
 
-    /// Closes the open segment, and begins the next one.
+    /// Closes the open segment, and starts the next.
     #[cold]
     pub(super) fn close_segment(&mut self) {
         let last = self.messages.segments.len() - 1;
@@ -127,7 +130,8 @@ impl Log {
         self.look_at(last);
     }
 
-    /// Notes what to do with a segment that has lost a message, or that was closed.
+    /// Schedules the removal or compaction of a segment that has lost a message or was closed, as
+    /// appropriate.
     pub(crate) fn look_at(&mut self, index: usize) {
         let segment = &self.messages.segments[index];
         let is_empty = segment.alive() == 0;

@@ -1,4 +1,4 @@
-//! Changes the states of a log, and reads them. *Both paths.*
+//! Changes and reads a log's states. *Both paths.*
 
 use super::Log;
 use crate::format::changes::Change;
@@ -7,15 +7,15 @@ use crate::format::record::Record;
 use std::collections::BTreeMap;
 
 impl Log {
-    /// Keeps `value` under `name`: the state of a consumer, or the stream's configuration. After a
-    /// restart the log gives it back, with the changes since.
+    /// Stores `value` under `name`, such as a consumer's state or the stream's configuration. After
+    /// a restart, the log returns it along with its later changes.
     pub fn put_state(&mut self, name: &[u8], value: &[u8]) {
         self.record(&Change::PutState(name, value));
         self.tap_state_change(name);
         self.write_state(&Record::PutState { name, value });
     }
 
-    /// Adds a change to a state. The log does not look into it.
+    /// Appends an opaque change to a state.
     pub fn change_state(&mut self, name: &[u8], change: &[u8]) {
         self.record(&Change::ChangeState(name, change));
         self.tap_state_change(name);
@@ -54,7 +54,7 @@ impl Log {
         }
     }
 
-    /// The states as the changes so far have them. A log in memory has them only as a replica.
+    /// The states after all changes so far. A memory log keeps them only if it is a replica.
     pub fn states(&self) -> &BTreeMap<Box<[u8]>, SavedState> {
         static NONE: BTreeMap<Box<[u8]>, SavedState> = BTreeMap::new();
         match (&self.files, &self.replication) {
@@ -64,7 +64,7 @@ impl Log {
         }
     }
 
-    /// Writes a state anew as it is. Other replicas do not hear of that.
+    /// Rewrites a state unchanged. This is not replicated.
     pub fn rewrite_state(&mut self, name: &[u8]) {
         let Some(SavedState { value, changes }) = self.states().get(name).cloned() else {
             return self.write_state(&Record::RemoveState { name });
@@ -78,7 +78,8 @@ impl Log {
         }
     }
 
-    /// A state that its owner should put anew, because the log keeps all its changes in memory.
+    /// Returns a state that its owner should rewrite, because the log keeps all its changes in
+    /// memory.
     pub fn take_overgrown_state(&mut self) -> Option<Box<[u8]>> {
         match &mut self.files {
             Some(files) => files.checkpoints.values.take_overgrown(),

@@ -1,6 +1,6 @@
-//! Answers the reader of a log's [`Tap`]. *Control path.*
+//! Handles the requests of a log's [`Tap`] reader. *Control path.*
 //!
-//! A log in memory gives no messages, because the archive has only the definition of its stream.
+//! A memory log returns no messages, because the archive stores only its stream's definition.
 
 use super::Log;
 use crate::format::changes::Change;
@@ -37,7 +37,7 @@ impl Log {
         }
     }
 
-    /// Whether the reader waits until the log is durable.
+    /// Whether the reader is waiting for its cut to become durable.
     #[inline]
     pub fn has_awaited_cut(&self) -> bool {
         self.tap
@@ -45,7 +45,7 @@ impl Log {
             .is_some_and(|tap| self.durable() < tap.cut_at)
     }
 
-    /// Remembers an erasure for the archive, also through a restart or a change of leader.
+    /// Records an erasure for the archive. It survives restarts and leader changes.
     pub fn note_erasure(&mut self, sequence: Sequence) {
         match self.states().contains_key(ERASED_STATE) {
             _ if self.files.is_none() => {}
@@ -54,10 +54,10 @@ impl Log {
         }
     }
 
-    /// `time` is the time of day for a cut.
+    /// Handles a request from the tap's reader. `time` is the wall-clock time for a cut.
     ///
     /// # Errors
-    /// If there is no answer now. The tap keeps its notes then.
+    /// Fails if the request cannot be served now. The tap then keeps its recorded changes.
     pub fn answer_tap(&mut self, request: TapRequest, time: u64) -> Result<Chunk, TapRefusal> {
         let mut tap = match request {
             TapRequest::Attach => Box::default(),
@@ -233,7 +233,7 @@ impl Log {
         }
     }
 
-    /// The erasures that the archive has yet to follow.
+    /// The erasures that the archive has not applied yet.
     pub fn erasures(&self) -> Vec<Sequence> {
         let state = self.erased_state();
         state
@@ -261,7 +261,7 @@ impl Log {
 }
 
 impl Chunk {
-    /// The answer to [`TapRequest::Peek`].
+    /// Builds the response to [`TapRequest::Peek`] from a checkpoint.
     pub fn of_checkpoint(checkpoint: &Checkpoint) -> Chunk {
         let mut chunk = Chunk::default();
         let state = checkpoint.state;
@@ -292,7 +292,7 @@ impl Chunk {
     }
 }
 
-/// Appends the changes that give a state this value, or remove it.
+/// Appends the changes that set a state to this value, or remove it.
 pub(super) fn write_state(name: &[u8], state: Option<&SavedState>, out: &mut Vec<u8>) {
     let Some(state) = state else {
         return Change::RemoveState(name).write(out);

@@ -1,13 +1,14 @@
 //! The subjects that have messages in cold segments. *Both paths.*
 //!
-//! A closed segment with many subjects is *cold*: memory has no row for each of them. Its index
-//! file lists the messages of each subject instead (`segment/postings.rs`). That file outlives the
-//! process and its [`SubjectId`]s, so it names a subject by a *number* that checkpoints keep.
+//! A closed segment with many subjects is *cold*: it has no in-memory row per subject. Instead, its
+//! index file lists each subject's messages (`segment/postings.rs`). That file outlives the process
+//! and its [`SubjectId`]s, so it identifies a subject by a *number* that checkpoints persist.
 //!
-//! Invariants
-//! - A subject has a number just as long as it has cold messages. The number is then used again.
-//!   Index files still name it, but only for messages that are removed.
-//! - The last cold message of a subject is known, so no removal of a later one needs a read.
+//! Invariants:
+//!
+//! - A subject has a number exactly as long as it has cold messages. The number is then reused.
+//!   Index files may still contain it, but only for removed messages.
+//! - A subject's last cold message is always known, so removing a later message needs no read.
 //! - Its first message may be unknown. [`SubjectState::first`] is then only a lower bound.
 
 use super::subjects::{SubjectId, SubjectState};
@@ -17,19 +18,19 @@ use std::cell::Cell;
 
 #[derive(Debug, Default)]
 pub(crate) struct ColdSubjects {
-    /// By number.
+    /// Indexed by number.
     slots: Vec<Slot>,
-    /// By [`SubjectId`]: its number, or [`NO_NUMBER`].
+    /// Each subject's number or [`NO_NUMBER`], indexed by [`SubjectId`].
     numbers: Vec<u32>,
     free: Vec<u32>,
-    /// Damage has hidden the subject of a message.
+    /// Whether damage has hidden the subject of any message.
     pub(crate) has_guessed: bool,
 }
 
 #[derive(Debug)]
 enum Slot {
     Free,
-    /// A checkpoint has named it, and has not come to its messages yet.
+    /// Named by a checkpoint whose messages for this subject have not been loaded yet.
     Saved(Box<[u8]>),
     Used(ColdSubject),
 }
@@ -38,19 +39,21 @@ enum Slot {
 pub(crate) struct ColdSubject {
     pub(crate) id: SubjectId,
     pub(crate) number: u32,
-    /// Of its cold messages. The count is too high if damage has hidden the subject of some.
+    /// The count and last sequence of its cold messages. The count is too high if damage has hidden
+    /// the subject of some.
     pub(super) count: u64,
     pub(super) last: Sequence,
-    /// How far the search for its first message of all has come.
+    /// The progress of the search for the subject's first message in the whole log.
     pub(super) first: Cell<Search>,
-    /// The same for the cold message before `last`, backwards.
+    /// The progress of the backward search for the cold message before `last`.
     pub(super) before_last: Cell<Search>,
 }
 
-/// A search that may take several reads. It is kept, so it never needs all of them at once.
+/// A resumable search. It may take several reads, and never needs all of their results in memory at
+/// once.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Search {
-    /// Forwards it goes on at this sequence, and backwards before it.
+    /// A forward search resumes at this sequence, and a backward search before it.
     At(Sequence),
     Found(Sequence),
 }
@@ -81,7 +84,7 @@ impl ColdSubjects {
         }
     }
 
-    /// All numbers are below this one.
+    /// An exclusive upper bound on all numbers.
     pub(crate) fn bound(&self) -> u32 {
         length(self.slots.len())
     }
@@ -95,8 +98,8 @@ impl ColdSubjects {
             + (self.numbers.capacity() + self.free.capacity()) * size_of::<u32>()
     }
 
-    /// The messages `more` of a subject are cold now. `first` is its first message of all, unless
-    /// it has cold ones already.
+    /// Adds the messages `more` to a subject's cold ones. `first` is its first message in the whole
+    /// log, and is ignored if it already has cold messages.
     pub(super) fn add(&mut self, id: SubjectId, more: SubjectState, first: Sequence) {
         if let Some(subject) = self.get_mut(id) {
             subject.count += more.count;
@@ -109,7 +112,7 @@ impl ColdSubjects {
         self.begin(number, id, more, first);
     }
 
-    /// Gives a subject this number, which no other has.
+    /// Assigns an unused number to a subject.
     pub(super) fn begin(&mut self, number: u32, id: SubjectId, own: SubjectState, first: Sequence) {
         let index = id.0 as usize;
         if index >= self.numbers.len() {
@@ -126,7 +129,7 @@ impl ColdSubjects {
         });
     }
 
-    /// A subject has lost its last cold message.
+    /// Frees the number of a subject that has lost its last cold message.
     pub(super) fn end(&mut self, id: SubjectId) {
         let number = std::mem::replace(&mut self.numbers[id.0 as usize], NO_NUMBER);
         self.slots[number as usize] = Slot::Free;
@@ -136,12 +139,12 @@ impl ColdSubjects {
         }
     }
 
-    /// Keeps the next number for a subject of a checkpoint. An empty name leaves it free.
+    /// Reserves the next number for a subject from a checkpoint. An empty name leaves it free.
     pub(super) fn push_saved(&mut self, name: &[u8]) {
         self.slots.push(Slot::Saved(name.into()));
     }
 
-    /// The name for which a number is kept.
+    /// The name for which `number` is reserved.
     pub(super) fn saved(&self, number: u32) -> Option<&[u8]> {
         match self.slots.get(number as usize)? {
             Slot::Saved(name) => Some(name),
@@ -149,7 +152,7 @@ impl ColdSubjects {
         }
     }
 
-    /// Frees the numbers of a checkpoint for which no message is left.
+    /// Frees the reserved numbers for which no message is left.
     pub(crate) fn free_saved(&mut self) {
         for (number, slot) in (0..).zip(&mut self.slots) {
             if matches!(slot, Slot::Saved(_)) {
@@ -159,7 +162,7 @@ impl ColdSubjects {
         }
     }
 
-    /// `messages`: how many the cold segments have.
+    /// `messages` is the number of messages in cold segments.
     pub(super) fn check_invariants(&self, messages: u64) {
         let ColdSubjects {
             numbers,

@@ -1,5 +1,24 @@
-//! Keeps the subjects right while segments become cold and lose messages, and finds the messages of
-//! one subject among them. *Both paths.* `cold.rs` says what a cold segment is.
+//! Keeps the per-subject state correct as segments become cold and lose messages, and finds a
+//! subject's messages in them. *Both paths.* `cold.rs` defines cold segments.
+//!
+//! For one subject, whose messages are marked `x`:
+//!
+//! ```text
+//! cold segments: postings on disk            other segments: rows or entries in memory
+//! ┌────────────────┬────────────────┐        ┌────────────────┬────────────────┐
+//! │  x     x       │  x          x  │        │     x          │  x     x       │
+//! └──▲─────────────┴──▲──────────▲──┘        └────────────────┴────────▲───────┘
+//!  first         before_last   ColdSubject::last              SubjectState::last
+//! ```
+//!
+//! Both `last` sequences are always known. `first` and `before_last` are found on demand, by
+//! searches that resume after each read of postings:
+//!
+//! ```text
+//! Search::At(sequence) ──── a segment has a match ────► Search::Found(sequence)
+//!          ▲                                                      │
+//!          └────────────── that message is removed ───────────────┘
+//! ```
 
 use super::Messages;
 use super::cold::{ColdSubject, Search};
@@ -11,21 +30,22 @@ use std::ops::Range;
 use trunkline_base::budget::price;
 use trunkline_base::subject::Subject;
 
-/// A segment with more subjects becomes cold, if the log has so many messages for each subject.
-/// With fewer, the rows of all segments take less memory than the subjects themselves.
+/// A segment with more subjects than this becomes cold, provided that the log averages
+/// `MESSAGES_A_SUBJECT` messages per subject. With fewer, the rows of all segments take less memory
+/// than the subjects themselves.
 const ROWS_MAX: usize = 256;
 const MESSAGES_A_SUBJECT: u64 = 4;
 
-/// Stands for the subjects of messages whose records and whose index are both damaged.
+/// The placeholder subject for messages whose records and index are both damaged.
 const DAMAGED_SUBJECT: &[u8] = b"$damaged";
 
 impl Messages {
-    /// Whether a closed segment with so many subjects should be cold.
+    /// Whether a closed segment with `rows` subjects should be cold.
     pub(crate) fn are_too_many_rows(&self, rows: usize) -> bool {
         rows > ROWS_MAX && self.count >= MESSAGES_A_SUBJECT * self.subjects.len() as u64
     }
 
-    /// Makes a closed segment cold, whose entries are in memory. `subjects` are its own.
+    /// Makes a closed segment cold. Its entries must be in memory, and `subjects` are its rows.
     pub(crate) fn make_cold(&mut self, index: usize, subjects: &[(SubjectId, SubjectState)]) {
         self.segments[index].make_cold();
         self.subjects.drop_lists(subjects.iter().map(|(id, _)| *id));
@@ -36,7 +56,8 @@ impl Messages {
         self.meter.count(subjects.len() * price::NODE);
     }
 
-    /// The first message of a subject that has some. `None` while the index is on its way.
+    /// The first message of a subject, which must have some. `None` while the index is being
+    /// loaded.
     #[inline]
     pub fn first_of(&self, id: SubjectId) -> Option<Sequence> {
         match self.cold.get(id) {
@@ -63,7 +84,7 @@ impl Messages {
         unreachable!("a subject has its last message");
     }
 
-    /// The cold message of a subject before its last one, which a removal of that one needs.
+    /// Finds a subject's second-to-last cold message, which is needed to remove the last one.
     pub(super) fn before_last(&self, subject: &ColdSubject) -> Result<Option<Sequence>, Waiting> {
         let before = match subject.before_last.get() {
             Search::Found(found) if self.contains(found) => return Ok(Some(found)),
@@ -84,8 +105,8 @@ impl Messages {
         Ok(None)
     }
 
-    /// The first or the last message of a subject in a range of one segment. If that is not cold,
-    /// the range has all messages of the subject there.
+    /// Finds a subject's first or last message within `range` in one segment. Unless the segment is
+    /// cold, `range` must include all of the subject's messages there.
     fn nearest_in(
         &self,
         segment: &Segment,
@@ -125,8 +146,8 @@ impl Messages {
         Ok(found.map(|(sequence, _)| sequence))
     }
 
-    /// The segment at `index` has lost the messages `gone` of a subject that has cold ones. It has
-    /// none between them.
+    /// Updates a subject with cold messages after the segment at `index` lost the messages `gone`.
+    /// The subject has no other messages between them.
     pub(super) fn remove_of_cold_subject(
         &mut self,
         index: usize,
@@ -153,7 +174,7 @@ impl Messages {
             match last_cold {
                 Some(last) if last == subject.last => {}
                 Some(last) => subject.set_last(last),
-                // Any that are left were counted for another subject after damage.
+                // Any remaining ones were attributed to another subject after damage.
                 None => {
                     state.count -= left;
                     self.cold.end(id);
@@ -164,7 +185,7 @@ impl Messages {
         if state.count > 0 && gone.last == state.last {
             state.last = self.last_before(id, gone.first, last_cold);
         }
-        // A limit for each subject asks for the next one at once.
+        // A per-subject limit will immediately ask for the next first message.
         if state.count > 1
             && first == Search::At(gone.last + 1)
             && !self.segments[index].is_evicted()
@@ -190,7 +211,7 @@ impl Messages {
         self.subjects.set_state(id, state);
     }
 
-    /// The last message of a subject, if it has none from `gone` on.
+    /// Finds the last message of a subject that has none from `gone` on.
     fn last_before(&mut self, id: SubjectId, gone: Sequence, cold: Option<Sequence>) -> Sequence {
         let index = self.segments.nearest(gone);
         let mut visits = 0;
@@ -205,7 +226,7 @@ impl Messages {
             .expect("a subject has the messages that it counts")
     }
 
-    /// The first message of a subject that has no cold ones, and none before `from`.
+    /// Finds the first message of a subject that has no cold messages, and none before `from`.
     fn first_from(&mut self, id: SubjectId, from: Sequence) -> Sequence {
         let index = self.segments.nearest(from);
         let mut visits = 0;
@@ -215,8 +236,9 @@ impl Messages {
         found.expect("a subject has the messages that it counts")
     }
 
-    /// Takes in what a rebuild has found in the file of a cold segment. The messages that it lacks
-    /// stay, as damaged ones. Only those that end a subject are known to belong to it.
+    /// Loads the entries that a rebuild found in a cold segment's file. Messages that it did not
+    /// find are kept as damaged. Their subject is known only if they are one of a subject's tracked
+    /// endpoints.
     pub(crate) fn load_collected_cold(&mut self, index: usize, found: Vec<Entry>) {
         let missing = self.segments[index].missing_among(&found);
         let mut subjects = vec![None; missing.len()];

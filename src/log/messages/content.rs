@@ -1,68 +1,69 @@
-//! The records of a segment, as far as they are in memory. *Hot path.*
+//! The records of a segment that are in memory. *Hot path.*
 //!
-//! They are in pieces. No record is in two of them, so each is one slice. New records go to the end
-//! of the *tail*. When the tail is full, it becomes a piece.
+//! Records are stored in chunks (`Piece`). No record spans two chunks, so each is one slice. New
+//! records are appended to the *tail*, which becomes a chunk when it is full.
 //!
-//! A place is an offset in the segment. A piece keeps its first place for good, also when the
-//! records of removed messages are taken out of it.
+//! Offsets are relative to the segment. A chunk keeps its start offset forever, even when the
+//! records of removed messages are compacted out of it.
 //!
-//! Records for a file get their checksums together: when the tail is closed, or before a batch
-//! takes them. One after the other they cost half as much as each behind its own copy.
+//! Records bound for a file are checksummed together, when the tail is closed or before a batch
+//! takes them. That costs half as much as checksumming each record right after copying it.
 
 use crate::format::record::{self, Salt, length};
 use bytes::Bytes;
 use std::cell::Cell;
 use std::ops::Range;
 
-/// Bytes of a piece. A larger record has one of its own.
+/// Maximum size of a chunk. A larger record gets a chunk of its own.
 pub(crate) const PIECE_BYTES: usize = 256 << 10;
 
-/// The memory that a tail begins with.
+/// Initial capacity of a tail.
 const TAIL_BYTES_MIN: usize = 512;
 
-/// Bytes of removed messages for which a tail is not closed early. No limit counts them.
+/// Bytes of removed messages that a tail may hold without being closed early. No limit accounts for
+/// them.
 const TAIL_REMOVED_KEPT: usize = 32 << 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct Content {
     pieces: Vec<Piece>,
     tail: Vec<u8>,
-    /// The place of the tail.
+    /// The offset of the tail.
     tail_start: u32,
     tail_removed: u32,
-    /// Bytes at the beginning of the tail that have their checksums.
+    /// Number of leading bytes of the tail that have their checksums.
     tail_sealed: u32,
-    /// For the checksums of the others. `None` in a log in memory.
+    /// The salt for the remaining checksums. `None` in a memory log.
     salt: Option<Salt>,
-    /// The last result of a search among the pieces. Readers stay in a piece for long.
+    /// The index of the chunk last found. Readers stay in one chunk for a long time.
     last_found: Cell<usize>,
 }
 
 #[derive(Debug)]
 struct Piece {
     start: u32,
-    /// Where the next piece began when this one was closed.
+    /// Where the next chunk started when this one was closed.
     end: u32,
     bytes: Bytes,
-    /// Bytes of removed messages in it.
+    /// Bytes of removed messages in the chunk.
     removed: usize,
     need: Cell<Need>,
-    /// It was read for a replay. `Some(true)` once a cursor has entered it.
+    /// `Some` if the chunk was read for a replay, and `Some(true)` once a cursor has entered it.
     is_entered: Cell<Option<bool>>,
 }
 
-/// Why a piece is read.
+/// Why a chunk is read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Origin {
-    /// A reader waits for a message at a random place.
+    /// A reader is waiting for a message at a random position.
     Random,
-    /// A reader waits that seems to go through the file.
+    /// An apparently sequential reader is waiting.
     Replay,
-    /// Such a reader will soon come there.
+    /// Read-ahead for a sequential reader.
     Ahead,
 }
 
-/// The records of one piece, or of the tail.
+/// The records of one chunk, or of the tail.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Window<'a> {
     pub(crate) start: u32,
@@ -77,27 +78,27 @@ impl<'a> Window<'a> {
     }
 }
 
-/// What has happened to a piece since the cache last looked at it.
+/// How a chunk was used since the cache last visited it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Need {
     Unused,
-    /// It was written, or a record was read from it.
+    /// The chunk was written, or a record was read from it.
     Used,
-    /// It has come from the file, for a reader that has not got its record yet.
+    /// The chunk was loaded for a reader that has not received its record yet.
     Awaited,
 }
 
-/// Why the owner of a log frees its cache.
+/// Why a log's owner evicts from its cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Shortage {
-    /// So many bytes are needed now.
+    /// This many bytes are needed now.
     Bytes(u64),
-    /// Some time has passed: all pieces go that were not used in it.
+    /// A periodic sweep, which evicts all chunks that were unused since the previous one.
     None,
 }
 
 impl Content {
-    /// Nothing yet. The first record will stand at `place`.
+    /// Creates empty content whose first record will be at offset `place`.
     pub(crate) fn new(place: u32) -> Content {
         Content {
             tail_start: place,
@@ -105,13 +106,13 @@ impl Content {
         }
     }
 
-    /// The place of the next record.
+    /// The offset of the next record.
     pub(crate) fn end(&self) -> u32 {
         self.tail_start + length(self.tail.len())
     }
 
-    /// Where to write the next record, of `size` bytes. With a salt, it gets a checksum later. If
-    /// the tail is full, it is closed first: its range goes to `closed`.
+    /// Returns the buffer for the next record, of `size` bytes. With a salt, the record is
+    /// checksummed later. A full tail is closed first, and its range is stored in `closed`.
     #[inline]
     pub(crate) fn room(
         &mut self,
@@ -132,12 +133,13 @@ impl Content {
         if self.tail.len() + size > PIECE_BYTES {
             closed = self.close();
             if size <= PIECE_BYTES / 4 {
-                // A tail that grew again step by step would copy each record once more.
+                // Allocate the full size, since regrowing the tail would copy each record once
+                // more.
                 self.set_tail_capacity(PIECE_BYTES);
             }
         }
         if self.tail.capacity() - self.tail.len() < size {
-            // Doubled, and never more than a piece needs.
+            // Double the capacity, up to the size of a chunk.
             let wanted = (self.tail.capacity() * 2).clamp(TAIL_BYTES_MIN, PIECE_BYTES);
             self.set_tail_capacity(wanted.max(self.tail.len() + size));
         }
@@ -154,7 +156,7 @@ impl Content {
         self.tail.reserve_exact(bytes - self.tail.len());
     }
 
-    /// Gives all records their checksums.
+    /// Computes all outstanding checksums.
     pub(crate) fn seal(&mut self) {
         let from = std::mem::replace(&mut self.tail_sealed, length(self.tail.len()));
         if let Some(salt) = self.salt {
@@ -166,7 +168,7 @@ impl Content {
         }
     }
 
-    /// A record. It may lack its checksum.
+    /// Returns a record, which may not have its checksum yet.
     #[inline]
     pub(crate) fn get(&self, offset: u32, size: usize) -> Option<&[u8]> {
         if offset >= self.tail_start {
@@ -185,8 +187,8 @@ impl Content {
         }
     }
 
-    /// The records around `offset` for a cursor, and whether it is the first in a piece of a
-    /// replay. If the cursor `is_again` there, only a piece that is awaited counts as used.
+    /// Returns the window around `offset` for a cursor, and whether it is the first cursor to enter
+    /// a replay's chunk. With `is_again`, only an awaited chunk is marked as used.
     pub(crate) fn enter(&self, offset: u32, is_again: bool) -> Option<(Window<'_>, bool)> {
         if offset >= self.tail_start {
             return Some((self.tail(), false));
@@ -200,8 +202,8 @@ impl Content {
         Some((piece.window(), was_entered == Some(false)))
     }
 
-    /// A replay has come to the piece at `start`. If it has come from the piece before, that counts
-    /// as unused from now on, and its range is returned.
+    /// Records that a replay has reached the chunk at `start`. If it came from the preceding chunk,
+    /// marks that one as unused and returns its range.
     pub(crate) fn pass_before(&self, start: u32) -> Option<Range<u32>> {
         let before = &self.pieces[self.piece_at(start)?.checked_sub(1)?];
         let is_near = ((start - before.end) as usize) < PIECE_BYTES / 4;
@@ -211,7 +213,7 @@ impl Content {
         })
     }
 
-    /// The end of the piece or the tail that has the record at `offset`.
+    /// The end of the chunk or tail that contains the record at `offset`.
     pub(crate) fn end_of_piece(&self, offset: u32) -> Option<u32> {
         if offset >= self.tail_start {
             Some(self.end())
@@ -220,8 +222,8 @@ impl Content {
         }
     }
 
-    /// All records from a place on. `from` is the place of a record. They have their checksums
-    /// after [`Content::seal`].
+    /// Returns all records from offset `from` on, which must be a record boundary. They have their
+    /// checksums after [`Content::seal`].
     pub(crate) fn from(&self, from: u32) -> Vec<Bytes> {
         let later = self.pieces.iter().filter(|piece| piece.end > from);
         let cut = |piece: &Piece| {
@@ -237,7 +239,7 @@ impl Content {
         bytes
     }
 
-    /// Forgets everything from a place on. `from` is the place of a record.
+    /// Discards everything from offset `from` on, which must be a record boundary.
     pub(crate) fn truncate(&mut self, from: u32) {
         self.pieces.retain(|piece| piece.start < from);
         if let Some(last) = self.pieces.last_mut().filter(|piece| piece.end > from) {
@@ -250,8 +252,8 @@ impl Content {
         self.tail_sealed = self.tail_sealed.min(length(self.tail.len()));
     }
 
-    /// Notes that a record is not needed any more. Returns the range of a piece of which less than
-    /// half is needed: [`Content::replace`] frees the rest.
+    /// Marks a record as no longer needed. Returns its chunk's range if less than half of it is
+    /// still needed, so that [`Content::replace`] can free the rest.
     pub(super) fn release(&mut self, offset: u32, size: usize) -> Option<Range<u32>> {
         if offset >= self.tail_start {
             self.tail_removed += length(size);
@@ -263,13 +265,14 @@ impl Content {
         self.if_sparse(offset)
     }
 
-    /// The range of the piece at `offset`, if less than half of it is needed.
+    /// The range of the chunk at `offset`, if less than half of it is needed.
     pub(super) fn if_sparse(&self, offset: u32) -> Option<Range<u32>> {
         let piece = &self.pieces[self.piece_at(offset)?];
         (piece.removed * 2 > piece.bytes.len()).then_some(piece.start..piece.end)
     }
 
-    /// Sets the records of the piece that begins at `start`. Without any, the piece goes.
+    /// Replaces the records of the chunk that starts at `start`. If `records` is empty, the chunk
+    /// is removed.
     pub(crate) fn replace(&mut self, start: u32, records: Vec<u8>) {
         let Some(index) = self.piece_at(start) else {
             return;
@@ -281,8 +284,8 @@ impl Content {
             piece.bytes = records.into();
             piece.removed = 0;
         }
-        // No limit counts the room of the tail, so only a long piece before it justifies much.
-        // A smaller tail costs a copy, so it must free at least half of the memory.
+        // No limit accounts for the tail's capacity, so only a long preceding chunk justifies a
+        // large one. Shrinking costs a copy, so it must free at least half.
         let before = self.pieces.last().map_or(0, |piece| piece.bytes.len());
         let enough = 2 * self.tail.len().max(TAIL_BYTES_MIN);
         if before < PIECE_BYTES / 4 && self.tail.capacity() >= 2 * enough {
@@ -290,12 +293,12 @@ impl Content {
         }
     }
 
-    /// Forgets the piece that has this offset, and returns where it begins.
+    /// Drops the chunk that contains `offset`, and returns its start.
     pub(crate) fn drop_piece(&mut self, offset: u32) -> Option<u32> {
         Some(self.pieces.remove(self.piece_at(offset)?).start)
     }
 
-    /// Adds a piece that was read. None of it may be in memory.
+    /// Adds a chunk that was read. It must not overlap any other.
     pub(crate) fn insert(&mut self, start: u32, bytes: Bytes, origin: Origin) {
         let index = self.pieces.partition_point(|piece| piece.start < start);
         let end = start + length(bytes.len());
@@ -307,7 +310,7 @@ impl Content {
         self.pieces.insert(index, piece);
     }
 
-    /// The place of the first record at or after `offset` that is in memory.
+    /// The offset of the first in-memory record at or after `offset`.
     pub(super) fn next_in_memory(&self, offset: u32) -> u32 {
         let index = self.pieces.partition_point(|piece| piece.end <= offset);
         self.pieces
@@ -315,12 +318,12 @@ impl Content {
             .map_or(self.tail_start, |piece| piece.start)
     }
 
-    /// Whether the byte before `offset` is in a piece in memory.
+    /// Whether the byte before `offset` is in a cached chunk.
     pub(crate) fn has_piece_before(&self, offset: u32) -> bool {
         self.piece_at(offset.saturating_sub(1)).is_some()
     }
 
-    /// Frees the piece that begins at `start`, unless it was needed since the last call. Returns
+    /// Evicts the chunk that starts at `start`, unless it was used since the last call. Returns
     /// whether it is gone.
     pub(crate) fn free(&mut self, start: u32, shortage: Shortage) -> bool {
         let index = self.piece_at(start);
@@ -343,7 +346,7 @@ impl Content {
         false
     }
 
-    /// Makes a piece of the tail, if there is one.
+    /// Closes the tail into a chunk, unless it is empty.
     pub(crate) fn close(&mut self) -> Option<Range<u32>> {
         if self.tail.is_empty() {
             return None;
@@ -351,7 +354,7 @@ impl Content {
         self.seal();
         let range = self.tail_start..self.end();
         if self.tail.capacity() > 2 * self.tail.len().max(TAIL_BYTES_MIN) {
-            // Only the records of a piece are counted.
+            // Trim the capacity, because only a chunk's records are accounted for.
             self.set_tail_capacity(self.tail.len());
         }
         let bytes = Bytes::from(std::mem::take(&mut self.tail));
@@ -362,7 +365,7 @@ impl Content {
         Some(range)
     }
 
-    /// The same for a tail that is not full. The piece takes no more memory than its records.
+    /// Like `close`, for a tail that is not full. The chunk has no spare capacity.
     pub(crate) fn close_early(&mut self) -> Option<Range<u32>> {
         self.set_tail_capacity(self.tail.len());
         let range = self.close()?;
@@ -370,7 +373,7 @@ impl Content {
         Some(range)
     }
 
-    /// The memory of the tail.
+    /// The tail's capacity.
     pub(crate) fn tail_bytes(&self) -> usize {
         self.tail.capacity()
     }

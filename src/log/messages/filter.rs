@@ -1,27 +1,27 @@
-//! The subjects that a reader of a log wants. *Both paths.*
+//! Subject filters for the readers of a log. *Both paths.*
 
 use crate::format::record::length;
 use trunkline_base::bytes::same;
 use trunkline_base::subject::{self, Pattern};
 
-/// All subjects, or those that match one of some patterns.
+/// Matches either all subjects, or those that match any of a list of patterns.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Filter {
-    /// None: all subjects.
+    /// Empty means all subjects.
     patterns: Vec<Box<[u8]>>,
     is_literal: bool,
-    /// If there is one pattern: the bytes before its first wildcard, or 0 if it has none.
+    /// For a single pattern, the length before its first wildcard, or 0 if it has none.
     prefix: u32,
     bytes: usize,
 }
 
 impl Filter {
-    /// All subjects.
+    /// Matches all subjects.
     pub fn all() -> Filter {
         Filter::default()
     }
 
-    /// The subjects that match one of `patterns`. Without a pattern these are all.
+    /// Matches the subjects that match any of `patterns`, or all subjects if there are none.
     pub fn new<'a>(patterns: impl IntoIterator<Item = Pattern<'a>>) -> Filter {
         let mut filter = Filter::all();
         for pattern in patterns {
@@ -40,7 +40,7 @@ impl Filter {
         filter
     }
 
-    /// This subject alone. A `*` or `>` in it is an ordinary token.
+    /// Matches exactly `subject`, in which `*` and `>` are ordinary tokens.
     pub fn only(subject: &[u8]) -> Filter {
         Filter {
             patterns: vec![subject.into()],
@@ -68,7 +68,7 @@ impl Filter {
         }
     }
 
-    /// The length of all patterns together.
+    /// The total length of all patterns.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -92,7 +92,7 @@ impl Filter {
     }
 }
 
-/// The bytes of the tokens before the first wildcard, with their dots.
+/// The length of the tokens before the first wildcard, including their dots.
 fn literal_prefix(pattern: Pattern<'_>) -> u32 {
     let tokens = subject::tokens(pattern.as_bytes());
     let literal = tokens.take_while(|token| !matches!(*token, b"*" | b">"));

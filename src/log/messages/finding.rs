@@ -1,8 +1,9 @@
 //! Searches for messages by filter and by time. *Hot path.*
 //!
-//! The summary of an evicted segment answers if the search passes the whole segment, or needs only
-//! the first or last message of a subject. In a cold segment, postings answer for a few subjects.
-//! The search stops until these or the entries are read: [`Messages::awaits_index`].
+//! An evicted segment's summary suffices if the search covers the whole segment, or needs only a
+//! subject's first or last message. In a cold segment, the postings suffice for a few subjects.
+//! Otherwise the search pauses until the postings or entries are loaded. See
+//! [`Messages::awaits_index`].
 
 use super::Messages;
 use super::filter::Filter;
@@ -13,19 +14,19 @@ use super::wanted::Waiting;
 use crate::{Found, Sequence};
 use std::ops::Range;
 
-/// Messages that one slice visits for their headers.
+/// Number of entries that one slice of a search for headers visits.
 const ENTRIES_SLICE: usize = 4096;
 
-/// What a summary says about the matching messages on one side of a sequence.
+/// The matching messages on one side of a sequence, according to a summary.
 #[derive(Debug, Default)]
 struct Side {
     count: u64,
-    /// The one that is nearest to the sequence.
+    /// The match nearest to the sequence.
     nearest: Option<Sequence>,
 }
 
 impl Side {
-    /// The messages at or after `from`. `None` if the summary cannot tell.
+    /// The matches at or after `from`. `None` if the summary is insufficient.
     fn after(summary: &Summary, from: Sequence, matches: &mut Matches<'_>) -> Option<Side> {
         let mut side = Side::default();
         matches.among(summary, |SubjectState { count, first, last }| {
@@ -42,7 +43,7 @@ impl Side {
         Some(side)
     }
 
-    /// The same for the messages before `before`.
+    /// Like `after`, for the matches before `before`.
     fn before(summary: &Summary, before: Sequence, matches: &mut Matches<'_>) -> Option<Side> {
         let mut side = Side::default();
         matches.among(summary, |state| {
@@ -56,7 +57,7 @@ impl Side {
     }
 }
 
-/// What a search wants to know of an evicted segment.
+/// A query on an evicted segment.
 #[derive(Clone, Copy, Debug)]
 enum Question {
     /// Only the nearest message at or after this sequence.
@@ -66,7 +67,8 @@ enum Question {
 }
 
 impl Messages {
-    /// `None` if only the entries can tell, or if the slice is over.
+    /// Queries an evicted segment. Returns `None` if its entries are needed, or the slice is used
+    /// up.
     fn ask(
         &self,
         (segment, summary): (&Segment, &Summary),
@@ -122,7 +124,7 @@ impl Messages {
         Ok(Some(side))
     }
 
-    /// The segments with messages from the one of `from` on.
+    /// The non-empty segments, starting with the one that contains `from`.
     fn segments_from(&self, from: Sequence) -> impl Iterator<Item = &Segment> {
         self.begin_search();
         self.segments
@@ -196,7 +198,7 @@ impl Messages {
     }
 
     /// Moves `before` back past `count` matching messages, or past all if there are fewer. Returns
-    /// whether it has arrived, and `count` is 0. If not, call again with the same values.
+    /// `true` when done, with `count` set to 0. Otherwise, call again with the same variables.
     pub fn go_back(&self, before: &mut Sequence, count: &mut u64, filter: &Filter) -> bool {
         self.begin_search();
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
@@ -246,7 +248,7 @@ impl Messages {
         true
     }
 
-    /// How many messages match. `None`: not all are counted yet.
+    /// Counts the matching messages. Returns `None` if the count is not finished yet.
     pub fn count(&self, count: &mut Count, filter: &Filter) -> Option<u64> {
         let from = count.next;
         let segments = self.segments_from(count.next);
@@ -291,7 +293,7 @@ impl Messages {
         Some(count.found)
     }
 
-    /// The count, if no message must be looked at for it.
+    /// Returns the count, if it is known without visiting messages.
     fn count_at_once(&self, from: Sequence, filter: &Filter) -> Option<u64> {
         if filter.is_all() {
             let start = self.segments.nearest(from);
@@ -308,8 +310,8 @@ impl Messages {
         Some(states.map(|state| state.count).sum())
     }
 
-    /// The first message that is not older than `time`, or the sequence of the next one to come.
-    /// `None` while the index is on its way.
+    /// The first message not older than `time`, or else the next sequence. `None` while the index
+    /// is being loaded.
     pub fn find_time(&self, time: u64) -> Option<Sequence> {
         self.begin_search();
         let is_older =
@@ -330,8 +332,8 @@ impl Messages {
         Some(self.next)
     }
 
-    /// The messages from `from` on, without reading them: sequence, subject and counted bytes. They
-    /// end early at an index that is on its way.
+    /// Yields the sequence, subject and counted size of each message from `from` on, without
+    /// reading it. Stops early at an index that is being loaded.
     pub fn sizes(&self, from: Sequence) -> impl Iterator<Item = (Sequence, SubjectId, u64)> {
         let storage = self.storage();
         let segments = self.segments_from(from);

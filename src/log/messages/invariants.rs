@@ -3,7 +3,7 @@
 use super::Messages;
 use super::segment::Segment;
 
-/// Larger logs would make tests slow. They get only the checks that take no pass over messages.
+/// Maximum log size for the checks that visit every message, which would otherwise slow tests down.
 const MESSAGES_MAX: u64 = 256;
 
 impl Messages {
@@ -13,7 +13,7 @@ impl Messages {
             count,
             bytes,
             cold,
-            // These have no rule here.
+            // No invariants are checked for these.
             subjects: _,
             next: _,
             last_time: _,

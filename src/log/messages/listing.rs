@@ -1,8 +1,8 @@
 //! Lists the subjects that match a filter, in slices. *Hot path.*
 //!
-//! A walk over the trie costs the matches, and the children at each wildcard. If a large share of
-//! all subjects matches, a scan by number costs no more. It also finds them about in the order of
-//! their messages, which makes these cheaper to sort and to read.
+//! A walk of the trie visits the matches, and the children at each wildcard. If a large share of
+//! all subjects matches, a scan by id costs no more. A scan also finds subjects roughly in the
+//! order of their messages, which makes those cheaper to sort and read.
 
 use super::Messages;
 use super::filter::Filter;
@@ -11,17 +11,17 @@ use super::subjects::{Bookmark, SubjectId};
 use trunkline_base::budget::price;
 use trunkline_base::subject;
 
-/// Nodes of the subjects that one slice visits.
+/// Number of trie nodes that one slice visits.
 const SUBJECTS_SLICE: u32 = 4096;
-/// The steps for a node of a long walk.
+/// The cost in steps of one node in a long walk.
 const VISIT: usize = price::SLICE / SUBJECTS_SLICE as usize;
 
-/// Nodes that are compared to estimate the share of subjects that match.
+/// Number of nodes sampled to estimate the share of matching subjects.
 const SAMPLES: u32 = 128;
-/// The subjects are scanned if one in so many matches.
+/// A scan is used if at least one in this many subjects matches.
 const SCANNED_A_MATCH: usize = 8;
 
-/// How far [`Messages::subjects`] has come. The default is the beginning.
+/// A cursor for [`Messages::subjects`]. The default value starts at the beginning.
 #[derive(Clone, Debug, Default)]
 pub struct Listing(Progress);
 
@@ -29,22 +29,22 @@ pub struct Listing(Progress);
 enum Progress {
     #[default]
     Start,
-    /// With the number of the next node.
+    /// Holds the id of the next node.
     Scan(u32),
     Walk(Box<Walk>),
 }
 
 #[derive(Clone, Debug, Default)]
 struct Walk {
-    /// Patterns of the filter that are done.
+    /// Number of the filter's patterns that are done.
     passed: usize,
-    /// `None` at the beginning of a pattern.
+    /// `None` at the start of a pattern.
     bookmark: Option<Bookmark>,
 }
 
 impl Messages {
-    /// Adds matching subjects to `found`. Returns whether these were all; if not, call again with
-    /// the same `at`. Subjects that come or go meanwhile may be missing.
+    /// Appends matching subjects to `found`. Returns `true` when done. Otherwise, call again with
+    /// the same `at`. Subjects added or removed meanwhile may be missed.
     pub fn subjects(&self, filter: &Filter, at: &mut Listing, found: &mut Vec<SubjectId>) -> bool {
         match &mut at.0 {
             Progress::Scan(from) => self.scan_subjects(filter, from, found),
@@ -65,7 +65,7 @@ impl Messages {
         }
     }
 
-    /// The subjects that match, if few nodes must be visited for them.
+    /// Finds all matching subjects at once, if that visits few nodes. Returns whether it succeeded.
     pub(super) fn all_subjects(&self, filter: &Filter, found: &mut Vec<SubjectId>) -> bool {
         if let Some(subject) = filter.literal() {
             self.meter.count(price::NODE + subject.len());
@@ -80,7 +80,7 @@ impl Messages {
         are_all
     }
 
-    /// Whether a large share of the subjects seems to match.
+    /// Estimates whether a large share of the subjects matches.
     fn matches_many(&self, filter: &Filter) -> bool {
         let mut matches = Matches::new(&self.subjects, filter, &self.meter);
         let mut compared = 0;

@@ -1,24 +1,25 @@
-//! The messages of a log, as memory knows them: by sequence, by subject, and counted. *Hot path.*
+//! The in-memory index of a log's messages, by sequence and by subject, with counts. *Hot path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `segments.rs`, `segment` | keep the entries of the messages, by sequence |
-//! | `content.rs` | keeps the records that are in memory |
-//! | `subjects`, `tally.rs` | count the messages of each subject, in the log and in a segment |
-//! | `cold.rs`, `cold_segments.rs` | do without those counts in old segments with many subjects |
+//! | `segments.rs`, `segment` | hold the messages' entries, by sequence |
+//! | `content.rs` | holds the records that are in memory |
+//! | `subjects`, `tally.rs` | count each subject's messages, per log and per segment |
+//! | `cold.rs`, `cold_segments.rs` | avoid those counts in old segments with many subjects |
 //! | `finding.rs`, `search.rs`, `filter.rs` | search by filter and by time |
 //! | `listing.rs` | lists the subjects that match a filter |
-//! | `sieve.rs` | applies a filter to a range that is read |
-//! | `prefetch.rs` | brings the index of some subjects into the processor's cache |
-//! | `wanted.rs` | notes the entries that a search must wait for |
-//! | `removing.rs` | removes one message, a segment's, or all |
-//! | `saving.rs` | writes the entries into a checkpoint, and reads them back |
-//! | `walking.rs` | finds the messages in the bytes of a file |
+//! | `sieve.rs` | applies a filter while reading a range |
+//! | `prefetch.rs` | prefetches the index of some subjects into the CPU cache |
+//! | `wanted.rs` | tracks the entries that a search is waiting for |
+//! | `removing.rs` | removes one message, a segment's messages, or all |
+//! | `saving.rs` | saves the entries to a checkpoint, and restores them |
+//! | `walking.rs` | finds the messages in a file's bytes |
 //! | `invariants.rs` | asserts the invariants |
 //!
-//! Invariants
-//! - Segments ascend by sequence, and do not overlap. The last one is open: new messages go there.
-//! - The counts of messages and bytes are the sums of those of the segments.
+//! Invariants:
+//!
+//! - Segments are ordered by sequence, and do not overlap. The last one is open for new messages.
+//! - The message and byte counts are the sums over all segments.
 
 pub(crate) mod cold;
 mod cold_segments;
@@ -50,7 +51,7 @@ use trunkline_base::budget::{Mark, Meter, price};
 use trunkline_base::subject::Subject;
 use wanted::Wanted;
 
-/// The index of the messages of one log. It answers all questions that need no record.
+/// The index of one log's messages. It serves all queries that need no record.
 #[derive(Debug)]
 pub struct Messages {
     pub(crate) subjects: Subjects,
@@ -63,12 +64,12 @@ pub struct Messages {
     bytes: u64,
     storage: Storage,
     pub(crate) wanted: Wanted,
-    /// The work of searches. The stream adds its own.
+    /// Counts the work of searches. The stream adds its own work.
     pub meter: Meter,
 }
 
 impl Messages {
-    /// An index without messages, with one open segment. `seed` is a secret.
+    /// Creates an empty index with one open segment. `seed` must be secret.
     pub(crate) fn new(segment: Segment, seed: u64) -> Messages {
         Messages {
             subjects: Subjects::new(seed),
@@ -95,8 +96,8 @@ impl Messages {
         self.count
     }
 
-    /// Where a slice of work ends that begins now. Each search is one slice at most, so a loop
-    /// over searches must stop there.
+    /// The meter reading at which a slice that starts now ends. A single search takes at most one
+    /// slice, so a loop over searches must stop at this mark.
     pub fn slice(&self) -> Mark {
         self.meter.after(price::SLICE)
     }
@@ -106,19 +107,19 @@ impl Messages {
         self.next
     }
 
-    /// The time of the last message, also when it is gone; 0 before the first one.
+    /// The last message's time, even if it was removed. 0 before the first message.
     pub fn last_time(&self) -> u64 {
         self.last_time
     }
 
-    /// The time of a message that is stored `now`. It is later than all before it, also within a
-    /// run or when the clock goes back, so that a client can go on behind a message by its time.
+    /// The timestamp for a message stored at `now`. Timestamps strictly increase, even within a
+    /// batch or when the clock steps back, so that a client can resume after a message by its time.
     #[inline]
     pub fn time_for(&self, now: u64) -> u64 {
         now.max(self.last_time.saturating_add(1))
     }
 
-    /// Bytes of all messages, as nats-server counts them.
+    /// The total size of all messages, as nats-server counts it.
     pub fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -139,7 +140,7 @@ impl Messages {
         }
     }
 
-    /// Whether there is a message with this sequence. It never waits.
+    /// Whether a message with this sequence exists. Never waits for the index.
     pub fn contains(&self, sequence: Sequence) -> bool {
         let index = self.segments.index_of(sequence);
         index.is_some_and(|index| self.segments[index].contains(sequence))
@@ -150,7 +151,7 @@ impl Messages {
         self.segments.first_from(first).filter(|at| *at <= last)
     }
 
-    /// The subject with this name, if there are messages of it.
+    /// Looks up a subject that has messages.
     pub fn subject(&self, name: &[u8]) -> Option<(SubjectId, SubjectState)> {
         let id = self.subjects.find(name)?;
         Some((id, self.subjects.state(id)?))
@@ -160,31 +161,31 @@ impl Messages {
         self.subjects.state(id)
     }
 
-    /// Writes the name of a subject over `name`.
+    /// Overwrites `name` with the subject's name.
     pub fn subject_name(&self, id: SubjectId, name: &mut Vec<u8>) {
         self.subjects.name(id, name);
     }
 
-    /// The subject of a message, which must be indexed.
+    /// The subject of a message, whose entry must be in memory.
     pub fn subject_of(&self, sequence: Sequence) -> Option<SubjectId> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
         segment.indexed_entry(sequence).map(Entry::subject)
     }
 
-    /// The size of a message as limits count it. It must be indexed.
+    /// A message's size as limits count it. Its entry must be in memory.
     pub fn size_of(&self, sequence: Sequence) -> Option<u64> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
         Some(segment.indexed_entry(sequence)?.counted_bytes(self.storage))
     }
 
-    /// When a message was stored. It must be indexed.
+    /// When a message was stored. Its entry must be in memory.
     pub fn time_of(&self, sequence: Sequence) -> Option<u64> {
         let segment = &self.segments[self.segments.index_of(sequence)?];
         segment.indexed_entry(sequence).map(|entry| entry.time)
     }
 
-    /// When the first message from `from` on was stored. It never waits: if the entry is on the
-    /// disk only, the answer may be the time of the last message of the same segment.
+    /// When the first message at or after `from` was stored. Never waits: if its entry is only on
+    /// disk, the result may be the time of the segment's last message.
     pub fn rough_time_from(&self, from: Sequence) -> Option<u64> {
         let sequence = self.segments.first_from(from)?;
         let segment = &self.segments[self.segments.index_of(sequence)?];
@@ -194,8 +195,8 @@ impl Messages {
             .or_else(|| segment.newest_time())
     }
 
-    /// About the memory of the entries and the subjects. `in_files` is the part of the entries for
-    /// which summaries stand.
+    /// The approximate memory of the entries and subjects. `in_files` covers the entries that
+    /// summaries stand in for.
     #[inline]
     pub(crate) fn index_bytes(&self, in_files: InFiles) -> u64 {
         let each = size_of::<Entry>() + size_of::<Sequence>();
@@ -204,7 +205,7 @@ impl Messages {
             + (self.subjects.bytes() + self.cold.bytes()) as u64
     }
 
-    /// Adds the next message to the open segment. Returns the piece that this has closed.
+    /// Appends a message to the open segment. Returns the chunk that this closed, if any.
     #[inline]
     pub(crate) fn push(&mut self, message: &NewMessage<'_>) -> Option<Range<u32>> {
         let segment = self.segments.back_mut().expect("one segment is open");
@@ -222,7 +223,7 @@ impl Messages {
         closed
     }
 
-    /// Takes in a message whose record is in the last segment's file.
+    /// Indexes a message whose record is already in the last segment's file.
     pub(crate) fn restore(&mut self, message: &Stored<'_>, offset: u32, bytes: usize) {
         let subject = Subject::new(message.subject).filter(|_| message.sequence >= self.next);
         let (Some(subject), Some(segment)) = (subject, self.segments.back_mut()) else {

@@ -1,12 +1,12 @@
-//! Brings the index of some subjects into the processor's cache before they are used. *Hot path.*
+//! Prefetches the index of some subjects into the CPU cache. *Hot path.*
 //!
-//! From a key of a large bucket to its value there are five places in memory, and each names the
-//! next one. A single search waits for each of them. Here a group of keys takes each step in a
-//! short loop, so the processor waits for all of them at once.
+//! Getting from a key to its value in a large bucket takes five dependent loads, and a single
+//! lookup stalls on each. Here, a group of keys performs each step in a tight loop, so that the
+//! cache misses overlap.
 //!
-//! Gain: `kv-get --window 64` takes 13 % more processor time without it.
+//! Gain: `kv-get --window 64` uses 13 % more CPU time without this.
 //!
-//! Invariant: no result of a search depends on it, and it orders no read of a file.
+//! Invariant: no search result depends on a prefetch, and a prefetch never reads a file.
 
 use super::Messages;
 use super::segment::{Entry, Segment};
@@ -14,19 +14,20 @@ use crate::Sequence;
 use std::hint::black_box;
 use trunkline_base::budget::price;
 
-/// The index of fewer subjects stays in the processor's cache.
+/// With fewer subjects, the index stays in the CPU cache anyway.
 const SUBJECTS_MIN: usize = 1024;
 
 const CACHE_LINE_BYTES: usize = 64;
 
-/// The processor itself fetches the further lines of a record that is copied.
+/// Maximum cache lines touched per record. The hardware prefetcher fetches the rest during the
+/// copy.
 const RECORD_LINES_MAX: usize = 6;
 
 impl Messages {
-    /// A prefetch takes so many subjects at most.
+    /// Maximum number of subjects per prefetch.
     pub const PREFETCH_GROUP: usize = 16;
 
-    /// Prepares to read the last message of each of these subjects.
+    /// Prefetches for reading the last message of each subject.
     pub fn prefetch_lasts<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
         let Some(group) = self.group_of(names) else {
             return;
@@ -44,7 +45,7 @@ impl Messages {
         }
     }
 
-    /// Prepares to add a message to each of these subjects, and to remove its first one.
+    /// Prefetches for appending a message to each subject and removing its first one.
     pub fn prefetch_firsts<'a>(&self, names: impl Iterator<Item = &'a [u8]>) {
         let Some(group) = self.group_of(names) else {
             return;
@@ -55,7 +56,7 @@ impl Messages {
         }
     }
 
-    /// The first names, filled up with empty ones. `None` if a prefetch would gain nothing.
+    /// Collects the first names, padded with empty ones. `None` if a prefetch would gain nothing.
     fn group_of<'a>(
         &self,
         names: impl Iterator<Item = &'a [u8]>,

@@ -1,6 +1,6 @@
-//! Takes messages out of the index: one, a range, all of a segment, or all. *Both paths.*
+//! Removes messages from the index: one, a range, a whole segment's, or all. *Both paths.*
 //!
-//! For a whole segment, the work grows with its subjects and not with its messages.
+//! The cost of removing a whole segment is proportional to its subjects, not its messages.
 
 use super::Messages;
 use super::search::VISITS_A_STEP;
@@ -14,37 +14,38 @@ use trunkline_base::budget::price;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Leading {
     pub first: Sequence,
-    /// None of its messages has a higher sequence, and all other messages have.
+    /// An upper bound on this segment's sequences. All other messages are above it.
     pub last: Sequence,
     pub messages: u64,
-    /// As `LogState::bytes` counts them.
+    /// Counted as in `LogState::bytes`.
     pub bytes: u64,
-    /// None of its messages is newer.
+    /// An upper bound on the times of this segment's messages.
     pub last_time: u64,
 }
 
-/// What `Log::drop_all` has taken out of a log. To free it at once may take long.
+/// The index data that `Log::drop_all` took out of a log. Freeing it all at once may be slow.
 #[derive(Debug)]
 pub struct Dropped {
     pub messages: u64,
     subjects: Subjects,
-    /// Those of a log in memory.
+    /// The segments of a memory log.
     segments: Option<Segments>,
 }
 
 impl Dropped {
-    /// Frees a part. Returns whether it was the last one.
+    /// Frees a part. Returns `true` when nothing is left.
     pub fn free_some(&mut self) -> bool {
         let segment = self.segments.as_mut().and_then(|all| all.pop_front());
         self.subjects.free_some() && segment.is_none()
     }
 }
 
-/// A segment with more subjects would hold up a shard for milliseconds.
+/// Maximum number of subjects for clearing a segment at once. More would stall the shard for
+/// milliseconds.
 const SUBJECTS_MAX: usize = 8192;
 
 impl Messages {
-    /// Removes a message of the segment at `index`. `None` if it has none with this sequence.
+    /// Removes a message from the segment at `index`. `None` if it has no such message.
     #[inline]
     pub(crate) fn remove_at(&mut self, index: usize, sequence: Sequence) -> Option<Removed> {
         let entry = self.segments[index].remove(sequence)?;
@@ -66,15 +67,15 @@ impl Messages {
         })
     }
 
-    /// Whether the messages of a segment can go without a read, however many they are. In a cold
-    /// one, a subject may need its last message in an earlier segment.
+    /// Whether any number of a segment's messages can be removed without a read. In a cold segment,
+    /// a subject may need to find its last message in an earlier segment.
     pub(crate) fn can_remove_many(&self, index: usize) -> bool {
         let segment = &self.segments[index];
         !segment.is_cold() || !segment.is_evicted() && self.segments.oldest() == Some(index)
     }
 
-    /// Removes the messages from `first` to `last` that the segment at `index` has. `first` is one
-    /// of them. Returns the last one.
+    /// Removes the messages from `first` to `last` in the segment at `index`, which must contain
+    /// `first`. Returns the last one removed.
     pub(crate) fn remove_range_at(
         &mut self,
         index: usize,
@@ -130,8 +131,8 @@ impl Messages {
         oldest.filter(|index| index + 1 < self.segments.len())
     }
 
-    /// Removes the messages of a closed segment from memory, unless it has too many subjects, or
-    /// these are on the disk.
+    /// Removes all messages of a closed segment from the index. Returns `false` if it has too many
+    /// subjects, or they are only on disk.
     pub(crate) fn clear_segment(&mut self, index: usize, mut each: impl FnMut(&[u8], u64)) -> bool {
         let storage = self.storage();
         let end = self.segments[index + 1].base;
@@ -170,8 +171,8 @@ impl Messages {
         true
     }
 
-    /// Forgets the counts and the subjects, after all segments were cleared or replaced. `segments`
-    /// are those that were replaced.
+    /// Resets the counts and subjects after all segments were cleared or replaced. `segments` holds
+    /// the replaced ones.
     pub(crate) fn forget_all(&mut self, segments: Option<Segments>) -> Dropped {
         self.meter.count(self.segments.len() * price::LOOK_UP);
         (self.bytes, self.cold) = Default::default();
@@ -182,8 +183,8 @@ impl Messages {
         }
     }
 
-    /// Finds the new first message of a subject after `gone`, or its new last one before it. It has
-    /// no cold ones.
+    /// Finds a subject's new first message after `gone`, or its new last one before it. The subject
+    /// must have no cold messages.
     fn find_end(&mut self, id: SubjectId, end: Unknown, gone: Sequence) {
         let mut visits = 0;
         let index = self.segments.nearest(gone);

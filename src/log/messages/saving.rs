@@ -1,18 +1,18 @@
-//! What memory holds about the messages of one segment, as a checkpoint keeps it. *Control path.*
+//! Saves one segment's in-memory index to a checkpoint, and restores it. *Control path.*
 //!
 //! ```text
 //! new subjects, each with the length of its name and the name | 0 | then one of
-//!     0 | entries, each with the distance from the sequence before, and the rest: `entry.rs`
+//!     0 | entries, each with the distance from the previous sequence; the rest: `entry.rs`
 //!     1 | summary
-//!     2   it has lost records: the next start must read the segments
-//!     3 | the summary of a cold segment. Its subjects are in its index file
+//!     2   the segment has lost records: the next start must read the segments
+//!     3 | the summary of a cold segment, whose subjects are in its index file
 //! ```
 //!
-//! The names of cold subjects stand in parts of their own, in the order of their numbers. Each has
-//! its length before it, and a free number has an empty one.
+//! The names of cold subjects are stored in separate parts, ordered by number. Each is
+//! length-prefixed, and a free number has an empty name.
 //!
-//! Lengths and distances have 7 bits a byte. The segments of a checkpoint number their subjects
-//! together, in the order in which the names come. The checkpoint has the checksum.
+//! Lengths and distances are varints. All segments of a checkpoint share one subject numbering, in
+//! order of first appearance. The checkpoint provides the checksum.
 
 use super::Messages;
 use super::segment::Entry;
@@ -31,26 +31,26 @@ const COLD: u8 = 3;
 
 /// The subjects that earlier segments of a checkpoint have named.
 ///
-/// The log may change between two segments, as long as these get no new messages: the number of a
-/// subject is then not used again among them.
+/// The log may change between writing two segments, as long as those segments get no new messages.
+/// A subject id is then never reused among them.
 #[derive(Debug, Default)]
 pub(crate) struct NamesWritten {
-    /// By the number in the log, the one in the checkpoint.
+    /// Maps the log's subject ids to the checkpoint's.
     numbers: Vec<SubjectId>,
     count: u32,
 }
 
-/// The same while a checkpoint is read.
+/// The counterpart of `NamesWritten` for reading a checkpoint.
 #[derive(Debug, Default)]
 pub(crate) struct NamesRead {
-    /// By the number in the checkpoint, the one in the log.
+    /// Maps the checkpoint's subject ids to the log's.
     numbers: Vec<SubjectId>,
-    /// Subjects of segments that are gone. They have no number in the log yet.
+    /// Subjects named by segments that no longer exist. They have no id in the log yet.
     passed: BTreeMap<u32, Box<[u8]>>,
 }
 
 impl NamesWritten {
-    /// Appends the names that are new.
+    /// Appends the names that have not been written yet.
     fn write(&mut self, ids: impl Iterator<Item = SubjectId>, all: &Subjects, out: &mut Vec<u8>) {
         let mut name = Vec::new();
         for id in ids {
@@ -75,7 +75,8 @@ impl NamesWritten {
 }
 
 impl NamesRead {
-    /// Takes only the names from what [`Messages::save_messages`] has written: the segment is gone.
+    /// Reads only the names from the output of [`Messages::save_messages`], for a segment that no
+    /// longer exists.
     pub(crate) fn pass(&mut self, mut saved: &[u8]) -> Option<()> {
         while let name @ [_, ..] = next_name(&mut saved)? {
             self.passed.insert(length(self.numbers.len()), name.into());
@@ -107,8 +108,7 @@ fn next_name<'a>(rest: &mut &'a [u8]) -> Option<&'a [u8]> {
 }
 
 impl Messages {
-    /// Appends what is known of the messages of the segment at `index`: a summary if its
-    /// entries are in an index file.
+    /// Appends the entries of the segment at `index`, or its summary if they are in an index file.
     pub(crate) fn save_messages(
         &self,
         index: usize,
@@ -149,9 +149,9 @@ impl Messages {
         }
     }
 
-    /// Puts what [`Messages::save_messages`] has written into the last segment, which is empty.
-    /// `None`: it does not fit, and the log is of no use any more. If the segment is cold,
-    /// [`Messages::restore_postings`] must follow.
+    /// Restores the output of [`Messages::save_messages`] into the last segment, which must be
+    /// empty. Returns `None` if the data is inconsistent, which leaves the log unusable. For a cold
+    /// segment, call [`Messages::restore_postings`] next.
     pub(crate) fn restore_messages(&mut self, saved: &[u8], names: &mut NamesRead) -> Option<()> {
         let mut rest = saved;
         let segment = self.segments.back_mut()?;
@@ -205,7 +205,7 @@ impl Messages {
         Some(())
     }
 
-    /// Counts the messages of the last segment for their subjects, from all its postings.
+    /// Adds the last segment's messages to their subjects' counts, given all of its postings.
     pub(crate) fn restore_postings(&mut self, bytes: &[u8]) -> Option<()> {
         for (number, own) in self.segments.back()?.tally_postings(bytes)? {
             let known = self.cold.numbered(number).map(|it| it.id);

@@ -1,4 +1,4 @@
-//! What a search over the messages of a log remembers. *Both paths.*
+//! The state that a search over a log's messages keeps. *Both paths.*
 
 use super::filter::Filter;
 use super::segment::Summary;
@@ -6,32 +6,33 @@ use super::subjects::{SubjectId, SubjectState, Subjects};
 use crate::Sequence;
 use trunkline_base::budget::{Meter, price};
 
-/// A count of the messages from a sequence on. `Messages::count` works on it in slices.
+/// A count in progress of the messages from some sequence on. `Messages::count` advances it in
+/// slices.
 ///
-/// Messages that are appended meanwhile are counted too. For those that are removed meanwhile, the
-/// caller must call [`Count::removed`].
+/// Messages appended meanwhile are counted too. For messages removed meanwhile, the caller must
+/// call [`Count::removed`].
 #[derive(Debug)]
 pub struct Count {
     pub(crate) from: Sequence,
-    /// Up to here all messages are counted.
+    /// All messages before this sequence have been counted.
     pub(crate) next: Sequence,
     pub(crate) found: u64,
-    /// `None` in the first slice: most counts need no other.
+    /// `None` in the first slice, since most counts need only one.
     pub(super) verdicts: Option<Box<Verdicts>>,
 }
 
-/// Which subjects match the filter of a long count or a long read. So each name is compared once,
-/// and not for each message.
+/// A cache of which subjects match the filter of a long count or read, so that each name is
+/// compared once rather than per message.
 #[derive(Debug)]
 pub struct Verdicts {
-    /// They hold for messages before this sequence. A later message may have a new subject with the
-    /// number of one that is gone.
+    /// The results are valid for messages before this sequence. A later message may have a new
+    /// subject that reuses a removed subject's id.
     end: Sequence,
-    /// Two bits for each subject: whether it was compared, and whether it matches.
+    /// Two bits per subject: whether it was compared, and whether it matches.
     bits: Vec<u8>,
 }
 
-/// Verdicts take 64 KiB at most. Subjects with higher numbers are compared each time.
+/// Limits the cache to 64 KiB. Subjects with higher ids are compared every time.
 const VERDICTS_MAX: usize = 1 << 18;
 
 impl Verdicts {
@@ -41,18 +42,18 @@ impl Verdicts {
         Box::new(Verdicts { end, bits })
     }
 
-    /// Whether they hold for a message.
+    /// Whether the cached results are valid for the message `sequence`.
     #[inline]
     pub fn hold_for(&self, sequence: Sequence) -> bool {
         sequence < self.end
     }
 
-    /// The memory that they take.
+    /// The memory that the cache uses.
     pub fn bytes(&self) -> usize {
         self.bits.capacity()
     }
 
-    /// Whether the subject of a message matches. If they do not know, `compare` tells.
+    /// Whether a message's subject matches. Calls `compare` on a cache miss.
     #[inline]
     pub(super) fn include(
         &mut self,
@@ -78,7 +79,7 @@ impl Verdicts {
 }
 
 impl Count {
-    /// Begins to count the messages at or after `from`.
+    /// Starts counting the messages at or after `from`.
     pub fn new(from: Sequence) -> Count {
         Count {
             from,
@@ -88,7 +89,7 @@ impl Count {
         }
     }
 
-    /// A message that matches is gone.
+    /// Reports that a matching message was removed.
     pub fn removed(&mut self, sequence: Sequence) {
         if (self.from..self.next).contains(&sequence) {
             self.found -= 1;
@@ -96,39 +97,39 @@ impl Count {
     }
 }
 
-/// Tells whether subjects match a filter. It remembers some answers. Its work goes to the meter
-/// when it is dropped.
+/// Matches subjects against a filter, caching some results. Its work is added to the meter on drop.
 pub(crate) struct Matches<'a> {
     subjects: &'a Subjects,
     filter: &'a Filter,
     literal: Option<SubjectId>,
     name: Vec<u8>,
-    /// Subjects with their answers.
+    /// A small cache of subjects and whether they match.
     known: [(SubjectId, bool); KNOWN],
-    /// Names that were compared.
+    /// Number of names compared.
     compared: usize,
-    /// All subjects that match, ascending, once a long search has found that they are few.
+    /// All matching subjects in ascending order, once a long search has found that there are few.
     few: Option<Vec<SubjectId>>,
-    /// In visits of a message.
+    /// The work so far, in message visits.
     work: usize,
     meter: &'a Meter,
 }
 
 const KNOWN: usize = 16;
 
-/// After so many names, a search visits as many nodes of the trie to find all matching subjects.
+/// After comparing this many names, a search visits up to as many trie nodes to find all matching
+/// subjects.
 const NAMES_BEFORE_TRIE: usize = 256;
 
 const NARROW_MAX: usize = 32;
 
-/// To look a subject up in a summary takes as long as to pass so many of its subjects.
+/// The cost of looking up a subject in a summary, relative to scanning one row.
 const LOOK_UP_WORK: usize = 16;
 
-/// Messages that a search passes in one step of a budget.
+/// Number of messages that a search visits per budget step.
 pub(crate) const VISITS_A_STEP: usize = 4;
 
-/// What it costs to compare a name with one pattern, beside the bytes of the name. A remembered
-/// answer costs 1.
+/// The cost of comparing a name with one pattern, on top of the name's length. A cached result
+/// costs 1.
 pub(super) const NAME_WORK: usize = 16;
 
 /// The work of one slice.
@@ -154,13 +155,13 @@ impl<'a> Matches<'a> {
         self.filter.is_all()
     }
 
-    /// Whether the slice is over.
+    /// Whether the slice is used up.
     pub(crate) fn is_over(&self) -> bool {
         self.work > SLICE_WORK
     }
 
-    /// Calls `each` for the matching subjects of a summary. `None` if it says so, or if the slice
-    /// is over first.
+    /// Calls `each` for the matching subjects of a summary. Returns `None` if `each` does, or if
+    /// the slice runs out first.
     pub(crate) fn among(
         &mut self,
         summary: &Summary,
@@ -194,7 +195,8 @@ impl<'a> Matches<'a> {
         Some(())
     }
 
-    /// The subjects that match, if a read of postings for each costs less than one of all entries.
+    /// Returns the matching subjects, if reading postings for each costs less than reading all
+    /// entries.
     pub(super) fn narrow(&mut self) -> Option<&[SubjectId]> {
         self.work += LOOK_UP_WORK;
         if self.literal.is_some() {
@@ -206,7 +208,7 @@ impl<'a> Matches<'a> {
         self.few.as_deref().filter(|few| few.len() <= NARROW_MAX)
     }
 
-    /// As [`Matches::includes`], for a subject that `verdicts` may know.
+    /// Like [`Matches::includes`], but consults `verdicts` first.
     #[inline]
     pub(super) fn includes_by(
         &mut self,
@@ -260,8 +262,8 @@ impl<'a> Matches<'a> {
     }
 }
 
-/// Adds the subjects that match to `found`, ascending. Returns `false` if `visits` of nodes do not
-/// suffice.
+/// Appends the matching subjects to `found` in ascending order. Returns `false` if that takes more
+/// than `visits` nodes.
 pub(crate) fn matching(
     subjects: &Subjects,
     filter: &Filter,

@@ -1,5 +1,5 @@
-//! The segments of a log, ascending by sequence and by the number of their file. There is at least
-//! one, and the last one is open: new messages go there. *Hot path.*
+//! A log's segments, ordered by sequence and by file number. There is always at least one, and the
+//! last is open for new messages. *Hot path.*
 
 use super::segment::{Segment, SegmentFile};
 use crate::Sequence;
@@ -13,9 +13,10 @@ use std::ops::{Deref, DerefMut, Range, RangeInclusive};
 #[derive(Debug)]
 pub(crate) struct Segments {
     all: VecDeque<Segment>,
-    /// No message is before this sequence. After a purge, many segments wait for their removal.
+    /// No message precedes this sequence. It lets searches skip the many empty segments that await
+    /// removal after a purge.
     empty_before: Cell<Sequence>,
-    /// The last result of a search by sequence. Readers stay in a segment for long.
+    /// The index last found by sequence. Readers stay in one segment for a long time.
     last_found: Cell<usize>,
 }
 
@@ -51,12 +52,13 @@ impl Segments {
         self.from(from).find_map(|segment| segment.first_from(from))
     }
 
-    /// The index of the segment in which `sequence` is, or else of the first one.
+    /// The index of the segment whose range contains `sequence`, or else 0.
     pub(crate) fn nearest(&self, sequence: Sequence) -> usize {
         self.index_of(sequence).unwrap_or(0)
     }
 
-    /// The index of the segment in which `sequence` is, if it has a message.
+    /// The index of the segment whose range contains `sequence`. `None` if it precedes all
+    /// segments.
     #[inline]
     pub(crate) fn index_of(&self, sequence: Sequence) -> Option<usize> {
         let last = self.len().checked_sub(1)?;
@@ -83,7 +85,7 @@ impl Segments {
         self[index].file.as_mut()
     }
 
-    /// The segment before `index`, as the head of this one names it.
+    /// The segment before `index`, as recorded in the header of the segment at `index`.
     pub(crate) fn previous_of(&self, index: usize) -> Option<Previous> {
         let own = self.get(index).and_then(|segment| segment.file.as_ref());
         if let Some(missing) = own.and_then(|file| file.missing_previous) {
@@ -97,7 +99,7 @@ impl Segments {
         })
     }
 
-    /// Notes that the last segment says which messages of earlier ones are removed.
+    /// Records that the last segment holds the removal records for messages of earlier ones.
     pub(crate) fn note_removed(&mut self, removed: &[RangeInclusive<Sequence>]) {
         let last = self.len() - 1;
         let number = self[last].number();
@@ -116,13 +118,13 @@ impl Segments {
         }
     }
 
-    /// The length of all segments.
+    /// The total length of all segments.
     pub(crate) fn bytes(&self) -> u64 {
         let ends = self.iter().map(|segment| segment.content.end());
         ends.map(u64::from).sum()
     }
 
-    /// The newest file with a batch, and how much of it is durable.
+    /// The newest file with a durable batch, and its durable length.
     pub(crate) fn durable_place(&self) -> (FileNumber, u32) {
         let files = self.iter().rev();
         let mut files = files.filter_map(|segment| segment.file.as_ref());
@@ -130,7 +132,7 @@ impl Segments {
         newest.map_or((FileNumber(0), 0), |file| (file.number, file.durable))
     }
 
-    /// Where the record of a message is, in a log in files.
+    /// The file and byte range of a message's record, in a file log.
     pub(crate) fn place_of(&self, sequence: Sequence) -> Option<(FileNumber, Range<u32>)> {
         let segment = &self[self.index_of(sequence)?];
         let entry = segment.entry(sequence).filter(|entry| !entry.is_lost())?;

@@ -1,7 +1,7 @@
-//! Tells which messages of a range match a filter. *Hot path.*
+//! Applies a filter to the messages of a range that is being read. *Hot path.*
 //!
-//! Unlike a search, its user has the records at hand. So it compares the subject in a record, and
-//! seldom puts one together from the trie.
+//! Unlike a search, the caller has the records at hand. The sieve therefore compares the subject in
+//! the record, and rarely has to reassemble one from the trie.
 
 use super::Messages;
 use super::filter::Filter;
@@ -16,24 +16,25 @@ pub(crate) struct Sieve<'a> {
     pub(crate) filter: &'a Filter,
     /// The only subject that can match.
     literal: Option<SubjectId>,
-    /// Subjects with their answers.
+    /// A small cache of subjects and whether they match.
     known: [(SubjectId, bool); KNOWN],
-    /// Those that its user keeps from one range to the next.
+    /// A cache that the caller keeps from one range to the next.
     pub(crate) verdicts: Option<&'a mut Verdicts>,
     name: Vec<u8>,
-    /// In visits of a message.
+    /// The work so far, in message visits.
     work: usize,
-    /// Names that were compared since the last one that has matched.
+    /// Number of names compared since the last match.
     in_vain: usize,
 }
 
 const KNOWN: usize = 16;
 
-/// After so many names in vain, a search is cheaper: it asks the trie for the few that match.
+/// Number of consecutive mismatches after which a search is cheaper, because it asks the trie for
+/// the few matches.
 const IN_VAIN_MAX: usize = 512;
 
 impl<'a> Sieve<'a> {
-    /// Also returns the sequences outside which no message matches.
+    /// Creates a sieve, and returns the range of sequences outside which no message matches.
     pub(crate) fn new(
         messages: &'a Messages,
         filter: &'a Filter,
@@ -57,13 +58,14 @@ impl<'a> Sieve<'a> {
         (sieve, span)
     }
 
-    /// Whether it has done the work of a slice, or should leave the next match to a search.
+    /// Whether the sieve has used up a slice, or should leave the next match to a search.
     #[inline]
     pub(crate) fn is_over(&self) -> bool {
         self.work > SLICE_WORK || self.in_vain >= IN_VAIN_MAX
     }
 
-    /// Whether the subject of a message matches. `in_record` gives its name, if that is at hand.
+    /// Whether a message's subject matches. `in_record` returns the subject's name, if it is at
+    /// hand.
     #[inline]
     pub(crate) fn includes(
         &mut self,

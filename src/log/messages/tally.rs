@@ -1,13 +1,13 @@
-//! The subjects of one segment, each with its number of messages, its first one and its last one.
-//! *Control path.*
+//! Computes each subject's count, first message and last message within one segment. *Control
+//! path.*
 
 use crate::messages::segment::Entry;
 use crate::{Sequence, SubjectId, SubjectState};
 
-/// Subjects with numbers below this one are counted in a table. Others are sorted.
+/// Subjects with ids below this are counted in a table. The rest are sorted.
 const TABLE_SUBJECTS: u32 = 16_384;
 
-/// Counts `messages`, which ascend. The result ascends by subject.
+/// Tallies `messages`, which must be in ascending order. The result is sorted by subject.
 pub(super) fn tally<'a>(
     messages: impl Iterator<Item = (Sequence, &'a Entry)>,
 ) -> Vec<(SubjectId, SubjectState)> {

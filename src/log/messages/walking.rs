@@ -1,5 +1,5 @@
-//! Reads all messages of a log from its segments, without the cache and without orders: the log
-//! may be in a store that must not change. *In commands that move a store.*
+//! Reads all of a log's messages from its segments, bypassing the cache and file operations,
+//! because the log may be in a store that must not change. *In commands that move a store.*
 
 use super::Messages;
 use crate::format::changes::Change;
@@ -17,7 +17,7 @@ impl Messages {
             .collect()
     }
 
-    /// The intact messages in the `bytes` of one of these files that are not removed.
+    /// The intact, live messages in `bytes`, the content of one of those files.
     pub fn messages_in_file<'a>(
         &'a self,
         file: FileNumber,
@@ -31,7 +31,7 @@ impl Messages {
                 let rest = bytes.get(offset as usize..)?;
                 let found = record::has_kind(rest).then(|| record::verified(rest, salt, offset));
                 let found = found.flatten();
-                // Behind damage, a record may begin at any byte.
+                // After damage, a record may start at any byte.
                 offset += found.map_or(1, |found| record::length(found.len()));
                 if let Some(Record::Message(stored)) = found.and_then(record::parse)
                     && segment.contains(stored.sequence)

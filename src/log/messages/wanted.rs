@@ -1,9 +1,9 @@
-//! The entries that readers wait for, because only an index file has them. *Hot path.*
+//! The entries that readers are waiting for, because they are only in an index file. *Hot path.*
 //!
-//! A search cannot order a read. It notes here what it lacks, and stops. The files of the log order
-//! the reads, and strike out what has come.
+//! A search cannot submit a read. It records here what it lacks, and stops. The log's `Files`
+//! submit the reads, and remove each request when it completes.
 //!
-//! Invariant: a log in memory wants nothing, as none of its segments is evicted.
+//! Invariant: a memory log never wants anything, since its segments are never evicted.
 
 use super::Messages;
 use super::segment::{Entry, Missing, Segment};
@@ -14,9 +14,9 @@ use std::collections::BTreeMap;
 
 #[derive(Debug, Default)]
 pub(crate) struct Wanted {
-    /// The parts that are to be read, and whether the read is out.
+    /// The parts to read, each with whether its read is in flight.
     parts: RefCell<BTreeMap<(FileNumber, Part), bool>>,
-    /// The segment at which the last search has stopped.
+    /// The segment at which the last search stopped.
     awaited: Cell<Option<FileNumber>>,
 }
 
@@ -27,15 +27,15 @@ pub(crate) enum Part {
     Postings(usize),
 }
 
-/// A search has stopped for a part of an index that is on its way.
+/// A search stopped to wait for part of an index.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Waiting;
 
-/// When removals leave so many messages in a segment, the entries of the next one are fetched.
+/// When removals leave this many messages in a segment, the next segment's entries are prefetched.
 const FETCH_AHEAD_AT: usize = 16_384;
 
 impl Wanted {
-    /// Notes that all entries of a segment are needed, or a block.
+    /// Requests a part of a segment's index.
     pub(crate) fn add(&self, file: FileNumber, part: Part) {
         let mut wanted = self.parts.borrow_mut();
         if !wanted.contains_key(&(file, Part::Whole)) {
@@ -53,9 +53,9 @@ impl Wanted {
 }
 
 impl Messages {
-    /// Whether the entry of a message is in memory, with all that its removal needs, or there is no
-    /// such message. If not, the read is ordered. An entry stays until the log next gives orders,
-    /// gets results or frees its cache.
+    /// Returns `true` if a message's entry is in memory with everything that its removal needs, or
+    /// if there is no such message. Otherwise requests the read. An entry stays loaded until the
+    /// log next emits file operations, receives results or evicts from its cache.
     #[inline]
     pub fn is_indexed(&self, sequence: Sequence) -> bool {
         let index = self.segments.index_of(sequence);
@@ -73,7 +73,7 @@ impl Messages {
             return Ok(());
         }
         let entry = self.await_entry(segment, sequence)?;
-        // A summary has the time of its first message.
+        // The summary holds the first message's time, so the next entry is needed too.
         if segment.first_from(0) == Some(sequence)
             && let Some(next) = segment.first_from(sequence + 1)
         {
@@ -104,7 +104,7 @@ impl Messages {
         Waiting
     }
 
-    /// Whether the last search has stopped for an index that is on its way.
+    /// Whether the last search stopped for an index that is still being loaded.
     pub fn awaits_index(&self) -> bool {
         self.wanted.awaited.get().is_some_and(|file| {
             let parts = self.wanted.parts.borrow();
@@ -119,7 +119,7 @@ impl Messages {
         self.wanted.awaited.set(None);
     }
 
-    /// Whether all entries of a segment are in memory. If not, the read is ordered.
+    /// Returns whether all of a segment's entries are in memory. If not, requests the read.
     #[inline]
     pub(super) fn has_entries(&self, segment: &Segment) -> bool {
         if segment.is_evicted() {
@@ -130,7 +130,8 @@ impl Messages {
         !segment.is_evicted()
     }
 
-    /// So many messages of a segment were removed. Limits, expiry and work queues go on behind it.
+    /// Prefetches the next segment's entries when `removed` more messages leave this one nearly
+    /// empty. Limits, expiry and work queues will continue there.
     #[inline]
     pub(super) fn fetch_ahead(&self, index: usize, removed: usize) {
         let alive = self.segments[index].alive();

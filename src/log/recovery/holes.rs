@@ -1,4 +1,4 @@
-//! Gathers the holes that an opening finds, for the repair of a replica. *Control path.*
+//! Collects the holes found while opening a log, so that a replica can repair them. *Control path.*
 
 use crate::Sequence;
 use crate::files::holes::{Hole, HoleContent, ShortSegment};
@@ -11,16 +11,18 @@ use std::ops::Range;
 
 #[derive(Debug, Default)]
 pub(crate) struct FoundHoles {
-    /// Each with the gravest record that it may have had.
+    /// Each hole, with the most serious kind of record that it may have held.
     all: Vec<(Hole, Casualty)>,
-    /// So many of them know their sequences. The others lie since the last sound message or commit.
+    /// Number of holes whose sequences are known. The rest come after the last intact message or
+    /// commit.
     closed: usize,
-    /// Files that are shorter than another one says, or not there.
+    /// Files that are missing, or shorter than another file says.
     short: Vec<ShortSegment>,
 }
 
 impl FoundHoles {
-    /// Another file says how long a segment was. `bytes` is its present length.
+    /// Compares a segment's former length, as recorded in another file, with its current length
+    /// `bytes`.
     pub(crate) fn note_length(&mut self, former: Previous, bytes: Option<u64>) {
         let is_known = self.short.iter().any(|it| it.file == former.number);
         if !is_known && bytes.is_none_or(|it| it < former.length.into()) {
@@ -32,7 +34,7 @@ impl FoundHoles {
         }
     }
 
-    /// The segments that are cut, and the missing ones that the log needs.
+    /// Takes the truncated segments, and the missing ones that the log needs.
     pub(crate) fn take_short(&mut self, report: &Report) -> Vec<ShortSegment> {
         let mut short = std::mem::take(&mut self.short);
         short.retain(|it| !it.is_missing || report.missing.contains(&it.file));
@@ -57,17 +59,18 @@ impl FoundHoles {
         }
     }
 
-    /// A sound record shows which messages are missing since the damage began.
+    /// Assigns `sequences` to the open hole, once an intact record shows which messages are
+    /// missing.
     pub(crate) fn close(&mut self, sequences: Range<Sequence>) {
         match &mut self.all[self.closed..] {
             [(hole, _)] => hole.sequences = sequences,
-            // Nothing says which of the segments has had which message.
+            // With several holes, there is no way to tell which segment held which message.
             _ => self.all.truncate(self.closed),
         }
         self.closed = self.all.len();
     }
 
-    /// `erasures` are the places that a torn erasure explains.
+    /// Returns the holes, except those in `erasures`, which are explained by a torn erasure.
     pub(crate) fn finish(
         self,
         report: &Report,

@@ -1,16 +1,16 @@
-//! Makes a log of the files that a stop or a crash has left. *Control path.*
+//! Opens a log from the files that a stop or crash left behind. *Control path.*
 //!
-//! | file | what it does |
+//! | file | purpose |
 //! |---|---|
-//! | `opening` | leads through the phases of an opening, and gives out its orders |
+//! | `opening` | drives the phases of opening, and emits the file operations |
 //! | `opening/planning.rs` | decides which files are segments |
-//! | `opening/resuming.rs` | takes the log from its checkpoint |
-//! | `opening/replaying.rs` | takes in the records of the segments |
-//! | `opening/indexing.rs` | reads and writes index files meanwhile |
-//! | `opening/finishing.rs` | reports what is lost |
-//! | `suspect_states.rs` | finds the states that damage may have cost a record |
-//! | `torn_erasures.rs` | tells an erasure that a power cut has torn from damage |
-//! | `salvage.rs` | finds the intact records of files that an opening has given up |
+//! | `opening/resuming.rs` | restores the log from its checkpoint |
+//! | `opening/replaying.rs` | replays the records of the segments |
+//! | `opening/indexing.rs` | reads and writes index files along the way |
+//! | `opening/finishing.rs` | reports what was lost |
+//! | `suspect_states.rs` | finds the states that may have lost a record to damage |
+//! | `torn_erasures.rs` | distinguishes an erasure torn by a power cut from damage |
+//! | `salvage.rs` | finds the intact records in files that opening gave up on |
 
 mod holes;
 pub(crate) mod opening;

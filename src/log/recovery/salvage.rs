@@ -1,9 +1,9 @@
-//! Finds the intact records in files that an opening has given up, because no head tells their
-//! salt. *In `trunkline store repair`.*
+//! Finds the intact records in files that opening gave up on, because no header records their salt.
+//! *In `trunkline store repair`.*
 //!
-//! Any bytes fit some salt, but two records in a row fit the same one only if it is theirs. The
-//! search takes the salt of the last such pair that ends with a commit record: a payload may look
-//! like records, but a commit record follows it.
+//! Any bytes are valid under some salt, but two consecutive records are valid under the same one
+//! only if it is the real salt. The search uses the last such pair that ends in a commit record. A
+//! payload may look like records, but a real commit record always follows it.
 
 use crate::format::changes::Change;
 use crate::format::ranges::{self, Ranges};
@@ -13,23 +13,23 @@ use bytes::Bytes;
 use memchr::memmem;
 use std::collections::BTreeMap;
 
-/// What such files have.
+/// The records salvaged from such files.
 #[derive(Debug, Default)]
 pub struct Salvage {
     messages: BTreeMap<Sequence, Bytes>,
-    /// The last sequence of each range of removed ones, by its first.
+    /// The removed ranges, as a map from first to last sequence.
     removed: BTreeMap<Sequence, Sequence>,
     pub states: BTreeMap<Box<[u8]>, SavedState>,
-    /// The last sequence that was used, and its time.
+    /// The last sequence used, and its time.
     pub last: (Sequence, u64),
 }
 
-/// Checksums are computed of this many times the file at most: each byte may look like the
-/// beginning of a long record.
+/// Limits the bytes checksummed to this multiple of the file size, since any byte may look like the
+/// start of a long record.
 const WORK_FACTOR: usize = 16;
 
 impl Salvage {
-    /// Takes in a file that was written after those before.
+    /// Scans a file. Files must be added in the order in which they were written.
     pub fn add(&mut self, file: &Bytes) {
         let Some(salt) = salt_in(file) else {
             return;
@@ -92,7 +92,8 @@ impl Salvage {
         }
     }
 
-    /// Whether the files say that all these messages are removed, in whichever file they are.
+    /// Whether the salvaged files record this whole range as removed, wherever its messages are
+    /// stored.
     pub fn are_removed(&self, first: Sequence, last: Sequence) -> bool {
         let before = self.removed.range(..=first).next_back();
         before.is_some_and(|(_, end)| last <= *end)
@@ -130,7 +131,7 @@ fn salt_in(file: &[u8]) -> Option<Salt> {
             return None;
         };
         let salt = record::salt_of(commit, length(at))?;
-        // The record before it is one whose length ends here.
+        // The preceding record is one whose length makes it end here.
         let mut starts = (0..at).rev().take_while(|_| {
             work = work.saturating_sub(1);
             work > 0

@@ -1,9 +1,10 @@
-//! Which states damage may have cost a record. *Control path.*
+//! Determines which states may have lost a record to damage. *Control path.*
 //!
-//! Damaged bytes often still tell what they were. A message or a commit costs no state. A record of
-//! a state that can be named costs that state. All else is a *gap*: any record may have been there.
+//! Damaged bytes often still show what kind of record they were. A message or commit affects no
+//! state. A state record with a recognisable name affects that state. Anything else is a *gap*,
+//! which may have held any record.
 //!
-//! Nothing of a damaged record is used but its kind and its name.
+//! Only the kind and name of a damaged record are used.
 
 use crate::format::checkpoint::SavedState;
 use crate::format::file_op::FileNumber;
@@ -12,31 +13,31 @@ use crate::report::{Doubt, FileOffset};
 use std::collections::BTreeMap;
 use trunkline_base::cold::SortCold;
 
-/// Follows the records of states, and the damage between them.
+/// Tracks the state records, and the damage between them.
 #[derive(Debug, Default)]
 pub(crate) struct SuspectStates {
-    /// Of the value of each state, and of its changes.
+    /// The locations of each state's value and changes.
     places: BTreeMap<Box<[u8]>, Vec<FileOffset>>,
-    /// The states with a damaged record, and its file.
+    /// The states with a damaged record, and that record's file.
     hit: BTreeMap<Box<[u8]>, FileNumber>,
     /// The last change of each state that has no value.
     orphans: BTreeMap<Box<[u8]>, FileOffset>,
     pub(crate) gaps: Vec<FileOffset>,
 }
 
-/// The gravest record that damaged bytes may have been.
+/// The most serious kind of record that damaged bytes may have held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Casualty {
     /// Messages and commits.
     Messages,
-    /// The record of a state that can be named.
+    /// A state record with a recognisable name.
     State,
-    /// A removal, or anything.
+    /// A removal, or an unknown record.
     Unknown,
 }
 
 impl SuspectStates {
-    /// Notes a good record.
+    /// Registers an intact record.
     pub(crate) fn note(&mut self, record: &Record<'_>, place: FileOffset) {
         match *record {
             Record::PutState { name, .. } => {
@@ -60,12 +61,12 @@ impl SuspectStates {
         self.orphans.remove(name);
     }
 
-    /// Whether a record of this state may be lost after `place`.
+    /// Whether a record of this state may have been lost after `place`.
     pub(super) fn has_loss_after(&self, name: &[u8], place: FileOffset) -> bool {
         self.hit.contains_key(name) || self.gaps.iter().any(|gap| *gap > place)
     }
 
-    /// Notes damaged bytes that begin where a record should.
+    /// Registers damaged bytes that start at a record boundary.
     pub(crate) fn note_damage(
         &mut self,
         mut bytes: &[u8],
@@ -100,9 +101,9 @@ impl SuspectStates {
         casualty
     }
 
-    /// The states that have lost a record, each with a file that tells so.
+    /// The states that have lost a record, each with a file that shows it.
     pub(crate) fn lost(&self) -> impl Iterator<Item = (&[u8], FileNumber)> {
-        // Without a gap before them, these are the changes of a state that was removed.
+        // Without a preceding gap, orphaned changes just belong to a removed state.
         let first_gap = self.gaps.iter().min().copied();
         let orphans = self.orphans.iter();
         let orphans = orphans.filter(move |(_, place)| first_gap.is_some_and(|gap| gap < **place));
@@ -110,7 +111,7 @@ impl SuspectStates {
         orphans.chain(self.hit.iter().map(|(name, file)| (&**name, *file)))
     }
 
-    /// All states that are in doubt. `states` are those that were found.
+    /// Returns all states that are in doubt. `states` are the states that were found.
     pub(crate) fn of(
         &mut self,
         states: &BTreeMap<Box<[u8]>, SavedState>,

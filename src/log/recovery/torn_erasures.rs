@@ -1,10 +1,10 @@
-//! Tells an erasure that a power cut has torn from damage. *Control path.*
+//! Distinguishes an erasure torn by a power cut from real damage. *Control path.*
 //!
-//! An erasure overwrites a record with one of the same length. If only some sectors get there, the
-//! record has a wrong checksum, and still has a part of the message.
+//! An erasure overwrites a record with another of the same length. If only some sectors reach the
+//! disk, the record has a wrong checksum, and still contains part of the message.
 //!
-//! Invariant: bytes count as a torn erasure only if they are whole records of messages, a later
-//! batch orders one of these erased, and all of them are removed.
+//! Invariant: bytes count as a torn erasure only if they are whole message records, a later batch
+//! requests the erasure of one of them, and all of them are removed.
 
 use crate::Sequence;
 use crate::format::file_op::FileNumber;
@@ -12,7 +12,7 @@ use crate::format::record::{self, length};
 use crate::report::{FileOffset, Report};
 use std::ops::{Range, RangeInclusive};
 
-/// The damaged records of messages that an opening has passed, in the order of their sequences.
+/// The damaged message records that opening has passed, in sequence order.
 #[derive(Debug, Default)]
 pub(crate) struct TornErasures(Vec<Candidate>);
 
@@ -20,7 +20,8 @@ pub(crate) struct TornErasures(Vec<Candidate>);
 struct Candidate {
     file: FileNumber,
     bytes: Range<u32>,
-    /// They lie between those of the good records around it. The end is [`OPEN`] at first.
+    /// The sequences between those of the surrounding intact records. The end is initially
+    /// [`OPEN`].
     sequences: Range<Sequence>,
     is_ordered: bool,
 }
@@ -34,7 +35,7 @@ impl Candidate {
 }
 
 impl TornErasures {
-    /// Notes damaged bytes that begin where a record should. `next` is the log's next sequence.
+    /// Registers damaged bytes that start at a record boundary. `next` is the log's next sequence.
     pub(crate) fn note_damage(&mut self, bytes: &[u8], (file, offset): FileOffset, next: Sequence) {
         let mut rest = bytes;
         while let Some(found) = record::first(rest).filter(|it| record::is_message_or_erased(it)) {
@@ -50,7 +51,7 @@ impl TornErasures {
         }
     }
 
-    /// The first good record after damage has this sequence.
+    /// Closes the open candidates, given the sequence of the first intact record after the damage.
     pub(crate) fn end_damage(&mut self, next: Sequence) {
         let open = self.0.iter_mut().rev();
         for one in open.take_while(|it| it.sequences.end == OPEN) {
@@ -58,7 +59,7 @@ impl TornErasures {
         }
     }
 
-    /// A batch says that these messages are to be overwritten.
+    /// Registers a batch's request to erase these messages.
     pub(crate) fn note_order(&mut self, range: &RangeInclusive<Sequence>) {
         let first = self
             .0
@@ -71,7 +72,7 @@ impl TornErasures {
         }
     }
 
-    /// Takes the torn erasures out of the report, and returns their places.
+    /// Removes the torn erasures from the report, and returns their locations.
     pub(crate) fn finish(self, report: &mut Report) -> Vec<(FileNumber, Range<u32>)> {
         let mut places = Vec::new();
         for one in self.0.into_iter().filter(|it| it.is_ordered) {

@@ -1,7 +1,8 @@
-//! A disk that keeps only what it must. By seed: orders are done in any sequence that their links
-//! allow, a crash keeps, loses or tears each sector that was not synced, names that were not synced
-//! may vanish or come back, and orders fail. The simulator of the whole server has such disks, too
-//! (`tests/sim/storage`).
+//! A simulated disk that keeps only what it must.
+//!
+//! Depending on the seed, operations complete in any order that their links allow, or fail. A crash
+//! keeps, loses or tears each unsynced sector, and unsynced names may vanish or reappear. The
+//! simulator of the whole server uses such disks too (`tests/sim/storage`).
 
 use crate::{FileError, FileNumber, FileOp, FileResult, Ticket, Work};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -10,12 +11,12 @@ use trunkline_base::rng::Rng;
 
 const SECTOR: usize = 512;
 
-/// The length of a segment's head, and the offset of the salt in it
+/// The length of a segment's header, and the offset of the salt in it
 /// (docs/internals/store-format.md).
 const HEAD: usize = 64;
 const SALT: usize = 20;
 
-/// Takes the place of work that must fail.
+/// Replaces an operation that must fail.
 const FAILS: Work = Work::Read {
     offset: u32::MAX,
     bytes: 0,
@@ -25,26 +26,27 @@ const FAILS: Work = Work::Read {
 pub struct Disk {
     pub rng: Rng,
     files: BTreeMap<FileNumber, SimFile>,
-    /// Index files, by their segment.
+    /// Index files, keyed by segment.
     pub indexes: BTreeMap<FileNumber, Vec<u8>>,
     pub quarantine: Vec<FileNumber>,
-    /// Linked orders, one after the other.
+    /// The pending chains of linked operations.
     chains: Vec<VecDeque<FileOp>>,
-    /// One order in so many fails. 0: none.
+    /// One in this many operations fails. 0 means never.
     pub failures: u32,
-    /// One sync in so many does nothing and says that it has. 0: none.
+    /// One in this many fsyncs reports success without doing anything. 0 means never.
     pub lies: u32,
 }
 
 #[derive(Clone, Debug, Default)]
 struct SimFile {
-    /// What a read gives.
+    /// What a read returns.
     content: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<usize>,
     is_there: bool,
     is_there_after_crash: bool,
-    /// The file that had the name before, and the name that this one had. A crash may undo it.
+    /// This file's former number, and the file that it was renamed over. A crash may undo the
+    /// rename.
     replaces: Option<(FileNumber, Box<SimFile>)>,
 }
 
@@ -80,12 +82,12 @@ impl Disk {
         assert!(chain.is_empty(), "the last order of a chain is not linked");
     }
 
-    /// Whether orders wait.
+    /// Whether any operations are pending.
     pub fn is_busy(&self) -> bool {
         !self.chains.is_empty()
     }
 
-    /// Does one of the orders that may come next.
+    /// Executes the next operation of a random chain.
     pub fn work(&mut self) -> Option<(Ticket, FileResult)> {
         let count = u32::try_from(self.chains.len()).expect("few chains");
         if count == 0 {
@@ -99,7 +101,7 @@ impl Disk {
             self.execute(&order)
         };
         if result.is_err() {
-            // The owner hears of the others as failed orders, too.
+            // The rest of the chain is reported as failed too.
             for order in &mut self.chains[index] {
                 order.work = FAILS;
             }
@@ -117,7 +119,7 @@ impl Disk {
     fn fail(&mut self, order: &FileOp) -> FileError {
         let file = self.files.entry(order.file).or_default();
         match &order.work {
-            // Some of it may have been written.
+            // Part of the data may have been written.
             Work::Write { offset, pieces } => {
                 let content = pieces.concat();
                 let written = self
@@ -125,7 +127,7 @@ impl Disk {
                     .below(u32::try_from(content.len()).expect("small") + 1);
                 file.write(*offset as usize, &content[..written as usize]);
             }
-            // The kernel forgets which pages it has not written.
+            // The kernel forgets which pages it failed to write.
             Work::Sync => {
                 let dirty = std::mem::take(&mut file.dirty);
                 file.durable.resize(file.content.len(), 0);
@@ -134,7 +136,7 @@ impl Disk {
                         file.keep(sector);
                     }
                 }
-                // The pages may be those of another chain. Linux reports the error to each
+                // The pages may belong to another chain. Linux reports the error to every
                 // descriptor that was open, and a chain writes and syncs through one descriptor.
                 let is_its_sync =
                     |other: &FileOp| other.file == order.file && matches!(other.work, Work::Sync);
@@ -223,7 +225,7 @@ impl Disk {
         Ok(Default::default())
     }
 
-    /// `None` if the order is not about an index file.
+    /// Executes an index file operation. `None` for any other operation.
     fn work_on_index(&mut self, order: &FileOp) -> Option<Vec<u8>> {
         match order.work {
             Work::WriteIndex { ref bytes } => self.indexes.insert(order.file, bytes.to_vec()),
@@ -245,7 +247,8 @@ impl Disk {
         Some(Vec::new())
     }
 
-    /// Removes an index file, cuts it, changes a bit of it, or gives it the content of another one.
+    /// Empties or truncates a random index file, flips a bit in it, or replaces its content with
+    /// another's.
     pub fn spoil_index(&mut self) {
         let mut below = |end: usize| self.rng.below(u32::try_from(end).expect("few")) as usize;
         if self.indexes.is_empty() {
@@ -270,7 +273,7 @@ impl Disk {
         Some(&file.content)
     }
 
-    /// Writes to a file at once, and syncs it if `syncs`. Returns whether the file is there.
+    /// Writes to a file immediately, and syncs it if `syncs`. Returns whether the file exists.
     pub fn write_at(&mut self, file: FileNumber, offset: u32, bytes: &[u8], syncs: bool) -> bool {
         let syncs = syncs && !self.is_one_in(self.lies);
         let Some(file) = self.files.get_mut(&file).filter(|file| file.is_there) else {
@@ -283,7 +286,7 @@ impl Disk {
         true
     }
 
-    /// Gives a file this content for good, or removes it.
+    /// Durably sets a file's content, or removes the file.
     #[allow(dead_code, reason = "for the simulator of the server")]
     pub fn put(&mut self, file: FileNumber, content: Option<Vec<u8>>) {
         self.files.remove(&file);
@@ -319,12 +322,12 @@ impl Disk {
         Ok(Default::default())
     }
 
-    /// The process dies. What the kernel has in memory stays.
+    /// Simulates killing the process. The page cache survives.
     pub fn kill(&mut self) {
         self.chains.clear();
     }
 
-    /// All that is written comes to the disk, as a start sees to.
+    /// Makes everything written durable, as startup does.
     #[allow(dead_code, reason = "for the simulator of a cluster")]
     pub fn sync_all(&mut self) {
         self.files.retain(|_, file| file.is_there);
@@ -335,14 +338,14 @@ impl Disk {
         }
     }
 
-    /// The power goes, and no sector that was not synced has come to the disk.
+    /// Simulates a power cut in which no unsynced sector reached the disk.
     #[allow(dead_code, reason = "for the simulator of a cluster")]
     pub fn lose_all_unsynced(&mut self) {
         self.files.values_mut().for_each(|file| file.dirty.clear());
         self.crash();
     }
 
-    /// The power goes.
+    /// Simulates a power cut.
     pub fn crash(&mut self) {
         self.chains.clear();
         self.spoil_index();
@@ -364,7 +367,7 @@ impl Disk {
             if file.is_there != file.is_there_after_crash {
                 file.is_there = self.rng.below(2) == 0;
             }
-            // The length is metadata, which may have come to the disk by itself.
+            // The length is metadata, which may have reached the disk independently.
             if self.rng.below(2) == 0 {
                 file.durable.resize(file.content.len(), 0);
             }
@@ -390,18 +393,18 @@ impl Disk {
         self.files.retain(|_, file| file.is_there);
     }
 
-    /// The length of all files together.
+    /// The total length of all files.
     pub fn bytes(&self) -> usize {
         self.files.values().map(|file| file.content.len()).sum()
     }
 
-    /// Whether these bytes are in any file.
+    /// Whether any file contains `bytes`.
     pub fn has(&self, bytes: &[u8]) -> bool {
         let mut files = self.files.values();
         files.any(|file| memchr::memmem::find(&file.content, bytes).is_some())
     }
 
-    /// Changes a byte of a file. Returns whether there was one.
+    /// Flips a bit in a random file. Returns whether it did.
     pub fn flip(&mut self) -> bool {
         let files: Vec<FileNumber> = self.files.keys().copied().collect();
         if files.is_empty() {
@@ -421,8 +424,7 @@ impl Disk {
         true
     }
 
-    /// Changes a bit somewhere in what was written, and not in space that is only reserved. Returns
-    /// where.
+    /// Flips a bit in written data, as opposed to preallocated space. Returns its location.
     pub fn flip_used(&mut self) -> Option<(FileNumber, usize)> {
         let is_used = |file: &SimFile| file.used() > 0;
         let used = self.files.iter().filter(|(_, file)| is_used(file));
@@ -437,8 +439,9 @@ impl Disk {
         Some((number, at))
     }
 
-    /// The first records of one file land at the same place of another one. With `fit`, they get
-    /// the checksums that they would have there, as if the salt did not count.
+    /// Simulates a misdirected write: the first records of one file land at the same offset of
+    /// another. With `fit`, they get the checksums that they would have there, as if there were no
+    /// salt.
     pub fn misdirect(&mut self, fit: bool) {
         let used = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let mut used: Vec<FileNumber> = used.map(|(number, _)| *number).collect();
@@ -460,8 +463,8 @@ impl Disk {
         file.durable.clone_from(&file.content);
     }
 
-    /// Overwrites a part of a record, or of the head of a file, and makes the checksums fit. Heads
-    /// and records of all files are counted in a circle.
+    /// Overwrites part of a record or file header, and fixes up the checksums. `record` counts the
+    /// headers and records of all files, and wraps around.
     pub fn forge(&mut self, record: usize, at: usize, bytes: &[u8]) {
         let files = self.files.iter().filter(|(_, file)| file.used() > HEAD);
         let places = files.flat_map(|(number, file)| {
@@ -483,7 +486,7 @@ impl Disk {
         file.durable.clone_from(&file.content);
     }
 
-    /// Changes a bit of this byte.
+    /// Flips a bit in the byte at `at`.
     #[allow(dead_code, reason = "the simulator of the server has no use for it")]
     pub fn flip_at(&mut self, file: FileNumber, at: usize) {
         if let Some(file) = self.files.get_mut(&file) {
@@ -492,7 +495,7 @@ impl Disk {
         }
     }
 
-    /// A file ends here from now on.
+    /// Durably truncates a file to `at` bytes.
     pub fn cut(&mut self, file: FileNumber, at: usize) {
         if let Some(file) = self.files.get_mut(&file) {
             file.content.truncate(at);
@@ -501,7 +504,7 @@ impl Disk {
     }
 }
 
-/// Where the whole records of a segment are.
+/// The byte ranges of a segment's complete records.
 fn records(segment: &[u8]) -> Vec<Range<usize>> {
     let after = |before: &Range<usize>| {
         let length = number_at(segment, before.end)? as usize;
@@ -511,7 +514,7 @@ fn records(segment: &[u8]) -> Vec<Range<usize>> {
     std::iter::successors(after(&(0..HEAD)), after).collect()
 }
 
-/// Gives the records of a segment the checksums that fit its salt.
+/// Recomputes the checksums of a segment's records with its salt.
 fn seal_all(segment: &mut [u8]) {
     let salt = number_at(segment, SALT).expect("a head");
     for place in records(segment) {
@@ -528,7 +531,7 @@ fn number_at(bytes: &[u8], at: usize) -> Option<u32> {
 }
 
 impl SimFile {
-    /// Its length without the space that is only reserved.
+    /// The length excluding preallocated space.
     fn used(&self) -> usize {
         let last = self.content.iter().rposition(|byte| *byte != 0);
         last.map_or(0, |last| last + 1)
@@ -545,12 +548,13 @@ impl SimFile {
 
     fn truncate(&mut self, bytes: usize) {
         self.content.truncate(bytes);
-        // The rest of the last sector is zero now.
+        // The rest of the last sector is now zero.
         self.dirty.retain(|sector| sector * SECTOR < bytes);
         self.dirty.insert(bytes / SECTOR);
     }
 
-    /// Only what was written since the last attempt comes to the disk: a sync does not try again.
+    /// Persists only what was written since the last attempt, because an fsync does not retry
+    /// failed pages.
     fn sync(&mut self) {
         self.durable.resize(self.content.len(), 0);
         for sector in std::mem::take(&mut self.dirty) {
@@ -558,7 +562,7 @@ impl SimFile {
         }
     }
 
-    /// A sector comes to the disk.
+    /// Persists one sector.
     fn keep(&mut self, sector: usize) {
         let end = self.content.len().min(self.durable.len());
         let range = (sector * SECTOR).min(end)..((sector + 1) * SECTOR).min(end);

@@ -1,8 +1,8 @@
-//! A simulated disk and a model of the log, for the tests of this crate and of those above it. The
+//! A simulated disk and a model of the log, for the tests of this crate and its dependents. The
 //! broker does not use them.
 //!
-//! They are always compiled. As a feature, they would make cargo build every crate above this one
-//! twice: once for the tests, and once without them.
+//! They are always compiled. Behind a feature, they would make cargo build every dependent crate
+//! twice, with and without it.
 
 pub(crate) mod disk;
 pub mod model;

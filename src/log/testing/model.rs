@@ -1,4 +1,4 @@
-//! The stupid log: a list of messages.
+//! The reference model of a log: a plain list of messages.
 
 use super::super::*;
 use std::collections::BTreeMap;
@@ -30,7 +30,7 @@ pub fn filter(pattern: &str) -> Filter {
 }
 
 impl Message {
-    /// A message with a payload of `length` bytes. The subjects repeat often.
+    /// Generates a message with a payload of `length` bytes. Subjects repeat often.
     pub fn random(rng: &mut Rng, time: u64, length: u32) -> Message {
         let first = if rng.below(3) == 0 { "b" } else { "a" };
         let end = if rng.below(4) == 0 { ".x" } else { "" };
@@ -87,7 +87,7 @@ impl Model {
         }
     }
 
-    /// For people.
+    /// A human-readable summary.
     pub fn summary(&self) -> String {
         let sequences: Vec<Sequence> = self.messages.iter().map(|m| m.sequence).collect();
         let states: Vec<_> = self
@@ -103,10 +103,10 @@ impl Model {
         messages.filter(move |m| matches(pattern.as_bytes(), &m.subject))
     }
 
-    /// Compares everything that a log says without reading a message.
+    /// Checks everything that `log` can report without reading a message.
     pub fn compare(&self, log: &Log, rng: &mut Rng) {
         assert_eq!(log.state(), self.state(log.storage()));
-        // Near a message, because nearly all sequences may have been skipped.
+        // Pick a sequence near a message, because almost all sequences may have been skipped.
         let place = rng.below(u32::try_from(self.messages.len() + 1).expect("few"));
         let near = self.messages.get(place as usize);
         let near = near.map_or(self.last, |message| message.sequence);
@@ -145,7 +145,7 @@ impl Model {
             assert_eq!(SubjectState { first, ..found }, state);
             assert_eq!(log.subject_of(state.first), Some(id));
         }
-        // After lies of the disk, old messages may follow newer ones.
+        // After the disk has lied about an fsync, old messages may follow newer ones.
         if !self.messages.is_sorted_by_key(|message| message.time) {
             return;
         }

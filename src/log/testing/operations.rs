@@ -1,11 +1,11 @@
-//! Random operations on a log and on its model, which need no file.
+//! Random operations on a log and its model that need no file I/O.
 
 use super::model::{Message, Model};
 use crate::{Log, Removal};
 use std::rc::Rc;
 use trunkline_base::rng::Rng;
 
-/// Does a random operation that needs no file, on both.
+/// Applies one random operation to both the log and the model.
 pub(crate) fn change(
     log: &mut Log,
     model: &mut Model,
@@ -71,7 +71,7 @@ pub(crate) fn change(
     }
 }
 
-/// Drops the oldest segment of the log, and its messages from the model.
+/// Drops the log's oldest segment, and removes its messages from the model.
 pub(crate) fn drop_leading(log: &mut Log, model: &mut Model) {
     let leading = log.leading_segment().expect("there is one");
     let messages = &mut model.messages;

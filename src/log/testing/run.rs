@@ -1,4 +1,4 @@
-//! A log in files on the simulated disk, with the model that it must agree with.
+//! A file log on the simulated disk, with the model that it must agree with.
 
 use super::super::*;
 use super::disk::Disk;
@@ -15,22 +15,22 @@ pub struct Run {
     pub disk: Disk,
     pub rng: Rng,
     pub model: Model,
-    /// What the log was like after each change that may be the last one after a crash.
+    /// The model after each change that could be the last to survive a crash.
     pub history: VecDeque<(Position, Model)>,
     pub report: Report,
     /// How messages are removed.
     pub how: Removal,
     pub cache_bytes_max: u64,
     pub takes_checkpoints: bool,
-    /// Writes are answered before their sync, as with `durability: written`.
+    /// Whether writes are acknowledged before their fsync, as with `durability: written`.
     pub answers_early: bool,
-    /// The writes in flight whose batches may be answered.
+    /// The in-flight writes whose batches may be acknowledged early.
     early_writes: BTreeSet<Ticket>,
-    /// Number of batches that were written without a sync of their own.
+    /// Number of batches written without an fsync of their own.
     pub unsynced_batches: u32,
-    /// Openings evict each segment that they have read.
+    /// Whether opening evicts each segment after reading it.
     pub evicts: bool,
-    /// How often the log was opened from a checkpoint.
+    /// Number of times that the log was opened from a checkpoint.
     pub resumed: u32,
     /// Every message that was ever stored.
     pub stored: BTreeMap<Sequence, Vec<Rc<Message>>>,
@@ -67,7 +67,7 @@ impl Run {
         self.remember();
     }
 
-    /// Keeps the present state, and forgets those that cannot come back.
+    /// Records the current state, and forgets states that a crash can no longer restore.
     pub fn remember(&mut self) {
         self.history.push_back((self.log.end(), self.model.clone()));
         self.forget_old();
@@ -115,7 +115,7 @@ impl Run {
         self.remember();
     }
 
-    /// Skips about as many sequences as 31 or 32 bits can count, or many more.
+    /// Skips about 2^31, 2^32 or 2^50 sequences.
     pub fn skip_far(&mut self) {
         let bits = [31, 32, 50][self.rng.below(3) as usize];
         self.model.last += (1 << bits) - u64::from(self.rng.below(30));
@@ -161,7 +161,7 @@ impl Run {
         }
     }
 
-    /// Gives the orders to the disk.
+    /// Submits the log's file operations to the disk.
     pub fn give_orders(&mut self) {
         let mut orders = Vec::new();
         self.log.take_orders(&mut orders);
@@ -185,7 +185,8 @@ impl Run {
         self.log.cache().set_room(u64::MAX);
     }
 
-    /// Like the write-ahead log, it declines some writes, and each first write of a segment.
+    /// Chooses which writes are acknowledged early. Like the write-ahead log, it declines some,
+    /// including each segment's first.
     fn choose_early_writes(&mut self, orders: &[FileOp]) {
         let batch = || orders.iter().filter(|order| order.is_append);
         let Some(write) = batch().find(|order| matches!(order.work, Work::Write { .. })) else {
@@ -271,7 +272,7 @@ impl Run {
         panic!("the log never opens");
     }
 
-    /// After a crash: opens the log, and reads all of it.
+    /// Opens the log after a crash, and reads all of it.
     fn recover(&mut self) -> Model {
         self.early_writes.clear();
         let opened = self.open();
@@ -286,7 +287,7 @@ impl Run {
         self.read_all(opened.states)
     }
 
-    /// Reads all messages, and brings the whole index into memory.
+    /// Reads all messages, and loads the whole index into memory.
     pub fn read_all(&mut self, states: BTreeMap<Box<[u8]>, SavedState>) -> Model {
         let state = self.log.state();
         let mut model = Model {
@@ -308,7 +309,7 @@ impl Run {
         model
     }
 
-    /// Asks until there is an answer. In between, the log must say that it waits.
+    /// Calls `ask` until it returns a value. In between, the log must report that it is waiting.
     pub fn wait<T>(&mut self, mut ask: impl FnMut(&Log) -> Option<T>) -> T {
         for _ in 0..1000 {
             if let Some(answer) = ask(&self.log) {
@@ -321,7 +322,8 @@ impl Run {
         panic!("no answer comes");
     }
 
-    /// After damage: nothing that the log gives was never stored. Returns what is missing.
+    /// Recovers after damage, and checks that the log returns only messages that were stored.
+    /// Returns the missing sequences.
     pub fn recover_what_is_there(&mut self) -> Vec<Sequence> {
         let before = std::mem::take(&mut self.model);
         self.model = self.recover();
@@ -340,7 +342,8 @@ impl Run {
         before.filter(|sequence| !is_there(*sequence)).collect()
     }
 
-    /// The log must be as it was at one moment since the last change that was durable.
+    /// Recovers, and checks that the log matches the model at some point since the last durable
+    /// change.
     pub fn recover_and_compare(&mut self) {
         self.forget_old();
         let model = self.recover();
@@ -352,8 +355,8 @@ impl Run {
                 .collect();
             panic!("not {}\nbut {}", before.join("\nor  "), model.summary());
         }
-        // A file whose first batch was torn may be in quarantine. And a crash may tear a record
-        // that is being overwritten.
+        // A file whose first batch was torn may be quarantined, and a crash may tear a record that
+        // is being overwritten.
         if self.how == Removal::Plain {
             assert_eq!(
                 (&self.report.lost[..], &self.report.damaged[..]),
@@ -375,9 +378,9 @@ pub fn directory() -> Arc<StreamDirectory> {
     })
 }
 
-/// For the tests of replicas.
+/// Helpers for the replication tests.
 impl Run {
-    /// A log that is no replica yet.
+    /// Creates a log that is not yet a replica.
     pub fn with_storage(storage: Storage, seed: u64) -> Run {
         let mut run = Run::new(seed);
         run.takes_checkpoints = seed.is_multiple_of(3);
@@ -401,7 +404,7 @@ impl Run {
         self.how = before;
     }
 
-    /// Does one random step of the work on files.
+    /// Performs one random step of file work.
     pub fn work(&mut self) {
         match self.rng.below(16) {
             0..3 => self.log.flush(),
@@ -416,7 +419,7 @@ impl Run {
         }
     }
 
-    /// All that replicas have in common.
+    /// The contents that all replicas must agree on.
     pub fn contents(&mut self) -> Model {
         let mut states = self.log.states().clone();
         states.remove(MARK_STATE);
@@ -425,7 +428,8 @@ impl Run {
         model
     }
 
-    /// The power goes, or the process dies, or only the log ends and its orders are still done.
+    /// Randomly cuts the power, kills the process, or ends only the log and lets its operations
+    /// complete.
     pub fn interrupt(&mut self) {
         match self.rng.below(4) {
             0 => while self.disk.work().is_some() {},
@@ -434,7 +438,7 @@ impl Run {
         }
     }
 
-    /// Interrupts a replica in files, and opens it as a follower.
+    /// Interrupts a file replica, and reopens it as a follower.
     pub fn reopen(&mut self) {
         let stored = self.log.stored();
         let group = self.log.applied().group;
@@ -461,7 +465,7 @@ pub fn write_memo(place: &mut MemoPlace, out: &mut Vec<u8>) {
     }
 }
 
-/// More with `STORE_SEEDS=1000`, or some with `STORE_SEEDS=17..20`.
+/// The seeds to run. `STORE_SEEDS=1000` runs more, and `STORE_SEEDS=17..20` selects a range.
 pub fn seeds(usual: u64) -> std::ops::Range<u64> {
     let wanted = std::env::var("STORE_SEEDS").unwrap_or_default();
     let (first, end) = wanted.split_once("..").unwrap_or(("0", &wanted));

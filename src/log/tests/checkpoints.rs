@@ -1,4 +1,4 @@
-//! A checkpoint that is written while the log goes on, and one that the log has left behind.
+//! Tests of checkpoints that are written while the log changes, and of outdated ones.
 
 use super::super::*;
 use crate::testing::model::Message;
@@ -15,7 +15,7 @@ fn store(run: &mut Run, count: u32) {
     }
 }
 
-/// A log of many segments, without a checkpoint.
+/// Creates a log with many segments and no checkpoint.
 fn filled() -> Run {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(5_000);
@@ -24,7 +24,7 @@ fn filled() -> Run {
     run
 }
 
-/// Writes the next slice of a checkpoint. Returns whether there is one.
+/// Writes the next slice of a checkpoint. Returns whether there was one.
 fn write_slice(run: &mut Run) -> bool {
     run.log.checkpointer().write_eagerly();
     let is_wanted = run.log.wants_checkpoint();
@@ -53,7 +53,7 @@ fn segments_that_were_copied_since_do_not_cost_the_checkpoint() {
     assert_eq!(run.resumed, 1);
 }
 
-/// A disk that does not sync may keep the checkpoint, and lose the removal that it has seen.
+/// A disk that ignores fsyncs may keep the checkpoint, but lose a removal that it reflects.
 #[test]
 fn a_checkpoint_that_has_seen_more_than_the_segments_is_not_used() {
     for is_cut in [false, true] {
@@ -89,7 +89,7 @@ fn a_checkpoint_that_is_given_up_leaves_no_file() {
     assert!(!has_draft(&run));
 }
 
-/// With the space, the file would never have the length that a checkpoint names.
+/// With the preallocated space, the file would never have the length that a checkpoint records.
 #[test]
 fn reserved_space_that_comes_back_is_cut_off_without_the_next_segment() {
     let mut run = filled();

@@ -1,9 +1,10 @@
-//! Files keep to what is in them, whatever a crash interrupts.
+//! Tests that files stay proportional to their live content, wherever a crash interrupts
+//! compaction.
 
 use crate::testing::model::Message;
 use crate::testing::run::{Run, seeds};
 
-/// Overwrites `keys` subjects again and again, as a bucket with history 1 does.
+/// Repeatedly overwrites `keys` subjects, like a KV bucket with history 1.
 fn overwrite(run: &mut Run, keys: u32, times: u32) {
     for _ in 0..times {
         let mut message = Message::random(&mut run.rng, 1, 100);
@@ -31,13 +32,13 @@ fn overwritten_messages_give_their_space_back() {
             run.write_batch(&mut [0; 3]);
         }
         for _ in 0..10 {
-            // A copy takes the place of its file when everything before is durable.
+            // A copy replaces its file only once all earlier changes are durable.
             overwrite(&mut run, 50, 1);
             run.write_batch(&mut [0; 3]);
         }
         let used = run.disk.bytes();
         let kept = 2 * usize::try_from(run.log.bytes()).expect("few") + 3 * SEGMENT;
-        // The space that is reserved for the open segment does not count.
+        // Allow for the open segment's preallocated space.
         assert!(
             used < kept + (64 << 10),
             "seed {seed}: {used} bytes for {kept}"
@@ -64,7 +65,7 @@ fn removed_states_give_their_space_back_after_they_were_copied() {
             let message = Message::random(&mut run.rng, 1, 10);
             run.store(message);
         };
-        // Each file has a small message, and states that outlive its copying.
+        // Each file gets a small message, and states that survive its compaction.
         for name in 0..200 {
             message(&mut run);
             run.put_state(&[name], &[0; 5000]);
@@ -122,7 +123,7 @@ fn removed_states_take_no_memory_while_their_first_file_stays() {
         let memory = run.log.memory().removed_states;
         assert!(memory < 5000, "{memory} bytes for 400 removed states");
 
-        // The files with the removals go, and those with the values stay.
+        // Remove the files with the removal records, but keep those with the values.
         if seed % 2 == 0 {
             run.disk.kill();
             run.recover_and_compare();
@@ -164,7 +165,7 @@ fn states_that_fill_several_files_are_not_written_without_end() {
     assert!(files <= 25, "{files} files");
 }
 
-/// The copy may lose the record of its removal, and then a deleted consumer would come back.
+/// The copy could lose the state's removal record, which would resurrect a deleted consumer.
 #[test]
 fn a_copy_has_no_value_of_a_removed_state() {
     const VALUE: &[u8] = b"the configuration of a consumer";

@@ -1,8 +1,6 @@
-//! Random operations on a log in files, on a disk that loses what is not synced, with crashes at
-//! any step.
+//! Random operations on a file log, on a disk that loses unsynced data, with crashes at any step.
 //!
-//! After a crash the log must be as it was at one moment: after a change that was durable, or
-//! later.
+//! After a crash, the log must match its state at the last durable change or at some later moment.
 
 use super::super::*;
 use crate::format::head::HEAD_BYTES;
@@ -22,11 +20,11 @@ fn a_checkpoint_and_the_batches_behind_it_give_the_same_log() {
     assert!(resumed > 100, "only {resumed} openings have used one");
 }
 
-/// Returns how many openings have used a checkpoint.
+/// Returns how many opens used a checkpoint.
 fn crash_at_random(takes_checkpoints: bool) -> u32 {
     let mut resumed = 0;
-    // The further seeds have had rare cases, such as a head that counts sequences which only a torn
-    // batch has skipped, or changes of a removed state that outlast its other records.
+    // The extra seeds cover rare cases, such as a header that counts sequences which only a torn
+    // batch skipped, or changes of a removed state that outlive its other records.
     for seed in seeds(350).chain([1176, 3888, 7173, 22_374, 22_644]) {
         eprintln!("seed {seed}");
         let mut run = Run::new(seed);
@@ -69,7 +67,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
         run.settle();
         run.disk.crash();
         run.recover_and_compare();
-        // The segments alone still tell the same.
+        // The segments alone must give the same result.
         run.takes_checkpoints = false;
         run.disk.kill();
         run.disk.cut(FileNumber::CHECKPOINT, 0);
@@ -79,7 +77,7 @@ fn crash_at_random(takes_checkpoints: bool) -> u32 {
     resumed
 }
 
-/// A kill keeps all that was answered, and a power cut all that was synced. Neither looks like
+/// A kill preserves everything acknowledged, and a power cut everything synced. Neither looks like
 /// damage.
 #[test]
 fn batches_behind_a_sync_in_flight_outlive_the_process() {
@@ -116,7 +114,7 @@ fn batches_behind_a_sync_in_flight_outlive_the_process() {
                 _ => {}
             }
         }
-        // No further request is needed for the sync of what was answered.
+        // Acknowledged data gets synced without any further request.
         run.disk.failures = 0;
         run.log.retry();
         run.settle();
@@ -158,7 +156,7 @@ fn damage_is_told_and_costs_what_it_hits() {
             for sequence in missing {
                 let is_told = report.lost.iter().any(|range| range.contains(&sequence))
                     || !report.quarantined.is_empty();
-                // A damaged last batch looks torn, and then the one before is the last.
+                // A damaged last batch looks torn, which makes the previous one the last.
                 let is_at_the_end = sequence > batches[2 - flips];
                 assert!(is_told || is_at_the_end, "{sequence}: {report:?}");
             }
@@ -166,7 +164,7 @@ fn damage_is_told_and_costs_what_it_hits() {
     }
 }
 
-/// Only the head of the newest segment says how long the one before it is.
+/// Only the newest segment's header records the length of the segment before it.
 #[test]
 fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
     let mut run = Run::new(1);
@@ -188,7 +186,7 @@ fn a_damaged_head_does_not_make_the_batch_before_it_look_torn() {
     assert_eq!(damaged, files);
 }
 
-/// Another program has written records with valid checksums. The log opens, and takes messages.
+/// Even if another program wrote records with valid checksums, the log opens and accepts messages.
 #[test]
 fn no_number_in_a_record_does_harm() {
     for seed in seeds(300) {
@@ -215,8 +213,8 @@ fn no_number_in_a_record_does_harm() {
     }
 }
 
-/// A disk that says that it has synced and has not. What the log promises cannot hold then. But it
-/// opens, goes on, and gives no message that was never stored.
+/// With a disk that lies about fsyncs, the log's durability guarantees cannot hold. It must still
+/// open, keep working, and return no message that was never stored.
 #[test]
 fn a_lying_disk_causes_no_wrong_message() {
     for seed in seeds(300) {
@@ -307,7 +305,7 @@ fn a_read_that_fails_is_tried_again() {
     assert!(run.message(1).is_some() && run.log.damage().is_none());
 }
 
-/// The head of the next file would say that there is none before it.
+/// Otherwise the next file's header would claim to have no predecessor.
 #[test]
 fn a_segment_that_was_never_written_stays_open() {
     let mut run = Run::new(2);
@@ -337,8 +335,8 @@ fn is_erased_at(segment: &[u8], at: usize) -> bool {
     false
 }
 
-/// Whatever happens to the newest file after a clean stop is reported. Only an erased message is
-/// just erased again.
+/// Any damage to the newest file after a clean stop is reported, except that an erased message is
+/// simply erased again.
 #[test]
 fn no_sequence_is_given_again_after_a_clean_stop() {
     for seed in seeds(200) {
@@ -354,7 +352,7 @@ fn no_sequence_is_given_again_after_a_clean_stop() {
         run.log.upkeep().mark_end();
         run.write_batch(&mut [0; 3]);
         run.disk.kill();
-        // A segment that the last batch has begun gets its file with its first record.
+        // A segment that the last batch started gets its file only with its first record.
         let mut segments = run.log.segments.iter().rev();
         let newest = segments.find(|it| it.alive() > 0 || run.disk.content(it.number()).is_some());
         let newest = newest.expect("a segment");
@@ -410,7 +408,7 @@ fn a_stop_before_the_skip_keeps_the_mark_of_an_unflushed_end() {
     }
 }
 
-/// A deleted stream leaves nothing behind, whatever was on its way.
+/// A deleted stream leaves nothing behind, whatever was in flight.
 #[test]
 fn a_deleted_stream_is_gone_when_it_says_so() {
     for seed in seeds(100) {

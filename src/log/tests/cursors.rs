@@ -1,4 +1,5 @@
-//! A cursor gives the messages that single look-ups give, and the log reads ahead of it.
+//! Tests that a cursor yields the same messages as individual lookups, and that the log reads ahead
+//! of it.
 
 use crate::testing::model::{self, Message, Model};
 use crate::testing::operations::change;
@@ -15,7 +16,7 @@ fn expected(model: &Model, from: Sequence, pattern: &str) -> Vec<Message> {
     matching.map(|it| Message::clone(it)).collect()
 }
 
-/// Reads to the end as a consumer does, `count` messages a turn. Returns how often it has waited.
+/// Reads to the end like a consumer, `count` messages per turn. Returns how often it had to wait.
 fn replay(
     run: &mut Run,
     (mut from, count): (Sequence, usize),

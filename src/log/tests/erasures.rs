@@ -1,4 +1,5 @@
-//! An erased message leaves the disk, also if it came with its removal, or a kill comes between.
+//! Tests that an erased message leaves the disk, even if it shares a batch with its removal, or the
+//! server is killed in between.
 
 use super::super::Removal;
 use crate::testing::model::Message;

@@ -1,4 +1,4 @@
-//! A log whose entries are on the disk, with index files that are damaged, missing or stale.
+//! Tests of a log whose entries are evicted, with index files that are damaged, missing or stale.
 
 use super::super::*;
 use super::checkpoints::write_whole;
@@ -25,7 +25,7 @@ impl Run {
         self.remove(sequence);
     }
 
-    /// As a limit for each subject does.
+    /// Removes a random subject's first message, as a per-subject limit does.
     fn remove_first_of_some_subject(&mut self) {
         if let Some(message) = self.any_message() {
             let (id, _) = self.log.subject(&message.subject).expect("it has messages");
@@ -34,7 +34,7 @@ impl Run {
         }
     }
 
-    /// Appends so many messages, of each subject in turn.
+    /// Appends `count` messages, cycling through `subjects` subjects.
     fn report_in_turn(&mut self, subjects: u64, count: u64) {
         for _ in 0..count {
             let subject = format!("device.{}", self.log.next_sequence() % subjects);
@@ -62,7 +62,7 @@ impl Run {
     }
 
     fn crash_and_go_on(&mut self) {
-        // An opening begins again with each order that fails, and has many.
+        // Opening restarts on every failed operation, and it has many, so disable failures.
         let failures = std::mem::take(&mut self.disk.failures);
         let segment_bytes = self.log.segment_bytes_max;
         self.disk.crash();
@@ -161,7 +161,7 @@ fn a_log_with_evicted_entries_behaves_like_a_list() {
                 6 => run.remove_first_of_some_subject(),
                 7 => run.disk.spoil_index(),
                 8 => {
-                    // No kind is a removal.
+                    // With `removals` set to 0, no change removes a single message.
                     change(&mut run.log, &mut run.model, &mut run.rng, 0, run.how, 500);
                     run.remember();
                 }
@@ -205,11 +205,11 @@ fn damage_to_a_segment_and_its_index_costs_one_message() {
         for sequence in 1..=200 {
             let mut wanted = run.model.state(Storage::File);
             if sequence == damaged[0] {
-                // Its time is lost with it. It has that of the message before it.
+                // The message's time is lost too, so it inherits that of its predecessor.
                 assert!(run.log.state().first_time <= wanted.first_time);
                 wanted.first_time = run.log.state().first_time;
             }
-            // A cold segment may not know its subject any more.
+            // A cold segment may no longer know the message's subject.
             let subjects = run.log.state().subjects;
             if run.log.segments[0].is_cold() && subjects == wanted.subjects + 1 {
                 wanted.subjects = subjects;
@@ -273,7 +273,7 @@ fn index_files_go_with_their_segments() {
     assert_eq!(run.log.memory().index, 0);
 }
 
-/// Neither eagerly nor with a cache that is full.
+/// Holds even without eager eviction or a full cache.
 #[test]
 fn writing_opening_and_reading_leave_few_entries_in_memory() {
     let mut run = Run::new(6);
@@ -283,7 +283,7 @@ fn writing_opening_and_reading_leave_few_entries_in_memory() {
     let in_memory = |log: &Log| log.segments.iter().filter(|one| !one.is_evicted()).count();
     for _ in 0..30 {
         run.fill(300, 1);
-        // A reader is a little behind.
+        // Simulate a reader that lags slightly.
         let behind = run.model.last.saturating_sub(400);
         run.wait(|log| log.is_indexed(behind).then_some(()));
     }

@@ -1,4 +1,4 @@
-//! Random operations on a log and on a list of messages, compared.
+//! Runs random operations on a log and on a list of messages, and compares the two.
 
 mod checkpoints;
 mod compaction;
@@ -102,7 +102,7 @@ fn store_at(log: &mut Log, subject: &str) {
     });
 }
 
-/// The result of a count, and its slices.
+/// Runs a count to completion. Returns the result and the number of slices.
 fn count_to_the_end(log: &Log, count: &mut Count, filter: &Filter) -> (u64, usize) {
     let mut slices = (1..).map(|slice| Some((log.count(count, filter)?, slice)));
     slices.find_map(|end| end).expect("it ends")
@@ -116,11 +116,11 @@ fn a_long_count_compares_each_subject_once() {
         let first = if number % 10 == 0 { "a" } else { "b" };
         store_at(&mut log, &format!("{first}.{}", number % 1000));
     }
-    // Names alone would take 100 slices.
+    // Comparing names alone would take 100 slices.
     let (found, slices) = count_to_the_end(&log, &mut Count::new(2), &filter);
     assert!(found == 19_999 && slices <= 6, "{found} in {slices} slices");
 
-    // A subject goes while the count runs, and one that does not match gets its number.
+    // A subject disappears during the count, and a non-matching one reuses its id.
     let mut count = Count::new(2);
     assert_eq!([(); 2].map(|()| log.count(&mut count, &filter)), [None; 2]);
     let (gone, _) = log.subject(b"a.10").expect("it has messages");
@@ -128,14 +128,14 @@ fn a_long_count_compares_each_subject_once() {
         log.remove(sequence, Removal::Plain);
         count.removed(sequence);
     }
-    // The next removal frees the number.
+    // The next removal frees the id.
     log.remove(2, Removal::Plain);
     store_at(&mut log, "b.new");
     assert_eq!(log.subject(b"b.new").map(|(id, _)| id), Some(gone));
     assert_eq!(count_to_the_end(&log, &mut count, &filter).0, 19_799);
 }
 
-/// Subjects beyond the limit of what a count remembers.
+/// Uses more subjects than a count's cache can hold.
 #[test]
 fn a_count_of_very_many_subjects_is_exact() {
     let filter = Filter::new(trunkline_base::subject::Pattern::new(b"a.*"));
@@ -147,7 +147,8 @@ fn a_count_of_very_many_subjects_is_exact() {
     assert_eq!(found, 134_999);
 }
 
-/// With few matching subjects among many, a search asks the trie and compares no more names.
+/// With few matching subjects among many, a search consults the trie instead of comparing more
+/// names.
 #[test]
 fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
     let mut log = Log::in_memory(1, 1);
@@ -165,7 +166,7 @@ fn a_rare_pattern_among_many_subjects_is_found_in_few_slices() {
     panic!("the search is still at {next}");
 }
 
-/// The names that match, sorted, and the slices that it took to list them.
+/// Returns the matching names in sorted order, and the number of slices needed to list them.
 fn list(log: &Log, patterns: &[&str]) -> (Vec<Vec<u8>>, usize) {
     let pattern = |text| trunkline_base::subject::Pattern::new(str::as_bytes(text));
     let filter = Filter::new(patterns.iter().copied().filter_map(pattern));

@@ -1,10 +1,10 @@
-//! The removal of ranges, in memory and in files with crashes, compared with a list of messages.
+//! Tests range removal against the model, in memory logs and in file logs with crashes.
 
 use super::super::*;
 use crate::testing::model::Message;
 use crate::testing::run::{Run, seeds};
 
-/// Stores some messages of one subject.
+/// Stores a few messages with the same subject.
 fn store_alike(run: &mut Run) {
     let first = Message::random(&mut run.rng, run.model.last_time, 0);
     for _ in 0..=run.rng.below(8) {

@@ -1,4 +1,4 @@
-//! How much of a file is read for a message.
+//! Tests how much of a file is read for a message.
 
 use super::super::Lookup;
 use crate::messages::segment::Segment;
@@ -6,7 +6,7 @@ use crate::testing::model::Message;
 use crate::testing::run::Run;
 use bytes::Bytes;
 
-/// A log of 2 MB that is not in memory.
+/// Creates a 2 MB log with nothing cached.
 fn on_disk() -> Run {
     let mut run = Run::new(0);
     run.log.set_segment_bytes_max(8 << 20);
@@ -22,7 +22,7 @@ fn on_disk() -> Run {
     run
 }
 
-/// How many reads these messages take, and their bytes.
+/// Returns the number of reads needed for these messages, and the bytes cached afterwards.
 fn read(sequences: impl Iterator<Item = u64>) -> (usize, u64) {
     let mut run = on_disk();
     let mut reads = 0;
@@ -87,7 +87,7 @@ fn a_reader_that_does_not_come_back_leaves_one_piece() {
     );
 }
 
-/// Removed files, copies and failed batches change what is in memory.
+/// File removals, compactions and failed batches all change what is in memory.
 #[test]
 fn the_cache_counts_exactly_what_is_in_memory() {
     for seed in 0..40 {

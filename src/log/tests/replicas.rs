@@ -1,7 +1,7 @@
-//! A log that leads and one that follows, without a group: the test says what is committed.
+//! Tests of a leading and a following log without a Raft group. The test decides what is committed.
 //!
-//! After a crash or a rollback, a log must be as the leader was at the end of a committed entry,
-//! and it must know which one.
+//! After a crash or rollback, a log must match the leader at the end of a committed entry, and must
+//! know which entry that is.
 
 use super::super::*;
 use crate::testing::model::Model;
@@ -14,7 +14,7 @@ const FIRST: Applied = Applied {
     erased_at: 0,
 };
 
-/// An entry, and the leader at its end.
+/// An entry, and the leader's state after it.
 struct Entry {
     changes: Vec<u8>,
     applied: Applied,
@@ -23,19 +23,19 @@ struct Entry {
 
 struct Leader {
     run: Run,
-    /// From entry 1 on, which is what the log had before it became a replica.
+    /// All entries, starting with entry 1, which is the log's content before it became a replica.
     entries: Vec<Entry>,
     committed: usize,
-    /// Entries and reads that wait: the position, the number of entries, and the last read.
+    /// The pending entries and reads, each with its position, the entry count and the last read.
     closed: VecDeque<(Position, usize, u64)>,
     reads: u64,
-    /// Messages with a payload that no other one has.
+    /// Messages with a unique payload.
     unique: Vec<(Sequence, [u8; 8])>,
     removals: u32,
 }
 
 impl Leader {
-    /// A log that founds a group after so many changes.
+    /// Creates a log that starts a group after `changes` changes.
     fn new(storage: Storage, seed: u64, changes: u32) -> Leader {
         let mut run = Run::with_storage(storage, seed);
         for _ in 0..changes {
@@ -112,7 +112,7 @@ impl Leader {
             .push_back((log.end(), self.entries.len(), self.reads));
     }
 
-    /// Commits some of the entries and reads that wait.
+    /// Commits some of the pending entries and reads.
     fn commit(&mut self) {
         self.check_disk();
         let count = self.closed.len().min(1 + self.run.rng.below(3) as usize);
@@ -129,7 +129,8 @@ impl Leader {
         assert!(last == self.run.model.last || log.position_of(last + 1) > position);
     }
 
-    /// The disk has no uncommitted message, and each stored one whose removal is not committed.
+    /// Checks that the disk has no uncommitted message, and has every stored one whose removal is
+    /// not committed.
     fn check_disk(&self) {
         let Run { log, disk, .. } = &self.run;
         if log.storage() == Storage::Memory {
@@ -148,7 +149,8 @@ impl Leader {
         }
     }
 
-    /// Another leader keeps some of the uncommitted entries. Then this log leads again.
+    /// Simulates another leader that keeps some of the uncommitted entries, after which this log
+    /// leads again.
     fn depose(&mut self) {
         let run = &mut self.run;
         if run.log.storage() == Storage::File && run.rng.below(2) == 0 {
@@ -186,7 +188,7 @@ fn entry(entries: &[Entry], applied: Applied) -> &Entry {
     found.unwrap_or_else(|| panic!("{applied:?} is not among {} entries", entries.len()))
 }
 
-/// The log must be as the leader was after the entry that the log names.
+/// Checks that the log matches the leader after the entry that it reports as applied.
 fn check(run: &mut Run, committed: &[Entry]) {
     let wanted = &entry(committed, run.log.applied()).model;
     let found = run.contents();
@@ -198,7 +200,8 @@ fn check(run: &mut Run, committed: &[Entry]) {
     );
 }
 
-/// Applies the entries that a log lacks. It crashes so often at most, also amid an entry.
+/// Applies the entries that a log lacks. It crashes up to `crashes` times, possibly in the middle
+/// of an entry.
 fn follow(run: &mut Run, entries: &[Entry], mut crashes: u32) {
     'entries: loop {
         let count = usize::try_from(run.log.applied().index).expect("few");
@@ -263,7 +266,7 @@ fn a_follower_equals_its_leader_whenever_it_crashes() {
         let mut leader = Leader::new(storage, seed, 0);
         (0..800).for_each(|_| leader.step());
         leader.close();
-        // Its segments end elsewhere than the leader's.
+        // The follower's segments end at different points from the leader's.
         let mut run = Run::with_storage(storage, seed + 1000);
         run.log.replicate(FIRST, None);
         run.log.store_applied();

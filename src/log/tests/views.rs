@@ -1,16 +1,17 @@
-//! A view has the messages of its moment, whatever happens to the log and to its files meanwhile.
+//! Tests that a view yields the messages of its moment, whatever happens to the log and its files
+//! meanwhile.
 
 use super::super::{InView, Log, Lookup, Removal};
 use crate::testing::model::Message;
 use crate::testing::run::{Run, seeds};
 use trunkline_base::rng::Rng;
 
-/// Stores a message, removes one, or lets the disk work. `removals` of 12 steps remove.
+/// Stores a message, removes one, or lets the disk work. Of 12 steps, `removals` remove a message.
 fn step(run: &mut Run, removals: u32) {
     let count = u32::try_from(run.model.messages.len()).expect("few");
     match run.rng.below(12) {
         choice if choice < removals && count > 0 => {
-            // Some are the oldest, as in a work queue.
+            // Sometimes remove the oldest, as a work queue does.
             let index = run.rng.below(count) * run.rng.below(4).min(1);
             run.remove(run.model.messages[index as usize].sequence);
         }

@@ -1,19 +1,19 @@
-//! Frees the entries of segments that have an index file and are not used. *Control path.*
+//! Evicts the unused entries of segments that have an index file. *Control path.*
 
 use super::{Indexer, Pinned};
 use crate::files::orders::Purpose;
 use crate::format::file_op::FileNumber;
 use crate::messages::content::{Need, Shortage};
 
-/// Summaries that one lap makes. Each takes some 100 µs.
+/// Maximum number of summaries built per sweep. Each takes about 100 µs.
 const SUMMARIES_A_LAP: usize = 2;
 
-/// When a segment is closed or loaded, so many before it come nearer to their eviction. So writers
-/// and readers that go through the log leave no entries behind.
+/// Number of preceding segments that are aged towards eviction when a segment is closed or loaded.
+/// Sequential writers and readers thus leave no entries cached behind them.
 const SEGMENTS_AGED: usize = 3;
 
 impl Indexer<'_> {
-    /// One lap: evicts the entries that were not used since the last one.
+    /// Runs one sweep, evicting the entries that were not used since the previous one.
     pub(crate) fn free(&mut self, shortage: Shortage) {
         let cached = self.index.cached.keys();
         let mut summaries = 0;
@@ -36,7 +36,7 @@ impl Indexer<'_> {
         }
     }
 
-    /// A small lap over the segments before this one.
+    /// Runs a small sweep over the segments just before `file`.
     pub(super) fn age_before(&mut self, file: FileNumber) {
         let end = self
             .messages
@@ -45,7 +45,7 @@ impl Indexer<'_> {
             .expect("it has messages");
         for index in end.saturating_sub(SEGMENTS_AGED)..end {
             let segment = &self.messages.segments[index];
-            // Where messages are removed, entries are soon needed again.
+            // A segment with recent removals will soon need its entries again.
             let is_unchanged = !segment.has_new_removals;
             let is_cached = || self.index.cached.contains_key(&segment.number());
             match segment.need.get() {
@@ -70,7 +70,8 @@ impl Indexer<'_> {
         }
     }
 
-    /// Evicts a segment, unless it is needed. Pinned entries are no part of the cache.
+    /// Evicts a segment's entries unless they are needed. Pinned entries stay, but no longer count
+    /// as cache.
     pub(super) fn evict(&mut self, index: usize) {
         let is_pinned = self.is_pinned(index);
         if self.needs_entries(self.messages.segments[index].number()) {
@@ -92,7 +93,7 @@ impl Indexer<'_> {
         }
     }
 
-    /// Whether work that is out needs the entries of a segment.
+    /// Whether in-flight work needs a segment's entries.
     fn needs_entries(&self, file: FileNumber) -> bool {
         let is_read = |purpose: &Purpose| matches!(purpose, Purpose::Read(of, _) if *of == file);
         self.compactor.has(file) || self.orders.purposes().any(is_read)

@@ -1,4 +1,4 @@
-//! Brings the entries of evicted segments back: from the index file, or else from the segment.
+//! Reloads the entries of evicted segments, from the index file or else from the segment itself.
 //! *Control path.*
 
 use super::{Indexer, Indexing};
@@ -6,11 +6,11 @@ use crate::format::file_op::{FileNumber, FileResult, Work};
 use crate::messages::content::Need;
 use crate::messages::wanted::Part;
 
-/// Reads of whole indexes that are out at once.
+/// Maximum number of in-flight reads of whole indexes.
 const WHOLE_READS_MAX: usize = 4;
 
 impl Indexer<'_> {
-    /// Orders the reads of entries that are wanted.
+    /// Submits reads for the requested entries.
     pub(super) fn order_reads(&mut self) {
         let wanted = self.messages.wanted.parts_mut();
         let are_whole = wanted
@@ -47,7 +47,7 @@ impl Indexer<'_> {
                     let rebuild = self.index.rebuilds.entry(*number).or_default();
                     (Indexing::Rebuild, rebuild.next_read(segment))
                 }
-                // The whole segment is on its way.
+                // The whole segment is already being loaded.
                 (None, Part::Block(_) | Part::Postings(_)) => return false,
             };
             self.orders.add_index(*number, purpose, work);

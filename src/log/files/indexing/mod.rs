@@ -1,15 +1,16 @@
-//! Which entries of a log are in memory, and which are on their way there. *Hot path.*
+//! Tracks which of a log's entries are in memory, and which are being loaded. *Hot path.*
 //!
-//! A closed segment gets an index file. Then its entries are a part of the cache, and a summary
-//! stands for them while they are out. To read a message takes one block of the file. A search in
-//! the segment, a removal and a copy take all of it. In a cold segment, a removal and a search for
-//! a few subjects take single blocks too.
+//! A closed segment gets an index file. Its entries then become part of the cache, and a summary
+//! stands in for them while they are evicted. Reading a message needs one block of the file.
+//! Searching the segment, removing a message and compacting need all of it. In a cold segment,
+//! removals and searches for a few subjects also need only single blocks.
 //!
-//! Invariants
-//! - Nothing rests on an index file, so it is never synced. If it is missing, damaged or stale, the
-//!   entries come from the segment.
-//! - Entries that were read stay until they are used, or until a lap for [`Shortage::None`].
-//! - Entries stay while their segment is read or copied.
+//! Invariants:
+//!
+//! - Nothing depends on an index file, so it is never fsynced. If it is missing, damaged or stale,
+//!   the entries are rebuilt from the segment.
+//! - Loaded entries stay until they are used, or until a sweep for [`Shortage::None`].
+//! - Entries stay while their segment is being read or compacted.
 
 mod evicting;
 mod loading;
@@ -33,19 +34,20 @@ use rebuilding::Rebuild;
 use std::collections::{BTreeMap, BTreeSet};
 use unfolding::Unfolding;
 
-/// Which entries stay in memory, used or not.
+/// Which entries stay in memory even if unused.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Pinned {
     Nothing,
-    /// Those of the oldest messages: a limit removes one with each publish.
+    /// The entries of the oldest messages, because a limit removes one with each publish.
     Oldest,
-    /// The same, for a limit on each subject. Its oldest message may be in any segment, so all are
-    /// cold.
+    /// Like `Oldest`, for a per-subject limit. A subject's oldest message may be in any segment, so
+    /// all segments are cold.
     OldestOfSubjects,
-    /// Those of the segments that have lost a message. For a log with one or two messages for each
+    /// The entries of segments that have lost a message. For a log with one or two messages per
     /// subject, which removes them in any order.
     Changed,
-    /// For one with some more: its subjects keep their lists of messages. Each log begins so.
+    /// All entries, for a log with a few more messages per subject, whose subjects keep their
+    /// message lists. Every log starts this way.
     #[default]
     All,
 }
@@ -54,40 +56,42 @@ pub enum Pinned {
 pub(crate) struct IndexFiles {
     pub(super) pinned: Pinned,
     pub(crate) is_eager: bool,
-    /// For tests: two of three segments become cold, whatever subjects they have.
+    /// For tests: two in three segments become cold, regardless of their subjects.
     pub(crate) is_often_cold: bool,
     pub(crate) is_disk_full: bool,
-    /// Closed segments that are to get an index file.
+    /// Closed segments that still need an index file.
     unwritten: BTreeSet<FileNumber>,
     /// The segment whose index file is being written.
     pub(crate) writing: Option<FileNumber>,
-    /// Writes that have failed one after the other, and calls of `Log::retry` before the next.
+    /// Number of consecutive failed writes. `rests` is the number of `Log::retry` calls before the
+    /// next attempt.
     failures: u32,
     rests: u32,
-    /// Some segment may have rows and should be cold.
+    /// Whether some segment may still have per-subject rows although it should be cold.
     may_have_rows: bool,
     rebuilds: BTreeMap<FileNumber, Rebuild>,
     unfolding: Option<Box<Unfolding>>,
-    /// Segments with entries that can go, and their memory.
+    /// The segments whose entries can be evicted, with their memory use.
     cached: BTreeMap<FileNumber, u64>,
     pub(super) cached_bytes: u64,
-    /// The sum of all segments.
+    /// The totals over all segments.
     pub(crate) in_files: InFiles,
 }
 
-/// What an order about an index is for.
+/// The purpose of an index operation.
 #[derive(Clone, Debug)]
 pub(crate) enum Indexing {
-    /// With the length of the segment that it describes.
+    /// Holds the length of the segment that the index describes.
     Write(IndexFile, u32),
-    /// With the stamp of the index file.
+    /// Holds the index file's stamp.
     Read(Part, u32),
     Rebuild,
     Unfold,
 }
 
 impl IndexFiles {
-    /// A segment was closed or copied, or its index file is of no use.
+    /// Queues an index write for a segment that was closed or compacted, or whose index file is
+    /// unusable.
     pub(crate) fn write_later(&mut self, file: FileNumber) {
         self.uncache(file);
         if self.pinned != Pinned::All {
@@ -95,7 +99,7 @@ impl IndexFiles {
         }
     }
 
-    /// A segment has lost its last message.
+    /// Drops the index of a segment that has lost its last message.
     pub(crate) fn forget(&mut self, segment: &mut Segment) {
         let number = segment.number();
         self.uncache(number);
@@ -103,17 +107,17 @@ impl IndexFiles {
         self.recount(segment);
     }
 
-    /// An opening has ended. The owner of the log chooses what is pinned.
+    /// Pins everything after the log has been opened, until its owner chooses what to pin.
     pub(super) fn pin_all(&mut self) {
         self.pinned = Pinned::All;
     }
 
-    /// Whether a summary stands for the entries of a segment, or may do so at any time.
+    /// Whether a segment's entries are evicted, or may be at any time.
     pub(crate) fn is_in_files(&self, segment: &Segment) -> bool {
         segment.is_evicted() || segment.index_file.is_some() && self.pinned != Pinned::All
     }
 
-    /// A segment has changed.
+    /// Updates the totals after a segment has changed.
     pub(crate) fn recount(&mut self, segment: &mut Segment) {
         let new = if self.is_in_files(segment) {
             InFiles {
@@ -133,7 +137,7 @@ impl IndexFiles {
         sum.bytes = sum.bytes + new.bytes - old.bytes;
     }
 
-    /// Whether the entries of this segment cannot be read before the next `Log::retry`.
+    /// Whether this segment's entries are unreadable until the next `Log::retry`.
     pub(crate) fn is_unreadable(&self, file: FileNumber) -> bool {
         let rebuild = self.rebuilds.get(&file);
         rebuild.is_some_and(|rebuild| rebuild.failures >= READ_ATTEMPTS)
@@ -164,12 +168,12 @@ impl IndexFiles {
         self.cached_bytes -= self.cached.remove(&file).unwrap_or(0);
     }
 
-    /// Whether entries that are needed cannot be read at the moment.
+    /// Whether any needed entries are currently unreadable.
     pub(super) fn has_failed(&self) -> bool {
         self.rebuilds.keys().any(|file| self.is_unreadable(*file))
     }
 
-    /// Looks at all closed segments: which need an index file, and which entries can go.
+    /// Rechecks all closed segments for missing index files and evictable entries.
     pub(super) fn review(&mut self, segments: &mut Segments) {
         self.unwritten.clear();
         self.may_have_rows = true;
@@ -184,7 +188,7 @@ impl IndexFiles {
         }
     }
 
-    /// Lets an opening evict a closed segment, as soon as its index file is written.
+    /// Evicts a closed segment as soon as its index file is written. Used while opening the log.
     pub(crate) fn evict_soon(&mut self, segment: &Segment) {
         self.pinned = Pinned::Nothing;
         if segment.index_file.is_none() && !segment.is_evicted() {
@@ -193,11 +197,11 @@ impl IndexFiles {
         }
     }
 
-    /// Checks that the sum of the segments is right.
+    /// Checks the totals against the segments.
     pub(crate) fn check_invariants(&self, segments: &Segments) {
         let Self {
             in_files,
-            // These have no rule here.
+            // No invariants are checked for these.
             pinned: _,
             is_eager: _,
             is_often_cold: _,
@@ -218,7 +222,8 @@ impl IndexFiles {
     }
 }
 
-/// The index files with the messages that they describe. It writes them, reads them and evicts.
+/// Borrows the index files together with the messages that they describe, to write, load and evict
+/// entries.
 #[derive(Debug)]
 pub(crate) struct Indexer<'a> {
     index: &'a mut IndexFiles,
@@ -243,7 +248,7 @@ impl Files {
 }
 
 impl Indexer<'_> {
-    /// Orders what is due.
+    /// Submits the operations that are due.
     pub(crate) fn order_work(&mut self) {
         let index = &*self.index;
         let messages = &*self.messages;

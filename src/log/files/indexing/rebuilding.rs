@@ -1,8 +1,8 @@
-//! Finds the entries of an evicted segment in its own file, when the index file is of no use.
+//! Rebuilds an evicted segment's entries from the segment file, when its index file is unusable.
 //! *Control path.*
 //!
-//! Invariant: a read that fails says nothing about a message, and is tried again. A message counts
-//! as damaged only if the bytes were read, and its record is not among them.
+//! Invariant: a failed read proves nothing about a message, and is retried. A message counts as
+//! damaged only if the bytes were read and its record is not among them.
 
 use crate::format::file_op::Work;
 use crate::format::head;
@@ -12,11 +12,11 @@ use crate::messages::subjects::Subjects;
 
 #[derive(Debug)]
 pub(super) struct Rebuild {
-    /// What to read next.
+    /// The offset and length of the next read.
     offset: u32,
     bytes: u32,
     pub(super) found: Vec<Entry>,
-    /// Reads that have failed since the last `Log::retry`.
+    /// Number of failed reads since the last `Log::retry`.
     pub(super) failures: u32,
 }
 
@@ -45,7 +45,8 @@ impl Rebuild {
         self.bytes.min(left)
     }
 
-    /// Takes in what was read. Returns whether the file has ended.
+    /// Collects the entries in the bytes just read. Returns whether the end of the file was
+    /// reached.
     pub(super) fn take_in(&mut self, bytes: &[u8], segment: &Segment, names: &Subjects) -> bool {
         let mut found = std::mem::take(&mut self.found);
         let has_ended = self.scan(bytes, segment, |record, place| {
@@ -59,7 +60,8 @@ impl Rebuild {
         has_ended
     }
 
-    /// As [`Rebuild::take_in`]. `each` gets each intact record, with its offset and length.
+    /// Like [`Rebuild::take_in`], but calls `each` with every intact record, its offset and its
+    /// length.
     pub(super) fn scan(
         &mut self,
         mut rest: &[u8],
@@ -67,7 +69,7 @@ impl Rebuild {
         mut each: impl FnMut(Record<'_>, (u32, u32)),
     ) -> bool {
         let salt = segment.file.as_ref().expect("it has a file").salt;
-        // Damage may have cut the file short.
+        // Damage may have truncated the file.
         let end = if length(rest.len()) < self.wanted(segment) {
             self.offset + length(rest.len())
         } else {
@@ -86,7 +88,7 @@ impl Rebuild {
             if let Some(record) = verified.and_then(record::parse) {
                 each(record, (self.offset, bytes));
             }
-            // After damage, the next record may begin at any byte.
+            // After damage, the next record may start at any byte.
             let step = verified.map_or(1, <[u8]>::len);
             rest = &rest[step..];
             self.offset += length(step);

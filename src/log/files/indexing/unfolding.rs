@@ -1,5 +1,5 @@
-//! Reads a segment for the removals of states that only its file knows (`states.rs`). They are
-//! written anew before it goes. *Control path.*
+//! Scans a segment for state removals that are recorded only in its file (see `states.rs`). They
+//! are rewritten before the file is removed. *Control path.*
 
 use super::rebuilding::Rebuild;
 use super::{IndexFiles, Indexer, Indexing};
@@ -14,7 +14,7 @@ pub(super) struct Unfolding {
 }
 
 impl IndexFiles {
-    /// One file is read at a time, so the caller asks again.
+    /// Requests a scan of `file`. Only one file is scanned at a time, so the caller must retry.
     pub(crate) fn unfold_later(&mut self, file: FileNumber) {
         self.unfolding.get_or_insert_with(|| {
             Box::new(Unfolding {

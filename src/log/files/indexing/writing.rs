@@ -6,14 +6,16 @@ use crate::messages::content::Need;
 use crate::messages::segment::{BLOCK_ENTRIES, IndexFile, Segment};
 use crate::messages::wanted::Part;
 
-/// The entries of fewer messages take hardly more memory than a summary.
+/// Minimum number of messages for an index file. The entries of fewer take little more memory than
+/// a summary.
 const MESSAGES_MIN: usize = 256;
 
-/// The rest after a failure is doubled with each further one, so many times at most.
+/// Maximum number of times that the backoff doubles on consecutive failures.
 const REST_DOUBLINGS_MAX: u32 = 8;
 
 impl Indexer<'_> {
-    /// One at a time: each takes memory, and a part of a turn.
+    /// Submits the next index write. Only one runs at a time, since each takes memory and part of a
+    /// turn.
     pub(super) fn order_write(&mut self) {
         let least = if self.index.is_eager { 1 } else { MESSAGES_MIN };
         while let Some(number) = self.index.unwritten.first().copied()
@@ -30,7 +32,8 @@ impl Indexer<'_> {
             };
             let segment = &self.messages.segments[index];
             let end = segment.content.end();
-            // A checkpoint names the cold subjects first, so none may be added while it is written.
+            // A checkpoint lists the cold subjects first, so none may be added while it is being
+            // written.
             if segment.file.as_ref().is_some_and(|file| file.durable < end)
                 || self.checkpoints.is_pending()
             {
@@ -72,8 +75,8 @@ impl Indexer<'_> {
         }
     }
 
-    /// Lets the next segment become cold that has kept its rows: the log had few messages then, or
-    /// other limits, or an earlier release wrote it.
+    /// Converts the next segment that should be cold but still has its rows. It may have been
+    /// indexed when the log had few messages or other limits, or by an earlier release.
     pub(super) fn rewrite_next(&mut self) {
         let is_due = |it: &Segment| {
             it.index_file.is_some()
@@ -112,14 +115,14 @@ impl Indexer<'_> {
         let index = self.messages.segments.with_file(number);
         let index = index.expect("a segment stays while its index is written");
         let segment = &mut self.messages.segments[index];
-        // A copy may have taken the place of the file meanwhile.
+        // Compaction may have replaced the file in the meantime.
         if segment.alive() == 0 || segment.content.end() != end {
             return;
         }
         segment.index_file = Some(written);
         self.index.cache(segment);
         self.index.recount(segment);
-        // Only a checkpoint tells the next start of the file.
+        // The next start learns of the index file only from a checkpoint.
         self.checkpoints.last = None;
         if segment.need.get() == Need::Unused {
             self.evict(index);

@@ -1,7 +1,7 @@
-//! Finds the neighbour of a message among those of its subject. *Hot path.*
+//! Finds the next or previous message with the same subject. *Hot path.*
 //!
-//! With few subjects it is some entries away. Where searches turn out long, the segment sorts its
-//! entries by subject once.
+//! With few subjects, it is only a few entries away. If searches turn out to be long, the segment
+//! sorts its entries by subject once.
 
 use super::{Entry, Segment};
 use crate::messages::subjects::Unknown;
@@ -9,22 +9,22 @@ use crate::{Sequence, SubjectId};
 
 #[derive(Debug, Default)]
 pub(super) struct BySubject {
-    /// Subject and distance of the entries before `end`. Some may have been removed since.
+    /// The subject and distance of each entry before `end`. Some may have been removed since.
     sorted: Vec<(u32, u32)>,
     end: Sequence,
-    /// Entries that long searches have visited since the sorting.
+    /// Number of entries that long searches have visited since the last sort.
     visits: usize,
 }
 
-/// A search that visits more entries is long.
+/// A search that visits more entries than this counts as long.
 const SHORT_VISITS: usize = 512;
 
-/// To sort an entry costs about so many visits.
+/// The approximate cost of sorting one entry, in visits.
 const SORT_VISITS: usize = 16;
 
 impl Segment {
-    /// The first message of a subject after `gone`, or its last one before it. If the segment is
-    /// evicted, it is not cold, and `gone` lies outside it. Adds its work to `visits`.
+    /// Finds a subject's first message after `gone`, or its last one before it. If the segment is
+    /// evicted, it must not be cold, and `gone` must lie outside it. Adds its work to `visits`.
     pub(crate) fn neighbour(
         &mut self,
         id: SubjectId,

@@ -1,37 +1,42 @@
-//! What is known of a message without reading it. *Hot path.*
+//! The index entry of a message: what is known without reading it. *Hot path.*
 //!
-//! In a file, an entry has these numbers, with 7 bits a byte: time since the entry before | gap
-//! between their records | twice its size, and 1 if it has headers | subject.
+//! On disk, an entry consists of these varints:
+//!
+//! ```text
+//! time since the previous entry | gap between their records |
+//! size * 2, plus 1 if it has headers | subject
+//! ```
 
 use crate::Storage;
 use crate::format::record::{MESSAGE_EXTRA_BYTES, length};
 use crate::messages::subjects::SubjectId;
 use trunkline_base::codec::{Put, Take};
 
-/// Where a message is, with its size, time and subject. 24 bytes.
+/// A message's location, size, time and subject, in 24 bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Entry {
     pub(crate) time: u64,
-    /// Of its sequence from the segment's base. From [`FAR`] on, it counts the far sequences.
+    /// The distance of the sequence from the segment's base. From [`FAR`] on, it indexes the
+    /// segment's far sequences.
     pub(super) distance: u32,
     pub(crate) offset: u32,
-    /// The length of the record, with [`HAS_HEADERS`] and [`LOST`].
+    /// The record's length, combined with the flags [`HAS_HEADERS`] and [`LOST`].
     pub(super) size: u32,
-    /// [`REMOVED`], or the subject.
+    /// The subject id, or [`REMOVED`].
     pub(super) subject: u32,
 }
 
 pub(super) const REMOVED: u32 = u32::MAX;
 pub(super) const HAS_HEADERS: u32 = 1 << 31;
-/// In the size of an entry whose record a rebuild has not found. Its place means nothing.
+/// A flag in `size` for an entry whose record a rebuild did not find. Its offset is meaningless.
 pub(super) const LOST: u32 = 1 << 30;
 pub(super) const FAR: u32 = 1 << 31;
 
 impl Entry {
-    /// What the first entry of a list counts from.
+    /// The baseline for the first entry of a delta-encoded list.
     pub(crate) const ORIGIN: Entry = Entry::new(0, 0, 0, false);
 
-    /// An entry without sequence and subject.
+    /// Creates an entry without a sequence or subject.
     pub(super) const fn new(time: u64, offset: u32, bytes: u32, has_headers: bool) -> Entry {
         Entry {
             time,
@@ -42,7 +47,8 @@ impl Entry {
         }
     }
 
-    /// Appends all but its sequence, with the number that the file has for its subject.
+    /// Encodes everything but the sequence, relative to `before`. `subject` is the id used in the
+    /// file.
     #[inline(always)]
     pub(crate) fn write(&self, before: &Entry, subject: SubjectId, out: &mut Vec<u8>) {
         let gap = self.offset.checked_sub(before.end());
@@ -57,7 +63,7 @@ impl Entry {
         }
     }
 
-    /// The reverse of [`Entry::write`]. `None` if no file can have such a record.
+    /// The inverse of [`Entry::write`]. `None` if no file could hold such a record.
     #[inline(always)]
     pub(crate) fn read(rest: &mut &[u8], before: &Entry) -> Option<Entry> {
         let time = before.time.wrapping_add(rest.number()?);
@@ -104,10 +110,10 @@ impl Entry {
     }
 }
 
-/// The index of the first of `entries` with this distance or a greater one.
+/// The index of the first entry whose distance is at least `wanted`.
 #[inline]
 pub(super) fn lower_bound(entries: &[Entry], wanted: u32) -> usize {
-    // Without holes the distance is the index.
+    // Without gaps, the distance equals the index.
     let guess = wanted as usize;
     if entries.get(guess).is_some_and(|one| one.distance == wanted) {
         return guess;

@@ -1,7 +1,7 @@
-//! Takes the entries of a closed segment out of memory, and puts them back. *Control path.*
+//! Evicts a closed segment's entries from memory, and reloads them. *Control path.*
 //!
-//! Invariant: entries come back only if they add up to the summary. So the counts of a log stay
-//! exact, whatever has happened to its files.
+//! Invariant: entries are reloaded only if they agree with the summary, so a log's counts stay
+//! exact whatever happens to its files.
 
 use super::entry::{LOST, lower_bound};
 use super::summary::{SPAN_MAX, runs_of};
@@ -14,10 +14,10 @@ use crate::{Sequence, Stored};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
 
-/// The subject of an entry of a single block. Such entries serve only to read messages.
+/// The subject of an entry loaded from a single block. Such entries are used only to read messages.
 const UNKNOWN_SUBJECT: u32 = u32::MAX - 1;
 
-/// Messages whose entries are in index files, and the memory that they take all the same.
+/// The number of messages whose entries are in index files, and the memory that they still use.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct InFiles {
     pub(crate) messages: u64,
@@ -25,7 +25,7 @@ pub(crate) struct InFiles {
 }
 
 impl Segment {
-    /// Whether a summary can describe its entries.
+    /// Whether a summary can describe the segment's entries.
     pub(crate) fn can_have_index(&self) -> bool {
         self.entries.last().is_some_and(|it| it.distance < SPAN_MAX) && !self.has_lost()
     }
@@ -40,19 +40,19 @@ impl Segment {
         IndexFile::write(entries, file, self.is_cold.then_some(cold), block_entries)
     }
 
-    /// Its entries are in memory, and it has no index file.
+    /// Marks the segment as cold. Its entries must be in memory, and it must have no index file.
     pub(crate) fn make_cold(&mut self) {
         assert!(!self.is_evicted && self.index_file.is_none());
         self.summary = None;
         self.is_cold = true;
     }
 
-    /// Whether [`Segment::evict`] takes no time.
+    /// Whether a summary exists already, which makes [`Segment::evict`] cheap.
     pub(crate) fn has_summary(&self) -> bool {
         self.summary.is_some()
     }
 
-    /// Frees the entries. The index file has them.
+    /// Frees the entries, which must be in the index file.
     pub(crate) fn evict(&mut self) {
         assert!(
             self.index_file.is_some() || self.is_evicted,
@@ -77,21 +77,22 @@ impl Segment {
         Summary::new(self.base, first_time, &runs, subjects)
     }
 
-    /// The memory of its entries.
+    /// The memory used by the entries.
     pub(crate) fn entries_bytes(&self) -> u64 {
         let postings: usize = self.postings.values().map(|it| size_of_val(&**it)).sum();
         (self.entries.capacity() * size_of::<Entry>() + postings) as u64
     }
 
-    /// The memory that stays when its entries go.
+    /// The memory that remains in use after eviction.
     pub(crate) fn summary_bytes(&self) -> u64 {
         let summary = self.summary.as_ref().map_or(0, |summary| summary.bytes());
         let blocks = self.index_file.as_ref().map_or(0, IndexFile::memory);
         (size_of::<Segment>() + summary + blocks) as u64
     }
 
-    /// The block to read for a message. `None`: read all, because the message before it is known
-    /// and a consumer seems to go through the segment, or because there is no index file.
+    /// The index block to read for a message. `None` means that the whole index should be read,
+    /// either because the previous message is loaded and the reader appears sequential, or because
+    /// there is no index file.
     pub(crate) fn block_for(&self, sequence: Sequence) -> Option<usize> {
         let file = self.index_file.as_ref()?;
         let before = self.entries[..self.lower_bound(sequence)].last();
@@ -100,7 +101,7 @@ impl Segment {
         is_alone.then(|| file.block_of(self.distance_to(sequence)))
     }
 
-    /// Takes in one block of the index file. `None` if it does not fit.
+    /// Loads one block of the index file. `None` if it does not match the segment.
     pub(crate) fn load_block(
         &mut self,
         block: usize,
@@ -128,12 +129,12 @@ impl Segment {
         Some(())
     }
 
-    /// Forgets those of `found` that were removed while the file was read.
+    /// Drops the entries in `found` whose messages were removed while the file was being read.
     pub(crate) fn keep_left(&self, found: &mut Vec<Entry>) {
         found.retain(|entry| self.contains(self.sequence_of(entry)));
     }
 
-    /// Takes in all blocks of the index file. `None` if they do not fit.
+    /// Loads all blocks of the index file. `None` if they do not match the segment.
     pub(crate) fn load(&mut self, bytes: &[u8], cold: &ColdSubjects) -> Option<()> {
         let file = self.index_file.as_ref()?;
         let summary = self.evicted()?;
@@ -149,8 +150,8 @@ impl Segment {
         Some(())
     }
 
-    /// Gives entries the numbers that their subjects have now: a restart changes them. The first
-    /// message of a subject tells its old one. `None` if the subjects are not those of the summary.
+    /// Translates the entries' subject ids to the current ones, since a restart changes them. Each
+    /// subject's first message reveals its old id. `None` if the subjects do not match the summary.
     fn renumber(&self, entries: &mut [Entry], summary: &Summary) -> Option<()> {
         let mut is_done = vec![false; entries.len()];
         let mut several = Vec::new();
@@ -180,7 +181,7 @@ impl Segment {
         Some(())
     }
 
-    /// Adds the entry of a record of its file to `found`, if the message is one of those left.
+    /// Adds the entry for a record of the segment's file to `found`, if its message is still live.
     pub(crate) fn collect(
         &self,
         found: &mut Vec<Entry>,
@@ -199,8 +200,8 @@ impl Segment {
         }
     }
 
-    /// Takes in what [`Segment::collect`] has found in the whole file. Messages that it lacks stay,
-    /// as damaged ones.
+    /// Loads the entries that [`Segment::collect`] found in the whole file. Messages that it did
+    /// not find are kept as damaged.
     pub(crate) fn load_collected(&mut self, found: Vec<Entry>) {
         if self.add_up(&found) {
             return self.take_back(found);
@@ -210,14 +211,14 @@ impl Segment {
         self.take_back(completed.expect("a summary adds up"));
     }
 
-    /// The messages of a cold segment for which [`Segment::collect`] has found nothing.
+    /// The messages of a cold segment that [`Segment::collect`] did not find.
     pub(crate) fn missing_among(&self, found: &[Entry]) -> Vec<Sequence> {
         let all = self.evicted().expect("it is being rebuilt").from(0);
         let missing = all.filter(|at| found.binary_search_by_key(at, |it| it.distance).is_err());
         missing.map(|at| self.sequence_at(at)).collect()
     }
 
-    /// As [`Segment::load_collected`], with the subjects of the missing messages.
+    /// Like [`Segment::load_collected`], given the subjects of the missing messages.
     pub(crate) fn load_completed(&mut self, found: &[Entry], subjects: Vec<SubjectId>) {
         let mut subjects = subjects.into_iter();
         let all = self.fill_up(found, |_| subjects.next());
@@ -229,7 +230,7 @@ impl Segment {
         self.is_evicted = false;
     }
 
-    /// Whether these are entries for just the messages of the summary.
+    /// Whether `entries` describe exactly the messages in the summary.
     pub(super) fn add_up(&self, entries: &[Entry]) -> bool {
         let messages = entries.iter().map(|entry| (self.sequence_of(entry), entry));
         self.has_sums_of(entries) && (self.is_cold || tally(messages) == self.subjects())
@@ -242,8 +243,8 @@ impl Segment {
             == (self.alive, self.alive_bytes as usize, self.with_headers)
     }
 
-    /// Adds entries for the messages that `found` lacks. They share the bytes and the subjects that
-    /// are left over, so that their removal leaves all counts right.
+    /// Adds placeholder entries for the messages that `found` lacks. They share the leftover bytes
+    /// and subjects, so that removing them keeps all counts correct.
     fn complete(&self, found: &[Entry]) -> Option<Vec<Entry>> {
         let summary = self.evicted()?;
         let mut left: BTreeMap<SubjectId, SubjectState> = summary.subjects.iter().collect();
@@ -308,14 +309,15 @@ fn name_subjects(entries: &mut [Entry], cold: &ColdSubjects) -> Option<()> {
     })
 }
 
-/// Subjects for messages whose records are lost.
+/// Assigns subjects to messages whose records are lost.
 struct LeftOver {
-    /// The first and the last message of a subject are known.
+    /// Missing messages that are a subject's first or last, and so have a known subject.
     ends: BTreeMap<Sequence, SubjectId>,
-    /// Subjects with further messages, descending by their first one.
+    /// Subjects with further missing messages, in descending order of their first message.
     later: Vec<(SubjectId, SubjectState)>,
-    /// Those that have begun, with their last message and their count. The one that ends first gets
-    /// the next message, so each finds its messages between its ends.
+    /// Subjects whose first message has been passed, with their last message and remaining count.
+    /// The one that ends first gets the next message, so that each subject's messages fall between
+    /// its first and last.
     begun: BinaryHeap<Reverse<(Sequence, SubjectId, u64)>>,
 }
 

@@ -1,14 +1,14 @@
-//! The file with the entries of a closed segment. *Control path.*
+//! The index file, which holds a closed segment's entries. *Control path.*
 //!
 //! ```text
 //! magic and version [8] | blocks, each with up to 512 entries and a crc u32
-//!                       | if the segment is cold: blocks, each with up to 1,024 postings and a crc
-//! entry: distance from the sequence before, with 7 bits a byte | the rest: `entry.rs`
+//!                       | if cold: blocks, each with up to 1,024 postings and a crc
+//! entry: distance from the previous sequence, as a varint | the rest: `entry.rs`
 //! ```
 //!
-//! Where the blocks are is in memory and in the checkpoint: [`IndexFile`]. A checksum begins with a
-//! stamp of the whole file, the salt and length of the segment, and the place of the block. So a
-//! block of another segment, or of an earlier index of the same one, never fits.
+//! The block offsets are kept in memory and in the checkpoint, as an [`IndexFile`]. Each checksum
+//! is seeded with a stamp of the whole file, the segment's salt and length, and the block's offset.
+//! A block from another segment, or from an earlier index of the same one, is therefore rejected.
 
 use super::postings::{self, Posting};
 use super::{Entry, SegmentFile};
@@ -18,13 +18,13 @@ use crate::messages::subjects::SubjectId;
 use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
 
-/// The last byte is the version of the format.
+/// The last byte is the format version.
 const MAGIC: [u8; 8] = *b"TRKLIDX\x01";
 
-/// About 4 KB in the file. A block of postings has twice as many.
+/// Entries per block, about 4 KB on disk. A block of postings holds twice as many.
 pub(crate) const BLOCK_ENTRIES: usize = 512;
 
-/// What is needed to read an index file.
+/// The metadata needed to read an index file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct IndexFile {
     pub(crate) stamp: u32,
@@ -36,20 +36,21 @@ pub(crate) struct IndexFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct PostingBlock {
     pub(super) first: Posting,
-    /// Where it ends in the file.
+    /// The block's end offset in the file.
     pub(super) end: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Block {
-    /// The distance of its first entry.
+    /// The distance of the block's first entry.
     pub(super) first: u32,
-    /// Where it ends in the file.
+    /// The block's end offset in the file.
     pub(super) end: u32,
 }
 
 impl IndexFile {
-    /// Makes the file for `entries` of `segment`. If that is `cold`, its subjects have numbers.
+    /// Encodes the index file for `entries` of `segment`. For a cold segment, `cold` supplies the
+    /// subject numbers.
     pub(super) fn write<'a>(
         entries: impl Iterator<Item = &'a Entry>,
         segment: &SegmentFile,
@@ -106,7 +107,7 @@ impl IndexFile {
         (file, out)
     }
 
-    /// Takes the block at `place` from the front of `bytes`, and returns its content.
+    /// Takes the block at `place` from the front of `bytes`, verifies it, and returns its content.
     fn verified<'a>(
         &self,
         place: Range<u32>,
@@ -118,7 +119,7 @@ impl IndexFile {
             .then_some(content)
     }
 
-    /// As [`IndexFile::read`], from the bytes at [`IndexFile::place_of_postings`].
+    /// Like [`IndexFile::read`], for the bytes at [`IndexFile::place_of_postings`].
     pub(super) fn read_postings(
         &self,
         blocks: Range<usize>,
@@ -133,8 +134,8 @@ impl IndexFile {
         all.is_sorted_by(|one, next| one < next).then_some(all)
     }
 
-    /// The entries of `blocks`, from the bytes at [`IndexFile::place_of`]. `None` if a byte is not
-    /// what was written.
+    /// Decodes the entries of `blocks` from the bytes at [`IndexFile::place_of`]. `None` if they
+    /// are corrupt.
     pub(super) fn read(
         &self,
         blocks: Range<usize>,
@@ -165,7 +166,7 @@ impl IndexFile {
         (!entries.is_empty() && end <= segment.durable).then_some(entries)
     }
 
-    /// Where some blocks are in the file.
+    /// The byte range of `blocks` in the file.
     pub(crate) fn place_of(&self, blocks: Range<usize>) -> Range<u32> {
         let start = |block: usize| match block.checked_sub(1) {
             Some(before) => self.blocks[before].end,
@@ -194,13 +195,13 @@ impl IndexFile {
         0..self.blocks.len()
     }
 
-    /// The block in which a distance is, if it has an entry.
+    /// The block that would hold the entry with this distance.
     pub(super) fn block_of(&self, distance: u32) -> usize {
         let end = self.blocks.partition_point(|block| block.first <= distance);
         end.saturating_sub(1)
     }
 
-    /// The distances for which [`IndexFile::block_of`] gives this block.
+    /// The distances for which [`IndexFile::block_of`] returns this block.
     pub(super) fn distances_of(&self, block: usize) -> Range<u32> {
         let start = if block == 0 {
             0

@@ -1,12 +1,14 @@
-//! One part of a log: its messages by sequence, and their records as far as they are in memory.
-//! *Hot path.*
+//! One segment of a log: its entries in sequence order, and those of its records that are in
+//! memory. *Hot path.*
 //!
-//! Invariants
-//! - Entries ascend by sequence, by place and, as far as the owner of the log sees to it, by time.
-//! - Entries of removed messages go when they are more than half. So a segment of which little is
-//!   left takes little memory.
-//! - An *evicted* segment has a summary, and at most some blocks of its entries.
-//! - The summary of a *cold* segment has no rows (`messages/cold.rs`).
+//! Invariants:
+//!
+//! - Entries are ordered by sequence and by offset, and also by time if the log's owner ensures
+//!   that.
+//! - Entries of removed messages are dropped once they are the majority, so a mostly empty segment
+//!   uses little memory.
+//! - An *evicted* segment has a summary, and at most a few blocks of its entries.
+//! - A *cold* segment's summary has no rows (`messages/cold.rs`).
 
 mod by_subject;
 mod entry;
@@ -39,79 +41,82 @@ use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::ops::{Range, RangeInclusive};
 
-/// Sequences and bytes at which a segment is closed.
+/// The number of sequences, and of bytes, at which a segment is closed.
 pub(crate) const SEQUENCES_MAX: u64 = 1 << 16;
 pub(crate) const BYTES_MAX: usize = 64 << 20;
 
 #[derive(Debug)]
 pub(crate) struct Segment {
-    /// All its sequences are at or above this one, and below the next segment's.
+    /// All of the segment's sequences are at or above this one, and below the next segment's base.
     pub(crate) base: Sequence,
     entries: Vec<Entry>,
-    /// The sequences that are too far from the base for an entry, ascending. A purge can skip any
-    /// number of them in the middle of a batch, when no new segment can begin.
+    /// The sequences that are too far from `base` for an entry to encode, ascending. A purge can
+    /// skip any number of sequences in the middle of a batch, when no new segment can start.
     far: Vec<Sequence>,
-    /// Entries before this one are removed.
+    /// All entries before this index are removed.
     first: usize,
     alive: usize,
-    /// Bytes of the records of messages that are left.
+    /// The total size of the live messages' records.
     alive_bytes: u32,
-    /// Messages with headers that are left.
+    /// Number of live messages with headers.
     with_headers: usize,
-    /// It was found to have too many subjects to be dropped at once.
+    /// Whether the segment was found to have too many subjects to be dropped at once.
     pub(super) has_many_subjects: bool,
-    /// The time of its last message, also if that is removed.
+    /// The time of the last message, even if it was removed.
     newest_time: Option<u64>,
-    /// From an eviction until the next removal.
+    /// Set from an eviction until the next removal.
     summary: Option<Box<Summary>>,
     is_evicted: bool,
     is_cold: bool,
-    /// The blocks of postings that are in memory, while it is evicted.
+    /// The blocks of postings that are loaded while the segment is evicted.
     postings: BTreeMap<usize, Box<[Posting]>>,
-    /// A message was removed since it was begun or evicted.
+    /// Whether a message was removed since the segment was created or last evicted.
     pub(crate) has_new_removals: bool,
     by_subject: Option<Box<BySubject>>,
-    /// The file that has its entries.
+    /// The index file that holds the entries.
     pub(crate) index_file: Option<IndexFile>,
-    /// Its part of the log's sum.
+    /// This segment's contribution to the log's total.
     pub(crate) in_files: InFiles,
-    /// What has happened to its entries since the cache last looked.
+    /// How the entries were used since the cache last visited them.
     pub(crate) need: Cell<Need>,
     pub(crate) content: Content,
-    /// `None` in a log in memory.
+    /// `None` in a memory log.
     pub(crate) file: Option<SegmentFile>,
 }
 
-/// What is known of a segment's file.
+/// The state of a segment's file.
 #[derive(Debug)]
 pub(crate) struct SegmentFile {
     pub(crate) number: FileNumber,
     pub(crate) salt: Salt,
-    /// Up to here a crash takes nothing back. 0: the file has no content yet.
+    /// The file is durable up to this offset. 0 if it has no content yet.
     pub(crate) durable: u32,
-    /// Up to here batches have taken the records.
+    /// Records up to this offset have been submitted in batches.
     pub(crate) submitted: u32,
-    /// For this length there is space.
+    /// The length for which space is preallocated.
     pub(crate) allocated: u32,
-    /// After `durable` there may be records that were never valid, or are valid elsewhere.
+    /// Whether there may be records after `durable` that were never valid, or that have moved
+    /// elsewhere.
     pub(crate) has_leftovers: bool,
-    /// Later files that say which messages of this one are removed.
+    /// The later files that record removals of this segment's messages.
     pub(crate) removed_in: Vec<FileNumber>,
-    /// The length before a copy took its place. As long as a crash can bring the old file back,
-    /// later segments must name this length. A copy knows its own. The same for a file that damage
-    /// has cut short: so each start notices what is missing.
+    /// The length before compaction replaced the file. As long as a crash can bring the old file
+    /// back, later segments must record this length. A compacted copy knows its own. Also set for a
+    /// file truncated by damage, so that every start detects what is missing.
     pub(crate) former_length: Option<u32>,
-    /// In a copy: bytes of records that are no messages. Another copy would have them too.
+    /// In a compacted file, the bytes of non-message records, which another compaction would keep
+    /// too.
     pub(crate) other_bytes: u32,
-    /// The segment before it, if that is missing. The head names it, so that it can be put back.
+    /// The preceding segment, if it is missing. The header still names it, so that it can be put
+    /// back.
     pub(crate) missing_previous: Option<Previous>,
 }
 
-/// Where messages were in a file, and where they are in its copy.
+/// Maps the offsets of messages in a file to their offsets in its compacted copy.
 #[derive(Debug, Default)]
 pub(crate) struct Copied {
     places: Vec<(u32, u32)>,
-    /// Bytes of the messages.
+    /// The total size of the messages.
     bytes: u32,
 }
 
@@ -122,7 +127,7 @@ impl Copied {
         self.bytes += bytes;
     }
 
-    /// The new place of a message. `None` if it was not copied.
+    /// A message's new offset. `None` if it was not copied.
     pub(crate) fn place_of(&self, old: u32) -> Option<u32> {
         let index = self.places.binary_search_by_key(&old, |(old, _)| *old);
         index.ok().map(|index| self.places[index].1)
@@ -173,7 +178,7 @@ impl Segment {
         }
     }
 
-    /// All records up to `end` are in the file, and durable. New ones follow there.
+    /// Marks all records up to `end` as durable in the file. New records follow from there.
     pub(crate) fn ends_at(&mut self, end: u32) {
         self.content = Content::new(end);
         self.entries.shrink_to_fit();
@@ -192,7 +197,7 @@ impl Segment {
         self.alive_bytes
     }
 
-    /// Bytes of its file that a copy would not have. 0 in memory.
+    /// The bytes that compaction would free. 0 in a memory log.
     pub(crate) fn removed_bytes(&self) -> u32 {
         let others = |file: &SegmentFile| head::HEAD_BYTES + file.other_bytes;
         let kept = self.file.as_ref().map_or(u32::MAX, others);
@@ -200,21 +205,21 @@ impl Segment {
         messages.saturating_sub(self.alive_bytes)
     }
 
-    /// Another copy would lack these bytes of records that are no messages.
+    /// Records that another compaction would drop `bytes` of non-message records.
     pub(crate) fn discount_other_bytes(&mut self, bytes: u32) {
         if let Some(file) = &mut self.file {
             file.other_bytes = file.other_bytes.saturating_sub(bytes);
         }
     }
 
-    /// The file can not be copied.
+    /// Excludes the file from compaction.
     pub(crate) fn keep_file(&mut self) {
         if let Some(file) = &mut self.file {
             file.other_bytes = file.durable;
         }
     }
 
-    /// A copy with `end` bytes has taken the place of the file.
+    /// Switches to a compacted copy of length `end`, which has replaced the file.
     pub(crate) fn replace_file(&mut self, copied: &Copied, end: u32) {
         self.index_file = None;
         let mut copies = copied.places.iter().peekable();
@@ -235,13 +240,13 @@ impl Segment {
         }
     }
 
-    /// The number of its file, or 0.
+    /// The number of the segment's file, or 0.
     pub(crate) fn number(&self) -> FileNumber {
         self.file.as_ref().map_or(FileNumber(0), |file| file.number)
     }
 
-    /// Whether it must stay the open segment: a batch is in one segment, and the head of the next
-    /// one could not name a file that no batch has made.
+    /// Whether the segment must stay open. A batch cannot span segments, and the next segment's
+    /// header could not name a file that no batch has created.
     #[inline]
     pub(crate) fn must_stay_open(&self) -> bool {
         let end = self.content.end();
@@ -251,7 +256,7 @@ impl Segment {
         })
     }
 
-    /// Whether its file may be longer than its records.
+    /// Whether the file may be longer than its records.
     pub(crate) fn has_tail(&self) -> bool {
         let file = self.file.as_ref();
         file.is_some_and(|file| file.has_leftovers || file.allocated > self.content.end())
@@ -269,7 +274,7 @@ impl Segment {
             && (used <= head::HEAD_BYTES as usize || used + record_bytes <= bytes_max)
     }
 
-    /// Adds a message. Returns the range of a piece that was closed for it.
+    /// Appends a message. Returns the range of the chunk that this closed, if any.
     #[inline]
     pub(crate) fn append(
         &mut self,
@@ -285,7 +290,8 @@ impl Segment {
         closed
     }
 
-    /// The subject of the newest message, unless that is removed or its record has left the tail.
+    /// The subject of the newest message, unless it was removed or its record is no longer in the
+    /// tail.
     #[inline]
     pub(super) fn newest_subject(&self) -> Option<(&[u8], SubjectId)> {
         let entry = (self.entries.last()).filter(|it| it.is_alive() && !it.is_lost())?;
@@ -296,12 +302,12 @@ impl Segment {
         Some((record::parse_message(record)?.subject, entry.subject()))
     }
 
-    /// Adds a record that is no message.
+    /// Appends a record other than a message.
     pub(crate) fn append_record(&mut self, record: &Record<'_>) -> Option<Range<u32>> {
         self.write(0, |out| record::write(out, record)).1
     }
 
-    /// Adds a record as it is, with a new checksum, and its message.
+    /// Appends a copy of a record with a new checksum, and indexes its message, if any.
     pub(crate) fn append_copy(&mut self, record: &[u8], message: Option<(&Stored<'_>, SubjectId)>) {
         let (offset, _) = self.write(record.len(), |out| out.extend_from_slice(record));
         if let Some((message, id)) = message {
@@ -309,7 +315,7 @@ impl Segment {
         }
     }
 
-    /// Adds a message whose record stands at `offset` already.
+    /// Indexes a message whose record is already at `offset`.
     pub(crate) fn restore(
         &mut self,
         message: &Stored<'_>,
@@ -364,7 +370,7 @@ impl Segment {
         );
     }
 
-    /// Adds the entry of the newest message.
+    /// Appends the entry of the newest message.
     #[inline]
     pub(crate) fn push(&mut self, sequence: Sequence, id: SubjectId, entry: Entry) {
         assert!(self.summary.is_none(), "it is open");
@@ -383,7 +389,7 @@ impl Segment {
         self.newest_time = Some(entry.time);
     }
 
-    /// Bytes of the messages that are left, as limits count them.
+    /// The size of the live messages, as limits count it.
     pub(crate) fn counted_bytes(&self, storage: Storage) -> u64 {
         let content = self.alive_bytes as usize - self.alive * record::MESSAGE_EXTRA_BYTES;
         let extra = |count: usize, headers| count as u64 * storage.counted_bytes(0, headers);
@@ -392,7 +398,7 @@ impl Segment {
             + extra(self.alive - self.with_headers, false)
     }
 
-    /// The subjects of the messages that are left, ascending.
+    /// The subjects of the live messages, ascending.
     pub(crate) fn subjects(&self) -> Vec<(SubjectId, SubjectState)> {
         match self.rows() {
             Some(rows) => rows.iter().collect(),
@@ -400,7 +406,7 @@ impl Segment {
         }
     }
 
-    /// Its subjects, if its summary has them.
+    /// The per-subject rows, if the summary has them.
     #[inline]
     pub(crate) fn rows(&self) -> Option<&Rows> {
         let summary = self.summary.as_ref().filter(|_| !self.is_cold);
@@ -416,7 +422,7 @@ impl Segment {
         self.is_evicted
     }
 
-    /// The summary, if it stands for the entries.
+    /// The summary, if the segment is evicted.
     #[inline]
     pub(crate) fn evicted(&self) -> Option<&Summary> {
         self.summary.as_deref().filter(|_| self.is_evicted)
@@ -426,7 +432,7 @@ impl Segment {
         self.with_headers > 0
     }
 
-    /// Whether it has messages without a record.
+    /// Whether any message's record is lost.
     pub(crate) fn has_lost(&self) -> bool {
         self.from(0).any(|(_, entry)| entry.is_lost())
     }
@@ -456,7 +462,7 @@ impl Segment {
         }
     }
 
-    /// How many messages are at or after `from`.
+    /// The number of messages at or after `from`.
     pub(super) fn count_from(&self, from: Sequence) -> usize {
         match &self.summary {
             Some(summary) => summary.count_from(self.distance_to(from)),
@@ -464,13 +470,13 @@ impl Segment {
         }
     }
 
-    /// No message follows. Only what happens from now on counts as a use of its entries.
+    /// Closes the segment to new messages. Only accesses from now on count as uses of its entries.
     pub(crate) fn close(&mut self) {
         self.entries.shrink_to_fit();
         self.need.set(Need::Unused);
     }
 
-    /// Checks that its entries ascend and add up to its counts.
+    /// Checks that the entries are ordered and agree with the counts.
     pub(crate) fn check_invariants(&self) {
         let Self {
             entries,
@@ -478,7 +484,7 @@ impl Segment {
             is_evicted,
             is_cold,
             postings,
-            // These have no rule here.
+            // No invariants are checked for these.
             base: _,
             far: _,
             first: _,
@@ -524,7 +530,7 @@ impl Segment {
         self.postings.clear();
     }
 
-    /// The entry of a message, with its subject.
+    /// A message's entry, including its subject. The entry must be in memory.
     pub(crate) fn indexed_entry(&self, sequence: Sequence) -> Option<&Entry> {
         self.entries.get(self.indexed(sequence)?)
     }
@@ -539,8 +545,8 @@ impl Segment {
         index
     }
 
-    /// The entry of a message, if it is in memory. In an evicted segment it has no subject,
-    /// unless that is cold.
+    /// A message's entry, if it is in memory. In an evicted segment that is not cold, it has no
+    /// subject.
     pub(crate) fn entry(&self, sequence: Sequence) -> Option<&Entry> {
         let index = self.index_of(sequence)?;
         self.entries.get(index)
@@ -552,7 +558,7 @@ impl Segment {
         record::parse_message(self.content.get(entry.offset, entry.record_bytes())?)
     }
 
-    /// Forgets everything from `place` on.
+    /// Discards everything from offset `place` on.
     pub(crate) fn truncate(&mut self, place: u32) {
         let end = self.entries.partition_point(|entry| entry.offset < place);
         self.entries.truncate(end);
@@ -573,14 +579,15 @@ impl Segment {
         self.iterate(start..self.entries.len())
     }
 
-    /// The entries at or after `from`, also those of removed messages.
+    /// The entries at or after `from`, including those of removed messages.
     #[inline]
     pub(crate) fn entries_from(&self, from: Sequence) -> &[Entry] {
         assert!(!self.is_evicted, "its entries are in memory");
         &self.entries[self.lower_bound(from).max(self.first)..]
     }
 
-    /// Whether it has a message at or after `from`, or the entry of a removed one among others.
+    /// Whether the segment may have a message at or after `from`. A removed message's entry can
+    /// cause a false positive.
     #[inline]
     pub(crate) fn may_have_from(&self, from: Sequence) -> bool {
         if self.is_evicted {
@@ -591,7 +598,7 @@ impl Segment {
         }
     }
 
-    /// The place of the first record of a message at or after `place`.
+    /// The offset of the first live message record at or after `place`.
     pub(crate) fn first_record_from(&self, place: u32) -> Option<u32> {
         let rest = self.content.end().saturating_sub(place) as usize;
         let (_, entry) = self.messages_in(place, rest).next()?;
@@ -605,7 +612,7 @@ impl Segment {
         self.iterate(self.first..end).rev()
     }
 
-    /// The sequences from the base to `end` without a message.
+    /// The ranges of sequences between `base` and `end` that have no message.
     pub(crate) fn holes(&self, end: Sequence) -> impl Iterator<Item = RangeInclusive<Sequence>> {
         let mut next = self.base;
         let ends = std::iter::successors(self.first_from(0), |at| self.first_from(at + 1));
@@ -628,12 +635,13 @@ impl Segment {
         found.next().map(|(sequence, _)| sequence)
     }
 
-    /// What to read from the file to get the record at `offset`: it and those behind it, up to
-    /// `bytes_max` or to the next one that is in memory.
+    /// The range to read for the record at `offset`: that record and its successors, up to
+    /// `bytes_max` or the next one that is in memory.
     pub(crate) fn to_read(&self, offset: u32, bytes_max: usize) -> Range<u32> {
         let limit = self.content.next_in_memory(offset);
         let start = self.entries.partition_point(|entry| entry.offset < offset);
-        // Each message that is read is verified by its entry, and the next block may be missing.
+        // Stay within one index block: each message read is verified against its entry, and the
+        // next block may not be loaded.
         let file = self.index_file.as_ref().filter(|_| self.is_evicted);
         let end = match file.zip(self.entries.get(start)) {
             Some((file, entry)) => file.distances_of(file.block_of(entry.distance)).end,
@@ -650,7 +658,7 @@ impl Segment {
         offset..later.take_while(is_near).last().unwrap_or(first)
     }
 
-    /// The messages whose records begin in `bytes`, which stand at `start` of the file.
+    /// The messages whose records start within `bytes` bytes from offset `start`.
     pub(crate) fn messages_in(
         &self,
         start: u32,
@@ -663,7 +671,7 @@ impl Segment {
             .filter(|(_, entry)| !entry.is_lost())
     }
 
-    /// Whether `rest` begins with the record of a message, as it was written.
+    /// Whether `rest` starts with the intact record for `entry`.
     pub(crate) fn is_intact(&self, entry: &Entry, rest: &[u8]) -> bool {
         let salt = self.file.as_ref().map_or(Salt(0), |file| file.salt);
         let record = record::verified(rest, salt, entry.offset);
@@ -689,12 +697,12 @@ impl Segment {
         }
     }
 
-    /// The least distance that an entry at or after `sequence` can have.
+    /// The smallest distance that an entry at or after `sequence` can have.
     #[inline]
     fn distance_to(&self, sequence: Sequence) -> u32 {
         match u32::try_from(sequence.saturating_sub(self.base)) {
             Ok(distance @ ..FAR) => distance,
-            // A segment has fewer messages than bytes.
+            // This cannot overflow, because a segment has fewer messages than bytes.
             _ => FAR + length(self.far.partition_point(|far| *far < sequence)),
         }
     }
@@ -712,7 +720,7 @@ impl Segment {
         entry::lower_bound(&self.entries, self.distance_to(sequence))
     }
 
-    /// Writes the records of a piece anew that are still needed.
+    /// Rewrites an in-memory chunk with only its live records.
     #[inline(never)]
     fn compact(&mut self, piece: Range<u32>) {
         let start = self
@@ -723,7 +731,7 @@ impl Segment {
             .partition_point(|entry| entry.offset < piece.end);
         let mut kept = Vec::new();
         for entry in self.entries.get_mut(start..end).unwrap_or_default() {
-            // The entries of removed messages move too, so that places go on ascending.
+            // Move the entries of removed messages too, so that offsets stay ordered.
             let place = piece.start + length(kept.len());
             let record = self.content.get(entry.offset, entry.record_bytes());
             if let (true, Some(record)) = (entry.is_alive(), record) {

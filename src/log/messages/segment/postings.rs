@@ -1,13 +1,13 @@
-//! The messages of a cold segment by their subjects: the second part of its index file. *Both
-//! paths.*
+//! Postings, which list a cold segment's messages by subject. They are the second part of its index
+//! file. *Both paths.*
 //!
 //! ```text
-//! posting: distance from the number before | distance of the sequence: from the posting before if
-//!          that has the same number, and else from the segment's base. Both with 7 bits a byte
+//! posting: delta of the subject number | distance of the sequence, from the previous posting
+//!          if that has the same number, and otherwise from the segment's base. Both varints
 //! ```
 //!
-//! They ascend, so one block tells where the next message of a subject is. They also list messages
-//! that were removed after the file was written.
+//! Postings are sorted, so one block suffices to find a subject's next message. They still list
+//! messages that were removed after the file was written.
 
 use super::{Segment, index_file::PostingBlock};
 use crate::Sequence;
@@ -16,10 +16,10 @@ use crate::messages::subjects::SubjectState;
 use std::ops::Range;
 use trunkline_base::codec::{Put, Take};
 
-/// The number of a subject (`cold.rs`), and the distance of one of its messages.
+/// A subject's number (`cold.rs`), and the distance of one of its messages.
 pub(super) type Posting = (u32, u32);
 
-/// A block that is needed, and is not in memory. `None`: there is no index file.
+/// A needed block that is not in memory. `None` if there is no index file.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Missing(pub(crate) Option<usize>);
 
@@ -46,8 +46,8 @@ pub(super) fn read(mut bytes: &[u8], postings: &mut Vec<Posting>) -> Option<()> 
 }
 
 impl Segment {
-    /// The messages of a subject in a range, in an evicted segment. Each block is asked for only
-    /// when the iterator comes to it.
+    /// Iterates over a subject's messages within `range` in an evicted segment. A block is
+    /// requested only when the iterator reaches it.
     pub(crate) fn postings_of(
         &self,
         number: u32,
@@ -79,7 +79,7 @@ impl Segment {
             .chain(lacks_file)
     }
 
-    /// Takes in one block of postings. `None` if it does not fit.
+    /// Loads one block of postings. `None` if it does not match the segment.
     pub(crate) fn load_postings(&mut self, block: usize, bytes: &[u8]) -> Option<()> {
         let file = self.index_file.as_ref()?;
         let postings = file.read_postings(block..block + 1, bytes, self.file.as_ref()?)?;
@@ -87,13 +87,13 @@ impl Segment {
         Some(())
     }
 
-    /// A search has had all that it needs of this segment.
+    /// Records that a search has finished with this segment.
     pub(crate) fn note_use(&self) {
         self.need.set(Need::Used);
     }
 
-    /// The numbers of its subjects, each with its messages, from all postings. `None` if these do
-    /// not list just the messages that it has.
+    /// Computes each subject number's count, first and last message from all postings. `None`
+    /// unless they list exactly the segment's messages.
     pub(crate) fn tally_postings(&self, bytes: &[u8]) -> Option<Vec<(u32, SubjectState)>> {
         let file = self.index_file.as_ref()?;
         let summary = self.evicted()?;

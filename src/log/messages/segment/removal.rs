@@ -7,11 +7,11 @@ use crate::messages::content::Need;
 use crate::messages::subjects::SubjectId;
 use crate::{Sequence, SubjectState};
 
-/// Removed entries that are never worth a pass.
+/// Number of removed entries that are never worth a cleanup pass.
 const REMOVED_KEPT: usize = 64;
 
 impl Segment {
-    /// Removes a message. In a log in memory, its record goes too.
+    /// Removes a message. In a memory log, its record is freed too.
     pub(crate) fn remove(&mut self, sequence: Sequence) -> Option<Entry> {
         let index = self.indexed(sequence)?;
         let removed = self.remove_at(index);
@@ -23,7 +23,8 @@ impl Segment {
         Some(removed)
     }
 
-    /// If the message was the first one, the entry of the next one is in memory too.
+    /// Updates the summary after a removal from an evicted cold segment. If the first message was
+    /// removed, the next one's entry must be in memory too.
     #[cold]
     fn end_cold_removal(&mut self, distance: u32) {
         self.need.set(Need::Used);
@@ -42,8 +43,9 @@ impl Segment {
         }
     }
 
-    /// Removes the first message from `from` to `last`, and those behind it up to `last` until one
-    /// has another subject. Returns their subject, with their ends and their number.
+    /// Removes the first message in `from..=last`, and its successors in that range for as long as
+    /// they have the same subject. Returns that subject, with the first, last and number of the
+    /// removed messages.
     pub(crate) fn remove_alike(
         &mut self,
         from: Sequence,
@@ -51,7 +53,7 @@ impl Segment {
     ) -> Option<(SubjectId, SubjectState)> {
         assert!(!self.is_evicted, "its entries are in memory");
         let mut gone: Option<(SubjectId, SubjectState)> = None;
-        // A range mostly begins with the oldest message.
+        // A range usually starts with the oldest message.
         let oldest = self.entries.get(self.first)?;
         let start = if self.sequence_of(oldest) >= from {
             self.first
@@ -77,7 +79,7 @@ impl Segment {
         gone
     }
 
-    /// Removes the message of the entry at `index`. [`Segment::end_removals`] must follow.
+    /// Removes the message of the entry at `index`. Call [`Segment::end_removals`] afterwards.
     #[inline]
     fn remove_at(&mut self, index: usize) -> Entry {
         let entry = &mut self.entries[index];
@@ -94,7 +96,7 @@ impl Segment {
         removed
     }
 
-    /// Passes the entries of removed messages, and drops them if they are many.
+    /// Skips leading entries of removed messages, and drops all such entries if there are many.
     #[inline]
     fn end_removals(&mut self) {
         self.summary = None;

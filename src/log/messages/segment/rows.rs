@@ -1,26 +1,28 @@
-//! The subjects of a summary, each with its count, its first message and its last one. *Both
+//! The per-subject rows of a summary, each with a count, a first message and a last message. *Both
 //! paths.*
 //!
 //! ```text
-//! row: twice the distance from the subject before, and 1 if it has several messages | first |
-//!      if several: count, distance from the first to the last. All with 7 bits a byte
+//! row: delta of the subject id * 2, plus 1 if it has several messages | first |
+//!      if several: count, distance from the first to the last. All varints
 //! ```
 //!
-//! A stream with many subjects has a row for nearly each message, so rows are packed: 4 to 8 bytes.
+//! A stream with many subjects has a row for almost every message, so rows are packed into 4 to 8
+//! bytes.
 
 use crate::Sequence;
 use crate::format::record::length;
 use crate::messages::subjects::{SubjectId, SubjectState};
 use trunkline_base::codec::{Put, Take};
 
-/// Ascending by subject.
+/// Packed rows, sorted by subject.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Rows {
-    /// What sequences count from.
+    /// The sequence that distances are relative to.
     base: Sequence,
     len: usize,
     bytes: Box<[u8]>,
-    /// Where a search can begin, beside the first row: the subject before a row, and its place.
+    /// Restart points for a search, besides the first row: the subject before a row, and the row's
+    /// offset.
     marks: Box<[(SubjectId, u32)]>,
 }
 
@@ -61,7 +63,7 @@ impl Rows {
         self.bytes.len() + size_of_val(&*self.marks)
     }
 
-    /// What [`read`] takes.
+    /// The encoded rows, as [`read`] expects them.
     pub(super) fn as_bytes(&self) -> &[u8] {
         &self.bytes
     }
@@ -80,8 +82,8 @@ impl Rows {
     }
 }
 
-/// The rows in `bytes`, which follow that of the subject `before`. Ends at the first thing that is
-/// none.
+/// Decodes the rows in `bytes`, which follow the row of the subject `before`. Stops at the first
+/// invalid row.
 pub(super) fn read(
     mut bytes: &[u8],
     base: Sequence,

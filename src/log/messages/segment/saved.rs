@@ -1,4 +1,4 @@
-//! The summary of a segment as a checkpoint keeps it. *Control path.*
+//! The encoding of a segment's summary in a checkpoint. *Control path.*
 //!
 //! ```text
 //! first time, newest time, bytes, messages with headers | bytes of the subjects: `rows.rs` |
@@ -6,8 +6,8 @@
 //! | if it is cold: blocks of postings, each with first number, first distance and length
 //! ```
 //!
-//! All numbers have 7 bits a byte. Sequences are distances from the base, and a list begins with
-//! its length. A segment without an index file has no blocks, and a cold one no subjects.
+//! All numbers are varints. Sequences are distances from the base, and lists are length-prefixed. A
+//! segment without an index file has no blocks, and a cold one has no subjects.
 
 use super::entry::LOST;
 use super::index_file::{Block, PostingBlock};
@@ -19,7 +19,7 @@ use crate::messages::subjects::{SubjectId, SubjectState};
 use trunkline_base::codec::{Put, Take};
 
 impl Segment {
-    /// Appends its summary. `subjects` are its own, with the numbers that the file has for them.
+    /// Appends the segment's summary. `subjects` are its rows, with the ids used in the checkpoint.
     pub(crate) fn save_summary(&self, subjects: &[(SubjectId, SubjectState)], out: &mut Vec<u8>) {
         let made = self.summary.is_none().then(|| self.summarise(subjects));
         let summary = self.summary.as_deref().or(made.as_ref());
@@ -60,8 +60,8 @@ impl Segment {
         }
     }
 
-    /// Makes an empty segment an evicted one. `add` gets each subject with the number that it had,
-    /// and returns the one that it has now.
+    /// Restores an empty segment as an evicted one. `add` is called with each subject's saved id,
+    /// and returns its current id.
     pub(crate) fn restore_summary(
         &mut self,
         mut saved: &[u8],
@@ -144,7 +144,7 @@ fn read_index_file(rest: &mut &[u8]) -> Option<Option<IndexFile>> {
         let first = number()?;
         let bytes = number()?;
         let end = before.map_or(0, |before| before.end).checked_add(bytes)?;
-        // A block has a checksum and an entry.
+        // A block has at least a checksum and one entry.
         if bytes < 9 || end >= LOST || before.is_some_and(|before| before.first >= first) {
             return None;
         }

@@ -1,31 +1,32 @@
-//! What memory keeps of a closed segment whose entries are on the disk: which sequences have a
-//! message. Unless it is cold, also each subject with its count, its first message and its last
-//! one. *Both paths.*
+//! What stays in memory for a closed segment whose entries are on disk: the set of sequences that
+//! have a message and, unless the segment is cold, each subject's count, first message and last
+//! message. *Both paths.*
 //!
-//! Rows never change. A removal needs all entries, and the next eviction makes a new summary. In a
-//! cold segment it needs only its own entry. Sequences are distances from the segment's base.
+//! Rows are immutable. A removal needs all entries, and the next eviction builds a new summary. In
+//! a cold segment, a removal needs only its own entry. Sequences are stored as distances from the
+//! segment's base.
 
 use super::rows::Rows;
 use crate::Sequence;
 use crate::messages::subjects::{SubjectId, SubjectState};
 use std::ops::Range;
 
-/// A segment that spans more sequences keeps its entries.
+/// A segment that spans more sequences than this is never evicted.
 pub(super) const SPAN_MAX: u32 = 1 << 21;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Summary {
     base: Sequence,
-    /// From the first message to behind the last one, or further.
+    /// From the first message to at least one past the last.
     span: Range<u32>,
     pub(super) first_time: u64,
-    /// One bit for each distance. Empty if the span has no hole.
+    /// One bit per distance. Empty if the span has no gaps.
     bits: Box<[u64]>,
     pub(crate) subjects: Rows,
 }
 
 impl Summary {
-    /// `runs` ascend, and there is one at least. `subjects` ascend.
+    /// `runs` must be sorted and non-empty, and `subjects` sorted.
     pub(super) fn new(
         base: Sequence,
         first_time: u64,
@@ -47,7 +48,7 @@ impl Summary {
         }
     }
 
-    /// A cold segment has lost a message, and has others.
+    /// Removes a message from a cold segment's summary. It must not be the only one.
     pub(super) fn remove(&mut self, distance: u32) {
         if distance == self.span.start {
             self.span.start = self.first_from(distance + 1).expect("it has others");
@@ -93,7 +94,7 @@ impl Summary {
         None
     }
 
-    /// How many messages are at or after `from`.
+    /// The number of messages at or after `from`.
     pub(super) fn count_from(&self, from: u32) -> usize {
         let from = from.clamp(self.span.start, self.span.end);
         match self.bits.get(from as usize / 64..) {
@@ -114,7 +115,7 @@ impl Summary {
     }
 }
 
-/// Joins distances that ascend.
+/// Merges ascending distances into runs.
 pub(super) fn runs_of(distances: impl Iterator<Item = u32>) -> Vec<Range<u32>> {
     let mut runs: Vec<Range<u32>> = Vec::new();
     for at in distances {

@@ -1,17 +1,17 @@
-//! Compares patterns with the trie of subjects, without putting names together. *Hot path.*
+//! Matches patterns against the subject trie, without reassembling names. *Hot path.*
 //!
 //! A walk visits all children at a wildcard, and one child at any other token. It needs no stack,
 //! because each node knows its parent and its next sibling.
 //!
-//! Invariant: siblings keep their order, and a new one comes first. So a walk that pauses finds
-//! each subject once that is there from its beginning to its end.
+//! Invariant: siblings keep their order, and a new one is inserted first. A walk that pauses
+//! therefore finds every subject that exists throughout the walk exactly once.
 
 use super::node::{Holds, Node};
 use super::pins::Pin;
 use super::{NONE, SubjectId, Subjects};
 use trunkline_base::subject;
 
-/// Bytes that take as long to hash as a node takes to visit.
+/// Number of bytes that take as long to hash as one node takes to visit.
 const TOKEN_BYTES_A_VISIT: usize = 128;
 
 /// The node that a walk visits next.
@@ -21,7 +21,7 @@ pub(in crate::messages) struct Stop {
     depth: usize,
 }
 
-/// A [`Stop`] that outlasts changes of the trie.
+/// A [`Stop`] that stays valid while the trie changes.
 #[derive(Clone, Debug)]
 pub(in crate::messages) struct Bookmark {
     stop: Stop,
@@ -29,8 +29,8 @@ pub(in crate::messages) struct Bookmark {
 }
 
 impl Subjects {
-    /// Adds the subjects that match `pattern` to `found`. Each node takes one of `visits`, and a
-    /// long token more. Returns `false` if they do not suffice.
+    /// Appends the subjects that match `pattern` to `found`. Each node consumes one of `visits`,
+    /// and a long token more. Returns `false` if `visits` runs out.
     pub(crate) fn matching(
         &self,
         pattern: &[u8],
@@ -41,8 +41,8 @@ impl Subjects {
         stop.is_none() && *visits > 0
     }
 
-    /// Calls `each` with the subjects that match, and with the visits that are left. Returns where
-    /// to go on if these do not suffice.
+    /// Calls `each` with every matching subject and the remaining visits. If `visits` runs out,
+    /// returns where to resume.
     pub(in crate::messages) fn walk(
         &self,
         pattern: &[u8],
@@ -88,7 +88,8 @@ impl Subjects {
             return Some(first);
         }
         *visits = visits.saturating_sub(token.len() / TOKEN_BYTES_A_VISIT);
-        // An only child mostly lies beside its parent, while its edge is a miss of the cache.
+        // An only child is usually next to its parent in memory, while looking up its edge would
+        // miss the cache.
         match node.next {
             NONE => self.tokens.is(&node.token, token).then_some(first),
             _ => self.child(parent, token, self.hasher.hash_bytes(token)),
@@ -96,7 +97,7 @@ impl Subjects {
     }
 
     pub(in crate::messages) fn bookmark(&self, stop: Stop) -> Bookmark {
-        // An empty node keeps its entry until a removal can take it out of the trie.
+        // An empty node keeps its pin entry until a removal can prune it from the trie.
         let is_needed = |at| self.nodes.get(at).map(Node::holds) != Some(Holds::Nothing);
         for _ in 0..2 {
             self.pins.sweep(is_needed);
@@ -105,13 +106,13 @@ impl Subjects {
         Bookmark { stop, pin }
     }
 
-    /// `None` if all subjects have been replaced since.
+    /// Resolves a bookmark. `None` if the whole trie has been replaced since.
     pub(in crate::messages) fn resume(&self, bookmark: &Bookmark) -> Option<Stop> {
         let Bookmark { stop, pin } = bookmark;
         self.pins.has(stop.node, pin).then_some(*stop)
     }
 
-    /// Whether a subject matches a pattern without `>`. It compares the last token first.
+    /// Whether a subject matches a pattern without `>`, comparing from the last token.
     #[inline]
     pub(in crate::messages) fn matches_from_end(&self, id: SubjectId, pattern: &[u8]) -> bool {
         let mut tokens = pattern.rsplit(|byte| *byte == b'.');
@@ -155,7 +156,7 @@ mod tests {
     }
 
     proptest! {
-        /// The walk pauses after each node, and then a subject comes or goes.
+        /// The walk pauses after each node, and a subject is added or removed in between.
         #[test]
         fn a_walk_finds_each_lasting_subject_once(
             names in proptest::collection::btree_set("[abc](\\.[abc]){0,2}", 0..30),

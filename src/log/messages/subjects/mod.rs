@@ -1,20 +1,20 @@
-//! The subjects of a log, each with its number of messages, its first one and its last one. *Hot
-//! path.*
+//! A log's subjects, each with its message count, first message and last message. *Hot path.*
 //!
-//! A trie of tokens, so that a pattern visits the matching part only. All edges are in one hash
-//! table with (parent, token) as its key, and a node is half a cache line. Siblings are linked,
-//! because `*` and `>` need all children. Unlike the tries of patterns, this one holds literal
-//! subjects and is searched with a pattern, and a log may have millions of them.
+//! Subjects form a trie of tokens, so that a pattern visits only the matching part. All edges are
+//! in one hash table keyed by (parent, token), and a node is half a cache line. Siblings are
+//! linked, because `*` and `>` need all children. Unlike the pattern tries, this one holds literal
+//! subjects, possibly millions of them, and is searched with a pattern.
 //!
-//! Invariants
-//! - First and last message of a subject are known at any time, without a search. Limits per
-//!   subject remove the first one with each publish, and compare-and-set asks for the last one.
-//!   `cold.rs` has the one exception.
-//! - For this, subjects of up to [`LISTED_MAX`] messages have a list of those between first and
-//!   last. Subjects with more are *dense*: a search from one message to the next is short, and
-//!   `Messages` does it.
-//! - A subject without messages is forgotten with the next change. So its name can still be read
-//!   after the removal of its last message. Its node stays longer if a walk has paused there.
+//! Invariants:
+//!
+//! - A subject's first and last messages are always known without a search. Per-subject limits
+//!   remove the first with each publish, and compare-and-set needs the last. The only exception is
+//!   in `cold.rs`.
+//! - To that end, a subject with up to [`LISTED_MAX`] messages keeps a list of those between its
+//!   first and last. A subject with more is *dense*: the search from one message to the next is
+//!   short, and `Messages` performs it.
+//! - A subject without messages is forgotten at the next change, so its name can still be read
+//!   after its last message is removed. Its node stays longer if a walk has paused there.
 
 mod matching;
 mod node;
@@ -37,26 +37,25 @@ use trunkline_base::subject::{self, Subject};
 
 pub(super) use matching::Bookmark;
 
-/// Stands for a subject as long as the log has messages of it. Then the number may be used again.
+/// Identifies a subject for as long as the log has messages for it. The id may then be reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct SubjectId(pub(crate) u32);
 
 impl SubjectId {
-    /// Stands for no subject.
     pub(crate) const NONE: SubjectId = SubjectId(NONE);
 }
 
-/// What a log knows about one subject.
+/// The count, first message and last message of one subject.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SubjectState {
     pub count: u64,
-    /// Only a lower bound if the subject has cold messages. Others ask `Messages::first_of`.
+    /// Only a lower bound if the subject has cold messages. Other crates use `Messages::first_of`.
     pub(crate) first: Sequence,
     pub last: Sequence,
 }
 
 impl SubjectState {
-    /// None of its messages is before this one.
+    /// A lower bound on the subject's first message.
     pub fn earliest(self) -> Sequence {
         self.first
     }
@@ -77,7 +76,7 @@ impl SubjectState {
     }
 }
 
-/// The end of a dense subject that a removal has left unknown: the log searches for it.
+/// The end of a dense subject that a removal has left unknown, and that the log must search for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Unknown {
     First,
@@ -91,15 +90,15 @@ pub(crate) struct Subjects {
     tokens: Tokens,
     edges: KeyTable,
     hasher: Keyed,
-    /// The first node without a parent.
+    /// The first top-level node.
     top: u32,
     len: usize,
-    /// A subject that has lost its last message, or `NONE`.
+    /// The subject that just lost its last message, or `NONE`.
     emptied: u32,
     pins: Pins,
-    /// About the memory of the nodes.
+    /// The approximate memory of the nodes.
     bytes: usize,
-    /// Nodes that have come or gone, and are not paid for.
+    /// Number of node insertions and removals not yet charged to the meter.
     changes: usize,
 }
 
@@ -111,8 +110,8 @@ const NO_MESSAGES: SubjectState = SubjectState {
     last: 0,
 };
 
-/// Messages of a subject, beside the first and the last, that are listed. At 8 bytes each, and a
-/// removal moves half of them at most.
+/// Maximum length of a subject's list of messages between its first and last. Each takes 8 bytes,
+/// and a removal moves at most half of them.
 const LISTED_MAX: usize = 1024;
 
 impl Subjects {
@@ -136,13 +135,13 @@ impl Subjects {
         }
     }
 
-    /// Leaves no subject, and returns them all.
+    /// Takes all subjects, leaving an empty trie.
     pub(crate) fn take(&mut self) -> Subjects {
         let empty = Subjects::with_hasher(self.hasher.clone());
         std::mem::replace(self, empty)
     }
 
-    /// Frees a part of subjects that are not used any more. Returns whether it was the last one.
+    /// Frees part of a trie that is no longer used. Returns `true` when nothing is left.
     pub(crate) fn free_some(&mut self) -> bool {
         self.nodes.drop_some() && self.details.drop_some() && self.tokens.free_some()
     }
@@ -152,14 +151,14 @@ impl Subjects {
         self.len
     }
 
-    /// The work of changes since the last call. A node that comes or goes costs more than one that
-    /// is visited.
+    /// Returns the steps spent on changes since the last call. Inserting or removing a node costs
+    /// more than visiting one.
     #[inline]
     pub(super) fn take_steps(&mut self) -> usize {
         std::mem::take(&mut self.changes) * 2 * price::NODE
     }
 
-    /// About their memory, without the lists of messages. Few nodes may keep that of many.
+    /// The approximate memory, excluding the message lists. A few nodes can pin the memory of many.
     pub(crate) fn bytes(&self) -> usize {
         let nodes = self.nodes.further_capacity() * size_of::<Node>();
         let details = self.details.len().max(self.details.further_capacity());
@@ -174,7 +173,7 @@ impl Subjects {
         self.state(SubjectId(at)).map(|_| SubjectId(at))
     }
 
-    /// `None` if the log has no message of it.
+    /// `None` if the subject has no messages.
     #[inline]
     pub(crate) fn state(&self, id: SubjectId) -> Option<SubjectState> {
         match self.nodes.get(id.0)?.holds() {
@@ -189,7 +188,8 @@ impl Subjects {
         name.clear();
         let mut at = id.0;
         while let Some(node) = self.nodes.get(at) {
-            // From the last token to the first one, each backwards.
+            // Append the tokens from last to first, each reversed, and reverse the whole at the
+            // end.
             if !name.is_empty() {
                 name.push(b'.');
             }
@@ -199,7 +199,7 @@ impl Subjects {
         name.reverse();
     }
 
-    /// Notes a message, which is the newest of the log.
+    /// Adds a message, which must be the newest in the log.
     #[inline]
     pub(crate) fn add(&mut self, subject: Subject<'_>, sequence: Sequence) -> SubjectId {
         let id = self.number(subject);
@@ -207,14 +207,14 @@ impl Subjects {
         id
     }
 
-    /// Finds the number of a subject, or gives it one. A message of it must be added next.
+    /// Finds or assigns a subject's id. A message must be added to it next.
     #[inline]
     pub(crate) fn number(&mut self, subject: Subject<'_>) -> SubjectId {
         self.number_below(NONE, subject.as_bytes())
     }
 
-    /// As [`Subjects::number`], with the name and the number of a subject that has messages.
-    /// Subjects that follow each other are often equal, or differ only in their last tokens.
+    /// Like [`Subjects::number`], given the name and id of a nearby subject that has messages.
+    /// Consecutive subjects are often equal, or differ only in their last tokens.
     #[inline]
     pub(super) fn number_near(
         &mut self,
@@ -228,7 +228,7 @@ impl Subjects {
         }
     }
 
-    /// Goes up from a known subject to the last token that both have, and down from there.
+    /// Ascends from a known subject to the last shared token, and descends from there.
     fn number_beside(&mut self, known: &[u8], id: SubjectId, name: &[u8]) -> SubjectId {
         let shared = &name[..shared_bytes(known, name)];
         let Some(dot) = shared.iter().rposition(|byte| *byte == b'.') else {
@@ -277,7 +277,7 @@ impl Subjects {
         }
     }
 
-    /// Notes the messages of a summary, which are the newest of the log. Returns `false` if the
+    /// Adds the messages of a summary, which must be the newest in the log. Returns `false` if the
     /// subject has newer ones.
     pub(super) fn add_many(&mut self, id: SubjectId, more: SubjectState) -> bool {
         if more.count == 1 && self.state(id).is_none() {
@@ -298,7 +298,8 @@ impl Subjects {
         true
     }
 
-    /// Makes these subjects dense: their lists would grow with the messages on the disk.
+    /// Makes these subjects dense, since their lists would otherwise grow with the messages on
+    /// disk.
     pub(crate) fn drop_lists(&mut self, ids: impl Iterator<Item = SubjectId>) {
         for id in ids {
             if let Holds::Details(key) = self.nodes[id.0].holds() {
@@ -307,7 +308,7 @@ impl Subjects {
         }
     }
 
-    /// Notes that a message is gone.
+    /// Removes one message of a subject. Returns the end that the log must search for, if any.
     pub(crate) fn remove(&mut self, id: SubjectId, sequence: Sequence) -> Option<Unknown> {
         self.forget_emptied();
         let node = &mut self.nodes[id.0];
@@ -347,8 +348,8 @@ impl Subjects {
         None
     }
 
-    /// Notes that the messages `gone` of a subject are gone, and that it has none between them.
-    /// Returns the end that the log must search for.
+    /// Removes the messages `gone` from a subject, which has no others between them. Returns the
+    /// end that the log must search for, if any.
     pub(super) fn remove_many(&mut self, id: SubjectId, gone: SubjectState) -> Option<Unknown> {
         self.forget_emptied();
         let Details { state, between, .. } = self.details_of(id.0);
@@ -367,9 +368,9 @@ impl Subjects {
         None
     }
 
-    /// Replaces all that is known of a subject, which becomes dense.
+    /// Replaces a subject's state, which makes it dense.
     pub(super) fn set_state(&mut self, id: SubjectId, new: SubjectState) {
-        // With details, the node of a new subject is not taken for an empty one.
+        // Add details first, so that a new subject's node is not pruned as empty.
         self.details_of(id.0);
         self.forget_emptied();
         let Details { state, between, .. } = self.details_of(id.0);
@@ -382,7 +383,7 @@ impl Subjects {
         self.shrink(id.0);
     }
 
-    /// What the search for an unknown end has found.
+    /// Sets the end that a search has found.
     pub(crate) fn found(&mut self, id: SubjectId, end: Unknown, sequence: Sequence) {
         let state = &mut self.details_of(id.0).state;
         match end {
@@ -392,7 +393,7 @@ impl Subjects {
         assert!(state.first < state.last, "it has several messages");
     }
 
-    /// Gives a node details if it has none. [`Subjects::shrink`] takes them back.
+    /// Returns a node's details, creating them if necessary. [`Subjects::shrink`] frees them again.
     #[inline]
     fn details_of(&mut self, at: u32) -> &mut Details {
         match self.nodes[at].holds() {
@@ -418,7 +419,7 @@ impl Subjects {
         &mut self.details[key]
     }
 
-    /// Frees the details of a node, if the node itself can say the same.
+    /// Frees a node's details if the node can hold the same information inline.
     #[inline]
     fn shrink(&mut self, at: u32) {
         let node = &mut self.nodes[at];
@@ -435,17 +436,17 @@ impl Subjects {
         self.details.remove(key);
     }
 
-    /// The subjects among `count` nodes from all over the trie.
+    /// Samples `count` nodes from across the trie, and yields those that are subjects.
     pub(super) fn sample(&self, count: u32) -> impl Iterator<Item = SubjectId> {
         let bound = u64::from(self.nodes.bound());
-        // Steps of the golden ratio, because equal steps may meet a period of the names.
+        // Step by the golden ratio, because equal steps could coincide with a period in the names.
         let shares = (0..count).map(|step| u64::from(step.wrapping_mul(0x9e37_79b9)));
         let ids = shares.map(move |share| SubjectId(((share * bound) >> 32) as u32));
         ids.filter(|id| self.state(*id).is_some())
     }
 
-    /// The subjects among the nodes from `from` on, at most `count` nodes, and the node to go on
-    /// with.
+    /// Returns the subjects among at most `count` nodes starting at `from`, and the node at which
+    /// to resume.
     pub(crate) fn slice(&self, from: u32, count: u32) -> (impl Iterator<Item = SubjectId>, u32) {
         let end = self.nodes.bound().min(from.saturating_add(count));
         let ids = (from..end).map(SubjectId);
@@ -506,7 +507,7 @@ impl Subjects {
         }
     }
 
-    /// Forgets the subject that has lost its last message, and one that a walk has kept.
+    /// Prunes the subject that lost its last message, and one node that a walk had pinned.
     #[inline]
     fn forget_emptied(&mut self) {
         if self.emptied != NONE {
@@ -520,7 +521,7 @@ impl Subjects {
         }
     }
 
-    /// Removes a node and its ancestors, as far as no subject and no walk needs them.
+    /// Removes a node and its ancestors, as far as no subject or walk needs them.
     fn prune(&mut self, mut at: u32) {
         while self.nodes.get(at).map(Node::holds) == Some(Holds::Nothing) && !self.pins.contains(at)
         {
@@ -543,7 +544,7 @@ impl Subjects {
     }
 }
 
-/// The length of the beginning that two names share.
+/// The length of the common prefix of two names.
 #[inline]
 fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
     let words = one.as_chunks::<8>().0.iter().zip(other.as_chunks::<8>().0);
@@ -552,7 +553,7 @@ fn shared_bytes(one: &[u8], other: &[u8]) -> usize {
     start + bytes.take_while(|(one, other)| one == other).count()
 }
 
-/// A node with its edge and its token.
+/// The memory of a node, including its edge and token.
 fn node_bytes(token: &[u8]) -> usize {
     size_of::<Node>() + 16 + tokens::extra_bytes(token)
 }
@@ -600,7 +601,8 @@ mod tests {
     }
 
     proptest! {
-        /// Against a map of lists. Names share tokens, and some are the beginning of others.
+        /// Compares the trie with a map of lists. Names share tokens, and some are prefixes of
+        /// others.
         #[test]
         fn behaves_like_a_map_of_lists(
             operations in proptest::collection::vec((0u8..3, "[ab](\\.([abc]|c{12}|c{23})){0,2}", any::<prop::sample::Index>()), 1..200),

@@ -1,7 +1,7 @@
-//! One token of the trie of subjects. *Hot path.*
+//! A node of the subject trie, for one token. *Hot path.*
 //!
-//! A bucket has a node for each key, so a node is small. Most have either children or one message,
-//! and then they need no [`Details`].
+//! A KV bucket has a node per key, so nodes must be small. Most have either children or a single
+//! message, and then need no [`Details`].
 
 use super::SubjectState;
 use super::tokens::Token;
@@ -15,22 +15,22 @@ pub(super) struct Node {
     pub(super) parent: u32,
     pub(super) next: u32,
     pub(super) previous: u32,
-    /// A [`Holds`]: its upper half is one of the tags below, or a part of a sequence.
+    /// A packed [`Holds`]. The upper half is one of the tags below, or part of a sequence.
     packed: u64,
 }
 
-/// What a node has.
+/// The payload of a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Holds {
     Nothing,
     Message(Sequence),
-    /// With the first one.
+    /// Holds the first child.
     Children(u32),
-    /// With their key.
+    /// Holds the key of the node's `Details`.
     Details(u32),
 }
 
-/// What is known of a subject that has several messages, or children beside a message.
+/// The state of a subject that has several messages, or both children and a message.
 #[derive(Debug)]
 pub(super) struct Details {
     pub(super) state: SubjectState,
@@ -39,12 +39,12 @@ pub(super) struct Details {
     pub(super) child: u32,
 }
 
-/// Sequences end far below these.
+/// Tags for `packed`. Sequences stay far below them.
 const DETAILS: u64 = 0xffff_ffff;
 const CHILDREN: u64 = 0xffff_fffe;
 
 impl Node {
-    /// The first child of `parent`, before `next`.
+    /// Creates the new first child of `parent`, before `next`.
     pub(super) fn new(token: Token, parent: u32, next: u32) -> Node {
         Node {
             token,

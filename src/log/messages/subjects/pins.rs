@@ -1,12 +1,13 @@
 //! The nodes at which walks over the trie have paused. *Both paths.*
 //!
-//! A pinned node stays in the trie even without messages, and so do its ancestors. So a walk can
-//! always go on from there.
+//! A pinned node and its ancestors stay in the trie even without messages, so a walk can always
+//! resume there.
 //!
-//! Invariants
-//! - Each entry names a node that exists.
-//! - A walk releases its pin by dropping it. Each new pin and each removal looks for released
-//!   ones, so their number follows that of the walks.
+//! Invariants:
+//!
+//! - Every entry refers to an existing node.
+//! - A walk releases its pin by dropping it. Each new pin and each removal sweeps for released
+//!   pins, so the number of entries tracks the number of walks.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
@@ -19,7 +20,7 @@ pub(super) struct Pin(Arc<()>);
 #[derive(Debug, Default)]
 pub(super) struct Pins {
     by_node: RefCell<BTreeMap<u32, Arc<()>>>,
-    /// The sweep goes on at this node.
+    /// The node at which the sweep resumes.
     swept: Cell<u32>,
 }
 
@@ -39,7 +40,7 @@ impl Pins {
         Pin(Arc::clone(by_node.entry(node).or_default()))
     }
 
-    /// Whether `pin` is one of these, and not of a trie that this one has replaced.
+    /// Whether `pin` belongs to this trie, rather than to one that it replaced.
     pub(super) fn has(&self, node: u32, pin: &Pin) -> bool {
         let by_node = self.by_node.borrow();
         by_node
@@ -47,7 +48,7 @@ impl Pins {
             .is_some_and(|own| Arc::ptr_eq(own, &pin.0))
     }
 
-    /// Looks at the next entry. If it is released and `may_go`, removes it and returns its node.
+    /// Examines the next entry. If it is released and `may_go`, removes it and returns its node.
     pub(super) fn sweep(&self, may_go: impl FnOnce(u32) -> bool) -> Option<u32> {
         let mut by_node = self.by_node.borrow_mut();
         let next = by_node.range(self.swept.get()..).next();

@@ -1,14 +1,14 @@
-//! Walks the trie for several subjects side by side. *Hot path.*
+//! Walks the trie for several subjects in lockstep. *Hot path.*
 
 use super::{NONE, SubjectId, Subjects, edge_hash, tokens};
 use std::hint::black_box;
 
-/// Deeper tokens are left to the search itself.
+/// Maximum prefetch depth. Deeper tokens are left to the actual lookup.
 const DEPTH_MAX: usize = 12;
 
 impl Subjects {
-    /// Reads the edges and nodes of some subjects, level by level. Returns their likely numbers:
-    /// only hashes are compared.
+    /// Touches the edges and nodes of several subjects, level by level. Returns their likely ids,
+    /// since only hashes are compared.
     pub(in crate::messages) fn prefetch<const N: usize>(
         &self,
         mut names: [&[u8]; N],
@@ -18,7 +18,7 @@ impl Subjects {
             if names.iter().all(|name| name.is_empty()) {
                 break;
             }
-            // For each name that goes on: the hash of its edge, and whether its token is long.
+            // For each name with tokens left: the hash of its edge, and whether its token is long.
             let mut steps = [None; N];
             for ((step, name), parent) in steps.iter_mut().zip(&mut names).zip(at) {
                 if !name.is_empty() {

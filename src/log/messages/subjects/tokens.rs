@@ -1,4 +1,4 @@
-//! The tokens of a log's subjects. A short one is in its node. *Hot path.*
+//! The tokens of a log's subjects. Short ones are stored inline in their nodes. *Hot path.*
 
 use trunkline_base::slab::Slab;
 use trunkline_base::small_bytes::SmallBytes;
@@ -6,7 +6,7 @@ use trunkline_base::small_bytes::SmallBytes;
 /// A token, or its key in [`Tokens`]. 12 bytes.
 #[derive(Debug)]
 pub(super) enum Token {
-    /// Filled up with [`FILLER`].
+    /// Padded with [`FILLER`].
     Short([u8; SHORT_MAX]),
     Medium(u32),
     Long(u32),
@@ -24,7 +24,7 @@ const MEDIUM_MAX: usize = 22;
 /// Enough for a UUID with a prefix. Longer tokens get an allocation.
 const LONG_INLINE_MAX: usize = 46;
 
-/// No token has this byte.
+/// The padding byte, which no token contains.
 const FILLER: u8 = b'.';
 
 impl Tokens {
@@ -72,13 +72,13 @@ impl Tokens {
         }
     }
 
-    /// Frees a part of tokens that are not used any more. Returns whether it was the last one.
+    /// Frees part of a token store that is no longer used. Returns `true` when nothing is left.
     pub(super) fn free_some(&mut self) -> bool {
         self.medium.drop_some() && self.long.drop_some()
     }
 }
 
-/// About the memory that a token takes beside its node.
+/// The approximate memory that a token needs outside its node.
 pub(super) fn extra_bytes(token: &[u8]) -> usize {
     match token.len() {
         ..=SHORT_MAX => 0,

@@ -1,5 +1,5 @@
-//! Ends an opening: compares the log with its end mark and its manifest, and reports what is lost.
-//! *Control path.*
+//! The last phase of opening: compares the log with its end mark and manifest, and reports what was
+//! lost. *Control path.*
 
 use super::{Opened, Opening, Step};
 use crate::files::checkpointing::SMALL_LOG_BYTES;
@@ -20,7 +20,7 @@ impl Opening {
             .log
             .take()
             .unwrap_or_else(|| self.new_log(self.first, None));
-        // Files with older messages may have come back: their removal was not synced.
+        // Files with older messages may have reappeared, if their removal was not synced.
         let first = self.first_alive;
         match log.forget_some(&mut (0..=first.saturating_sub(1))) {
             Forgotten::All => {}
@@ -61,7 +61,7 @@ impl Opening {
         let has_all = self.resumed_bytes.is_some() || bytes <= SMALL_LOG_BYTES;
         own.last = (self.is_durable && has_all).then_some((0, bytes));
         files.mark_opened(self.next_ticket, &self.report, &mut log.messages);
-        // Each opening finds this state, until the stream has skipped the sequences.
+        // Every open yields this state until the stream has skipped the sequences.
         if self.end_mark.is_some_and(|it| log.messages.next < it.base) {
             self.states.entry(LOSS_STATE.into()).or_default();
         }
@@ -72,8 +72,8 @@ impl Opening {
         }))
     }
 
-    /// Reports what the end mark names and the files lack, and uses up its sequences. Begins a new
-    /// segment if the last one can take no more records.
+    /// Reports what the end mark names but the files lack, and skips those sequences. Starts a new
+    /// segment if the last one cannot accept more records.
     fn reach_end_mark(&mut self, log: &mut Log) {
         let last = log
             .messages
@@ -81,7 +81,8 @@ impl Opening {
             .back()
             .and_then(|last| last.file.as_ref());
         let last = last.filter(|file| file.durable > 0).map(|file| file.number);
-        // The segments after a copy are lost. Nothing can be added to it.
+        // If the last segment is a compacted copy, its successors are lost, and nothing can be
+        // appended to it.
         let mut is_closed = self.is_copy || self.is_damaged;
         let mut missing = None;
         if let Some(mark) = self.end_mark {
@@ -117,18 +118,19 @@ impl Opening {
         }
     }
 
-    /// Reports the files that the manifest names and that are not there, and the reverse.
+    /// Reports files that the manifest lists but are missing, and the reverse.
     fn compare_with_manifest(&mut self, log: &mut Log) {
         let Some(files) = &mut log.files else {
             return;
         };
         let Some((mut manifest, place)) = self.manifest.take() else {
-            // What is missing must be written down, also beside a single segment.
+            // A missing file must be recorded in a manifest, even if there is only one segment.
             let is_needed = !files.manifests.missing.is_empty();
             files.manifests.written = is_needed.then(Manifest::default);
             return;
         };
-        // After a later one, files may have been removed that this one needs.
+        // If a later manifest was lost, files that this one needs may have been removed
+        // legitimately.
         let is_last = manifest.file == self.last_written
             && !self.doubts.has_loss_after(manifest::NAME, place);
         for (number, status) in &manifest.closed {

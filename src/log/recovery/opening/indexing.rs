@@ -1,9 +1,9 @@
-//! The index files while a log is opened. *Control path.*
+//! Handles index files while a log is being opened. *Control path.*
 //!
-//! A removal behind the checkpoint may need entries that are on the disk: the opening waits for
-//! them. An opening that reads all segments writes their index files and evicts as it goes, so its
-//! memory does not grow with the messages. Entries that a removal has brought back stay, or each
-//! segment could make it read all others again.
+//! A removal recorded after the checkpoint may need entries that are on disk, and opening waits for
+//! them. When all segments are read, their index files are written and their entries evicted along
+//! the way, so that memory does not grow with the number of messages. Entries that a removal has
+//! reloaded stay in memory, or each segment could cause all others to be reread.
 
 use super::{Opening, Step};
 use crate::format::file_op::{FileError, FileNumber, FileResult, Ticket};
@@ -11,21 +11,22 @@ use std::collections::BTreeSet;
 
 #[derive(Debug, Default)]
 pub(super) struct IndexProgress {
-    /// The orders that are out for the log.
+    /// The log's own operations in flight.
     out: BTreeSet<Ticket>,
-    /// Segments up to this one have had their turn to be evicted.
+    /// Segments up to this one have been considered for eviction.
     evicted: FileNumber,
     is_eager: bool,
 }
 
-/// The newest segments stay in memory: most removals are of their messages.
+/// Number of newest segments that stay in memory, since most removals concern their messages.
 const SEGMENTS_KEPT: usize = 8;
 
-/// With fewer messages for each subject, eviction frees little, and the log may be a bucket.
+/// With fewer messages per subject than this, eviction frees little, and the log may be a KV
+/// bucket.
 const MESSAGES_A_SUBJECT_MIN: u64 = 4;
 
 impl IndexProgress {
-    /// For an opening that begins again.
+    /// Returns fresh state for an opening that starts over.
     pub(super) fn renewed(&self) -> IndexProgress {
         IndexProgress {
             is_eager: self.is_eager,
@@ -35,13 +36,13 @@ impl IndexProgress {
 }
 
 impl Opening {
-    /// For tests: each segment that was read is evicted at once.
+    /// For tests: evicts each segment as soon as it has been read.
     pub fn evicting_eagerly(mut self) -> Opening {
         self.indexer.is_eager = true;
         self
     }
 
-    /// A segment was read to its end.
+    /// Evicts older segments after a segment has been read completely.
     pub(super) fn evict_older(&mut self) {
         let (Some(log), indexer) = (&mut self.log, &mut self.indexer) else {
             return;
@@ -68,7 +69,7 @@ impl Opening {
         }
     }
 
-    /// Gives out the orders of the log. `None` if the opening can go on.
+    /// Emits the log's index operations. Returns `None` if opening can continue.
     pub(super) fn work_on_index(&mut self) -> Option<Step> {
         if !self.indexer.out.is_empty() {
             return Some(Step::Waiting);
@@ -77,7 +78,7 @@ impl Opening {
         if log.files().index_has_failed() {
             return Some(Step::Failed(FileError::Failed));
         }
-        // A message that was erased behind the checkpoint has left no subject in its segment.
+        // A message erased after the checkpoint left no subject in its segment.
         if log.messages.cold.has_guessed && self.resumed_bytes.is_some() {
             return Some(self.begin_again());
         }
@@ -90,7 +91,7 @@ impl Opening {
         (!self.orders.is_empty()).then_some(Step::More)
     }
 
-    /// Passes a result on to the log, if the order was the log's.
+    /// Forwards a result to the log, if the operation was the log's.
     pub(super) fn index_work_completed(&mut self, ticket: Ticket, result: &FileResult) {
         if self.indexer.out.remove(&ticket) {
             let log = self.log.as_mut().expect("it has given the order");

@@ -1,23 +1,33 @@
 //! Opens a log from its files. *Control path.*
 //!
-//! The owner of the log lists the files of the stream's directory, does the orders, and calls
-//! [`Opening::step`] until the log is there. Segments are read one after the other, from the
-//! checkpoint on if there is one that fits: `opening/resuming.rs`.
+//! The log's owner lists the stream's directory, executes the file operations, and calls
+//! [`Opening::step`] until the log is ready. Segments are read in order, starting from the
+//! checkpoint if there is a usable one (`opening/resuming.rs`).
 //!
-//! Invariants
-//! - The log is as it was after one of its batches: the last one that was durable, or one in flight
-//!   then.
-//! - Before the log is there, its last batch is written again and synced: it may be in the memory
-//!   of the kernel only, and what is shown must be durable. A sync alone would not do. If one has
-//!   failed before, the kernel takes the pages for written. Logs that are just as their checkpoint
-//!   says need none of this.
-//! - No file is removed because it is unknown. Files go if they were never written, or if they
-//!   are copies that were not finished. Others are put into quarantine.
-//! - What damage or a missing file may have cost a state is reported: `suspect_states.rs`,
-//!   `manifest.rs`.
-//! - No sequence is given again that the end mark names. A damaged last segment gets no more
-//!   records.
-//! - No length from a file is used before it has been compared with what is left.
+//! ```text
+//!                        no usable checkpoint         next segment
+//!                    ┌──────────────────────────┐  ┌───────────────┐
+//!                    │                          ▼  ▼               │
+//! Listing ──► Heads ─┴► Checkpoint ─► Resuming ─► Content ──► Records ──► Sync ──► done
+//!                                                              │   ▲
+//!                                                              ▼   │
+//!                                                           MoreRecords
+//! ```
+//!
+//! Invariants:
+//!
+//! - The log ends up as it was after one of its batches: the last durable one, or one that was in
+//!   flight.
+//! - Before the log is returned, its last batch is rewritten and fsynced. It may exist only in the
+//!   page cache, and anything exposed must be durable. An fsync alone would not suffice, because
+//!   after an earlier failed fsync, the kernel considers the pages clean. A log that exactly
+//!   matches its checkpoint needs none of this.
+//! - No file is removed just because it is unknown. Files that were never written, and unfinished
+//!   compaction copies, are removed. All others are quarantined.
+//! - Any state that damage or a missing file may have affected is reported. See `suspect_states.rs`
+//!   and `manifest.rs`.
+//! - No sequence covered by the end mark is reused. A damaged last segment gets no more records.
+//! - A length from a file is checked against the remaining bytes before it is used.
 
 mod finishing;
 mod indexing;
@@ -58,61 +68,64 @@ pub struct Opening {
     next_number: u32,
     next_ticket: u64,
     orders: Vec<FileOp>,
-    /// Orders that are out, with the place of their result.
+    /// The operations in flight, each with its index in `results`.
     out: BTreeMap<Ticket, usize>,
-    /// Results of the orders of this phase.
+    /// The results of this phase's operations.
     results: Vec<FileResult>,
     phase: Phase,
     files: VecDeque<File>,
     log: Option<Log>,
-    /// The caller knows that the files are durable.
+    /// Whether the caller knows that the files are durable.
     is_durable: bool,
-    /// No message is left before this sequence.
+    /// All messages before this sequence are removed.
     first_alive: Sequence,
-    /// The next sequence before a head has raised it, until a record confirms that.
+    /// The next sequence before a segment header raised it, until a record confirms the header.
     next_before_head: Option<Sequence>,
-    /// The present segment is a copy.
+    /// Whether the current segment is a compacted copy.
     is_copy: bool,
-    /// The segments without a head, each with the first sequence that a record of it names.
+    /// The segments without a valid header, each with the first sequence named by one of its
+    /// records.
     headless: BTreeMap<FileNumber, Option<Sequence>>,
-    /// The newest of them that an earlier pass has found behind all heads; 0 if none.
+    /// The newest such segment that an earlier pass found after all valid headers, or 0.
     headless_end: FileNumber,
-    /// The present segment has damage.
+    /// Whether the current segment is damaged.
     is_damaged: bool,
-    /// What the last clean stop has written.
+    /// The end mark written by the last clean stop.
     end_mark: Option<Head>,
-    /// There is a file for it, which may be blank.
+    /// Whether the end mark's file exists. It may be blank.
     has_end_mark_file: bool,
-    /// The last commit record of the segment.
+    /// The current segment's last commit record.
     last_commit: Option<Commit>,
-    /// The last batch, and where it stands. With the head, if it is the first one of its segment.
+    /// The offset and bytes of the last batch, including the header if it is its segment's first.
     last_batch: (u32, Bytes),
     states: BTreeMap<Box<[u8]>, SavedState>,
     report: Report,
-    /// The next sequence at the last damage, until the next record says how many are lost.
+    /// The next sequence at the last damage, until a later record shows how many messages were
+    /// lost.
     damage: Option<Sequence>,
     doubts: SuspectStates,
     holes: FoundHoles,
     torn_erasures: TornErasures,
-    /// The last manifest, and where it stands.
+    /// The last manifest, and its location.
     manifest: Option<(Manifest, FileOffset)>,
     /// The last file with a valid batch.
     last_written: FileNumber,
-    /// For each segment, the sequence after those of the segments before it.
+    /// For each segment, the sequence that follows those of all earlier segments.
     starts: Vec<(FileNumber, Sequence)>,
     /// All files, with their lengths.
     listed: Vec<(FileNumber, u64)>,
     may_use_checkpoint: bool,
-    /// There may be a checkpoint of a large log, and the log is not from it.
+    /// Whether a large log's checkpoint may exist that the log was not restored from.
     has_unused_checkpoint: bool,
-    /// The length of the checkpoint that the log is from.
+    /// The size of the checkpoint that the log was restored from.
     resumed_bytes: Option<u64>,
-    /// How far the segments must reach for it, and the configuration that it has.
+    /// How far the segments must extend for that checkpoint to be valid, and the configuration in
+    /// it.
     resumed_end: (FileNumber, u32),
     resumed_config: Option<SavedState>,
-    /// The checkpoint, while the copy of a segment is read.
+    /// The suspended checkpoint restore, while a compacted segment is read.
     paused: Option<Box<Resuming>>,
-    /// Bytes of segments that were read.
+    /// Bytes read from segments.
     read_bytes: u64,
     has_changed_files: bool,
     indexer: IndexProgress,
@@ -120,61 +133,62 @@ pub struct Opening {
 
 #[derive(Debug)]
 enum Phase {
-    /// Waits for the list of the files.
+    /// Waiting for the directory listing.
     Listing,
     Heads(Vec<(FileNumber, u64)>),
-    /// Waits for the head of the checkpoint.
+    /// Waiting for the checkpoint's head.
     Checkpoint(BodyReader),
     Resuming(Box<Resuming>),
-    /// Waits for so many bytes of the first file.
+    /// Waiting for this many bytes of the first remaining file.
     Content(u32),
     Records(Records),
-    /// Waits for so many further bytes.
+    /// Waiting for this many more bytes.
     MoreRecords(Records, u32),
-    /// Waits until the end is synced.
+    /// Waiting for the end of the log to be synced.
     Sync,
 }
 
-/// A segment that is to be read.
+/// A segment file that remains to be read.
 #[derive(Debug)]
 struct File {
     number: FileNumber,
     bytes: u32,
-    /// `None` if neither its own head nor a later one says it.
+    /// `None` if neither its own header nor a later one records it.
     salt: Option<Salt>,
     head: Option<Head>,
-    /// The length of the segment, if the next one says it.
+    /// The segment's length, if the next segment records it.
     known: Option<u32>,
-    /// The least length of the last segment; 0 if nothing says it.
+    /// The minimum length of the last segment, or 0 if unknown.
     least: u32,
-    /// There is a later segment.
+    /// Whether a later segment exists.
     is_followed: bool,
-    /// No later file has a head, and nothing can be read where its own should be.
+    /// Whether neither this file nor any later one has a readable header.
     is_headless_end: bool,
-    /// Up to here the checkpoint has told what is in it.
+    /// The offset up to which the checkpoint covers the file.
     resumed: Option<u32>,
 }
 
 impl File {
-    /// Where reading begins: at the head, or at the last commit record that the checkpoint knows.
+    /// The offset at which reading starts: the header, or the last commit record that the
+    /// checkpoint covers.
     fn read_from(&self) -> u32 {
         self.resumed.map_or(0, |end| end - length(COMMIT_BYTES))
     }
 }
 
-/// What [`Opening::step`] says.
+/// The result of [`Opening::step`].
 #[derive(Debug)]
 pub enum Step {
     /// Call again in a later slice.
     More,
-    /// Orders are out.
+    /// File operations are in flight.
     Waiting,
     Done(Box<Opened>),
-    /// The files cannot be used at the moment.
+    /// The files are currently unusable.
     Failed(FileError),
 }
 
-/// A log from files, and what was beside the messages.
+/// An opened log, with its states and a report of any damage.
 #[derive(Debug)]
 pub struct Opened {
     pub log: Log,
@@ -182,12 +196,12 @@ pub struct Opened {
     pub report: Report,
 }
 
-/// Bytes of one read.
+/// Size of one read.
 const READ_BYTES: u32 = 2 << 20;
 
 impl Opening {
-    /// Begins to open the log in `directory`. `files` are the files there with their lengths. If
-    /// they have no message, the next one gets the sequence `first`, or a later one.
+    /// Starts opening the log in `directory`, given its `files` and their lengths. If they hold no
+    /// message, the next one gets the sequence `first` or a later one.
     pub fn new(
         directory: Arc<StreamDirectory>,
         mut files: Vec<(FileNumber, u64)>,
@@ -250,7 +264,7 @@ impl Opening {
         opening
     }
 
-    /// Begins to open the log in `directory`, of which the caller does not know the files.
+    /// Starts opening the log in `directory` by listing its files.
     pub fn listing(directory: Arc<StreamDirectory>, seed: u64) -> Opening {
         let mut opening = Opening::new(directory, Vec::new(), 1, seed);
         opening.order(FileNumber(0), Work::List, false);
@@ -258,26 +272,26 @@ impl Opening {
         opening
     }
 
-    /// Says how the files compare with the checkpoint. For [`Fit::Exact`] they must be durable, and
-    /// nothing is written then.
+    /// Sets how the files compare with the checkpoint. For [`Fit::Exact`] they must be durable, and
+    /// nothing is written.
     pub fn with_fit(mut self, fit: Fit) -> Opening {
         self.is_durable = fit == Fit::Exact;
         self.may_use_checkpoint = fit != Fit::Touched;
         self
     }
 
-    /// Reads all segments, and so finds all damage.
+    /// Ignores the checkpoint and reads all segments, which finds all damage.
     pub fn without_checkpoint(mut self) -> Opening {
         self.may_use_checkpoint = false;
         self
     }
 
-    /// Takes out the orders that are due.
+    /// Appends the file operations that are due to `orders`.
     pub fn take_orders(&mut self, orders: &mut Vec<FileOp>) {
         orders.append(&mut self.orders);
     }
 
-    /// An order is done.
+    /// Reports the result of a file operation.
     pub fn completed(&mut self, ticket: Ticket, result: FileResult) {
         self.index_work_completed(ticket, &result);
         if let Some(place) = self.out.remove(&ticket)
@@ -287,7 +301,7 @@ impl Opening {
         }
     }
 
-    /// Does a slice of the work.
+    /// Runs one slice of the work.
     pub fn step(&mut self) -> Step {
         if !self.out.is_empty() || !self.orders.is_empty() {
             return Step::Waiting;
@@ -363,12 +377,12 @@ impl Opening {
         self.order(file, Work::Read { offset, bytes }, false);
     }
 
-    /// Begins to read the first of the files that are left.
+    /// Starts reading the first remaining file.
     fn read_first_file(&mut self) -> Step {
         let file = self.files.front().expect("a file is left");
         let number = file.number;
         let from = file.read_from();
-        // Without a salt, only the end of the file can tell what it is.
+        // Without a salt, only the end of the file can identify it, so read all of it.
         let most = file.salt.map_or(u32::MAX, |_| READ_BYTES);
         let bytes = most.min(file.bytes - from);
         if bytes > 0 {
@@ -378,7 +392,7 @@ impl Opening {
         Step::More
     }
 
-    /// Reads the next segment. After the last one, syncs its end.
+    /// Reads the next segment or, after the last one, syncs the end of the log.
     fn read_next(&mut self) -> Step {
         if let Some(resuming) = self.paused.take() {
             self.phase = Phase::Resuming(resuming);
@@ -400,7 +414,7 @@ impl Opening {
             let bytes = segment.content.end();
             let (offset, batch) = std::mem::take(&mut self.last_batch);
             self.order(number, Work::Truncate { bytes }, true);
-            // A batch that a checkpoint knows was durable before it.
+            // A batch that a checkpoint covers was already durable, and need not be rewritten.
             if !batch.is_empty() {
                 let pieces = vec![batch];
                 self.order(number, Work::Write { offset, pieces }, true);
@@ -410,13 +424,13 @@ impl Opening {
                 self.make_blank_end_mark();
             }
         }
-        // A file that is gone may come back otherwise, and contradict what follows now.
+        // Otherwise a removed file could reappear, and contradict what is written from now on.
         self.order(FileNumber(0), Work::SyncDirectory, false);
         Step::More
     }
 
-    /// With the file in its place, the next stop leaves the names and lengths that a checkpoint
-    /// has. The log can do without it, so these orders may fail.
+    /// Creates a blank end mark, so that the next stop does not change the names and lengths
+    /// recorded in a checkpoint. The log works without it, so these operations may fail.
     fn make_blank_end_mark(&mut self) {
         let pieces = vec![Bytes::from_static(&[0; HEAD_BYTES as usize])];
         for (work, is_linked) in [
@@ -429,7 +443,7 @@ impl Opening {
         }
     }
 
-    /// A log with one segment, in `file` or in a new one.
+    /// Creates a log with one segment, in `file` or in a new file.
     fn new_log(&self, base: Sequence, file: Option<SegmentFile>) -> Log {
         let mut files = Files::new(Arc::clone(&self.directory), self.seed);
         let newest = self.end_mark.and_then(|mark| mark.previous);

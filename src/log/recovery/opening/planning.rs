@@ -1,17 +1,17 @@
-//! Decides by their heads which files are segments of the log. *Control path.*
+//! Decides from their headers which files are segments of the log. *Control path.*
 
 use super::{File, Opening};
 use crate::format::file_op::{FileNumber, Work};
 use crate::format::head::Head;
 use bytes::Bytes;
 
-/// Larger files are not ours.
+/// A larger file cannot be a segment.
 const FILE_BYTES_MAX: u64 = 512 << 20;
 
 impl Opening {
     /// Decides which files are segments of the log.
     pub(super) fn plan(&mut self, files: &[(FileNumber, u64)], heads: &[Bytes]) {
-        // From the last one: each head tells about the files before it.
+        // Go backwards, because each header describes the file before it.
         let mut later: Option<Head> = None;
         let mut files = files.iter().zip(heads).peekable();
         if let Some(((_, bytes), mark)) = files.next_if(|(file, _)| file.0 == FileNumber::END_MARK)
@@ -47,7 +47,8 @@ impl Opening {
             {
                 self.holes.note_length(former, Some(*bytes));
             }
-            // A later segment began without it: its first batch has failed, or it was put there.
+            // A later segment was started without this file, so either its first batch failed or it
+            // was copied in.
             let is_stray =
                 later.is_some() && previous.is_none_or(|previous| previous.number < *number);
             let head = head.filter(|_| !is_stray);
@@ -78,7 +79,7 @@ impl Opening {
             }
             later = head.or(later);
         }
-        // These are needed only if the manifest or the end mark misses them.
+        // These matter only if the manifest or end mark shows that they are missing.
         for former in [later.and_then(|it| it.previous), newest]
             .into_iter()
             .flatten()

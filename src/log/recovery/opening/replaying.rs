@@ -1,4 +1,4 @@
-//! Takes the records of one segment after the other into the log. *Control path.*
+//! Replays the records of each segment into the log. *Control path.*
 
 use super::{File, Opening, Phase, READ_BYTES, Step};
 use crate::Sequence;
@@ -16,7 +16,7 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::ops::{Range, RangeInclusive};
 
-/// The records of one segment that are still to be taken in.
+/// The records of one segment that remain to be replayed.
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) scan: Scan,
@@ -26,11 +26,11 @@ pub(super) struct Records {
     to_erase: VecDeque<RangeInclusive<Sequence>>,
     /// Messages to remove.
     removed: VecDeque<RangeInclusive<Sequence>>,
-    /// Up to here all is taken in.
+    /// Everything before this offset has been replayed.
     done: usize,
 }
 
-/// Records of one slice: some 100 µs.
+/// Records per slice, about 100 µs.
 const SLICE: usize = 512;
 
 impl Opening {
@@ -39,14 +39,14 @@ impl Opening {
             return self.read_next();
         };
         let mut data = Bytes::new();
-        // The first results may be those of files that are out of the way. They have no bytes.
+        // The first results may belong to removals or quarantines, which carry no bytes.
         for result in results {
             match result {
                 Ok(bytes) => data = bytes,
                 Err(error) => return Step::Failed(error),
             }
         }
-        // A copy that was not finished has the salt of its segment.
+        // An unfinished compaction copy has the same salt as its segment.
         let is_new = |salt: &Salt| {
             let segments = self.log.iter().flat_map(|log| log.messages.segments.iter());
             let mut files = segments.filter_map(|segment| segment.file.as_ref());
@@ -54,7 +54,8 @@ impl Opening {
         };
         let found = || salt_at_end(&data).filter(|salt| file.is_headless_end && is_new(salt));
         let Some(salt) = file.salt.or_else(found) else {
-            // A crash came before its first batch was durable, its head is lost, or it is a stray.
+            // Either a crash came before its first batch was durable, its header is lost, or it is
+            // a stray.
             if data.iter().all(|byte| *byte == 0) {
                 self.order(file.number, Work::Remove, false);
             } else if self.resumed_bytes.is_some() {
@@ -95,8 +96,8 @@ impl Opening {
         Step::More
     }
 
-    /// A file without a head has turned out to be a segment. The one before it was read as the
-    /// last, where a damaged batch looks torn, so all is read again.
+    /// Starts over because a headerless file turned out to be a segment. Its predecessor was read
+    /// as the last segment, in which a damaged batch looks torn.
     fn begin_again_before(&mut self, headless_end: FileNumber) -> Step {
         let quarantined = std::mem::take(&mut self.report.quarantined);
         let step = self.begin_again();
@@ -111,8 +112,8 @@ impl Opening {
             .as_ref()
             .map_or(self.first, |log| log.messages.next);
         self.starts.push((file.number, next));
-        // Sequences may be used up before a segment, without being durable. But if files are
-        // missing or damaged in between, only its head knows the sequence.
+        // Sequences may have been skipped before a segment without that being durable. But if files
+        // in between are missing or damaged, only the header knows the sequence.
         let before = self
             .log
             .as_ref()
@@ -150,7 +151,7 @@ impl Opening {
             .extend(self.is_damaged.then_some((file.number, None)));
     }
 
-    /// Takes in some records.
+    /// Replays one slice of records.
     pub(super) fn take_in(&mut self, mut records: Records) -> Step {
         for _ in 0..SLICE {
             if let Some(range) = records.to_erase.front_mut() {
@@ -216,7 +217,7 @@ impl Opening {
                     return self.begin_again();
                 }
                 if let Some(segment) = segment.filter(|_| self.is_damaged) {
-                    // If no record is damaged, the head is.
+                    // If no record is damaged, the header is.
                     let bytes = Some(records.scan.damaged as u64).filter(|bytes| *bytes > 0);
                     let bytes = bytes.unwrap_or_else(|| HEAD_BYTES.into());
                     self.report.damaged.push((segment.number(), bytes));
@@ -302,7 +303,7 @@ impl Opening {
                 state.changes.clear();
             }
             Record::ChangeState { name, change } => {
-                // Changes of a removed state may outlast the files with its value and its removal.
+                // Changes of a removed state may outlive the files with its value and its removal.
                 if let Some(state) = self.states.get_mut(*name) {
                     state.changes.push(change.to_vec());
                 }
@@ -329,8 +330,8 @@ impl Opening {
         }
     }
 
-    /// The first record with a sequence after a head overrules it. A head may count sequences that
-    /// only a torn first batch has skipped. The log has gone on below them then.
+    /// Lets the first record with a sequence override the segment's header. A header may count
+    /// sequences that only a torn first batch skipped, in which case the log continued below them.
     fn confirm_head(&mut self, sequence: Sequence) {
         if self.is_damaged
             && let Some((file, _)) = self.starts.last()
@@ -355,7 +356,7 @@ impl Opening {
         }
     }
 
-    /// An offset in the present segment.
+    /// Pairs `offset` with the current segment's file number.
     fn place(&self, offset: usize) -> FileOffset {
         let file = self.starts.last().map_or(0, |(file, _)| file.0);
         (file, length(offset))
@@ -381,15 +382,16 @@ impl Opening {
             .and_then(|log| log.messages.segments.back_mut())
         {
             segment.ends_at(scan.end());
-            // A crash may have brought back reserved space, and the head that knew the length of
-            // the segment may be gone.
+            // A crash may have brought back preallocated space, and the header that recorded the
+            // segment's length may be gone.
             if let Some(file) = segment.file.as_mut().filter(|_| !self.is_damaged) {
                 file.allocated = file.allocated.max(scan.closed_bytes());
             }
         }
         let start = self.last_commit.take().map_or(0, |commit| commit.start);
         let is_inside = start > HEAD_BYTES && start < scan.end();
-        // An unsynced batch can name an offset before the checkpoint, up to which all is durable.
+        // An unsynced batch can name an offset before the checkpoint, up to which everything is
+        // durable.
         let start = if is_inside {
             start.max(scan.first_held())
         } else {
@@ -400,8 +402,8 @@ impl Opening {
     }
 }
 
-/// An opening has found that the messages of `range` are to be overwritten. Notes the first one
-/// that it has read nevertheless, and moves the start of the range past it.
+/// Resumes an interrupted erasure: schedules the first message in `range` that is still readable to
+/// be overwritten, and advances the range past it.
 fn erase_again(log: &mut Log, range: &mut RangeInclusive<Sequence>) -> Forgotten {
     let Some(sequence) = log.first_in(*range.start(), *range.end()) else {
         return Forgotten::All;

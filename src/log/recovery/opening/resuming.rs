@@ -1,10 +1,11 @@
-//! Takes a log from its checkpoint, so that only later batches are read. *Control path.*
+//! Restores a log from its checkpoint, so that only later batches need to be read. *Control path.*
 //!
-//! `draft.rs` has the parts of the body. Segments that are gone since are left out: the manifest
-//! tells whether they may be. A closed segment that was copied since is read.
+//! `draft.rs` describes the parts of the body. Segments that have since been removed are skipped,
+//! and the manifest shows whether that is legitimate. A closed segment that has since been
+//! compacted is read in full.
 //!
-//! Invariant: an opening that has used a checkpoint reports no damage. Whatever is not as the
-//! checkpoint says, or is damaged behind it, makes it begin again and read all segments.
+//! Invariant: an opening that uses a checkpoint reports no damage. Any mismatch with the
+//! checkpoint, or any damage after it, makes it start over and read all segments.
 
 use super::{Opening, Phase, Step};
 use crate::files::checkpointing::Memo;
@@ -23,21 +24,21 @@ use bytes::Bytes;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-/// A checkpoint whose body is being taken in.
+/// A checkpoint whose body is being restored.
 #[derive(Debug)]
 pub(super) struct Resuming {
     head: Checkpoint,
     body: BodyReader,
-    /// The segments that are left, with their lengths.
+    /// The remaining segments, with their lengths.
     segments: VecDeque<(FileNumber, u64)>,
     names: NamesRead,
-    /// The parts with the names of cold subjects, until there is a log.
+    /// The parts with the names of cold subjects, held until the log exists.
     cold_names: Vec<Bytes>,
-    /// The read that is out is for the postings of the last segment.
+    /// Whether the in-flight read is for the last segment's postings.
     awaits_postings: bool,
-    /// Segments that were copied since.
+    /// Segments that were compacted after the checkpoint.
     copies: Vec<FileNumber>,
-    /// The parts behind those of the segments.
+    /// The parts that follow those of the segments.
     parts: VecDeque<Bytes>,
 }
 
@@ -45,18 +46,18 @@ pub(super) struct Resuming {
 enum Source {
     Checkpoint,
     Copy,
-    /// The checkpoint lacks their subjects.
+    /// The checkpoint lacks the messages' subjects, so the postings must be read.
     Postings,
 }
 
-/// The places of the states and the manifest stand before the memo.
+/// Number of parts before the memo: the state locations and the manifest.
 const PARTS_BEFORE_MEMO: usize = 2;
 
-/// One step takes in parts until it has so many bytes.
+/// Bytes of parts that one step restores.
 const SLICE_BYTES: usize = 64 << 10;
 
 impl Opening {
-    /// Begins to read the checkpoint. Without one, goes on with the first segment.
+    /// Starts reading the checkpoint. Without one, continues with the first segment.
     pub(super) fn read_checkpoint(&mut self) -> Step {
         let may_use = self.may_use_checkpoint && self.report == Report::default();
         let file = self.listed.last().filter(|(number, bytes)| {
@@ -72,7 +73,7 @@ impl Opening {
         if let Some(read) = results.pop() {
             body.feed(read.unwrap_or_default());
         }
-        // The others are those of files that are out of the way.
+        // The other results belong to removals or quarantines.
         if let Some(error) = results.into_iter().find_map(Result::err) {
             return Step::Failed(error);
         }
@@ -103,7 +104,7 @@ impl Opening {
         Step::More
     }
 
-    /// Takes in some parts.
+    /// Restores one slice of parts.
     pub(super) fn resume(&mut self, mut own: Box<Resuming>, mut results: Vec<FileResult>) -> Step {
         let read = results.pop().map(Result::unwrap_or_default);
         if std::mem::take(&mut own.awaits_postings) {
@@ -240,7 +241,7 @@ impl Opening {
         Some(Source::Postings)
     }
 
-    /// Takes in what is about the whole log. `end` is the last part.
+    /// Restores the parts that concern the whole log. `end` is the last part.
     fn resume_rest(&mut self, mut own: Resuming, end: &[u8]) -> Option<()> {
         let log = self.log.as_mut()?;
         let state = &own.head.state;
@@ -275,11 +276,11 @@ impl Opening {
         Some(())
     }
 
-    /// Gives up the checkpoint, and reads all segments.
+    /// Abandons the checkpoint, and starts over by reading all segments.
     pub(super) fn begin_again(&mut self) -> Step {
         let directory = Arc::clone(&self.directory);
         let files = self.listed.clone();
-        // What was ordered so far is done, and only files without a use are gone.
+        // All earlier operations have completed, and removed only unused files.
         let is_unchanged = !self.has_changed_files;
         let again = if is_unchanged {
             Opening::new(directory, files, self.first, self.seed)
@@ -297,7 +298,7 @@ impl Opening {
     }
 }
 
-/// The messages of a segment are not needed, but the subjects that it names may be.
+/// Skips a segment's messages, but reads its subject names, which later segments may use.
 fn pass(names: &mut NamesRead, messages: &[u8]) -> Option<()> {
     if messages.is_empty() {
         Some(())
