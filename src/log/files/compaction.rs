@@ -7,8 +7,8 @@
 //! possibly an unused copy, which the next start removes.
 //!
 //! ```text
-//! Copying ──last slice──▶ Complete ──changes durable──▶ Replacing ──rename──▶ Replaced
-//!                                                                     directory synced: done
+//!        last slice       changes durable         rename         directory fsync
+//! Copying ───────► Complete ───────────► Replacing ─────► Replaced ────────────► done
 //! ```
 //!
 //! What is copied:

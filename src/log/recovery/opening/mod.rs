@@ -5,9 +5,9 @@
 //! checkpoint if there is a usable one (`opening/resuming.rs`).
 //!
 //! ```text
-//!                        no usable checkpoint         next segment
-//!                    ┌──────────────────────────┐  ┌───────────────┐
-//!                    │                          ▼  ▼               │
+//!                        no usable checkpoint          next segment
+//!                    ┌──────────────────────────────┐  ┌───────────┐
+//!                    │                              ▼  ▼           │
 //! Listing ──► Heads ─┴► Checkpoint ─► Resuming ─► Content ──► Records ──► Sync ──► done
 //!                                                              │   ▲
 //!                                                              ▼   │
